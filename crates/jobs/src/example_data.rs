@@ -85,27 +85,26 @@ fn write(args: &ExampleDataArgs) -> Result<()> {
     fs::create_dir_all(&args.dir)?;
     let mut rng = SplitMix64(args.seed);
     let users = args.transactions * 20 / 31;
+
     let mut file = args.create("stores", "store_id,store_name")?;
     for (id, name) in (1..).zip(STORES) {
         writeln!(file, "{id},{name}")?;
     }
-
     file.flush()?;
+
     let mut file = args.create("products", "product_id,product_name,price")?;
     for (id, (name, price)) in (1..).zip(PRODUCTS) {
         writeln!(file, "{id},{name},{}", format_cents(price))?;
     }
-
     file.flush()?;
+
     let mut file = args.create("users", "user_id,birthdate")?;
     for id in 1..=users {
-        writeln!(
-            file,
-            "{id},{}",
-            date(1960, 1, 1) + (rng.below(17_000) as i64).days()
-        )?;
+        let birthdate = date(1960, 1, 1) + (rng.below(17_000) as i64).days();
+        writeln!(file, "{id},{birthdate}")?;
     }
     file.flush()?;
+
     write_sales(args, &mut rng, users)
 }
 
@@ -118,6 +117,7 @@ fn write_sales(args: &ExampleDataArgs, rng: &mut SplitMix64, users: u64) -> Resu
         "items",
         "transaction_id,product_id,quantity,subtotal,created_at",
     )?;
+
     for month in (0..i64::from(args.months)).map(|number| FIRST_MONTH + number.months()) {
         let seconds = month.days_in_month() as u64 * 86_400;
         for number in 0..args.transactions {
@@ -129,7 +129,8 @@ fn write_sales(args: &ExampleDataArgs, rng: &mut SplitMix64, users: u64) -> Resu
             for _ in 0..=rng.below(4) {
                 let product = rng.below(8);
                 let quantity = 1 + rng.below(3);
-                let subtotal = quantity * PRODUCTS[product as usize].1;
+                let (_, price) = PRODUCTS[product as usize];
+                let subtotal = quantity * price;
                 total += subtotal;
                 writeln!(
                     items,

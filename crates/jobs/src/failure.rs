@@ -46,14 +46,15 @@ pub fn error_text(error: &anyhow::Error) -> String {
     }
 
     // DataFusion's errors already include the texts of their causes, so a cause is appended only if it is new.
-    error
-        .chain()
-        .map(ToString::to_string)
-        .fold(String::new(), |text, cause| match text.as_str() {
-            "" => cause,
-            _ if text.contains(&cause) => text,
-            _ => format!("{text}: {cause}"),
-        })
+    let mut text = String::new();
+    for cause in error.chain().map(ToString::to_string) {
+        if text.is_empty() {
+            text = cause;
+        } else if !text.contains(&cause) {
+            text = format!("{text}: {cause}");
+        }
+    }
+    text
 }
 
 /// Converts an error for DataFusion, which passes on only its text.
@@ -73,11 +74,12 @@ pub fn without_debug_format(error: &str) -> String {
     let task = error
         .split_once("Task failed due to ")
         .and_then(|(_, task)| task.split_once(": "));
+    let Some((_, debug)) = task else {
+        return error.to_owned();
+    };
+
     // If several tasks have failed, each has a line.
-    task.map_or_else(
-        || error.to_owned(),
-        |(_, debug)| extract_message(debug.lines().next().unwrap_or(debug)),
-    )
+    extract_message(debug.lines().next().unwrap_or(debug))
 }
 
 /// Returns the strings in the `Debug` form of an error. If it has none, returns the name of the innermost variant.
@@ -87,29 +89,32 @@ fn extract_message(debug: &str) -> String {
     while chars.any(|c| c == '"') {
         let mut string = String::new();
         while let Some(c) = chars.next().filter(|c| *c != '"') {
-            string.extend(if c == '\\' {
-                unescape(&mut chars)
-            } else {
-                Some(c)
-            });
+            if c != '\\' {
+                string.push(c);
+            } else if let Some(unescaped) = unescape(&mut chars) {
+                string.push(unescaped);
+            }
         }
-        strings.extend((!string.is_empty()).then_some(string));
+        if !string.is_empty() {
+            strings.push(string);
+        }
     }
-
     if !strings.is_empty() {
         return strings.join(": ");
     }
+
     let variant = debug
         .split([',', ')'])
         .next()
-        .and_then(|it| it.rsplit('(').next());
-    let words = variant.unwrap_or(debug).chars().flat_map(|c| {
-        c.is_uppercase()
-            .then_some(' ')
-            .into_iter()
-            .chain(c.to_lowercase())
-    });
-    words.collect::<String>().trim().to_owned()
+        .and_then(|nested| nested.rsplit('(').next());
+    let mut words = String::new();
+    for letter in variant.unwrap_or(debug).chars() {
+        if letter.is_uppercase() {
+            words.push(' ');
+        }
+        words.extend(letter.to_lowercase());
+    }
+    words.trim().to_owned()
 }
 
 /// Reads the part of an escape sequence that follows the backslash.

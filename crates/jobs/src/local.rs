@@ -33,6 +33,7 @@ pub async fn run(args: LocalArgs) -> Result<()> {
         job,
         command,
     } = local_input.context("aklight and aklight-jobs must be of the same release")?;
+
     let pool = ConnectionPool::new(ClientConfig {
         login,
         ..ClientConfig::new(brokers, "jobs")
@@ -48,12 +49,12 @@ pub async fn run(args: LocalArgs) -> Result<()> {
         .jobs()
         .await?
         .into_iter()
-        .find(|it| it.job.name == job.name);
+        .find(|status| status.job.name == job.name);
     let status = commands::apply(stored.clone(), offset, action, job.clone());
 
     // `apply` returns `None` if a jobs server has already applied the command. The stored status is then used.
     let status = status
-        .or(stored.filter(|it| it.job.id == job.id))
+        .or(stored.filter(|status| status.job.id == job.id))
         .context("the job was replaced")?;
     JobRunner::new(engine, JobStatus { job, ..status }, None)
         .run()
@@ -86,22 +87,21 @@ async fn print_query(engine: &Engine, job: &Job) -> Result<()> {
         invalid: None,
     };
 
-    let rows = engine
-        .query(
-            &input,
-            &Query {
-                sql,
-                from: None,
-                last: None,
-                verify: *verify,
-            },
-        )
-        .await?;
+    let query = Query {
+        sql,
+        from: None,
+        last: None,
+        verify: *verify,
+    };
+    let rows = engine.query(&input, &query).await?;
 
     let mut out = BufWriter::with_capacity(64 << 10, Stdout);
+    let has_header = true;
     output::write(
-        (rows.schema(), rows.err_into()),
-        (job.format, true),
+        rows.schema(),
+        rows.err_into(),
+        job.format,
+        has_header,
         &mut out,
     )
     .await?;

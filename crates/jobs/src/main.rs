@@ -76,6 +76,7 @@ fn main() -> ExitCode {
     let _ = nix::sys::prctl::set_name(c"aklight-jobs");
     // S3's client enables a second provider, so rustls would have no default. This first call cannot fail.
     let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
+
     let Cli { mut log, command } = settings::parse();
     let is_service = matches!(command, Command::Server(_) | Command::Worker(_));
     #[expect(
@@ -85,7 +86,6 @@ fn main() -> ExitCode {
     if is_service && std::env::var_os("RUST_LOG").is_none() {
         log.log_level.get_or_insert_with(|| SERVICE_LOG.to_owned());
     }
-
     if is_service {
         log.init();
     } else {

@@ -19,8 +19,10 @@ const TABLE_ROWS_MAX: usize = 1_000;
 
 /// Writes all rows, and returns their number. A result without columns, such as that of `DROP TABLE`, writes nothing.
 pub async fn write(
-    (schema, mut rows): (SchemaRef, impl Stream<Item = Result<RecordBatch>> + Unpin),
-    (format, has_header): (RowFormat, bool),
+    schema: SchemaRef,
+    mut rows: impl Stream<Item = Result<RecordBatch>> + Unpin,
+    format: RowFormat,
+    has_header: bool,
     out: &mut (impl Write + Send),
 ) -> Result<u64> {
     let mut writer = match format {
@@ -66,7 +68,9 @@ impl<W: Write + Send> OutputWriter<W> {
                 let remaining = TABLE_ROWS_MAX
                     .saturating_sub(rows_before)
                     .min(batch.num_rows());
-                batches.extend((remaining > 0).then(|| batch.slice(0, remaining)));
+                if remaining > 0 {
+                    batches.push(batch.slice(0, remaining));
+                }
             }
             Self::Csv(writer) => writer.write(batch)?,
             Self::Json(writer) => writer.write(batch)?,
@@ -105,14 +109,18 @@ pub fn printable(text: &str) -> String {
 
 /// Splits text into one payload for each line. In CSV, a line break between quotes does not end the line.
 pub fn split_records(lines: &[u8], is_csv: bool) -> Vec<&[u8]> {
+    let Some(lines) = lines.strip_suffix(b"\n") else {
+        return Vec::new();
+    };
+
     let mut is_quoted = false;
     let ends_row = |byte: &u8| {
-        is_quoted ^= is_csv && *byte == b'"';
+        if is_csv && *byte == b'"' {
+            is_quoted = !is_quoted;
+        }
         *byte == b'\n' && !is_quoted
     };
-    lines
-        .strip_suffix(b"\n")
-        .map_or_else(Vec::new, |lines| lines.split(ends_row).collect())
+    lines.split(ends_row).collect()
 }
 
 #[cfg(test)]

@@ -10,7 +10,6 @@ use parking_lot::Mutex;
 pub struct RunProgress {
     splits: AtomicU64,
     splits_read: AtomicU64,
-
     worker_stages: Mutex<Option<Vec<StageProgress>>>,
 }
 

@@ -1,8 +1,8 @@
 //! A worker: Ballista's executor, which follows the active jobs server.
 //!
-//! The worker learns the server's address and certificate from the log. Ballista's executor serves one scheduler for the
-//! life of its process. So the worker re-executes itself when another server takes over, or when the
-//! scheduler has declared the worker lost.
+//! The worker learns the server's address and certificate from the log. Ballista's executor serves one scheduler for
+//! the life of its process. So the worker re-executes itself when another server takes over, or when the scheduler has
+//! declared the worker lost.
 #![expect(
     clippy::disallowed_methods,
     reason = "manages its work directory, and restarts itself"
@@ -67,11 +67,11 @@ pub async fn run(args: &WorkerArgs) -> Result<()> {
 
     let mut arguments = std::env::args_os();
     let mut reexec = std::process::Command::new("/proc/self/exe");
-    Err(reexec
+    let error = reexec
         .arg0(arguments.next().unwrap_or_default())
         .args(arguments)
-        .exec())
-    .context("cannot restart the worker")
+        .exec();
+    Err(error).context("cannot restart the worker")
 }
 
 /// Works for one server, until another server takes over or the server deregisters this worker.
@@ -110,11 +110,8 @@ async fn wait_for_server(journal: &JobJournal, current: Option<&str>) -> WorkerI
         let status = match journal.active_lease().await {
             Ok(Some(lease)) if current == Some(&lease.instance) => String::new(),
             Ok(Some(lease)) if lease.scheduler.is_some() => {
-                match journal
-                    .latest::<WorkerIdentity>(WORKER_IDENTITY)
-                    .await
-                    .map(|mut it| it.pop())
-                {
+                let identities = journal.latest::<WorkerIdentity>(WORKER_IDENTITY).await;
+                match identities.map(|mut identities| identities.pop()) {
                     Ok(Some((_, identity))) if identity.instance == lease.instance => {
                         return identity;
                     }
@@ -163,6 +160,7 @@ async fn executor_config(
             port_reservation::reserve(0)?.port(),
         ),
     };
+
     let pool = ConnectionPool::new(args.shared.config());
     let spills = dir.join("spills");
     let files = identity
@@ -178,6 +176,7 @@ async fn executor_config(
     let session = move || {
         default_config_producer().with_ballista_override_create_grpc_client_endpoint(tls.clone())
     };
+
     let config = ExecutorProcessConfig {
         executor_id: format!("{}#{:08x}", args.shared.name(), rand::random::<u32>()),
         bind_host: PLAIN_ADDRESS.to_string(),
@@ -225,11 +224,12 @@ fn flight_server(identity: WorkerIdentity, address: SocketAddr) -> Arc<ArrowFlig
 
 /// Returns the address of this host on its route to the server. No packet is sent.
 fn local_address(server: SocketAddr) -> std::io::Result<IpAddr> {
-    let socket = UdpSocket::bind(if server.is_ipv6() {
+    let unspecified = if server.is_ipv6() {
         "[::]:0"
     } else {
         "0.0.0.0:0"
-    })?;
+    };
+    let socket = UdpSocket::bind(unspecified)?;
     socket.connect(server)?;
     Ok(socket.local_addr()?.ip())
 }

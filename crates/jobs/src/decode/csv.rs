@@ -45,6 +45,7 @@ impl CsvOpener {
     ) -> Result<Self> {
         let all_columns = source.table_schema().file_schema().clone();
         let texts = as_texts(&all_columns);
+
         let text_source = |has_header| {
             CsvSource::new(texts.clone()).with_csv_options(CsvOptions {
                 has_header: Some(has_header),
@@ -60,17 +61,21 @@ impl CsvOpener {
         let rows = text_source(source.has_header())
             .try_pushdown_projection(&ProjectionExprs::from_indices(columns, &texts))?
             .ok_or_else(|| internal_datafusion_err!("the columns of CSV cannot be selected"))?;
+
         let opener = |source: &dyn FileSource, rows| {
             source
                 .with_batch_size(rows)
                 .create_file_opener(store.clone(), config, task)
         };
+        let rows = opener(&*rows, batch_rows)?;
+        let header = if source.has_header() {
+            Some(opener(&text_source(false), 1)?)
+        } else {
+            None
+        };
         Ok(Self {
-            rows: opener(&*rows, batch_rows)?,
-            header: source
-                .has_header()
-                .then(|| opener(&text_source(false), 1))
-                .transpose()?,
+            rows,
+            header,
             schema: all_columns.project(columns)?.into(),
             all_columns,
         })
@@ -80,8 +85,10 @@ impl CsvOpener {
 impl FileOpener for CsvOpener {
     fn open(&self, file: PartitionedFile) -> Result<FileOpenFuture> {
         let is_first_part = file.range.as_ref().is_none_or(|range| range.start == 0);
-        let header = self.header.as_ref().filter(|_| is_first_part);
-        let header = header.map(|opener| opener.open(file.clone())).transpose()?;
+        let header = match &self.header {
+            Some(opener) if is_first_part => Some(opener.open(file.clone())?),
+            _ => None,
+        };
         let path = file.path().to_string();
         let rows = self.rows.open(file)?;
         let all_columns = self.all_columns.clone();
@@ -117,24 +124,23 @@ pub struct CsvRecordDecoder {
 impl CsvRecordDecoder {
     /// Creates a decoder for the columns with these indexes. It uses the options of `source`.
     pub fn new(source: &CsvSource, columns: &[usize], batch_rows: usize) -> Result<Self> {
-        let format = Format::default()
+        let mut format = Format::default()
             .with_delimiter(source.delimiter())
-            .with_quote(source.quote());
-        let format = format.with_truncated_rows(source.truncate_rows());
-        let format = source
-            .escape()
-            .into_iter()
-            .fold(format, Format::with_escape);
-        let format = source
-            .comment()
-            .into_iter()
-            .fold(format, Format::with_comment);
+            .with_quote(source.quote())
+            .with_truncated_rows(source.truncate_rows());
+        if let Some(escape) = source.escape() {
+            format = format.with_escape(escape);
+        }
+        if let Some(comment) = source.comment() {
+            format = format.with_comment(comment);
+        }
+        if let Some(terminator) = source.terminator() {
+            format = format.with_terminator(terminator);
+        }
+
         let all_columns = source.table_schema().file_schema();
         Ok(Self {
-            format: source
-                .terminator()
-                .into_iter()
-                .fold(format, Format::with_terminator),
+            format,
             plain_quoting: source
                 .escape()
                 .is_none()
@@ -165,8 +171,8 @@ impl CsvRecordDecoder {
             lines.push(self.terminator);
         }
 
-        let builder = ReaderBuilder::new(self.texts.clone()).with_format(self.format.clone());
-        let reader = builder
+        let reader = ReaderBuilder::new(self.texts.clone())
+            .with_format(self.format.clone())
             .with_projection(self.columns.clone())
             .with_batch_size(rows)
             .build_buffered(&lines[..])?;
@@ -178,22 +184,26 @@ fn as_texts(columns: &Schema) -> SchemaRef {
     let texts = columns
         .fields()
         .iter()
-        .map(|it| Field::new(it.name(), DataType::Utf8, true));
+        .map(|column| Field::new(column.name(), DataType::Utf8, true));
     Arc::new(Schema::new(texts.collect::<Vec<_>>()))
 }
 
 /// Whether CSV ends within a quoted field. A quote in the middle of another field is an ordinary character.
 fn is_quote_open(csv: &[u8], delimiter: u8, quote: u8) -> bool {
     let mut last_closing = None;
-    memchr::memchr_iter(quote, csv).fold(false, |is_open, position| {
+    let mut is_open = false;
+    for position in memchr::memchr_iter(quote, csv) {
         if is_open {
             last_closing = Some(position);
-            return false;
+            is_open = false;
+        } else {
+            let previous = position.checked_sub(1);
+            let starts_field =
+                previous.is_none_or(|previous| [delimiter, b'\n'].contains(&csv[previous]));
+            is_open = starts_field || previous == last_closing;
         }
-        let previous = position.checked_sub(1);
-        previous.is_none_or(|previous| [delimiter, b'\n'].contains(&csv[previous]))
-            || previous == last_closing
-    })
+    }
+    is_open
 }
 
 /// Rejects a file whose header has a column of the table at another position. Fields are matched by their position, so
@@ -210,8 +220,9 @@ fn check_header(header: &RecordBatch, table: &Schema, path: &str) -> Result<()> 
     let names: Vec<_> = header
         .columns()
         .iter()
-        .map(|it| first(it).unwrap_or_default())
+        .map(|column| first(column).unwrap_or_default())
         .collect();
+
     for (position, (column, name)) in (1..).zip(table.fields().iter().zip(&names)) {
         let is_column = |name: &String| name.trim().eq_ignore_ascii_case(column.name().trim());
         if !is_column(name) && names.iter().any(is_column) {
@@ -227,9 +238,12 @@ fn check_header(header: &RecordBatch, table: &Schema, path: &str) -> Result<()> 
 }
 
 fn convert(texts: &RecordBatch, schema: &SchemaRef) -> Result<RecordBatch> {
-    let columns = texts.columns().iter().zip(schema.fields());
-    let columns = columns.map(|(texts, column)| convert_column(texts, column));
-    let columns = columns.collect::<Result<_>>()?;
+    let columns = texts
+        .columns()
+        .iter()
+        .zip(schema.fields())
+        .map(|(texts, column)| convert_column(texts, column))
+        .collect::<Result<_>>()?;
     // A batch of `count(*)` has no columns.
     let options = RecordBatchOptions::new().with_row_count(Some(texts.num_rows()));
     Ok(RecordBatch::try_new_with_options(
@@ -250,7 +264,7 @@ fn convert_column(texts: &ArrayRef, column: &Field) -> Result<ArrayRef> {
             ..CastOptions::default()
         };
         cast_with_options(texts, column.data_type(), &strict)
-            .map_err(|it| type_mismatch(column, it))
+            .map_err(|error| type_mismatch(column, error))
     };
 
     match *column.data_type() {
@@ -271,10 +285,12 @@ fn convert_column(texts: &ArrayRef, column: &Field) -> Result<ArrayRef> {
                     to_lossless(text, column)?
                 };
                 parse_decimal::<Decimal128Type>(&text, precision, scale)
-                    .map_err(|it| type_mismatch(column, it))
+                    .map_err(|error| type_mismatch(column, error))
             };
-            let numbers = texts.iter().map(|text| text.map(parse).transpose());
-            let numbers = numbers.collect::<Result<Decimal128Array>>()?;
+            let numbers = texts
+                .iter()
+                .map(|text| text.map(parse).transpose())
+                .collect::<Result<Decimal128Array>>()?;
             Ok(Arc::new(
                 numbers.with_precision_and_scale(precision, scale)?,
             ))

@@ -63,16 +63,17 @@ impl JsonColumns {
         self.decode_rows(&rows, count)
     }
 
-    /// Decodes the lines of a built-in table with Arrow's faster reader alone. docs/reference/monitoring.md fixes the types
-    /// of their fields.
+    /// Decodes the lines of a built-in table with Arrow's faster reader alone. docs/reference/monitoring.md fixes the
+    /// types of their fields.
     pub fn decode_samples<'a>(
         &self,
         lines: impl ExactSizeIterator<Item = &'a [u8]>,
     ) -> Result<Vec<RecordBatch>> {
         let lines: Vec<_> = lines.collect();
         let batches = self.decode_rows(&lines.concat(), lines.len())?;
-        let columns = batches.iter().flat_map(RecordBatch::columns);
-        let mut times = columns
+        let mut times = batches
+            .iter()
+            .flat_map(RecordBatch::columns)
             .filter_map(AsArray::as_primitive_opt::<TimestampMillisecondType>)
             .flatten()
             .flatten();
@@ -139,11 +140,12 @@ impl FileOpener for JsonOpener {
             let chunks = opener
                 .compression
                 .convert_stream(chunks.err_into().boxed())?;
+
             let mut reader = JsonReader::new(opener.columns)?;
             let chunks = chunks.map_ok(Some).chain(stream::iter([Ok(None)]));
             let batches = chunks.map(move |chunk| reader.read(chunk?));
             Ok(batches
-                .map_ok(|it| stream::iter(it).map(Ok::<_, DataFusionError>))
+                .map_ok(|batches| stream::iter(batches).map(Ok::<_, DataFusionError>))
                 .try_flatten()
                 .boxed())
         }))
@@ -162,8 +164,7 @@ struct JsonReader {
 
 impl JsonReader {
     fn new(columns: JsonColumns) -> Result<Self> {
-        let builder = ReaderBuilder::new(columns.schema.clone());
-        let decoder = builder
+        let decoder = ReaderBuilder::new(columns.schema.clone())
             .with_batch_size(columns.batch_rows)
             .build_decoder()?;
         Ok(Self {
@@ -198,15 +199,15 @@ impl JsonReader {
             None => self.input.len(),
         };
         let lines = &self.input[..end];
-
         let mut rest = lines
             .strip_prefix(BYTE_ORDER_MARK)
             .unwrap_or(lines)
             .trim_ascii_start();
         while !rest.is_empty() {
-            let parsed = match rest.starts_with(b"[") {
-                true => first_value::<Vec<JsonObject<'_>>>(rest),
-                false => first_value(rest).map(|(object, rest)| (vec![object], rest)),
+            let parsed = if rest.starts_with(b"[") {
+                first_value::<Vec<JsonObject<'_>>>(rest)
+            } else {
+                first_value(rest).map(|(object, rest)| (vec![object], rest))
             };
             let (objects, after) = match parsed {
                 Err(error) if error.is_eof() && chunk.is_some() => break,
@@ -221,6 +222,7 @@ impl JsonReader {
         let parsed_bytes = end - rest.len();
         self.input.drain(..parsed_bytes);
         self.incomplete_bytes = self.input.len();
+
         let mut rows = rows.as_slice();
         loop {
             // The decoder stops consuming input when its batch is full.
@@ -257,7 +259,9 @@ fn write_object(
 ) -> Result<()> {
     out.push(b'{');
     for (index, column) in selected.iter().enumerate() {
-        out.extend((index > 0).then_some(b','));
+        if index > 0 {
+            out.push(b',');
+        }
         write_string(out, column.name())?;
         out.push(b':');
         let json = field_of(object, column.name(), all_columns)?.map_or("null", RawValue::get);
@@ -307,7 +311,9 @@ fn write_value(out: &mut Vec<u8>, json: &str, column: &Field) -> Result<()> {
             let values: Vec<&RawValue> = serde_json::from_str(json).map_err(invalid)?;
             out.push(b'[');
             for (index, value) in values.iter().enumerate() {
-                out.extend((index > 0).then_some(b','));
+                if index > 0 {
+                    out.push(b',');
+                }
                 write_value(out, value.get(), &item)?;
             }
             out.push(b']');
@@ -352,7 +358,7 @@ mod tests {
             let mut numbers = Vec::<f64>::new();
             for chunk in file
                 .chunks(chunk_bytes)
-                .map(|it| Some(Bytes::from(it)))
+                .map(|chunk| Some(Bytes::from(chunk)))
                 .chain([None])
             {
                 for batch in reader.read(chunk).expect("valid") {

@@ -51,8 +51,8 @@ pub fn split_compression(name: &str) -> (&str, Option<&'static str>) {
         .unwrap_or((name, None))
 }
 
-/// Replaces the readers of CSV and JSON in a plan that is ready to be executed. If `invalid` is given, it gets the invalid
-/// records of the log, which otherwise fail the plan.
+/// Replaces the readers of CSV and JSON in a plan that is ready to be executed. If `invalid` is given, it gets the
+/// invalid records of the log, which otherwise fail the plan.
 pub fn with_exact_scans(
     plan: Arc<dyn ExecutionPlan>,
     invalid: Option<&Arc<InvalidRecords>>,
@@ -70,7 +70,7 @@ pub fn with_exact_scans(
             .iter()
             .flat_map(|group| group.iter())
             .next();
-        if let Some(kind) = file.and_then(|it| split_compression(it.path().as_ref()).1)
+        if let Some(kind) = file.and_then(|file| split_compression(file.path().as_ref()).1)
             && !config.file_compression_type.is_compressed()
             && !is_log(&config)
         {
@@ -126,6 +126,7 @@ impl FileSource for CustomDecoderSource {
             schema: selected,
             batch_rows: rows,
         };
+
         let is_log = is_log(config);
         let invalid = self.invalid.clone();
         let opener: Arc<dyn FileOpener> = match self.inner.downcast_ref::<CsvSource>() {

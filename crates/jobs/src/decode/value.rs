@@ -46,16 +46,13 @@ pub fn to_lossless<'a>(text: &'a str, column: &Field) -> Result<Cow<'a, str>> {
                 TimeUnit::Microsecond => 6,
                 TimeUnit::Nanosecond => 9,
             };
-            let fraction = text
-                .split_once('.')
-                .map_or("", |(_, fraction)| fraction)
-                .bytes();
-            unchanged(
-                fraction
-                    .take_while(u8::is_ascii_digit)
-                    .skip(digits_max)
-                    .all(|it| it == b'0'),
-            )
+            let fraction = text.split_once('.').map_or("", |(_, fraction)| fraction);
+            let fits = fraction
+                .bytes()
+                .take_while(u8::is_ascii_digit)
+                .skip(digits_max)
+                .all(|digit| digit == b'0');
+            unchanged(fits)
         }
         _ => unchanged(true),
     };
@@ -102,11 +99,9 @@ pub fn type_mismatch(column: &Field, reason: impl Display) -> DataFusionError {
 /// Returns a number without an exponent, or `None` if it needs more than `scale` digits after the point.
 fn fixed_point(text: &str, scale: usize) -> Option<Cow<'_, str>> {
     if text.bytes().any(|byte| matches!(byte, b'e' | b'E')) {
-        return Some(
-            fixed_point(&without_exponent(text)?, scale)?
-                .into_owned()
-                .into(),
-        );
+        let expanded = without_exponent(text)?;
+        let number = fixed_point(&expanded, scale)?.into_owned();
+        return Some(Cow::Owned(number));
     }
     let (integer, fraction) = text.split_once('.').unwrap_or((text, ""));
     let fits = fraction.bytes().skip(scale).all(|digit| digit == b'0');
@@ -117,21 +112,26 @@ fn fixed_point(text: &str, scale: usize) -> Option<Cow<'_, str>> {
 fn without_exponent(text: &str) -> Option<String> {
     let (mantissa, exponent) = text.split_once(['e', 'E'])?;
     let exponent: isize = exponent.parse().ok()?;
-    let (sign, mantissa) = mantissa.split_at(usize::from(mantissa.starts_with(['-', '+'])));
+    let sign_bytes = if mantissa.starts_with(['-', '+']) {
+        1
+    } else {
+        0
+    };
+    let (sign, mantissa) = mantissa.split_at(sign_bytes);
     let (integer, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
     let digits = [integer, fraction].concat();
     let is_number = !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit());
-    (is_number && exponent.unsigned_abs() <= EXPONENT_MAX).then_some(())?;
+    if !is_number || exponent.unsigned_abs() > EXPONENT_MAX {
+        return None;
+    }
 
     let zeros = "0".repeat(exponent.unsigned_abs());
     let padded = format!("{zeros}{digits}{zeros}");
-    let (integer, fraction) =
-        padded.split_at((zeros.len() + integer.len()).checked_add_signed(exponent)?);
+    let point = (zeros.len() + integer.len()).checked_add_signed(exponent)?;
+    let (integer, fraction) = padded.split_at(point);
     let integer = integer.trim_start_matches('0');
-    Some(format!(
-        "{sign}{}.{fraction}",
-        if integer.is_empty() { "0" } else { integer }
-    ))
+    let integer = if integer.is_empty() { "0" } else { integer };
+    Some(format!("{sign}{integer}.{fraction}"))
 }
 
 /// Whether a floating-point type can hold a number. A fraction such as 0.1 is rounded to the nearest value, as in every
@@ -144,7 +144,7 @@ fn fits_float<F: FromStr + Display + Into<f64> + Copy>(text: &str) -> bool {
     if !digits.bytes().all(|byte| byte.is_ascii_digit()) {
         let mantissa = text.split(['e', 'E']).next().unwrap_or_default();
         let number = number.into();
-        let is_nonzero = |it: char| ('1'..='9').contains(&it);
+        let is_nonzero = |digit: char| ('1'..='9').contains(&digit);
         // Overflow gives an infinity, and underflow gives zero.
         return (number.is_finite() && number != 0.0) || !mantissa.contains(is_nonzero);
     }

@@ -22,6 +22,7 @@ use datafusion::datasource::listing_table_factory::ListingTableFactory;
 use datafusion::logical_expr::CreateExternalTable;
 use serde::{Deserialize, Serialize};
 
+use super::limits::NESTED_TYPES_MAX;
 use super::session::Session;
 use super::{dialect, inference};
 use crate::decode::split_compression;
@@ -47,25 +48,16 @@ struct TableDefinition {
 
 impl TableDefinition {
     fn schema(&self) -> Result<Schema> {
-        let field = |(name, kind): &(String, String)| {
+        let mut fields = Vec::new();
+        for (name, kind) in &self.columns {
             // The type parser is recursive, and another account may have written the definition.
-            let track_depth = |depth: &mut usize, c| {
-                *depth = (*depth + usize::from(c == '(')).saturating_sub((c == ')').into());
-                Some(*depth)
-            };
-            let is_shallow = kind
-                .chars()
-                .scan(0, track_depth)
-                .all(|it| it <= super::limits::NESTED_TYPES_MAX);
-            anyhow::ensure!(
-                is_shallow,
+            ensure!(
+                nesting_depth(kind) <= NESTED_TYPES_MAX,
                 "the type of the column {name} is nested too deeply"
             );
-            Ok(Field::new(name, kind.parse::<DataType>()?, true))
-        };
-        Ok(Schema::new(
-            self.columns.iter().map(field).collect::<Result<Vec<_>>>()?,
-        ))
+            fields.push(Field::new(name, kind.parse::<DataType>()?, true));
+        }
+        Ok(Schema::new(fields))
     }
 
     fn pattern(&self) -> Option<Result<Pattern>> {
@@ -74,13 +66,26 @@ impl TableDefinition {
     }
 }
 
+/// Returns the greatest depth of the parentheses in the name of a type.
+fn nesting_depth(type_name: &str) -> usize {
+    let mut depth = 0_usize;
+    let mut deepest = 0;
+    for character in type_name.chars() {
+        match character {
+            '(' => depth += 1,
+            ')' => depth = depth.saturating_sub(1),
+            _ => {}
+        }
+        deepest = depth.max(deepest);
+    }
+    deepest
+}
+
 /// Parses `topics` as a topic pattern. A trailing slash matches the topic and all topics below it.
 pub fn pattern_of(topics: &str) -> Result<Pattern> {
     let is_prefix = topics.is_empty() || topics.ends_with('/');
-    Ok(Pattern::new(&format!(
-        "{topics}{}",
-        if is_prefix { "#" } else { "" }
-    ))?)
+    let wildcard = if is_prefix { "#" } else { "" };
+    Ok(Pattern::new(&format!("{topics}{wildcard}"))?)
 }
 
 fn columns_of(schema: &Schema) -> Vec<(String, String)> {
@@ -102,15 +107,17 @@ impl Session {
         if let Some(table) = builtin::table(name, &self.snapshot).await? {
             return Ok(Arc::new(table));
         }
+
         let definition = match OutputTarget::from_location(split_compression(name).0) {
             OutputTarget::File(location) => {
                 // The default is Parquet, because a path without an extension is most likely an exported directory.
                 let is_text = location.ends_with(".tsv") || location.ends_with(".txt");
-                let format = RowFormat::from_extension(&location).unwrap_or(if is_text {
+                let default_format = if is_text {
                     RowFormat::Csv
                 } else {
                     RowFormat::Parquet
-                });
+                };
+                let format = RowFormat::from_extension(&location).unwrap_or(default_format);
                 let format = format!("{format:?}").to_uppercase();
                 TableDefinition {
                     location: name.to_owned(),
@@ -179,47 +186,17 @@ impl Session {
     async fn provider(&self, definition: &TableDefinition) -> Result<Arc<dyn TableProvider>> {
         let schema = definition.schema()?;
         let Some(pattern) = definition.pattern() else {
-            let location = self.locate(&definition.location)?;
-            let name = TableReference::bare("files");
-            let schema = Arc::new(DFSchema::try_from(schema)?);
-            let mut command =
-                CreateExternalTable::builder(name, location.clone(), &definition.format, schema)
-                    .build();
-            command
-                .table_partition_cols
-                .clone_from(&definition.partitioned_by);
-            command.options.extend(definition.options.clone());
-
-            let context = &self.context;
-            let format = definition.format.as_str();
-            dialect::complete_options(context, &location, format, &mut command.options).await?;
-            let sample_rows = (format == "CSV" && definition.columns.is_empty())
-                .then(|| inference::take_sample_rows(&mut command.options))
-                .transpose()?;
-            let table = ListingTableFactory::new()
-                .create(&context.state(), &command)
-                .await?;
-            ensure!(
-                !table.schema().fields().is_empty(),
-                "{} has no files",
-                definition.location
-            );
-            return match (table.downcast_ref::<ListingTable>(), sample_rows) {
-                (Some(table), Some(rows)) => {
-                    inference::with_csv_columns(context, table, rows).await
-                }
-                (Some(table), None) if format == "JSON" && definition.columns.is_empty() => {
-                    inference::with_json_columns(table)
-                }
-                _ => Ok(table),
-            };
+            return self.file_provider(definition, schema).await;
         };
 
         let mut given = definition.options.clone();
-        let skips_invalid = given
-            .remove("format.skip_invalid")
-            .map_or(Ok(false), |it| it.to_lowercase().parse());
-        let skips_invalid = skips_invalid.context("format.skip_invalid must be true or false")?;
+        let skips_invalid = match given.remove("format.skip_invalid") {
+            Some(text) => text
+                .to_lowercase()
+                .parse::<bool>()
+                .context("format.skip_invalid must be true or false")?,
+            None => false,
+        };
         let encoding = match definition.format.as_str() {
             "JSON" if given.is_empty() => PayloadFormat::Json,
             "CSV" => {
@@ -238,25 +215,65 @@ impl Session {
             ),
         };
 
-        let patterns = vec![pattern?];
-        let schema = schema.into();
-        let snapshot = self.snapshot.clone();
         Ok(Arc::new(TopicTable {
-            patterns,
+            patterns: vec![pattern?],
             encoding,
-            schema,
-            snapshot,
+            schema: schema.into(),
+            snapshot: self.snapshot.clone(),
             only_new: false,
             skips_invalid,
         }))
+    }
+
+    /// Returns a table over files. If `schema` has no columns, they are inferred.
+    async fn file_provider(
+        &self,
+        definition: &TableDefinition,
+        schema: Schema,
+    ) -> Result<Arc<dyn TableProvider>> {
+        let location = self.locate(&definition.location)?;
+        let name = TableReference::bare("files");
+        let schema = Arc::new(DFSchema::try_from(schema)?);
+        let mut command =
+            CreateExternalTable::builder(name, location.clone(), &definition.format, schema)
+                .build();
+        command
+            .table_partition_cols
+            .clone_from(&definition.partitioned_by);
+        command.options.extend(definition.options.clone());
+
+        let context = &self.context;
+        let format = definition.format.as_str();
+        dialect::complete_options(context, &location, format, &mut command.options).await?;
+        let sample_rows = if format == "CSV" && definition.columns.is_empty() {
+            Some(inference::take_sample_rows(&mut command.options)?)
+        } else {
+            None
+        };
+
+        let table = ListingTableFactory::new()
+            .create(&context.state(), &command)
+            .await?;
+        ensure!(
+            !table.schema().fields().is_empty(),
+            "{} has no files",
+            definition.location
+        );
+        match (table.downcast_ref::<ListingTable>(), sample_rows) {
+            (Some(table), Some(rows)) => inference::with_csv_columns(context, table, rows).await,
+            (Some(table), None) if format == "JSON" && definition.columns.is_empty() => {
+                inference::with_json_columns(table)
+            }
+            _ => Ok(table),
+        }
     }
 
     /// Executes `CREATE EXTERNAL TABLE`. It is idempotent, because a job may be retried.
     pub(super) async fn create_table(&self, command: &CreateExternalTable) -> Result<()> {
         let name = command.name.to_string();
         check_name(&name).map_err(|rule| anyhow!(rule))?;
-        let is_taken =
-            ["new", "last"].contains(&&*name) || builtin::names().any(|(it, _)| it == name);
+        let is_taken = ["new", "last"].contains(&&*name)
+            || builtin::names().any(|(builtin_name, _)| builtin_name == name);
         ensure!(!is_taken, "the name {name} is reserved");
 
         let [location] = &command.locations[..] else {
@@ -282,9 +299,8 @@ impl Session {
             partitioned_by: command.table_partition_cols.clone(),
             options: command.options.clone().into_iter().collect(),
         };
-        if let Some(pattern) = definition
-            .pattern()
-            .filter(|_| definition.columns.is_empty())
+        if definition.columns.is_empty()
+            && let Some(pattern) = definition.pattern()
         {
             ensure!(
                 definition.format == "JSON",
@@ -327,21 +343,17 @@ impl Session {
     async fn sample_objects(&self, pattern: Pattern) -> Result<Vec<serde_json::Value>> {
         let mut objects = Vec::new();
         for (id, offsets) in self.snapshot.offsets(&pattern, false).await? {
-            let offset = Offset(offsets.start);
-            let partition = Some(id);
-            let pattern = pattern.clone();
-            let max = SAMPLE_RECORDS;
             let request = FetchRequest {
-                pattern,
-                offset,
-                partition,
-                max,
+                pattern: pattern.clone(),
+                offset: Offset(offsets.start),
+                partition: Some(id),
+                max: SAMPLE_RECORDS,
                 wait_ms: 0,
             };
             let records = self.snapshot.pool.fetch(&request).await?.messages;
             let values = records
                 .iter()
-                .filter_map(|it| serde_json::from_slice(&it.payload).ok());
+                .filter_map(|record| serde_json::from_slice(&record.payload).ok());
             objects.extend(values.filter(serde_json::Value::is_object));
         }
         Ok(objects)
@@ -353,9 +365,8 @@ impl Session {
             !objects.is_empty(),
             "{pattern} has no JSON objects yet: name the columns"
         );
-        Ok(columns_of(&infer_json_schema_from_iterator(
-            objects.into_iter().map(Ok),
-        )?))
+        let schema = infer_json_schema_from_iterator(objects.into_iter().map(Ok))?;
+        Ok(columns_of(&schema))
     }
 
     /// Executes `DROP TABLE`. The records and files of the table stay.
@@ -374,14 +385,10 @@ impl Session {
     /// Returns the result of `SHOW TABLES`.
     pub(super) async fn list_tables(&self) -> Result<RecordBatch> {
         let mut rows: Vec<_> = builtin::names()
-            .map(|(name, it)| [name, "built in".into(), it])
+            .map(|(name, topics)| [name, "built in".into(), topics])
             .collect();
-        for record in self
-            .snapshot
-            .pool
-            .last(&Pattern::new(&format!("{TABLES}/+"))?)
-            .await?
-        {
+        let definitions = Pattern::new(&format!("{TABLES}/+"))?;
+        for record in self.snapshot.pool.last(&definitions).await? {
             if let Ok(TableDefinition {
                 location, format, ..
             }) = serde_json::from_slice(&record.payload)
@@ -396,9 +403,10 @@ impl Session {
                 rows.iter().map(|row| &row[index]),
             ))
         };
-        let names = ["name", "format", "location"].into_iter().enumerate();
-        Ok(RecordBatch::try_from_iter(
-            names.map(|(index, name)| (name, column(index))),
-        )?)
+        Ok(RecordBatch::try_from_iter([
+            ("name", column(0)),
+            ("format", column(1)),
+            ("location", column(2)),
+        ])?)
     }
 }

@@ -1,5 +1,5 @@
-//! The local file system, limited to one directory. A glob or a listing can reach a symbolic link that leads out of it, so
-//! each file is checked when it is opened or written.
+//! The local file system, limited to one directory. A glob or a listing can reach a symbolic link that leads out of it,
+//! so each file is checked when it is opened or written.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -86,7 +86,9 @@ impl ObjectStore for ConfinedFiles {
     ) -> BoxStream<'static, Result<Path>> {
         let this = self.clone();
         let checked = locations.map(move |location| {
-            location.and_then(|location| this.check(&location).map(|()| location))
+            let location = location?;
+            this.check(&location)?;
+            Ok::<_, Error>(location)
         });
         self.files.delete_stream(checked.boxed())
     }

@@ -59,6 +59,7 @@ pub async fn complete_options(
     if options.contains_key(key) {
         return Ok(());
     }
+
     let compression: FileCompressionType = options
         .get("format.compression")
         .map_or("", String::as_str)
@@ -84,7 +85,9 @@ pub async fn complete_options(
             .starts_with(b"[")
             .then(|| "false".to_owned()),
     };
-    options.extend(value.map(|value| (key.to_owned(), value)));
+    if let Some(value) = value {
+        options.insert(key.to_owned(), value);
+    }
     Ok(())
 }
 
@@ -95,7 +98,7 @@ fn check_same_compression(files: &[ObjectMeta]) -> Result<()> {
         RowFormat::from_extension(name).map(|_| (&file.location, kind))
     });
     if let Some((first, kind)) = kinds.next()
-        && let Some((other, _)) = kinds.find(|it| it.1 != kind)
+        && let Some((other, _)) = kinds.find(|(_, other_kind)| *other_kind != kind)
     {
         bail!(
             "{first} and {other} differ in their compression: put each kind into a directory of its own"
@@ -114,9 +117,9 @@ fn detect_delimiter(sample: &[u8]) -> Option<u8> {
     let detected = Sniffer::new()
         .sniff_bytes(sample)
         .ok()
-        .map(|it| it.dialect.delimiter);
+        .map(|metadata| metadata.dialect.delimiter);
     candidates
         .clone()
-        .find(|it| Some(*it) == detected)
+        .find(|delimiter| Some(*delimiter) == detected)
         .or_else(|| candidates.next())
 }

@@ -38,16 +38,19 @@ pub async fn with_csv_columns(
     let texts = with_columns(table, names.iter().map(|name| (name, DataType::Utf8)))?;
     let scan = texts.scan(&context.state(), None, &[], Some(rows)).await?;
     let batches = datafusion::physical_plan::collect(scan, context.task_ctx()).await?;
+
     let mut writer = csv::WriterBuilder::new()
         .with_header(false)
         .build(Vec::new());
-    batches.iter().try_for_each(|batch| writer.write(batch))?;
+    for batch in &batches {
+        writer.write(batch)?;
+    }
 
     let (sample, _) = Format::default().infer_schema(&writer.into_inner()[..], None)?;
     let kinds = (0..names.len()).map(|index| {
         let mut texts = batches
             .iter()
-            .flat_map(|it| it.column(index).as_string::<i32>())
+            .flat_map(|batch| batch.column(index).as_string::<i32>())
             .flatten();
         match sample.fields().get(index).map(|field| field.data_type()) {
             Some(kind) if !(kind.is_numeric() && texts.any(has_leading_zero)) => kind.clone(),
@@ -73,11 +76,8 @@ fn with_columns<'a>(
     columns: impl Iterator<Item = (&'a String, DataType)>,
 ) -> Result<Arc<dyn TableProvider>> {
     let fields = columns.map(|(name, kind)| {
-        Field::new(
-            name,
-            if kind.is_null() { DataType::Utf8 } else { kind },
-            true,
-        )
+        let kind = if kind.is_null() { DataType::Utf8 } else { kind };
+        Field::new(name, kind, true)
     });
     let config = ListingTableConfig::new_with_multi_paths(table.table_paths().clone())
         .with_listing_options(table.options().clone())
@@ -85,8 +85,8 @@ fn with_columns<'a>(
     Ok(Arc::new(ListingTable::try_new(config)?))
 }
 
-/// Returns a distinct name for each field of the first file's header. As in DuckDB, spaces around a name are dropped, an
-/// empty name becomes `column0` at the first position, and a second `a` becomes `a_1`.
+/// Returns a distinct name for each field of the first file's header. As in DuckDB, spaces around a name are dropped,
+/// an empty name becomes `column0` at the first position, and a second `a` becomes `a_1`.
 async fn column_names(context: &SessionContext, table: &ListingTable) -> Result<Vec<String>> {
     let state = context.state();
     let url = &table.table_paths()[0];
@@ -104,6 +104,7 @@ async fn column_names(context: &SessionContext, table: &ListingTable) -> Result<
         .try_next()
         .await?
         .with_context(|| format!("{url} has no files"))?;
+
     let bytes = store
         .get(&file.location)
         .await?
@@ -151,7 +152,7 @@ pub fn check_declared(declared: &Schema, stored: &Schema) -> Result<()> {
         } else if let Some(field) = stored
             .fields()
             .iter()
-            .find(|it| it.name().eq_ignore_ascii_case(name))
+            .find(|field| field.name().eq_ignore_ascii_case(name))
         {
             bail!(
                 "the column {name} is \"{}\" in the files: write it with these quotes",

@@ -58,17 +58,19 @@ pub fn check_text(sql: &str) -> Result<()> {
 fn count_nested_types(tokens: &[Token]) -> usize {
     let tokens: Vec<_> = tokens
         .iter()
-        .filter(|it| !matches!(it, Token::Whitespace(_)))
+        .filter(|token| !matches!(token, Token::Whitespace(_)))
         .collect();
 
     // Functions such as `arrow_cast` parse a type from a string.
     let parses_strings = tokens.iter().any(
-        |it| matches!(it, Token::Word(word) if word.value.to_lowercase().starts_with("arrow_")),
+        |token| matches!(token, Token::Word(word) if word.value.to_lowercase().starts_with("arrow_")),
     );
     let levels = |pair: &[&Token]| match pair {
         [Token::RBracket, Token::LBracket] => 1,
-        [Token::Word(word), Token::Lt] => {
-            matches!(word.keyword, Keyword::ARRAY | Keyword::STRUCT).into()
+        [Token::Word(word), Token::Lt]
+            if matches!(word.keyword, Keyword::ARRAY | Keyword::STRUCT) =>
+        {
+            1
         }
         [_, token] if parses_strings && !matches!(token, Token::LParen) => {
             token.to_string().matches('(').count()
@@ -128,9 +130,10 @@ struct StatementSize {
 impl StatementSize {
     fn check(&self) -> ControlFlow<()> {
         let is_too_large = self.relations > RELATIONS_MAX || self.expanded > EXPANDED_RELATIONS_MAX;
-        match self.depth > DEPTH_MAX || is_too_large {
-            true => ControlFlow::Break(()),
-            false => ControlFlow::Continue(()),
+        if self.depth > DEPTH_MAX || is_too_large {
+            ControlFlow::Break(())
+        } else {
+            ControlFlow::Continue(())
         }
     }
 }

@@ -112,7 +112,7 @@ impl Engine {
         system.refresh_memory();
         let bytes = system
             .cgroup_limits()
-            .map_or(system.total_memory(), |it| it.total_memory);
+            .map_or(system.total_memory(), |limits| limits.total_memory);
         let memory = Arc::new(GreedyMemoryPool::new(bytes as usize / 2));
         Self {
             journal: JobJournal { pool },
@@ -167,12 +167,11 @@ impl Engine {
 
         let snapshot = LogSnapshot::new(pool.clone(), input.window.clone(), input.progress.clone());
         let snapshot = Arc::new(snapshot);
-        let dir = input.dir.to_owned();
         Ok(Session {
             context,
             snapshot,
             engine: self.clone(),
-            dir,
+            dir: input.dir.to_owned(),
             invalid: input.invalid.clone(),
         })
     }
@@ -192,13 +191,12 @@ impl Engine {
         // Workers are not used after a COPY. A worker failure retries all statements, and a COPY is not idempotent.
         let has_copied = preceding
             .iter()
-            .any(|it| matches!(it, Statement::CopyTo(_)));
+            .any(|statement| matches!(statement, Statement::CopyTo(_)));
         for statement in preceding {
-            collect(
-                self.run(input, query, statement, ExecutionTarget::Local)
-                    .await?,
-            )
-            .await?;
+            let rows = self
+                .run(input, query, statement, ExecutionTarget::Local)
+                .await?;
+            collect(rows).await?;
         }
 
         // A job that builds on its previous result (`last`) has little to do in each run. Workers would only delay it.
@@ -221,17 +219,16 @@ impl Engine {
             }
             rows => rows?,
         };
-
         if !query.verify {
             return Ok(rows);
         }
+
         let schema = rows.schema();
         let first = collect(rows).await?;
-        let second = collect(
-            self.run(input, query, statement, ExecutionTarget::Serial)
-                .await?,
-        )
-        .await?;
+        let serial_rows = self
+            .run(input, query, statement, ExecutionTarget::Serial)
+            .await?;
+        let second = collect(serial_rows).await?;
         verify::compare(&first, &second)?;
         Ok(Box::pin(MemoryStream::try_new(first, schema, None)?))
     }
@@ -277,10 +274,8 @@ impl Engine {
             }
             SubmitPlan::Physical(plan) => plan,
         };
-        Ok(execute_stream(
-            with_exact_scans(plan, session.invalid.as_ref())?,
-            session.context.task_ctx(),
-        )?)
+        let plan = with_exact_scans(plan, session.invalid.as_ref())?;
+        Ok(execute_stream(plan, session.context.task_ctx())?)
     }
 }
 
@@ -289,8 +284,8 @@ impl Engine {
 fn now_udf(ms: u64) -> ScalarUDF {
     let zone: Option<Arc<str>> = Some("+00:00".into());
     let kind = DataType::Timestamp(TimeUnit::Nanosecond, zone.clone());
-    let now =
-        ScalarValue::TimestampNanosecond(i64::try_from(ms.saturating_mul(1_000_000)).ok(), zone);
+    let now_ns = i64::try_from(ms.saturating_mul(1_000_000)).ok();
+    let now = ScalarValue::TimestampNanosecond(now_ns, zone);
     let implementation =
         Arc::new(move |_: &[ColumnarValue]| Ok(ColumnarValue::Scalar(now.clone())));
     create_udf(

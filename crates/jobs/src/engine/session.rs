@@ -34,14 +34,20 @@ pub struct Session {
 pub fn parse(sql: &str) -> Result<(Vec<Statement>, Statement)> {
     limits::check_text(sql)?;
     let mut statements = Vec::from(DFParser::parse_sql(sql)?);
-    statements.iter().try_for_each(limits::check_statement)?;
+    for statement in &statements {
+        limits::check_statement(statement)?;
+    }
     let last = statements.pop().context("the query is empty")?;
     Ok((statements, last))
 }
 
 /// Whether a statement only reads.
 pub fn is_query(statement: &Statement) -> bool {
-    matches!(statement, Statement::Statement(it) if matches!(**it, ast::Statement::Query(_)))
+    matches!(statement, Statement::Statement(inner) if matches!(**inner, ast::Statement::Query(_)))
+}
+
+fn is_show_tables(statement: &Statement) -> bool {
+    matches!(statement, Statement::Statement(inner) if matches!(**inner, ast::Statement::ShowTables { .. }))
 }
 
 impl Session {
@@ -53,19 +59,17 @@ impl Session {
     /// Returns the plan of a statement. A statement that creates or drops a table is executed here, and gets a plan
     /// that returns no rows.
     pub async fn plan(&self, mut statement: Statement) -> Result<LogicalPlan> {
-        let mut names = Vec::new();
         let is_definition = self.prepare(&mut statement)?;
-        if matches!(&statement, Statement::Statement(it) if matches!(**it, ast::Statement::ShowTables { .. }))
-        {
-            return Ok(self
-                .context
-                .read_batch(self.list_tables().await?)?
-                .into_unoptimized_plan());
+        if is_show_tables(&statement) {
+            let tables = self.list_tables().await?;
+            return Ok(self.context.read_batch(tables)?.into_unoptimized_plan());
         }
 
-        if !is_definition {
-            names = self.context.state().resolve_table_references(&statement)?;
-        }
+        let names = if is_definition {
+            Vec::new()
+        } else {
+            self.context.state().resolve_table_references(&statement)?
+        };
         if let Statement::CopyTo(copy) = &statement {
             self.check_is_empty(&copy.target).await?;
         }
@@ -82,11 +86,12 @@ impl Session {
 
         let plan = self.context.state().statement_to_plan(statement).await?;
         match &plan {
-            LogicalPlan::Ddl(DdlStatement::CreateExternalTable(it)) => {
-                self.create_table(it).await?
+            LogicalPlan::Ddl(DdlStatement::CreateExternalTable(command)) => {
+                self.create_table(command).await?
             }
-            LogicalPlan::Ddl(DdlStatement::DropTable(it)) => {
-                self.drop_table(&it.name.to_string(), it.if_exists).await?;
+            LogicalPlan::Ddl(DdlStatement::DropTable(command)) => {
+                self.drop_table(&command.name.to_string(), command.if_exists)
+                    .await?;
             }
             _ => {
                 SQLOptions::new()
@@ -171,13 +176,11 @@ impl Session {
         let table = table
             .downcast_ref::<TopicTable>()
             .context("from must name a table over topics")?;
-        self.context.register_table(
-            "new",
-            Arc::new(TopicTable {
-                only_new: true,
-                ..table.clone()
-            }),
-        )?;
+        let new_records = TopicTable {
+            only_new: true,
+            ..table.clone()
+        };
+        self.context.register_table("new", Arc::new(new_records))?;
         Ok(())
     }
 
@@ -190,8 +193,8 @@ impl Session {
             Ok(self.context.state().statement_to_plan(statement).await?)
         };
         match plan.await {
-            Ok(LogicalPlan::Ddl(DdlStatement::CreateExternalTable(it))) => {
-                Ok(it.schema.inner().clone())
+            Ok(LogicalPlan::Ddl(DdlStatement::CreateExternalTable(command))) => {
+                Ok(command.schema.inner().clone())
             }
             _ => bail!("last must be a list of columns, as in \"store_id INT, n BIGINT\""),
         }

@@ -57,6 +57,7 @@ fn bucket_client(name: &str) -> object_store::Result<Arc<dyn ObjectStore>> {
     if let Some(cached) = buckets.get(name) {
         return Ok(cached.clone());
     }
+
     let builder = AmazonS3Builder::from_env().with_bucket_name(name);
     let endpoint = builder.get_config_value(&AmazonS3ConfigKey::Endpoint);
     let is_plain = endpoint.is_some_and(|endpoint| endpoint.starts_with("http://"));
@@ -82,9 +83,11 @@ impl FileAccess {
         let Self::All(allowed) = self else {
             return Ok(());
         };
+
         let path = resolve_path(&dir.join(location.strip_prefix("file://").unwrap_or(location)));
         let dir = resolve_path(dir);
-        let is_allowed = dir.parent().is_some() && path.starts_with(&dir)
+        let is_within_dir = dir.parent().is_some() && path.starts_with(&dir);
+        let is_allowed = is_within_dir
             || allowed
                 .lock()
                 .iter()
@@ -137,15 +140,18 @@ impl FileAccess {
 
 /// Returns a path without `..` and without symbolic links. Its last components need not exist.
 pub(super) fn resolve_path(path: &Path) -> PathBuf {
-    path.components()
-        .fold(PathBuf::from("/"), |mut resolved, part| {
-            match part {
-                Component::ParentDir => drop(resolved.pop()),
-                Component::Normal(name) => resolved.push(name),
-                _ => {}
+    let mut resolved = PathBuf::from("/");
+    for part in path.components() {
+        match part {
+            Component::ParentDir => {
+                resolved.pop();
             }
-            resolved.canonicalize().unwrap_or(resolved)
-        })
+            Component::Normal(name) => resolved.push(name),
+            _ => {}
+        }
+        resolved = resolved.canonicalize().unwrap_or(resolved);
+    }
+    resolved
 }
 
 #[cfg(test)]

@@ -33,7 +33,9 @@ pub fn compare(first: &[RecordBatch], second: &[RecordBatch]) -> Result<()> {
         let is_near = |(a, b): (&f64, &f64)| {
             a.total_cmp(b).is_eq() || (a - b).abs() <= TOLERANCE * a.abs().max(b.abs())
         };
-        let is_equal = one.0 == other.0 && one.1.iter().zip(&other.1).all(is_near);
+        let (texts, numbers) = one;
+        let (other_texts, other_numbers) = other;
+        let is_equal = texts == other_texts && numbers.iter().zip(other_numbers).all(is_near);
         ensure!(
             is_equal,
             "not verified: {one:?} at first, {other:?} in one process; {HINT}"
@@ -50,22 +52,24 @@ fn sorted_rows(batches: &[RecordBatch]) -> Result<Vec<Row>> {
         for column in batch.columns() {
             if column.data_type().is_floating() {
                 let numbers = cast(column, &DataType::Float64)?;
-                for (row, number) in rows.iter_mut().zip(numbers.as_primitive::<Float64Type>()) {
-                    row.1.push(number.unwrap_or(f64::NAN));
+                for ((_, row_numbers), number) in
+                    rows.iter_mut().zip(numbers.as_primitive::<Float64Type>())
+                {
+                    row_numbers.push(number.unwrap_or(f64::NAN));
                 }
             } else {
                 let values = ArrayFormatter::try_new(column, &options)?;
-                for (index, row) in rows.iter_mut().enumerate() {
-                    row.0.push(values.value(index).try_to_string()?);
+                for (index, (row_texts, _)) in rows.iter_mut().enumerate() {
+                    row_texts.push(values.value(index).try_to_string()?);
                 }
             }
         }
         sorted.extend(rows);
     }
 
-    sorted.sort_by(|a, b| {
-        let numbers = a.1.iter().zip(&b.1).map(|(a, b)| a.total_cmp(b));
-        numbers.fold(a.0.cmp(&b.0), std::cmp::Ordering::then)
+    sorted.sort_by(|(a_texts, a_numbers), (b_texts, b_numbers)| {
+        let orderings = a_numbers.iter().zip(b_numbers).map(|(a, b)| a.total_cmp(b));
+        orderings.fold(a_texts.cmp(b_texts), std::cmp::Ordering::then)
     });
     Ok(sorted)
 }
@@ -79,8 +83,8 @@ mod tests {
     use super::*;
 
     fn result(rows: &[(&str, f64)]) -> [RecordBatch; 1] {
-        let names: ArrayRef = Arc::new(StringArray::from_iter_values(rows.iter().map(|it| it.0)));
-        let sums: ArrayRef = Arc::new(Float64Array::from_iter_values(rows.iter().map(|it| it.1)));
+        let names: ArrayRef = Arc::new(StringArray::from_iter_values(rows.iter().map(|row| row.0)));
+        let sums: ArrayRef = Arc::new(Float64Array::from_iter_values(rows.iter().map(|row| row.1)));
         [RecordBatch::try_from_iter([("name", names), ("sum", sums)]).expect("a batch")]
     }
 

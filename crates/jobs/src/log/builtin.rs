@@ -1,4 +1,5 @@
-//! The tables that exist without being defined: metrics, events and alerts. docs/reference/monitoring.md describes their records.
+//! The tables that exist without being defined: metrics, events and alerts. docs/reference/monitoring.md describes
+//! their records.
 
 use std::sync::Arc;
 
@@ -16,24 +17,35 @@ use super::table::{PayloadFormat, TopicTable};
 /// The name of the SQL schema that holds the tables of metrics, as in `metrics.cpu`.
 pub const METRICS: &str = "metrics";
 
-/// The built-in tables that do not belong to one [`Metric`]. Each has a name, a topic pattern and its extra columns.
-const OTHER_TABLES: [(&str, &str, &str); 4] = [
-    ("metrics.all", "metrics/#", ""),
-    (
-        "metrics.filesystems",
-        "metrics/docker/+/disk/fs/+",
-        "mount type bytes limit_bytes fs_used_percent fs_inodes_percent fs_read_only",
-    ),
-    (
-        "events",
-        "events/docker/+/+",
-        "event image restarts exit_code oom_killed failed health last_output",
-    ),
-    (
-        "alerts",
-        "alerts/#",
-        "rule state severity text since consumer acknowledged_by",
-    ),
+/// A built-in table that does not belong to one [`Metric`].
+struct OtherTable {
+    name: &'static str,
+    pattern: &'static str,
+    /// The names of the columns that it has in addition to those of every built-in table, separated by spaces.
+    columns: &'static str,
+}
+
+const OTHER_TABLES: [OtherTable; 4] = [
+    OtherTable {
+        name: "metrics.all",
+        pattern: "metrics/#",
+        columns: "",
+    },
+    OtherTable {
+        name: "metrics.filesystems",
+        pattern: "metrics/docker/+/disk/fs/+",
+        columns: "mount type bytes limit_bytes fs_used_percent fs_inodes_percent fs_read_only",
+    },
+    OtherTable {
+        name: "events",
+        pattern: "events/docker/+/+",
+        columns: "event image restarts exit_code oom_killed failed health last_output",
+    },
+    OtherTable {
+        name: "alerts",
+        pattern: "alerts/#",
+        columns: "rule state severity text since consumer acknowledged_by",
+    },
 ];
 
 /// The names of the built-in columns that hold text. The others hold numbers or timestamps.
@@ -49,17 +61,17 @@ pub fn names() -> impl Iterator<Item = (String, String)> {
     let metrics = Metric::CONTAINER_METRICS
         .into_iter()
         .chain([Metric::Cost])
-        .map(Metric::name);
-    let metrics = metrics.map(|name| {
-        (
-            format!("{METRICS}.{name}"),
-            format!("metrics/docker/…/{name}"),
-        )
-    });
+        .map(Metric::name)
+        .map(|name| {
+            (
+                format!("{METRICS}.{name}"),
+                format!("metrics/docker/…/{name}"),
+            )
+        });
     let series = (format!("{METRICS}.series"), format!("{}#", series::PREFIX));
     metrics
         .chain([series])
-        .chain(OTHER_TABLES.map(|(name, topics, _)| (name.to_owned(), topics.to_owned())))
+        .chain(OTHER_TABLES.map(|table| (table.name.to_owned(), table.pattern.to_owned())))
 }
 
 /// Returns the built-in table with this name, if there is one. Users' own samples have tables too: for example,
@@ -75,12 +87,10 @@ pub async fn table(name: &str, snapshot: &Arc<LogSnapshot>) -> Result<Option<Top
             vec![host_pattern, container_pattern],
             fields_of(metric).map(column).collect(),
         )
-    } else if let Some((_, topics, columns)) =
-        OTHER_TABLES.iter().find(|(other, ..)| *other == name)
-    {
+    } else if let Some(table) = OTHER_TABLES.iter().find(|table| table.name == name) {
         (
-            vec![(*topics).to_owned()],
-            columns.split_whitespace().map(column).collect(),
+            vec![table.pattern.to_owned()],
+            table.columns.split_whitespace().map(column).collect(),
         )
     } else if let Some(level) = level {
         let pattern = format!("metrics/{level}/#");
@@ -91,13 +101,11 @@ pub async fn table(name: &str, snapshot: &Arc<LogSnapshot>) -> Result<Option<Top
             return Ok(None);
         }
 
-        (
-            vec![pattern],
-            newest
-                .iter()
-                .flat_map(|(topic, payload)| infer_columns(topic, payload))
-                .collect(),
-        )
+        let columns = newest
+            .iter()
+            .flat_map(|(topic, payload)| infer_columns(topic, payload))
+            .collect();
+        (vec![pattern], columns)
     } else {
         return Ok(None);
     };
@@ -115,7 +123,7 @@ pub async fn table(name: &str, snapshot: &Arc<LogSnapshot>) -> Result<Option<Top
     Ok(Some(TopicTable {
         patterns: patterns
             .iter()
-            .map(|it| Pattern::new(it))
+            .map(|pattern| Pattern::new(pattern))
             .collect::<Result<_, _>>()?,
         encoding: PayloadFormat::Samples,
         schema: Arc::new(Schema::new(columns)),

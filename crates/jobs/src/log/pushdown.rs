@@ -59,15 +59,18 @@ pub fn select_topics(
         }
     };
     let is_usable = |filter: &&Expr| {
-        !filter.is_volatile() && filter.column_refs().iter().all(|it| is_constant(&it.name))
+        !filter.is_volatile()
+            && filter
+                .column_refs()
+                .iter()
+                .all(|column| is_constant(&column.name))
     };
-    let Some(filter) = conjunction(
-        filters
-            .iter()
-            .filter(is_usable)
-            .cloned()
-            .map(unnormalize_col),
-    ) else {
+    let usable = filters
+        .iter()
+        .filter(is_usable)
+        .cloned()
+        .map(unnormalize_col);
+    let Some(filter) = conjunction(usable) else {
         return Ok(vec![true; candidates.len()]);
     };
 
@@ -78,7 +81,7 @@ pub fn select_topics(
             filter
                 .column_refs()
                 .iter()
-                .any(|it| it.name == *field.name())
+                .any(|column| column.name == *field.name())
         })
         .cloned()
         .collect();
@@ -134,16 +137,15 @@ pub fn narrow<'a>(
         if topic.split('/').count() != common.len() {
             return Ok(vec![pattern.clone()]);
         }
-        common
-            .iter_mut()
-            .zip(topic.split('/'))
-            .filter(|(common, level)| *common != level)
-            .for_each(|(common, _)| *common = "+");
+        for (common_level, level) in common.iter_mut().zip(topic.split('/')) {
+            if *common_level != level {
+                *common_level = "+";
+            }
+        }
     }
 
-    Ok(Vec::from_iter(
-        pattern.intersection(&Pattern::new(&common.join("/"))?),
-    ))
+    let common = Pattern::new(&common.join("/"))?;
+    Ok(Vec::from_iter(pattern.intersection(&common)))
 }
 
 /// Returns the Unix milliseconds that the query's filters on the column `time` allow.
@@ -151,8 +153,9 @@ pub fn time_range(filters: &[Expr]) -> RangeInclusive<u64> {
     let bounds = || filters.iter().filter_map(time_bound);
     let earliest = bounds().filter(|(op, _)| !matches!(op, Operator::Lt | Operator::LtEq));
     let latest = bounds().filter(|(op, _)| !matches!(op, Operator::Gt | Operator::GtEq));
-    earliest.map(|(_, ms)| ms).max().unwrap_or(0)
-        ..=latest.map(|(_, ms)| ms).min().unwrap_or(u64::MAX)
+    let earliest_ms = earliest.map(|(_, ms)| ms).max().unwrap_or(0);
+    let latest_ms = latest.map(|(_, ms)| ms).min().unwrap_or(u64::MAX);
+    earliest_ms..=latest_ms
 }
 
 /// Narrows the range of offsets of each partition, using the query's filters on the column `time`.
@@ -163,35 +166,34 @@ pub async fn prune_offsets(
     mut offsets: Vec<(PartitionId, Range<u64>)>,
 ) -> Result<Vec<(PartitionId, Range<u64>)>> {
     // The offsets are not narrowed for a user's own samples, which may be imported in any order and with any time.
-    if topics.iter().any(|it| {
-        TopicColumns::from_topic(it.topic.as_str())
+    let has_user_samples = topics.iter().any(|count| {
+        TopicColumns::from_topic(count.topic.as_str())
             .producer
             .is_none()
-    }) {
+    });
+    if has_user_samples {
         return Ok(offsets);
     }
 
     let (earliest, latest) = time_range(filters).into_inner();
-    let earliest = Some(earliest).filter(|ms| *ms > 0);
-    let latest = Some(latest).filter(|ms| *ms < u64::MAX);
-    if let Some(ms) = earliest {
+    if earliest > 0 {
         let starts = pool
-            .offsets_for_time(ms.saturating_sub(CLOCK_SKEW_MS_MAX))
+            .offsets_for_time(earliest.saturating_sub(CLOCK_SKEW_MS_MAX))
             .await?;
         for (partition, range) in &mut offsets {
             range.start = range.start.max(starts.get(*partition).0);
         }
     }
 
-    if let Some(ms) = latest.filter(|_| topics.len() <= CHECKED_TOPICS_MAX) {
+    if latest < u64::MAX && topics.len() <= CHECKED_TOPICS_MAX {
         let ends = pool
-            .offsets_for_time(ms.saturating_add(INGEST_DELAY_MS))
+            .offsets_for_time(latest.saturating_add(INGEST_DELAY_MS))
             .await?;
         for (partition, range) in &mut offsets {
             let end = ends.get(*partition);
             if ends.contains(*partition)
                 && end.0 < range.end
-                && !has_late_samples(pool, topics, (*partition, end), ms).await?
+                && !has_late_samples(pool, topics, *partition, end, latest).await?
             {
                 range.end = end.0;
             }
@@ -204,24 +206,23 @@ pub async fn prune_offsets(
 async fn has_late_samples(
     pool: &ConnectionPool,
     topics: &[TopicCount],
-    (partition, offset): (PartitionId, Offset),
+    partition: PartitionId,
+    offset: Offset,
     ms: u64,
 ) -> Result<bool> {
     for TopicCount { topic, .. } in topics {
-        let pattern = Pattern::new(topic.as_str())?;
-        let partition = Some(partition);
-        let next = pool
-            .fetch(&FetchRequest {
-                pattern,
-                offset,
-                partition,
-                max: 1,
-                wait_ms: 0,
-            })
-            .await?;
+        let request = FetchRequest {
+            pattern: Pattern::new(topic.as_str())?,
+            offset,
+            partition: Some(partition),
+            max: 1,
+            wait_ms: 0,
+        };
+        let next = pool.fetch(&request).await?;
 
-        let is_after =
-            |payload| Sample::from_payload(payload).and_then(|it| it.ts) > i64::try_from(ms).ok();
+        let is_after = |payload| {
+            Sample::from_payload(payload).and_then(|sample| sample.ts) > i64::try_from(ms).ok()
+        };
         if next
             .messages
             .first()

@@ -62,7 +62,11 @@ impl LogSnapshot {
     ) -> Result<Vec<(PartitionId, Range<u64>)>> {
         let ends = self.ends().await?;
         let partitions = self.pool.partitions_for(pattern).await?;
-        let from = Some(&self.window.from).filter(|from| only_new && !from.is_empty());
+        let from = if only_new && !self.window.from.is_empty() {
+            Some(&self.window.from)
+        } else {
+            None
+        };
         ranges(&partitions, from, ends)
     }
 
@@ -80,14 +84,8 @@ impl LogSnapshot {
         pattern: &Pattern,
         times: RangeInclusive<u64>,
     ) -> Result<Vec<(Topic, Vec<u8>)>> {
-        let rows = self
-            .pool
-            .history(&HistoryRequest::new(
-                pattern.clone(),
-                times,
-                HistoryScope::Last,
-            ))
-            .await?;
+        let request = HistoryRequest::new(pattern.clone(), times, HistoryScope::Last);
+        let rows = self.pool.history(&request).await?;
         Ok(rows
             .into_iter()
             .map(|(topic, _, payload)| (topic, payload))
@@ -107,11 +105,15 @@ impl LogSnapshot {
             .await?;
         let ends: PartitionOffsets = partitions
             .iter()
-            .map(|it| (it.id, ends.get(it.id)))
+            .map(|partition| (partition.id, ends.get(partition.id)))
             .collect();
-        let days = self.pool.days().await?.into_iter();
-        let days = days.map(|day| *day.start().max(times.start())..*day.end().min(times.end()) + 1);
-        let days: Vec<_> = days.filter(|day| !day.is_empty()).collect();
+
+        let stored_days = self.pool.days().await?;
+        let days: Vec<_> = stored_days
+            .into_iter()
+            .map(|day| *day.start().max(times.start())..*day.end().min(times.end()) + 1)
+            .filter(|day| !day.is_empty())
+            .collect();
         let parts_max = (tasks as u64 * SPLITS_PER_TASK).div_ceil(days.len().max(1) as u64);
         let parts = days
             .into_iter()
@@ -128,13 +130,10 @@ impl LogSnapshot {
         ranges: &[(Pattern, PartitionId, Range<u64>)],
         tasks: usize,
     ) -> Vec<Vec<LogSplit>> {
+        let parts_max = tasks as u64 * SPLITS_PER_TASK;
         let mut splits = Vec::new();
         for (pattern, partition, offsets) in ranges {
-            for offsets in split_range(
-                offsets.clone(),
-                SPLIT_OFFSETS_MIN,
-                tasks as u64 * SPLITS_PER_TASK,
-            ) {
+            for offsets in split_range(offsets.clone(), SPLIT_OFFSETS_MIN, parts_max) {
                 splits.push(LogSplit {
                     format,
                     pattern: pattern.clone(),
@@ -163,7 +162,7 @@ async fn end_offsets(pool: &ConnectionPool) -> Result<PartitionOffsets> {
         .partitions()
         .await?
         .into_iter()
-        .map(|it| (it.id, it.end))
+        .map(|partition| (partition.id, partition.end))
         .collect())
 }
 
@@ -196,9 +195,8 @@ fn split_range(
     parts_max: u64,
 ) -> impl Iterator<Item = Range<u64>> {
     let length = offsets.end.saturating_sub(offsets.start);
-    let step = length
-        .div_ceil((length / length_min).clamp(1, parts_max))
-        .max(1);
+    let parts = (length / length_min).clamp(1, parts_max);
+    let step = length.div_ceil(parts).max(1);
     offsets
         .clone()
         .step_by(step as usize)

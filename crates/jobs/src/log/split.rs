@@ -82,7 +82,7 @@ impl LogSplit {
         let account = self
             .account
             .as_deref()
-            .map(|it| format!("/{}", encode(it)))
+            .map(|account| format!("/{}", encode(account)))
             .unwrap_or_default();
         format!(
             "{format}/{}/{source}/{start}-{end}{account}",
@@ -112,6 +112,7 @@ impl LogSplit {
                 Offset(offset.parse().ok()?),
             ))
         };
+
         Some(Self {
             format: match format {
                 "plain" => LineFormat::Plain,
@@ -121,7 +122,7 @@ impl LogSplit {
                 _ => LineFormat::Labelled,
             },
             pattern: Pattern::new(&decode(pattern)).ok()?,
-            account: account.first().map(|it| decode(it)),
+            account: account.first().map(|account| decode(account)),
             range: match source.strip_prefix("series") {
                 Some(ends) => SplitRange::Times(
                     start..=end,
@@ -169,16 +170,15 @@ impl LineFormat {
         let line = payload.strip_suffix(b"\n").unwrap_or(payload);
         if self == Self::Plain {
             out.extend_from_slice(line);
-            return out.push(b'\n');
+            out.push(b'\n');
+            return;
         }
 
-        out.extend(
-            [offset.0, topic.len() as u64, 0]
-                .map(u64::to_le_bytes)
-                .as_flattened(),
-        );
-
+        // The length of the lines is filled in when they have been written.
+        let header = [offset.0, topic.len() as u64, 0].map(u64::to_le_bytes);
+        out.extend(header.as_flattened());
         let header_end = out.len();
+
         out.extend_from_slice(topic.as_bytes());
         match self {
             Self::Labelled if series::parts(topic).is_some() => {
@@ -188,6 +188,7 @@ impl LineFormat {
             Self::Labelled => write_sample(out, topic, payload),
             _ => out.extend_from_slice(line),
         }
+
         let length = ((out.len() - header_end - topic.len()) as u64).to_le_bytes();
         out[header_end - length.len()..header_end].copy_from_slice(&length);
     }
@@ -201,7 +202,9 @@ fn write_sample(out: &mut Vec<u8>, topic: &str, payload: &[u8]) {
     let fields = fields[1..fields.len() - 1].trim_ascii();
     out.push(b'{');
     out.extend_from_slice(fields);
-    out.extend_from_slice(if fields.is_empty() { b"" } else { b"," });
+    if !fields.is_empty() {
+        out.push(b',');
+    }
     write_last_columns(out, topic, sample.ts);
 }
 
@@ -221,7 +224,7 @@ fn write_scrape(out: &mut Vec<u8>, topic: &str, payload: &[u8]) {
     let Some(record) = SeriesRecord::parse(topic, payload) else {
         return;
     };
-    let write = |(field, value): (&str, Option<&sample::Value>)| {
+    let to_row = |(field, value): (&str, Option<&sample::Value>)| {
         let labels: Labels = record.labels(field)?;
         let metadata = series::family_names(labels.get(NAME))
             .find_map(|name| record.header.metadata.get(name));
@@ -233,10 +236,9 @@ fn write_scrape(out: &mut Vec<u8>, topic: &str, payload: &[u8]) {
         );
         Some((series::series_topic(&labels), payload))
     };
-    record
-        .samples()
-        .filter_map(write)
-        .for_each(|(topic, payload)| write_series_sample(out, &topic, &payload));
+    for (topic, payload) in record.samples().filter_map(to_row) {
+        write_series_sample(out, &topic, &payload);
+    }
 }
 
 /// Ends a line with the [`TopicColumns`] and `time`.
@@ -279,7 +281,7 @@ pub fn flatten_series_sample(payload: &[u8]) -> Map<String, Value> {
 
     if let Some(Value::Object(labels)) = fields.remove("labels") {
         let column = |name: String| {
-            if RESERVED.split(' ').any(|it| it == name) {
+            if RESERVED.split(' ').any(|reserved| reserved == name) {
                 format!("label_{name}")
             } else {
                 name
@@ -307,7 +309,9 @@ pub struct Sample {
 impl Sample {
     /// Returns the sample in a payload, if the payload is a JSON object whose fields have the right types.
     pub fn from_payload(payload: &[u8]) -> Option<Self> {
-        payload.trim_ascii_start().starts_with(b"{").then_some(())?;
+        if !payload.trim_ascii_start().starts_with(b"{") {
+            return None;
+        }
         serde_json::from_str(std::str::from_utf8(payload).ok()?).ok()
     }
 }
@@ -424,7 +428,7 @@ mod tests {
         let expected = format!("{{{labels},\"time\":null}}\n{{\"ts\":5,{labels},\"time\":5}}\n");
         let lines: Vec<_> = FramedRecord::parse_all(&out)
             .iter()
-            .map(|it| it.lines)
+            .map(|record| record.lines)
             .collect();
         assert_eq!(String::from_utf8_lossy(&lines.concat()), expected);
     }

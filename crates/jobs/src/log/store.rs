@@ -55,9 +55,8 @@ impl LogStore {
             range,
             account,
         } = split;
-        if let Some(account) = account
-            .as_deref()
-            .filter(|it| Some(*it) != self.pool.restriction())
+        if let Some(account) = account.as_deref()
+            && Some(account) != self.pool.restriction()
         {
             let restricted = Self {
                 pool: self.pool.restricted_to(account),
@@ -75,12 +74,10 @@ impl LogStore {
             SplitRange::Offsets(partition, offsets) => self
                 .read_records(format, pattern, partition, offsets)
                 .boxed(),
-            SplitRange::Times(times, ends) => self
-                .read_rows(
-                    format,
-                    HistoryRequest::new(pattern, times, HistoryScope::Before(ends)),
-                )
-                .boxed(),
+            SplitRange::Times(times, ends) => {
+                let first = HistoryRequest::new(pattern, times, HistoryScope::Before(ends));
+                self.read_rows(format, first).boxed()
+            }
         }
     }
 
@@ -118,12 +115,10 @@ impl LogStore {
         partition: PartitionId,
         offsets: Range<u64>,
     ) -> impl Stream<Item = Result<Bytes>> + use<> {
-        let offset = Offset(offsets.start);
-        let partition = Some(partition);
         let first = FetchRequest {
             pattern,
-            offset,
-            partition,
+            offset: Offset(offsets.start),
+            partition: Some(partition),
             max: *FETCH_RECORDS.start(),
             wait_ms: 0,
         };
@@ -146,18 +141,17 @@ impl LogStore {
                 let fetched = pool.fetch_into(&request, end, write).await;
                 let (lines, offset) =
                     fetched.map_err(|error| store_error(failure::broker_error_text(&error)))?;
+
                 let max = match lines.len() {
                     ..FETCH_BYTES_MAX => (request.max * 2).min(*FETCH_RECORDS.end()),
                     _ => request.max.div_ceil(2),
                 };
-                Ok(Some((
-                    Bytes::from(lines),
-                    FetchRequest {
-                        offset,
-                        max,
-                        ..request
-                    },
-                )))
+                let next = FetchRequest {
+                    offset,
+                    max,
+                    ..request
+                };
+                Ok(Some((Bytes::from(lines), next)))
             }
         })
     }
@@ -188,7 +182,7 @@ impl ObjectStore for LogStore {
         // Empty chunks are dropped. The engine would treat one as the end of the file, and miss the later records.
         let chunks = self
             .read(split)
-            .filter(|it| std::future::ready(!it.as_ref().is_ok_and(Bytes::is_empty)));
+            .filter(|chunk| std::future::ready(!chunk.as_ref().is_ok_and(Bytes::is_empty)));
         let payload = GetResultPayload::Stream(chunks.boxed());
         Ok(GetResult {
             payload,

@@ -1,5 +1,5 @@
-//! A table whose rows are records of the log, or samples of the series store. DataFusion scans it like CSV or JSON files. Each of these files is a
-//! split, which is a range of records.
+//! A table whose rows are records of the log, or samples of the series store. DataFusion scans it like CSV or JSON
+//! files. Each of these files is a split, which is a range of records.
 
 use std::sync::Arc;
 
@@ -34,7 +34,8 @@ const ROWS_PER_SPLIT: u64 = 10_000;
 pub enum PayloadFormat {
     Csv(Box<CsvOptions>),
     Json,
-    /// Samples, as docs/reference/monitoring.md describes them. The table has the columns `time`, `topic`, `producer` and `container`.
+    /// Samples, as docs/reference/monitoring.md describes them. The table has the columns `time`, `topic`, `producer`
+    /// and `container`.
     Samples,
 }
 
@@ -64,7 +65,7 @@ impl TopicTable {
         let is_metrics = self
             .patterns
             .iter()
-            .all(|it| it.as_str().starts_with("metrics/"));
+            .all(|pattern| pattern.as_str().starts_with("metrics/"));
         if matches!(self.encoding, PayloadFormat::Samples) && is_metrics && !self.only_new {
             return self.plan_series_tasks(state, filters).await;
         }
@@ -80,16 +81,16 @@ impl TopicTable {
             // The rows of a scrape have other topics than its record.
             if topics
                 .iter()
-                .all(|it| series::source(it.topic.as_str()).is_none())
+                .all(|count| series::source(count.topic.as_str()).is_none())
             {
                 let candidates: Vec<_> = topics
                     .iter()
-                    .map(|it| (it.topic.clone(), Vec::new()))
+                    .map(|count| (count.topic.clone(), Vec::new()))
                     .collect();
                 let mut mask =
                     pushdown::select_topics(state, filters, &self.schema, &candidates)?.into_iter();
                 topics.retain(|_| mask.next() == Some(true));
-                patterns = pushdown::narrow(pattern, topics.iter().map(|it| &it.topic))?;
+                patterns = pushdown::narrow(pattern, topics.iter().map(|count| &count.topic))?;
             }
 
             records += topics.iter().map(|topic| topic.records).sum::<u64>();
@@ -98,14 +99,14 @@ impl TopicTable {
                 ranges.extend(
                     offsets
                         .iter()
-                        .map(|(id, it)| (pattern.clone(), *id, it.clone())),
+                        .map(|(id, range)| (pattern.clone(), *id, range.clone())),
                 );
             }
         }
 
         let offsets = ranges
             .iter()
-            .map(|(.., it)| it.end.saturating_sub(it.start))
+            .map(|(.., range)| range.end.saturating_sub(range.start))
             .sum();
         let format = match &self.encoding {
             PayloadFormat::Csv(_) | PayloadFormat::Json => LineFormat::Records {
@@ -128,25 +129,26 @@ impl TopicTable {
         let times = pushdown::time_range(filters);
         let tasks = state.config().target_partitions();
         let ranges = self.snapshot.time_ranges(&times, tasks).await?;
-        let mut splits = Vec::new();
+        if ranges.is_empty() {
+            return Ok((self.snapshot.assign(Vec::new(), tasks), 0));
+        }
+
         let has_other_filters = filters
             .iter()
             .flat_map(Expr::column_refs)
-            .any(|it| it.name != "time" && it.name != "value");
-
-        for pattern in self.patterns.iter().filter(|_| !ranges.is_empty()) {
+            .any(|column| column.name != "time" && column.name != "value");
+        let mut splits = Vec::new();
+        for pattern in &self.patterns {
             let mut patterns = vec![pattern.clone()];
             if has_other_filters {
                 let candidates = self.snapshot.last_rows(pattern, times.clone()).await?;
                 let mask = pushdown::select_topics(state, filters, &self.schema, &candidates)?;
-                patterns = pushdown::narrow(
-                    pattern,
-                    candidates
-                        .iter()
-                        .zip(mask)
-                        .filter(|it| it.1)
-                        .map(|it| &it.0.0),
-                )?;
+                let selected = candidates
+                    .iter()
+                    .zip(mask)
+                    .filter(|(_, passes)| *passes)
+                    .map(|((topic, _), _)| topic);
+                patterns = pushdown::narrow(pattern, selected)?;
             }
 
             for range in &ranges {
@@ -159,6 +161,7 @@ impl TopicTable {
                 splits.extend(patterns.iter().map(split));
             }
         }
+
         let rows = splits.len() as u64 * ROWS_PER_SPLIT;
         Ok((self.snapshot.assign(splits, tasks), rows))
     }

@@ -52,13 +52,10 @@ pub async fn process(program: &Program, role: ProgramRole, input: &[u8]) -> Resu
     };
     let mut has_succeeded = false;
     let units = bounds.len() - 1;
-    let mut pending = Vec::new();
-    pending.extend(
-        [units / 2..units, 0..units / 2]
-            .into_iter()
-            .filter(|half| !half.is_empty()),
-    );
-
+    let mut pending: Vec<_> = [units / 2..units, 0..units / 2]
+        .into_iter()
+        .filter(|half| !half.is_empty())
+        .collect();
     while let Some(units) = pending.pop() {
         let lines = &input[bounds[units.start]..bounds[units.end]];
         let mut result = program.run(lines).await?;
@@ -95,14 +92,11 @@ pub async fn process(program: &Program, role: ProgramRole, input: &[u8]) -> Resu
                 } else {
                     key_of(line)
                 };
-                let record = truncate(&String::from_utf8_lossy(record));
-                let error = truncate(&error);
-                let command = truncate(command);
                 outcome.dead_letters.push(JobDeadLetter {
-                    command,
-                    record,
+                    command: truncate(command),
+                    record: truncate(&String::from_utf8_lossy(record)),
                     exit_code,
-                    error,
+                    error: truncate(&error),
                     location: None,
                 });
             }
@@ -126,7 +120,7 @@ fn split_points(role: ProgramRole, input: &[u8]) -> Vec<usize> {
         if role == ProgramRole::Map || key != last_key {
             bounds.push(position);
         }
-        position = position + line.len();
+        position += line.len();
         last_key = key;
     }
     bounds.push(position);
@@ -184,7 +178,13 @@ mod tests {
         let dead_letters: Vec<_> = outcome
             .dead_letters
             .iter()
-            .map(|it| (&*it.record, it.exit_code, &*it.error))
+            .map(|dead_letter| {
+                (
+                    &*dead_letter.record,
+                    dead_letter.exit_code,
+                    &*dead_letter.error,
+                )
+            })
             .collect();
         assert_eq!(
             dead_letters,
@@ -209,7 +209,7 @@ mod tests {
             outcome
                 .dead_letters
                 .iter()
-                .map(|it| &*it.record)
+                .map(|dead_letter| &*dead_letter.record)
                 .collect::<Vec<_>>(),
             ["b"]
         );

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_protocol::jobs::{JobDeadLetter, OutputTarget};
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use ballista_scheduler::scheduler_server::event::SubmitPlan;
 use datafusion::arrow::array::{ArrayRef, AsArray, RecordBatch, StringArray};
 use datafusion::datasource::listing::ListingTableUrl;
@@ -31,7 +31,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::engine::{Engine, ExecutionTarget, RunContext, Session, catalog};
 use crate::failure::TEMPORARY;
-use crate::log::{LOG_URL, LineFormat};
+use crate::log::{LOG_URL, LineFormat, LogSplit};
 
 /// A run fails if its programs fail for more than this many records (dead letters). The user has then probably chosen
 /// the wrong program or input.
@@ -94,9 +94,10 @@ impl MapReduce<'_> {
                 !needs_worker,
                 "waiting for a worker, because the server has no --programs ({TEMPORARY})"
             );
-            for command in self.reduce.into_iter().chain([self.map]) {
-                engine.programs.find(command, Duration::ZERO)?;
+            if let Some(reduce) = self.reduce {
+                engine.programs.find(reduce, Duration::ZERO)?;
             }
+            engine.programs.find(self.map, Duration::ZERO)?;
         }
 
         let session = engine.session(input, target)?;
@@ -104,6 +105,7 @@ impl MapReduce<'_> {
         let mut rows = engine
             .execute(&session, SubmitPlan::Physical(plan), target)
             .await?;
+
         let mut output = MapReduceOutput::default();
         let mut bytes = 0;
         while let Some(batch) = rows.try_next().await? {
@@ -127,7 +129,7 @@ impl MapReduce<'_> {
         if let Some(JobDeadLetter { command, error, .. }) =
             output.dead_letters.get(DEAD_LETTERS_MAX)
         {
-            anyhow::bail!("{command} fails for over {DEAD_LETTERS_MAX} records: {error}");
+            bail!("{command} fails for over {DEAD_LETTERS_MAX} records: {error}");
         }
 
         if self.reduce.is_some() {
@@ -151,6 +153,7 @@ impl MapReduce<'_> {
             let urls: ArrayRef = Arc::new(StringArray::from(urls));
             Ok(vec![RecordBatch::try_from_iter([("url", urls)])?])
         };
+
         let urls = self
             .assign_urls(session, tasks)
             .await?
@@ -182,16 +185,17 @@ impl MapReduce<'_> {
         match OutputTarget::from_location(self.from) {
             OutputTarget::Topic(topics) => {
                 let pattern = catalog::pattern_of(&topics).context("from")?;
-                let offsets = session.snapshot.offsets(&pattern, true).await?.into_iter();
+                let offsets = session.snapshot.offsets(&pattern, true).await?;
                 let ranges: Vec<_> = offsets
+                    .into_iter()
                     .map(|(id, offsets)| (pattern.clone(), id, offsets))
                     .collect();
                 let assigned = session
                     .snapshot
-                    .assign_splits(LineFormat::Plain, &ranges, tasks)
-                    .into_iter();
-                let url = |split: crate::log::LogSplit| format!("{LOG_URL}/{}", split.path());
+                    .assign_splits(LineFormat::Plain, &ranges, tasks);
+                let url = |split: LogSplit| format!("{LOG_URL}/{}", split.path());
                 Ok(assigned
+                    .into_iter()
                     .map(|splits| splits.into_iter().map(url).collect())
                     .collect())
             }

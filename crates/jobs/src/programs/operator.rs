@@ -45,16 +45,11 @@ const MAGIC: &[u8] = b"\0program";
 
 /// The output of the operator. A row is a line with its key, or a [`TaskEvent`] as JSON.
 static SCHEMA: LazyLock<SchemaRef> = LazyLock::new(|| {
-    let fields = [
-        ("key", DataType::Binary),
-        ("line", DataType::Binary),
-        ("note", DataType::Utf8),
-    ];
-    Arc::new(Schema::new(
-        fields
-            .map(|(name, kind)| Field::new(name, kind, true))
-            .to_vec(),
-    ))
+    Arc::new(Schema::new(vec![
+        Field::new("key", DataType::Binary, true),
+        Field::new("line", DataType::Binary, true),
+        Field::new("note", DataType::Utf8, true),
+    ]))
 });
 
 /// The program that the operator runs, with its settings.
@@ -129,8 +124,8 @@ impl ProgramTask {
                     if self.lines.len() >= PROCESS_BYTES
                         && let Some(end) = memchr::memrchr(b'\n', &chunk)
                     {
-                        self.process(self.lines.len() - chunk.len() + end + 1)
-                            .await?;
+                        let whole_lines_bytes = self.lines.len() - chunk.len() + end + 1;
+                        self.process(whole_lines_bytes).await?;
                     }
                 }
 
@@ -185,29 +180,27 @@ impl ProgramTask {
             }
         }
 
-        let events = outcome.dead_letters.into_iter().map(TaskEvent::Dead);
-        for event in events.chain(outcome.was_retried.then_some(TaskEvent::Retried)) {
-            self.send(&[None], Some(&serde_json::to_string(&event)?))
-                .await?;
+        for dead_letter in outcome.dead_letters {
+            self.send_event(TaskEvent::Dead(dead_letter)).await?;
+        }
+        if outcome.was_retried {
+            self.send_event(TaskEvent::Retried).await?;
         }
         Ok(())
     }
 
+    async fn send_event(&self, event: TaskEvent) -> Result<()> {
+        let json = serde_json::to_string(&event)?;
+        self.send(&[None], Some(json.as_str())).await
+    }
+
     async fn send(&self, lines: &[Option<&[u8]>], event: Option<&str>) -> Result<()> {
-        let columns: Vec<ArrayRef> = vec![
-            Arc::new(
-                lines
-                    .iter()
-                    .map(|line| line.map(key_of))
-                    .collect::<BinaryArray>(),
-            ),
-            Arc::new(lines.iter().copied().collect::<BinaryArray>()),
-            Arc::new(lines.iter().map(|_| event).collect::<StringArray>()),
-        ];
-        Ok(self
-            .output
-            .send(Ok(RecordBatch::try_new(SCHEMA.clone(), columns)?))
-            .await?)
+        let keys: BinaryArray = lines.iter().map(|line| line.map(key_of)).collect();
+        let events: StringArray = lines.iter().map(|_| event).collect();
+        let lines: BinaryArray = lines.iter().copied().collect();
+        let columns: Vec<ArrayRef> = vec![Arc::new(keys), Arc::new(lines), Arc::new(events)];
+        let batch = RecordBatch::try_new(SCHEMA.clone(), columns)?;
+        Ok(self.output.send(Ok(batch)).await?)
     }
 }
 
@@ -267,6 +260,7 @@ impl ExecutionPlan for ProgramExec {
             .find(command, Duration::from_millis(*timeout_ms))
             .map_err(execution_error)?;
         let input = self.input.execute(task, context.clone())?;
+
         let mut stream = RecordBatchReceiverStreamBuilder::new(SCHEMA.clone(), 2);
         let mut task = ProgramTask {
             program,
@@ -292,8 +286,8 @@ pub struct ProgramCodec {
     fallback: BallistaPhysicalExtensionCodec,
 }
 
-impl std::fmt::Debug for ProgramCodec {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+impl fmt::Debug for ProgramCodec {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("ProgramCodec")
     }
 }
@@ -325,6 +319,7 @@ impl PhysicalExtensionCodec for ProgramCodec {
         else {
             return datafusion::common::exec_err!("the task does not come from the jobs server");
         };
+
         let (Some(step), [input]) = (bytes.strip_prefix(MAGIC), inputs) else {
             // The root of every task is one of Ballista's operators, so all scans of a worker pass through here.
             let inputs = inputs

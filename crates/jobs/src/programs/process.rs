@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
@@ -88,12 +88,12 @@ impl Program {
             )
         })?;
         let mut group = ProcessGroupGuard(child.id());
-        let pipes = child
-            .stdin
-            .take()
-            .zip(child.stdout.take())
-            .zip(child.stderr.take());
-        let ((mut stdin, stdout), stderr) = pipes.context("the process has no pipes")?;
+        let (Some(mut stdin), Some(stdout), Some(stderr)) =
+            (child.stdin.take(), child.stdout.take(), child.stderr.take())
+        else {
+            bail!("the process has no pipes");
+        };
+
         let communicate = async {
             // A program need not read all of its input, so an error here is not a failure.
             let write_input = async move { stdin.write_all(input).await.or(Ok(())) };
@@ -104,7 +104,6 @@ impl Program {
             )?;
             anyhow::Ok((child.wait().await?, output, error))
         };
-
         let Ok(result) = tokio::time::timeout(self.timeout, communicate).await else {
             let error = format!(
                 "not finished after {}",
@@ -119,17 +118,18 @@ impl Program {
         let (status, output, error) = result?;
         // Dropping `group` must no longer kill the process group. The process has ended, so its id may be reused.
         group.0 = None;
-        let error = status
-            .signal()
-            .map_or(error, |signal| format!("killed by signal {signal}"));
-        Ok(if status.success() {
-            Ok(output)
-        } else {
-            Err(ProcessFailure {
-                exit_code: status.code(),
-                error,
-            })
-        })
+        if status.success() {
+            return Ok(Ok(output));
+        }
+
+        let error = match status.signal() {
+            Some(signal) => format!("killed by signal {signal}"),
+            None => error,
+        };
+        Ok(Err(ProcessFailure {
+            exit_code: status.code(),
+            error,
+        }))
     }
 
     async fn read_output(&self, stdout: impl AsyncRead + Unpin) -> Result<Vec<u8>> {

@@ -41,12 +41,6 @@ pub async fn compute(
     input: &RunContext<'_>,
     prior: PriorCommits<'_>,
 ) -> Result<RunOutput> {
-    let carried_state = async |commit: Option<&RunCommit>| {
-        engine
-            .journal
-            .read_staged(job, commit.map_or(&[], |it| &it.retained))
-            .await
-    };
     match &job.work {
         Computation::Sql {
             sql,
@@ -60,25 +54,18 @@ pub async fn compute(
                         .session(input, ExecutionTarget::Local)?
                         .schema_of(columns)
                         .await?;
-                    Some((
-                        schema,
-                        decode_batches(&carried_state(prior.previous).await?)?,
-                    ))
+                    let state = read_carried_state(engine, job, prior.previous).await?;
+                    Some((schema, decode_batches(&state)?))
                 }
                 None => None,
             };
-            run_query(
-                engine,
-                job,
-                input,
-                &Query {
-                    sql,
-                    from: from.as_deref(),
-                    last,
-                    verify: *verify,
-                },
-            )
-            .await
+            let query = Query {
+                sql,
+                from: from.as_deref(),
+                last,
+                verify: *verify,
+            };
+            run_query(engine, job, input, &query).await
         }
         Computation::Programs {
             from,
@@ -92,35 +79,7 @@ pub async fn compute(
                 reduce: reduce.as_deref(),
                 timeout_ms: *timeout_ms,
             };
-            let result = pipeline.run(engine, input, OUTPUT_BYTES_MAX).await?;
-
-            // A repeated run leaves out the lines that the original run has already published to the topic.
-            let published = carried_state(
-                prior
-                    .repeated
-                    .filter(|_| matches!(job.into, OutputTarget::Topic(_))),
-            )
-            .await?;
-            let lines = subtract(&result.lines, &output::split_records(&published, false));
-            let needs_lines =
-                !result.dead_letters.is_empty() && matches!(job.into, OutputTarget::Topic(_));
-            let carried_state = if needs_lines {
-                [published, join_lines(&lines)].concat()
-            } else {
-                Vec::new()
-            };
-            let dead_letters = result.dead_letters;
-            let retries = result.retries;
-            let bytes = join_lines(&lines);
-            let rows = lines.len() as u64;
-            Ok(RunOutput {
-                bytes,
-                rows,
-                carried_state,
-                dead: dead_letters.len() as u64,
-                dead_letters,
-                retries,
-            })
+            run_programs(engine, job, input, &pipeline, prior.repeated).await
         }
     }
 }
@@ -132,6 +91,48 @@ pub struct PriorCommits<'a> {
     pub previous: Option<&'a RunCommit>,
     /// Set if this run repeats an earlier run in which a program failed for some records. Holds that run's commit.
     pub repeated: Option<&'a RunCommit>,
+}
+
+/// Returns the data that the run of `commit` has left for later runs.
+async fn read_carried_state(
+    engine: &Engine,
+    job: &Job,
+    commit: Option<&RunCommit>,
+) -> Result<Vec<u8>> {
+    Ok(engine
+        .journal
+        .read_staged(job, commit.map_or(&[], |commit| &commit.retained))
+        .await?)
+}
+
+async fn run_programs(
+    engine: &Engine,
+    job: &Job,
+    input: &RunContext<'_>,
+    pipeline: &MapReduce<'_>,
+    repeated: Option<&RunCommit>,
+) -> Result<RunOutput> {
+    let result = pipeline.run(engine, input, OUTPUT_BYTES_MAX).await?;
+
+    // A repeated run leaves out the lines that the original run has already published to the topic.
+    let is_into_topic = matches!(job.into, OutputTarget::Topic(_));
+    let original = if is_into_topic { repeated } else { None };
+    let published = read_carried_state(engine, job, original).await?;
+    let lines = subtract(&result.lines, &output::split_records(&published, false));
+
+    let carried_state = if is_into_topic && !result.dead_letters.is_empty() {
+        [published, join_lines(&lines)].concat()
+    } else {
+        Vec::new()
+    };
+    Ok(RunOutput {
+        bytes: join_lines(&lines),
+        rows: lines.len() as u64,
+        carried_state,
+        dead: result.dead_letters.len() as u64,
+        dead_letters: result.dead_letters,
+        retries: result.retries,
+    })
 }
 
 async fn run_query(
@@ -159,16 +160,16 @@ async fn run_query(
     });
 
     let has_header = !matches!(job.into, OutputTarget::Topic(_));
-    let rows = output::write((schema, rows), (job.format, has_header), &mut bytes).await?;
-    let carried_state = last
-        .map(|(writer, _)| writer.into_inner())
-        .transpose()?
-        .unwrap_or_default();
-    let (dead, dead_letters) = input
-        .invalid
-        .as_ref()
-        .map(|it| it.take())
-        .unwrap_or_default();
+    let rows = output::write(schema, rows, job.format, has_header, &mut bytes).await?;
+
+    let carried_state = match last {
+        Some((writer, _)) => writer.into_inner()?,
+        None => LimitedBuffer::default(),
+    };
+    let (dead, dead_letters) = match &input.invalid {
+        Some(invalid) => invalid.take(),
+        None => (0, Vec::new()),
+    };
     Ok(RunOutput {
         bytes: bytes.0,
         rows,
@@ -231,9 +232,10 @@ fn decode_batches(bytes: &[u8]) -> Result<Vec<RecordBatch>> {
 /// Returns `lines` without those in `excluded`. Each item of `excluded` removes at most one line.
 fn subtract<'a>(lines: &'a [Vec<u8>], excluded: &[&[u8]]) -> Vec<&'a [u8]> {
     let mut counts = HashMap::<&[u8], usize>::new();
-    excluded
-        .iter()
-        .for_each(|line| *counts.entry(line).or_default() += 1);
+    for &line in excluded {
+        *counts.entry(line).or_default() += 1;
+    }
+
     let is_new = |line: &&[u8]| match counts.get_mut(*line) {
         Some(count @ 1..) => {
             *count -= 1;

@@ -147,12 +147,14 @@ impl JobRunner {
                 };
                 status.retries += u64::from(should_retry);
                 status.is_retrying &= should_retry;
-                status
-                    .attempted_by
-                    .retain(|it| Some(it) != self.server.as_ref().map(|it| &it.instance));
+                if let Some(server) = &self.server {
+                    status
+                        .attempted_by
+                        .retain(|instance| *instance != server.instance);
+                }
                 status.error = error
                     .as_ref()
-                    .map(|it| it.chars().take(ERROR_CHARS_MAX).collect());
+                    .map(|text| text.chars().take(ERROR_CHARS_MAX).collect());
             });
             if should_retry {
                 tracing::warn!(job = self.job.id, error, "retrying a run");
@@ -249,9 +251,12 @@ impl JobRunner {
         // If a client has just started or retried the job, the first run starts at once, because the client is waiting
         // for the result.
         let mut is_requested = status.is_retrying
-            || last
-                .as_ref()
-                .is_none_or(|it| self.job.ends.iter().any(|(id, end)| it.next.get(id) < end));
+            || last.as_ref().is_none_or(|commit| {
+                self.job
+                    .ends
+                    .iter()
+                    .any(|(id, end)| commit.next.get(id) < end)
+            });
         loop {
             match (&last, self.job.every_ms) {
                 (Some(_), None) => return Ok(()),
@@ -278,10 +283,8 @@ impl JobRunner {
     async fn retry_dead_letters(&self, mut last: Option<RunCommit>) -> Result<Option<RunCommit>> {
         let journal = &self.journal;
         for repeated in unretried(journal.commits(&self.job).await?) {
-            if self
-                .input_starts()
-                .await?
-                .is_some_and(|starts| is_input_deleted(&repeated, &starts))
+            if let Some(starts) = self.input_starts().await?
+                && is_input_deleted(&repeated, &starts)
             {
                 // The run is not repeated, because a part of its input is gone.
                 ensure!(
@@ -310,9 +313,11 @@ impl JobRunner {
         };
         let pattern = catalog::pattern_of(&topics).context("from")?;
         let partitions = self.engine.journal.pool.partitions_for(&pattern).await?;
-        Ok(Some(
-            partitions.into_iter().map(|it| (it.id, it.start)).collect(),
-        ))
+        let starts = partitions
+            .into_iter()
+            .map(|partition| (partition.id, partition.start))
+            .collect();
+        Ok(Some(starts))
     }
 
     /// Computes, commits and publishes one run. Returns the run's commit. If another process committed the same run
@@ -320,18 +325,7 @@ impl JobRunner {
     async fn run_once(&self, prior: PriorCommits<'_>) -> Result<RunCommit> {
         let journal = &self.journal;
         let progress = Arc::<RunProgress>::default();
-        match &self.job.into {
-            OutputTarget::File(location) => {
-                drop(self.engine.files.locate(&self.job.dir, location)?)
-            }
-            OutputTarget::Topic(topic) => {
-                ensure!(
-                    !topic.starts_with("jobs/"),
-                    "the topics below jobs/ are reserved"
-                )
-            }
-            OutputTarget::Client => {}
-        }
+        self.check_target()?;
 
         let ts = journal.pool.time_ms().await?;
         let window = self.freeze_window(prior).await?;
@@ -361,25 +355,20 @@ impl JobRunner {
             error = self.report_progress(&progress) => return Err(error),
         };
         let mut stages = progress.stages();
-        stages.iter_mut().for_each(|stage| stage.done = stage.tasks);
-        self.update_status(|it| (it.stages, it.retries) = (stages, it.retries + output.retries));
-
-        if matches!(self.job.into, OutputTarget::Topic(_)) {
-            let longest = self
-                .split_records(&output.bytes)
-                .iter()
-                .map(|row| row.len())
-                .max()
-                .unwrap_or(0);
-            ensure!(
-                longest <= ROW_BYTES_MAX,
-                "a row has {longest} bytes, but the limit for a record is {ROW_BYTES_MAX}"
-            );
+        for stage in &mut stages {
+            stage.done = stage.tasks;
         }
+        self.update_status(|status| {
+            status.stages = stages;
+            status.retries += output.retries;
+        });
+        self.check_row_sizes(&output.bytes)?;
 
         let to = input.window.to;
         let previous = prior.previous.cloned().unwrap_or_default();
-        let resolved = prior.repeated.map_or(0, |it| it.dead.len() as u64);
+        let resolved = prior
+            .repeated
+            .map_or(0, |repeated| repeated.dead.len() as u64);
         let commit = RunCommit {
             run: previous.run + 1,
             ts,
@@ -390,7 +379,7 @@ impl JobRunner {
             },
             from,
             to,
-            repeats: prior.repeated.map(|it| it.run),
+            repeats: prior.repeated.map(|repeated| repeated.run),
             output: journal.stage(&self.job, &output.bytes).await?,
             retained: journal.stage(&self.job, &output.carried_state).await?,
             rows: output.rows,
@@ -403,25 +392,52 @@ impl JobRunner {
         Ok(winner)
     }
 
+    /// Checks that the job may write to its target.
+    fn check_target(&self) -> Result<()> {
+        match &self.job.into {
+            OutputTarget::File(location) => {
+                self.engine.files.locate(&self.job.dir, location)?;
+            }
+            OutputTarget::Topic(topic) => {
+                ensure!(
+                    !topic.starts_with("jobs/"),
+                    "the topics below jobs/ are reserved"
+                );
+            }
+            OutputTarget::Client => {}
+        }
+        Ok(())
+    }
+
+    /// Checks that each row of a run's output fits into a record, if the job's target is a topic.
+    fn check_row_sizes(&self, bytes: &[u8]) -> Result<()> {
+        if matches!(self.job.into, OutputTarget::Topic(_)) {
+            let rows = self.split_records(bytes);
+            let longest = rows.iter().map(|row| row.len()).max().unwrap_or(0);
+            ensure!(
+                longest <= ROW_BYTES_MAX,
+                "a row has {longest} bytes, but the limit for a record is {ROW_BYTES_MAX}"
+            );
+        }
+        Ok(())
+    }
+
     /// Fixes the offsets that a run reads.
     async fn freeze_window(&self, prior: PriorCommits<'_>) -> Result<OffsetWindow> {
+        if let Some(repeated) = prior.repeated {
+            return Ok(OffsetWindow {
+                from: repeated.from.clone(),
+                to: repeated.to.clone(),
+            });
+        }
+
         let journal = &self.journal;
-        let mut window = match prior {
-            PriorCommits {
-                repeated: Some(it), ..
-            } => {
-                return Ok(OffsetWindow {
-                    from: it.from.clone(),
-                    to: it.to.clone(),
-                });
-            }
-            PriorCommits {
-                previous: Some(it), ..
-            } => OffsetWindow {
-                from: it.next.clone(),
-                to: journal.end_offsets_after(&it.next).await?,
+        let mut window = match prior.previous {
+            Some(previous) => OffsetWindow {
+                from: previous.next.clone(),
+                to: journal.end_offsets_after(&previous.next).await?,
             },
-            PriorCommits { .. } => OffsetWindow {
+            None => OffsetWindow {
                 from: PartitionOffsets::default(),
                 to: self.job.ends.clone(),
             },
@@ -469,11 +485,11 @@ impl JobRunner {
                 let bytes = journal.read_staged(&self.job, &commit.output).await?;
                 // All rows get the same key, which keeps them in order. Rows for a queue get no key, because messages
                 // with the same key go to only one worker at a time.
-                let key = self
-                    .job
-                    .name
-                    .as_deref()
-                    .filter(|_| !topic.starts_with("$queue/"));
+                let key = if topic.starts_with("$queue/") {
+                    None
+                } else {
+                    self.job.name.as_deref()
+                };
                 let producer = format!("{}.rows", self.job.producer_id());
                 let first = commit.rows_before + 1;
                 let destination = (topic.as_str(), key.unwrap_or_default().as_bytes());
@@ -499,12 +515,8 @@ impl JobRunner {
                 )
                 .build()?;
                 let store = runtime.object_store(&url)?;
-                store
-                    .put(
-                        url.prefix(),
-                        journal.read_staged(&self.job, &commit.output).await?.into(),
-                    )
-                    .await?;
+                let bytes = journal.read_staged(&self.job, &commit.output).await?;
+                store.put(url.prefix(), bytes.into()).await?;
             }
         }
 

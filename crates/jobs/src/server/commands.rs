@@ -29,26 +29,21 @@ pub fn apply(
     action: JobAction,
     job: Job,
 ) -> Option<JobStatus> {
-    if stored
-        .as_ref()
-        .is_some_and(|stored| stored.command_offset >= offset)
-    {
-        return None;
-    }
-
-    // One account must not replace or stop the job of another.
-    if stored
-        .as_ref()
-        .is_some_and(|it| it.job.owner != job.owner && it.state == JobState::Running)
-    {
-        return None;
+    if let Some(stored) = &stored {
+        if stored.command_offset >= offset {
+            return None;
+        }
+        // One account must not replace or stop the job of another.
+        if stored.job.owner != job.owner && stored.state == JobState::Running {
+            return None;
+        }
     }
 
     let stored = stored
         .filter(|stored| stored.job.id == job.id && stored.job.owner == job.owner)
-        .map(|it| JobStatus {
+        .map(|stored| JobStatus {
             command_offset: offset,
-            ..it
+            ..stored
         });
     let running = |stored| JobStatus {
         state: JobState::Running,
@@ -79,6 +74,13 @@ fn job_key(job: &Job) -> String {
     job.name.clone().unwrap_or_else(|| format!("/{}", job.id))
 }
 
+/// The status of a job when this server takes over.
+struct RecoveredJob {
+    status: JobStatus,
+    /// Whether a command has changed the status since it was stored.
+    is_changed: bool,
+}
+
 /// Executes commands until a request to the brokers fails. `lease` is the partition and offset of the lease record
 /// with which this server took over, and `previous` is the lease before it.
 pub async fn serve(
@@ -95,12 +97,31 @@ pub async fn serve(
         .await?
         .into_iter()
         .chain(journal.jobs().await?);
-    let mut stored: HashMap<_, _> = statuses.map(|it| (job_key(&it.job), (it, false))).collect();
+    let mut recovered = HashMap::new();
+    for status in statuses {
+        let key = job_key(&status.job);
+        recovered.insert(
+            key,
+            RecoveredJob {
+                status,
+                is_changed: false,
+            },
+        );
+    }
+
     let mut commands = journal.tail(COMMANDS, start);
     for (offset, JobCommand { action, job, .. }) in commands.read_until(lease.1).await? {
         let key = job_key(&job);
-        let old = stored.get(&job_key(&job)).map(|(it, _)| it.clone());
-        stored.extend(apply(old, offset, action, job).map(|status| (key, (status, true))));
+        let old = recovered.get(&key).map(|old| old.status.clone());
+        if let Some(status) = apply(old, offset, action, job) {
+            recovered.insert(
+                key,
+                RecoveredJob {
+                    status,
+                    is_changed: true,
+                },
+            );
+        }
     }
 
     let had_workers = previous
@@ -111,10 +132,10 @@ pub async fn serve(
     let released = previous
         .filter(|lease| lease.valid_ms == 0)
         .map(|lease| lease.instance);
-    for (status, _) in stored.values_mut() {
+    for RecoveredJob { status, .. } in recovered.values_mut() {
         status
             .attempted_by
-            .retain(|it| *it != server.instance && Some(it) != released.as_ref());
+            .retain(|instance| *instance != server.instance && Some(instance) != released.as_ref());
     }
 
     let mut running = RunningJobs {
@@ -128,7 +149,7 @@ pub async fn serve(
     } else {
         Duration::ZERO
     };
-    for (status, is_changed) in stored.into_values() {
+    for RecoveredJob { status, is_changed } in recovered.into_values() {
         if is_changed || status.state == JobState::Running {
             running.start(status, worker_timeout);
         }
@@ -136,7 +157,7 @@ pub async fn serve(
 
     loop {
         let commands = commands.next().await?;
-        running.jobs.retain(|_, (runner, _)| !runner.has_ended());
+        running.jobs.retain(|_, job| !job.runner.has_ended());
         for (offset, JobCommand { action, job, .. }) in commands {
             let old = running.status_of(&job).await?;
             if let Some(status) = apply(old, offset, action, job) {
@@ -151,13 +172,18 @@ struct RunningJobs<'a> {
     engine: &'a Engine,
     activity: &'a ServerActivity,
     server: ServerInstance,
-    jobs: HashMap<String, (Arc<JobRunner>, SpawnedTask<()>)>,
+    jobs: HashMap<String, RunningJob>,
+}
+
+struct RunningJob {
+    runner: Arc<JobRunner>,
+    _task: SpawnedTask<()>,
 }
 
 impl RunningJobs<'_> {
     async fn status_of(&self, job: &Job) -> Result<Option<JobStatus>> {
         match self.jobs.get(&job_key(job)) {
-            Some((runner, _)) => Ok(Some(runner.status())),
+            Some(running) => Ok(Some(running.runner.status())),
             None if job.name.is_none() => Ok(None),
             None => Ok(self
                 .engine
@@ -165,7 +191,7 @@ impl RunningJobs<'_> {
                 .latest(&job.status_topic())
                 .await?
                 .pop()
-                .map(|(_, it)| it)),
+                .map(|(_, status)| status)),
         }
     }
 
@@ -195,7 +221,13 @@ impl RunningJobs<'_> {
                 tracing::error!(job = status.job.id, %error, "cannot write the status of a job");
             }
         });
-        self.jobs.insert(key, (runner, task));
+        self.jobs.insert(
+            key,
+            RunningJob {
+                runner,
+                _task: task,
+            },
+        );
     }
 }
 

@@ -65,10 +65,9 @@ impl LeaseManager {
             }
             sleep(POLL_INTERVAL).await;
         };
-        Ok((
-            self.write(IDLE_RENEW_INTERVAL + LEASE_MARGIN).await?,
-            previous,
-        ))
+
+        let position = self.write(IDLE_RENEW_INTERVAL + LEASE_MARGIN).await?;
+        Ok((position, previous))
     }
 
     /// Renews the lease until another server has taken it. Returns that server's name.
@@ -118,7 +117,7 @@ impl LeaseManager {
     async fn successor(&self) -> Result<Option<String>> {
         let newest = self.journal.latest::<JobsServerLease>(SERVER).await?.pop();
         Ok(newest
-            .filter(|(_, it)| it.instance != self.instance)
+            .filter(|(_, lease)| lease.instance != self.instance)
             .map(|(_, lease)| lease.server))
     }
 

@@ -11,8 +11,10 @@ use std::time::Duration;
 
 use aklight_client::ConnectionPool;
 use aklight_client::job_journal::JobJournal;
-use aklight_protocol::jobs::Job;
-use anyhow::{Context, Result};
+use aklight_common::Pattern;
+use aklight_protocol::jobs::{Job, PRIVATE};
+use aklight_protocol::wire::ErrorCode;
+use anyhow::{Context, Result, bail};
 use lease::LeaseManager;
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
@@ -34,33 +36,38 @@ const RUNS_MAX: usize = 8;
 pub struct ServerActivity {
     scheduler: Option<Arc<Scheduler>>,
     run_permits: Arc<Semaphore>,
-    /// Two reference counts that serve as counters. Each running query holds a clone of the first `Arc`, and each
-    /// running job holds a clone of the second.
-    running: Arc<[Arc<()>; 2]>,
+    running: Arc<RunningCounts>,
+}
+
+/// Two reference counts that serve as counters. Each running query or job holds a clone of one of them.
+#[derive(Default)]
+struct RunningCounts {
+    queries: Arc<()>,
+    jobs: Arc<()>,
 }
 
 impl ServerActivity {
     /// Counts a job as running until the returned value is dropped.
     fn begin(&self, job: &Job) -> Arc<()> {
-        self.running[usize::from(job.name.is_some())].clone()
+        if job.name.is_some() {
+            self.running.jobs.clone()
+        } else {
+            self.running.queries.clone()
+        }
     }
 
     fn running_queries(&self) -> u64 {
-        Arc::strong_count(&self.running[0]) as u64 - 1
+        Arc::strong_count(&self.running.queries) as u64 - 1
     }
 
     fn is_busy(&self) -> bool {
-        self.running
-            .iter()
-            .any(|count| Arc::strong_count(count) > 1)
+        Arc::strong_count(&self.running.queries) > 1 || Arc::strong_count(&self.running.jobs) > 1
     }
 
     /// Waits up to `worker_timeout` for a worker to connect. Then waits for one of the `RUNS_MAX` permits to run a job.
     async fn acquire_permit(&self, worker_timeout: Duration) -> Option<OwnedSemaphorePermit> {
-        if let Some(scheduler) = self
-            .scheduler
-            .as_ref()
-            .filter(|_| !worker_timeout.is_zero())
+        if !worker_timeout.is_zero()
+            && let Some(scheduler) = &self.scheduler
         {
             let joined = async {
                 while scheduler.slots().await.is_none() {
@@ -73,19 +80,18 @@ impl ServerActivity {
     }
 }
 
-/// Waits for a broker, and checks that the server's key may store results. Without that it could not even report an error.
+/// Waits for a broker, and checks that the server's key may store results. Without that it could not even report an
+/// error.
 async fn check_permissions(pool: &ConnectionPool) -> Result<()> {
     // No account has this name, so only a permission for all accounts' topics covers it.
-    let topic = format!("{}/~server", aklight_protocol::jobs::PRIVATE);
-    let pattern = aklight_common::Pattern::new(&topic)?;
+    let topic = format!("{PRIVATE}/~server");
+    let pattern = Pattern::new(&topic)?;
     loop {
-        match pool
-            .produce(&topic, b"", b"")
-            .await
-            .and(pool.last(&pattern).await)
-        {
-            Err(error) if error.code() == Some(aklight_protocol::wire::ErrorCode::Forbidden) => {
-                anyhow::bail!(
+        let written = pool.produce(&topic, b"", b"").await;
+        let read = pool.last(&pattern).await;
+        match written.and(read) {
+            Err(error) if error.code() == Some(ErrorCode::Forbidden) => {
+                bail!(
                     "the key of the jobs server needs the permissions 'read $jobs/#' and 'write $jobs/#': {error}"
                 );
             }
@@ -115,8 +121,6 @@ pub async fn run(args: &ServerArgs, compute: &Handle) -> Result<()> {
         engine.scheduler = Some(Arc::new(scheduler));
     }
 
-    let run_permits = Arc::new(Semaphore::new(RUNS_MAX));
-    let running = Arc::default();
     let lease_manager = LeaseManager {
         journal: JobJournal {
             pool: ConnectionPool::new(args.shared.config()),
@@ -125,8 +129,8 @@ pub async fn run(args: &ServerArgs, compute: &Handle) -> Result<()> {
         instance,
         activity: ServerActivity {
             scheduler: engine.scheduler.clone(),
-            run_permits,
-            running,
+            run_permits: Arc::new(Semaphore::new(RUNS_MAX)),
+            running: Arc::default(),
         },
     };
     tracing::info!(
@@ -157,12 +161,8 @@ pub async fn run(args: &ServerArgs, compute: &Handle) -> Result<()> {
                     }
 
                     last_error = error;
-                    sleep(Duration::from_millis(if is_permanent {
-                        10_000
-                    } else {
-                        500
-                    }))
-                    .await;
+                    let delay_ms = if is_permanent { 10_000 } else { 500 };
+                    sleep(Duration::from_millis(delay_ms)).await;
                 }
             }
         }
@@ -188,6 +188,7 @@ async fn serve_term(
     let (lease, previous) = lease_manager.acquire(*is_new).await?;
     *is_new = false;
     tracing::info!("lease acquired; this jobs server is now active");
+
     let engine = engine.clone();
     let activity = lease_manager.activity.clone();
     let mut task = JoinSet::new();
@@ -199,6 +200,7 @@ async fn serve_term(
         async move { commands::serve(&engine, &activity, server, lease, previous).await },
         compute,
     );
+
     tokio::select! {
         successor = lease_manager.renew_until_lost() => successor,
         result = lease_manager.publish_identity() => match result? {},

@@ -156,35 +156,28 @@ impl Balancer {
                 .or_insert(WorkerStats::new(now_s));
             let busy = running.values().filter(|id| **id == metadata.id).count() as u32;
             let slots = metadata.specification.vcores;
-            let score = stats.score(
-                now_s,
-                heartbeat_s,
-                f64::from(busy) / f64::from(slots.max(1)),
-            );
-            let name = name_of(&metadata.id).to_owned();
-            let score = (100.0 * score).round() as u8;
+            let busy_share = f64::from(busy) / f64::from(slots.max(1));
+            let score = stats.score(now_s, heartbeat_s, busy_share);
             let status = WorkerStatus {
-                name,
+                name: name_of(&metadata.id).to_owned(),
                 slots,
                 busy,
                 done: stats.done,
                 failed: stats.failed,
-                score,
+                score: (100.0 * score).round() as u8,
             };
 
             let health_percent =
                 (100.0 * heartbeat_health(now_s, heartbeat_s) * stats.reliability).round() as u8;
-            Some((
-                WorkerCandidate {
-                    status,
-                    health_percent,
-                    last_assignment: stats.last_assignment,
-                },
-                metadata,
-            ))
+            let worker = WorkerCandidate {
+                status,
+                health_percent,
+                last_assignment: stats.last_assignment,
+            };
+            Some((worker, metadata))
         };
         let mut workers: Vec<_> = connected.into_iter().filter_map(describe).collect();
-        workers.sort_by(|a, b| a.0.status.name.cmp(&b.0.status.name));
+        workers.sort_by(|(a, _), (b, _)| a.status.name.cmp(&b.status.name));
         workers
     }
 
@@ -194,7 +187,7 @@ impl Balancer {
             .registered_executor_metadata()
             .await
             .into_iter()
-            .map(|it| it.id)
+            .map(|metadata| metadata.id)
             .collect()
     }
 
@@ -224,13 +217,13 @@ impl Balancer {
             let Some(id) = running.remove(&(job.clone(), stage, task.task_id)) else {
                 continue;
             };
-            let has_succeeded = matches!(task.task_status, Status::Successful(_));
-
             let Some(stats) = worker_stats.get_mut(&id) else {
                 continue;
             };
-            stats.reliability +=
-                EWMA_WEIGHT * (f64::from(u8::from(has_succeeded)) - stats.reliability);
+
+            let has_succeeded = matches!(task.task_status, Status::Successful(_));
+            let success = if has_succeeded { 1.0 } else { 0.0 };
+            stats.reliability += EWMA_WEIGHT * (success - stats.reliability);
             if has_succeeded {
                 stats.done += 1;
                 stats.efficiency +=
@@ -288,7 +281,10 @@ impl DistributionPolicy for Balancer {
     ) -> datafusion::error::Result<Vec<BoundTask>> {
         // Ballista's count of free slots is not used. When Ballista rolls a stage back, it does not free that stage's
         // slots.
-        slots.iter_mut().for_each(|it| it.vcores = 1);
+        for slot in &mut slots {
+            slot.vcores = 1;
+        }
+
         let mut bound = Vec::new();
         let mut busy = running_tasks(&jobs).await;
         loop {
@@ -298,7 +294,7 @@ impl DistributionPolicy for Balancer {
                 .into_iter()
                 .filter_map(|(worker, metadata)| {
                     let busy = busy.iter().filter(|id| **id == metadata.id).count() as u32;
-                    let is_free = slots.iter().any(|it| it.executor_id == metadata.id)
+                    let is_free = slots.iter().any(|slot| slot.executor_id == metadata.id)
                         && busy < worker.status.slots;
                     let priority = std::cmp::Reverse(self.balance.priority(&worker, busy));
                     is_free.then_some(((priority, worker.last_assignment), metadata))
@@ -319,9 +315,9 @@ impl DistributionPolicy for Balancer {
                 assignments,
             } = &mut *self.state.lock();
             *assignments += 1;
-            worker_stats
-                .entry(id.clone())
-                .and_modify(|stats| stats.last_assignment = *assignments);
+            if let Some(stats) = worker_stats.get_mut(&id) {
+                stats.last_assignment = *assignments;
+            }
             running.insert(
                 (task.key.job_id.clone(), task.key.stage_id, task.key.task_id),
                 id.clone(),

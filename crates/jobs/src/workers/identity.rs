@@ -1,8 +1,8 @@
 //! Mutual TLS between a jobs server and its workers.
 //!
 //! Each server process creates one certificate, and stores it with its key in the topic `$jobs/~workers`. All ports
-//! present that certificate, and accept no other. So whoever may read the topic may be a worker, and a worker, which runs
-//! users' programs, never has the cluster's secret.
+//! present that certificate, and accept no other. So whoever may read the topic may be a worker, and a worker, which
+//! runs users' programs, never has the cluster's secret.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -86,8 +86,9 @@ impl WorkerIdentity {
         create_grpc_server(config).tls_config(tls.timeout(HANDSHAKE_TIMEOUT))
     }
 
-    /// Accepts clients that have the certificate, and connects them to the plain port `target` on loopback. Ballista 55.0
-    /// opens the port for tasks itself, without TLS. Other users of the host can reach that port, but lack `task_token`.
+    /// Accepts clients that have the certificate, and connects them to the plain port `target` on loopback. Ballista
+    /// 55.0 opens the port for tasks itself, without TLS. Other users of the host can reach that port, but lack
+    /// `task_token`.
     pub async fn forward(&self, listener: TcpListener, target: std::net::SocketAddr) -> Result<()> {
         let certificate = CertificateDer::from_pem_slice(self.certificate.as_bytes())?;
         let mut roots = rustls::RootCertStore::empty();

@@ -109,6 +109,7 @@ impl Scheduler {
         config.task_distribution = TaskDistributionPolicy::Custom(balancer.clone());
         let jobs = cluster.job_state();
         let server = create_scheduler(cluster, Arc::new(config)).await?;
+
         let service = SchedulerGrpcServer::new(server.clone())
             .max_decoding_message_size(MESSAGE_BYTES_MAX as usize);
         let router = identity
@@ -148,14 +149,9 @@ impl Scheduler {
 
     /// Returns the number of slots of all workers, if there are any.
     pub async fn slots(&self) -> Option<usize> {
-        Some(
-            self.workers()
-                .await
-                .iter()
-                .map(|it| it.slots as usize)
-                .sum(),
-        )
-        .filter(|sum| *sum > 0)
+        let workers = self.workers().await;
+        let slots: usize = workers.iter().map(|worker| worker.slots as usize).sum();
+        (slots > 0).then_some(slots)
     }
 
     /// Runs a plan to its end, and returns its rows. The plan is cancelled if the future is dropped.
@@ -178,6 +174,7 @@ impl Scheduler {
             id,
             has_ended: false,
         };
+
         let mut workers = HashSet::new();
         let mut idle = Duration::ZERO;
         let locations = loop {
@@ -214,6 +211,7 @@ impl Scheduler {
                 idle < idle_timeout,
                 "the scheduler assigns no task ({TEMPORARY})"
             );
+
             match status.and_then(|status| status.status) {
                 Some(job_status::Status::Successful(job)) if is_first_attempt.is_some() => {
                     break Ok(job.partition_location);
@@ -248,7 +246,7 @@ impl Scheduler {
             tokio::time::sleep(Duration::from_secs(1)).await;
             let status = self.server.state.task_manager.get_job_status(id).await?;
             if matches!(
-                status.and_then(|it| it.status),
+                status.and_then(|job| job.status),
                 Some(Failed(_) | Successful(_))
             ) {
                 break;
@@ -268,7 +266,7 @@ impl Scheduler {
                 self.balancer.record_finished_tasks(id, **number, tasks);
             }
 
-            progress.set_stages(stages.iter().map(|(_, it)| progress_of(it)).collect());
+            progress.set_stages(stages.iter().map(|(_, stage)| progress_of(stage)).collect());
             // The result is also true for a failed plan. `run` then reports the plan's own error, which is more
             // precise than "a worker has failed".
             let has_failed =
@@ -277,36 +275,30 @@ impl Scheduler {
                 || stages.iter().any(has_failed)
                 || stages.iter().all(|(_, stage)| is_first_attempt(stage))
         };
-        Ok(
-            match self
-                .server
-                .state
-                .task_manager
-                .get_running_job_cache()
-                .get(id)
-            {
-                Some(job) => Some(inspect(&*job.execution_graph.read().await)),
-                None => self
-                    .jobs
-                    .get_execution_graph(id)
-                    .await?
-                    .as_ref()
-                    .map(inspect),
-            },
-        )
+
+        let running_jobs = self.server.state.task_manager.get_running_job_cache();
+        if let Some(job) = running_jobs.get(id) {
+            let graph = job.execution_graph.read().await;
+            return Ok(Some(inspect(&graph)));
+        }
+        let graph = self.jobs.get_execution_graph(id).await?;
+        Ok(graph.as_ref().map(inspect))
     }
 }
 
 /// Whether a stage is in its first attempt, and no task of it is being retried.
 fn is_first_attempt(stage: &ExecutionStage) -> bool {
     let attempt = match stage {
-        ExecutionStage::UnResolved(it) => it.stage_attempt_num,
-        ExecutionStage::Resolved(it) => it.stage_attempt_num,
-        ExecutionStage::Running(it) => it.stage_attempt_num,
-        ExecutionStage::Successful(it) => it.stage_attempt_num,
-        ExecutionStage::Failed(it) => it.stage_attempt_num,
+        ExecutionStage::UnResolved(stage) => stage.stage_attempt_num,
+        ExecutionStage::Resolved(stage) => stage.stage_attempt_num,
+        ExecutionStage::Running(stage) => stage.stage_attempt_num,
+        ExecutionStage::Successful(stage) => stage.stage_attempt_num,
+        ExecutionStage::Failed(stage) => stage.stage_attempt_num,
     };
-    let is_retried = |task: &TaskInfo| matches!(&task.task_status, task_status::Status::Failed(it) if it.retryable);
+    let is_retried = |task: &TaskInfo| match &task.task_status {
+        task_status::Status::Failed(failed) => failed.retryable,
+        _ => false,
+    };
     attempt == 0
         && !stage
             .task_infos()
@@ -317,20 +309,19 @@ fn is_first_attempt(stage: &ExecutionStage) -> bool {
 
 fn progress_of(stage: &ExecutionStage) -> StageProgress {
     match stage {
-        ExecutionStage::Successful(it) => StageProgress {
-            tasks: it.partitions as u64,
-            done: it.partitions as u64,
+        ExecutionStage::Successful(stage) => StageProgress {
+            tasks: stage.partitions as u64,
+            done: stage.partitions as u64,
         },
-        ExecutionStage::Running(it) => {
-            let done = it
+        ExecutionStage::Running(stage) => {
+            let done = stage
                 .task_infos
                 .iter()
-                .filter(|it| matches!(it.task_status, task_status::Status::Successful(_)));
-            let done = done
+                .filter(|task| matches!(task.task_status, task_status::Status::Successful(_)))
                 .map(|task| task.global_input_partition_ids.len() as u64)
                 .sum();
             StageProgress {
-                tasks: it.partitions as u64,
+                tasks: stage.partitions as u64,
                 done,
             }
         }
@@ -341,12 +332,13 @@ fn progress_of(stage: &ExecutionStage) -> StageProgress {
 
 fn classify_error(error: &str) -> anyhow::Error {
     let text = failure::without_debug_format(error);
-    match WORKER_FAILURE_MARKERS
+    let has_worker_failed = WORKER_FAILURE_MARKERS
         .iter()
-        .any(|marker| error.contains(marker))
-    {
-        true => anyhow!("{text} ({TEMPORARY})"),
-        false => anyhow!("{text}"),
+        .any(|marker| error.contains(marker));
+    if has_worker_failed {
+        anyhow!("{text} ({TEMPORARY})")
+    } else {
+        anyhow!("{text}")
     }
 }
 
