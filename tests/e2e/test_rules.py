@@ -55,8 +55,11 @@ class Installation:
     """A broker that requires keys, a consumer with the role `consumer`, and the receiver of its webhook."""
 
     def __init__(self, cluster, receiver):
-        self.cluster, self.broker, self.receiver = cluster, cluster[1], receiver
-        self.rules, self.key = cluster.directory / "rules", cluster.add_key("alerting", "--role=consumer")
+        self.cluster = cluster
+        self.broker = cluster[1]
+        self.receiver = receiver
+        self.rules = cluster.directory / "rules"
+        self.key = cluster.add_key("alerting", "--role=consumer")
         self.rules.mkdir()
 
     def start_consumer(self, directory="offsets"):
@@ -78,7 +81,7 @@ class Installation:
 
     def wait_for_alert(self, rule, state):
         def find():
-            return next((it for it in self.notified() if (it["rule"], it["state"]) == (rule, state)), None)
+            return next((alert for alert in self.notified() if (alert["rule"], alert["state"]) == (rule, state)), None)
 
         return wait_for(find, what=f"a notification that {rule} is {state}")
 
@@ -104,7 +107,8 @@ def small_filesystem(mount):
 
 
 def test_a_rule_file_notifies_a_webhook_when_a_file_system_fills(installation, processes, aklight, tmp_path):
-    mount, port = tmp_path / "mount", free_port()
+    mount = tmp_path / "mount"
+    port = free_port()
     (installation.rules / "published.yml").symlink_to(PUBLISHED_RULES)
     (installation.rules / "own.yml").write_text(FILESYSTEM_RULES.replace("MOUNT", str(mount)))
     with small_filesystem(mount):
@@ -129,7 +133,9 @@ def test_a_rule_file_notifies_a_webhook_when_a_file_system_fills(installation, p
         assert (alert["severity"], alert["annotations"]["summary"]) == ("critical", f"{mount} has 2.344% left")
         assert alert["text"].endswith("; Delete files, or add a disk.")
         listed = installation.api("alerts")["data"]["alerts"]
-        assert [it["labels"] for it in listed if it["labels"]["alertname"] == "FilesystemFull"] == [alert["labels"]]
+        assert [entry["labels"] for entry in listed if entry["labels"]["alertname"] == "FilesystemFull"] == [
+            alert["labels"]
+        ]
         assert installation.rule("FilesystemFull")["state"] == "firing"
         assert results(installation.api("query", query='ALERTS{alertname="FilesystemFull", team="storage"}'))
         (mount / "large").unlink()
@@ -148,7 +154,8 @@ def test_an_alert_survives_failed_queries_a_reload_and_a_takeover_and_can_be_mut
             last = installation.rule("Hot").get("lastEvaluation")
             wait_for(lambda: installation.rule("Hot").get("lastEvaluation") not in (last, None))
 
-    key, names = installation.cluster.key, ("Hot", "RecordedHot")
+    key = installation.cluster.key
+    names = ("Hot", "RecordedHot")
     (installation.rules / "joins.yml").write_text(FAILING_RULES)
     write("temperature", 70)
     write("sensor_info", 1, model="old")
