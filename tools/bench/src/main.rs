@@ -6,7 +6,7 @@
 //!
 //! The module `systems` has a small driver for each system. `sender` is the load generator, and `server` runs the
 //! processes that are measured. `workloads` has the measurements, each of which is a row of the report. `report` writes
-//! the report. `instruction_counts` counts instructions and allocations under `valgrind`.
+//! the report. Instructions and allocations are counted by `scripts/instructions.py`.
 #![expect(
     clippy::disallowed_methods,
     reason = "measures real processes in real time"
@@ -16,7 +16,6 @@ mod agents;
 mod clock;
 mod connection;
 mod http;
-mod instruction_counts;
 mod order_checker;
 mod plan;
 mod port_reservation;
@@ -36,18 +35,16 @@ mod tail_latency;
 #[cfg(test)]
 mod tests;
 mod usage;
-mod valgrind;
 mod workloads;
 
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Parser, Subcommand};
 
 use crate::agents::MonitoringAgent;
-use crate::instruction_counts::WorkloadCost;
 use crate::plan::{SystemSet, run_row};
 use crate::receiver::RecordReceiver;
 use crate::record_generator::RecordGenerator;
@@ -72,8 +69,6 @@ struct Cli {
 enum Command {
     /// Send records to a running broker, for example to profile it
     Load(LoadArgs),
-    /// Count with valgrind how many instructions and allocations a record costs the broker and its client
-    Instructions(CountArgs),
     /// Measure AKLight and similar systems in five minutes
     Quick(RunArgs),
     /// Measure AKLight and similar systems with large sizes, and how costs scale; takes a night
@@ -102,10 +97,6 @@ struct RunArgs {
     /// Number of rounds of each row
     #[arg(long)]
     rounds: Option<u32>,
-
-    /// Also count the instructions and allocations of a record, which takes some minutes more
-    #[arg(long)]
-    instructions: bool,
 
     /// Directory for the report
     #[arg(long, value_name = "DIR", default_value = "target/bench")]
@@ -197,29 +188,9 @@ struct LoadArgs {
     read: u64,
 }
 
-#[derive(Args)]
-struct CountArgs {
-    /// Number of records in each workload
-    #[arg(long, default_value_t = COUNTED_RECORDS)]
-    records: u64,
-
-    /// Directory for the output of valgrind
-    #[arg(long, value_name = "DIR", default_value = "target/bench/counts")]
-    out: PathBuf,
-
-    /// The aklight program to measure [default: the one of this repository, built like the packages]
-    #[arg(long, env = "AKLIGHT_BIN", value_name = "PATH")]
-    aklight: Option<PathBuf>,
-}
-
-/// The number of records whose cost is counted. They take a second or two under valgrind, and are enough to measure
-/// a cost as small as 0.001 allocations per record.
-const COUNTED_RECORDS: u64 = 100_000;
-
 fn main() -> Result<()> {
     match Cli::parse().command {
         Command::Load(args) => run_load(&args),
-        Command::Instructions(args) => run_instructions(&args),
         Command::Quick(args) => run(ROWS, &WorkloadSizes::QUICK, &args),
         Command::Full(args) => run(ROWS, &WorkloadSizes::FULL, &args),
         Command::Queue(args) => {
@@ -313,17 +284,6 @@ fn run_load(args: &LoadArgs) -> Result<()> {
     Ok(())
 }
 
-fn run_instructions(args: &CountArgs) -> Result<()> {
-    let costs = measure_costs(args.aklight.as_deref(), args.records, &args.out)?;
-    print!("{}", report::costs::table(&costs));
-    Ok(())
-}
-
-fn measure_costs(aklight: Option<&Path>, records: u64, out: &Path) -> Result<Vec<WorkloadCost>> {
-    let aklight = programs::aklight(aklight)?;
-    instruction_counts::measure(&aklight, records, out, &mut |cost| eprintln!("{cost}"))
-}
-
 fn run(rows: &'static [ReportRow], sizes: &WorkloadSizes, args: &RunArgs) -> Result<()> {
     let program = programs::aklight(args.aklight.as_deref())?;
     let all_drivers = systems::all(&program, args.require_auth);
@@ -373,14 +333,9 @@ fn run(rows: &'static [ReportRow], sizes: &WorkloadSizes, args: &RunArgs) -> Res
             },
         )?;
         // The report is written after every row, so that an interrupted run keeps its results.
-        report::write(&args.out, &systems, sizes, sync, &outcomes, &[])?;
+        report::write(&args.out, &systems, sizes, sync, &outcomes)?;
     }
 
-    if args.instructions {
-        let dir = args.out.join("counts");
-        let costs = measure_costs(Some(&program), COUNTED_RECORDS, &dir)?;
-        report::write(&args.out, &systems, sizes, sync, &outcomes, &costs)?;
-    }
     eprintln!("{}", args.out.join("report.md").display());
     Ok(())
 }

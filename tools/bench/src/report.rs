@@ -1,7 +1,6 @@
 //! Writes the results of a run: `report.md`, `results.json`, and a chart for each row.
 
 mod bar_chart;
-pub mod costs;
 mod line_chart;
 mod number;
 mod results;
@@ -17,7 +16,6 @@ use anyhow::{Context, Result};
 use results::ResultSet;
 use serde::Serialize;
 
-use crate::instruction_counts::WorkloadCost;
 use crate::plan::{RoundResult, SystemSet};
 use crate::rows;
 use crate::sizes::WorkloadSizes;
@@ -31,7 +29,6 @@ struct RawResults<'a> {
     sizes: &'a WorkloadSizes,
     systems: Vec<SystemInfo>,
     outcomes: &'a [RoundResult],
-    costs: &'a [WorkloadCost],
 }
 
 /// A system as the report describes it: its name, what it does, and its version.
@@ -53,7 +50,6 @@ pub fn write(
     sizes: &WorkloadSizes,
     sync: SyncLatency,
     outcomes: &[RoundResult],
-    costs: &[WorkloadCost],
 ) -> Result<()> {
     fs::create_dir_all(dir).with_context(|| format!("creating {}", dir.display()))?;
     let host = HostInfo::detect(sync);
@@ -90,19 +86,13 @@ pub fn write(
         charts.push((row.title, name));
     }
 
-    let mut text = table::write(&host, &systems, sizes, &results, &charts);
-    if !costs.is_empty() {
-        text += "\n## Instructions and allocations of AKLight\n\n";
-        text += &costs::table(costs);
-    }
-
+    let text = table::write(&host, &systems, sizes, &results, &charts);
     save(&dir.join("report.md"), text.as_bytes())?;
     let raw = RawResults {
         host: &host,
         sizes,
         systems,
         outcomes,
-        costs,
     };
     save(&dir.join("results.json"), &serde_json::to_vec_pretty(&raw)?)
 }

@@ -7,14 +7,13 @@ use std::fs::{self, File};
 use std::net::SocketAddr;
 use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::thread::sleep;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, bail};
 use nix::sys::prctl::set_pdeathsig;
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
+use nix::sys::signal::Signal;
 use tempfile::TempDir;
 
 use crate::clock::{now_ns, seconds_since};
@@ -30,10 +29,6 @@ const POLL_INTERVAL: Duration = Duration::from_micros(200);
 /// The maximum time that a server may take to start. It is long, because a server may read its whole log
 /// before it responds.
 const START_SECONDS_MAX: f64 = 60.0;
-
-/// The maximum time that a server may take to shut down. It is long, because AKLight gives its clients five
-/// seconds to read their replies, and everything takes longer under valgrind.
-const STOP_SECONDS_MAX: f64 = 60.0;
 
 /// A single server, or the servers of one cluster.
 pub struct ServerGroup<'a> {
@@ -131,30 +126,6 @@ impl<'a> ServerGroup<'a> {
         child.kill()?;
         child.wait()?;
         Ok(())
-    }
-
-    /// Sends SIGTERM to a server and waits until it has ended.
-    ///
-    /// # Errors
-    /// When it was not running, or does not end.
-    pub fn stop(&mut self, number: usize) -> Result<ExitStatus> {
-        let child = self.children[number]
-            .as_mut()
-            .context("the server is not running")?;
-        kill(Pid::from_raw(i32::try_from(child.id())?), Signal::SIGTERM)?;
-        let begin_ns = now_ns();
-        loop {
-            if let Some(status) = child.try_wait()? {
-                self.children[number] = None;
-                return Ok(status);
-            }
-            ensure!(
-                seconds_since(begin_ns) < STOP_SECONDS_MAX,
-                "{} does not stop",
-                self.driver.name()
-            );
-            sleep(POLL_INTERVAL);
-        }
     }
 
     /// Returns the address on which a server listens for clients.

@@ -24,7 +24,6 @@ use super::{
 };
 use crate::connection::Connection;
 use crate::record_generator::{RecordEncoder, RecordGenerator};
-use crate::valgrind::ValgrindTool;
 
 /// How records are acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -62,8 +61,6 @@ pub struct Aklight {
     pub flags: Vec<String>,
     /// Whether clients must authenticate, and brokers use TLS between each other.
     pub require_auth: bool,
-    /// If set, the brokers run under this tool, which writes its log to this path.
-    pub valgrind: Option<(ValgrindTool, PathBuf)>,
 }
 
 impl Aklight {
@@ -74,7 +71,6 @@ impl Aklight {
             program: program.to_owned(),
             flags: Vec::new(),
             require_auth: false,
-            valgrind: None,
         }
     }
 
@@ -150,10 +146,7 @@ impl SystemDriver for Aklight {
                 .arg(peers.collect::<Vec<_>>().join(","));
         }
 
-        match &self.valgrind {
-            Some((tool, log)) => tool.wrap(&command, log),
-            None => Ok(command),
-        }
+        Ok(command)
     }
 
     fn handshake(&self, conn: &mut Connection) -> Result<()> {
