@@ -9,6 +9,8 @@ pub struct RoundSummary {
     pub median: f64,
     pub min: f64,
     pub max: f64,
+    /// The 90th percentile, if there are at least ten rounds.
+    pub p90: Option<f64>,
 }
 
 /// Returns the median, minimum and maximum of `values`, or `None` for an empty list.
@@ -23,7 +25,13 @@ pub fn summarize(values: &[f64]) -> Option<RoundSummary> {
     } else {
         f64::midpoint(sorted[middle - 1], sorted[middle])
     };
-    Some(RoundSummary { median, min, max })
+    let p90 = (sorted.len() >= 10).then(|| sorted[sorted.len() * 9 / 10]);
+    Some(RoundSummary {
+        median,
+        min,
+        max,
+        p90,
+    })
 }
 
 /// Divides each figure in `own` by the figure of the same benchmark round in `other`. Both lists hold pairs of round
@@ -49,7 +57,8 @@ mod tests {
             Some(RoundSummary {
                 median: 3.0,
                 min: 1.0,
-                max: 9.0
+                max: 9.0,
+                p90: None
             })
         );
         assert_eq!(
@@ -57,9 +66,16 @@ mod tests {
             Some(RoundSummary {
                 median: 3.0,
                 min: 2.0,
-                max: 4.0
+                max: 4.0,
+                p90: None
             })
         );
+    }
+
+    #[test]
+    fn many_rounds_have_a_90th_percentile() {
+        let values: Vec<_> = (1..=30).map(f64::from).collect();
+        assert_eq!(summarize(&values).expect("a summary").p90, Some(28.0));
     }
 
     #[test]

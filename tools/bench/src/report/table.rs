@@ -190,6 +190,9 @@ fn cell(
         format_number(summary.min),
         format_number(summary.max)
     );
+    if let Some(p90) = summary.p90 {
+        let _ = write!(cell, ", p90 {}", format_number(p90));
+    }
 
     let cost = |name| {
         Some(format_number(

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 
-use super::{Measurement, Unit, WorkloadContext, measure};
-use crate::clock::{now_ns, seconds_since};
+use super::{Measurement, Unit, WorkloadContext, measure, to_f64};
+use crate::clock::{now_ns, seconds, seconds_since};
 use crate::connection::Connection;
 use crate::sender::RecordSender;
 use crate::server::ServerGroup;
@@ -28,14 +28,15 @@ const DOWNTIME_SECONDS_MAX: f64 = 60.0;
 /// The number of records that must be acknowledged without a failure before the cluster counts as recovered.
 const RECOVERY_ACKS: u64 = 100;
 
-/// Measures the longest time without an acknowledgement.
+/// Measures the longest time without an acknowledgement, the time from the kill to the first one, and the number of
+/// attempts that were rejected or timed out.
 ///
 /// # Errors
 /// When the cluster does not recover.
 pub fn downtime(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
     let mut servers = ctx.start(3)?;
     let leader = ctx.wait_for_leader(servers.address(0))?;
-    let follower = usize::from(leader == 0);
+    let follower = if leader == 0 { 1 } else { 0 };
     let mut sender = connect(ctx, &servers, follower)?;
     let begin_ns = now_ns();
     while seconds_since(begin_ns) < WARM_UP_SECONDS {
@@ -46,6 +47,8 @@ pub fn downtime(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
     let killed_ns = now_ns();
     let mut last_ns = killed_ns;
     let mut longest_ns = 0;
+    let mut first_ack_ns = None;
+    let mut failed_attempts = 0;
     let mut consecutive_acks = 0;
     let mut sender = Some(sender);
     while consecutive_acks < RECOVERY_ACKS {
@@ -53,27 +56,32 @@ pub fn downtime(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
             seconds_since(killed_ns) < DOWNTIME_SECONDS_MAX,
             "the cluster does not recover"
         );
-        let connected = sender
-            .take()
-            .map_or_else(|| connect(ctx, &servers, follower), Ok);
-        let succeeded = connected.and_then(|mut sender| sender.send_one().map(|()| sender));
-        if let Ok(succeeded) = succeeded {
+        let connected = match sender.take() {
+            Some(sender) => Ok(sender),
+            None => connect(ctx, &servers, follower),
+        };
+        if let Ok(mut connected) = connected
+            && connected.send_one().is_ok()
+        {
             let now = now_ns();
+            first_ack_ns.get_or_insert(now);
             longest_ns = longest_ns.max(now - last_ns);
             last_ns = now;
-            consecutive_acks = consecutive_acks + 1;
-            sender = Some(succeeded);
+            consecutive_acks += 1;
+            sender = Some(connected);
         } else {
+            failed_attempts += 1;
             consecutive_acks = 0;
             sleep(RETRY_INTERVAL);
         }
     }
 
-    Ok(vec![measure(
-        "downtime",
-        crate::clock::seconds(longest_ns) * 1e3,
-        Unit::Millis,
-    )])
+    let until_first_ack_ns = first_ack_ns.unwrap_or(last_ns) - killed_ns;
+    Ok(vec![
+        measure("downtime", seconds(longest_ns) * 1e3, Unit::Millis),
+        measure("first ACK", seconds(until_first_ack_ns) * 1e3, Unit::Millis),
+        measure("failed attempts", to_f64(failed_attempts), Unit::Times),
+    ])
 }
 
 fn connect(
