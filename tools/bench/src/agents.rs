@@ -1,9 +1,8 @@
-//! The agents that the bench compares: AKLight's producer, collectd and node_exporter. An agent is a
-//! program that measures its own host once a second.
+//! The agents that the bench compares: AKLight's producer, collectd, node_exporter, `docker stats` and netdata. An
+//! agent is a program that measures its own host once a second. Some also measure the host's containers.
 //!
-//! Each agent measures only the host, so the producer does not use a container engine. The producer sends its values to
-//! a dedicated broker. collectd writes CSV files. node_exporter is scraped each second. The measured cost of an agent
-//! covers all its processes, but not the broker or the scraper.
+//! The producer sends its values to a dedicated broker. collectd writes CSV files. node_exporter is scraped each
+//! second. The measured cost of an agent covers all its processes, but not the broker or the scraper.
 
 use std::fs::{self, File};
 use std::io::{Read as _, Write as _};
@@ -50,20 +49,29 @@ const PLUGINS: [&str; 8] = [
 /// A monitoring program that measures the host: AKLight's producer, or a program that it is compared with.
 #[derive(Debug, Clone)]
 pub enum MonitoringAgent {
-    /// `aklight producer`, which sends to a broker.
+    /// `aklight producer`, which measures only the host and sends to a broker.
     Producer(Aklight),
+    /// The smaller program `aklight-producer`, from the directory of `aklight`. It also measures containers.
+    StandaloneProducer(Aklight),
     /// collectd, which writes files.
     Collectd,
     /// Prometheus's node_exporter, which is scraped.
     NodeExporter,
+    /// `docker stats`, which measures only containers and prints its values.
+    DockerStats,
+    /// netdata, which also measures containers and has its own database.
+    Netdata,
 }
 
 /// Returns the monitoring programs (agents) that the bench compares. AKLight's producer comes first.
-pub fn all(aklight: &Path) -> [MonitoringAgent; 3] {
+pub fn all(aklight: &Path) -> [MonitoringAgent; 6] {
     [
         MonitoringAgent::Producer(Aklight::new(aklight)),
+        MonitoringAgent::StandaloneProducer(Aklight::new(aklight)),
         MonitoringAgent::Collectd,
         MonitoringAgent::NodeExporter,
+        MonitoringAgent::DockerStats,
+        MonitoringAgent::Netdata,
     ]
 }
 
@@ -71,8 +79,11 @@ impl MonitoringAgent {
     pub fn name(&self) -> &'static str {
         match self {
             Self::Producer(_) => "aklight producer",
+            Self::StandaloneProducer(_) => "aklight standalone producer",
             Self::Collectd => "collectd",
             Self::NodeExporter => "node exporter",
+            Self::DockerStats => "docker stats",
+            Self::Netdata => "netdata",
         }
     }
 
@@ -80,8 +91,14 @@ impl MonitoringAgent {
     pub fn program(&self) -> Option<PathBuf> {
         match self {
             Self::Producer(aklight) => aklight.program(),
+            Self::StandaloneProducer(aklight) => {
+                let program = aklight.program.with_file_name("aklight-producer");
+                program.is_file().then_some(program)
+            }
             Self::Collectd => find_in_path("collectd"),
             Self::NodeExporter => find_in_path("prometheus-node-exporter"),
+            Self::DockerStats => find_in_path("docker"),
+            Self::Netdata => find_in_path("netdata"),
         }
     }
 
@@ -91,22 +108,14 @@ impl MonitoringAgent {
         let dir = TempDir::with_prefix("aklight-bench-agent-").context("creating a directory")?;
         let mut command = Command::new(program);
         let port = ReservedPort::reserve()?;
+        let log_path = dir.path().join("agent.log");
         let output = match self {
             Self::Producer(aklight) => {
-                let broker = ServerGroup::start(aklight, Durability::Synced, false, 1)?;
-                clear_aklight_env(&mut command);
-                command.args([
-                    "producer",
-                    "--id",
-                    "bench",
-                    "--docker",
-                    "off",
-                    "--interval",
-                    "1s",
-                ]);
-                command.arg("--brokers").arg(broker.address(0).to_string());
-                command.arg("--spool-dir").arg(dir.path().join("spool"));
-                AgentOutput::Broker(broker)
+                command.args(["producer", "--docker", "off"]);
+                AgentOutput::Broker(start_producer_broker(aklight, &mut command, dir.path())?)
+            }
+            Self::StandaloneProducer(aklight) => {
+                AgentOutput::Broker(start_producer_broker(aklight, &mut command, dir.path())?)
             }
             Self::Collectd => {
                 let config = dir.path().join("collectd.conf");
@@ -119,9 +128,18 @@ impl MonitoringAgent {
                 command.arg(format!("--web.listen-address={address}"));
                 AgentOutput::Scraped(Scraper::start(address))
             }
+            Self::DockerStats => {
+                command.arg("stats");
+                AgentOutput::File(log_path.clone())
+            }
+            Self::Netdata => {
+                let config = write_netdata_config(dir.path(), port.address)?;
+                command.arg("-D").arg("-c").arg(config);
+                AgentOutput::Directory(dir.path().join("cache"))
+            }
         };
 
-        let log = File::create(dir.path().join("agent.log"))?;
+        let log = File::create(log_path)?;
         let child = spawn(command, log).with_context(|| format!("starting {}", self.name()))?;
         Ok(RunningAgent {
             child,
@@ -130,6 +148,38 @@ impl MonitoringAgent {
             _port: port,
         })
     }
+}
+
+/// Starts a broker, and adds the flags to `producer` with which it sends to that broker.
+fn start_producer_broker<'a>(
+    aklight: &'a Aklight,
+    producer: &mut Command,
+    dir: &Path,
+) -> Result<ServerGroup<'a>> {
+    let broker = ServerGroup::start(aklight, Durability::Synced, false, 1)?;
+    clear_aklight_env(producer);
+    producer.args(["--id", "bench", "--interval", "1s"]);
+    producer.arg("--brokers").arg(broker.address(0).to_string());
+    producer.arg("--spool-dir").arg(dir.join("spool"));
+    Ok(broker)
+}
+
+/// Creates netdata's directories and its configuration file in `dir`, and returns the path of the file.
+fn write_netdata_config(dir: &Path, address: SocketAddr) -> Result<PathBuf> {
+    let mut config = format!(
+        "[global]\nrun as user = root\n[db]\nupdate every = {}\n\
+         [web]\nbind to = {address}\n[directories]\n",
+        SAMPLE_INTERVAL.as_secs()
+    );
+    for name in ["cache", "lib", "log"] {
+        let subdir = dir.join(name);
+        fs::create_dir(&subdir)?;
+        config += &format!("{name} = {}\n", subdir.display());
+    }
+
+    let path = dir.join("netdata.conf");
+    fs::write(&path, config)?;
+    Ok(path)
 }
 
 fn collectd_config(dir: &Path) -> String {
@@ -156,6 +206,7 @@ pub struct RunningAgent<'a> {
 enum AgentOutput<'a> {
     Broker(ServerGroup<'a>),
     Directory(PathBuf),
+    File(PathBuf),
     Scraped(Scraper),
 }
 
@@ -191,6 +242,7 @@ impl RunningAgent<'_> {
                 !is_empty
             }
             AgentOutput::Directory(dir) => disk_bytes(dir) > 0,
+            AgentOutput::File(path) => fs::metadata(path)?.len() > 0,
             AgentOutput::Scraped(scraper) => scraper.bytes.load(Ordering::Relaxed) > 0,
         };
         ensure!(has_output, "it produced no output; its log:\n{}", log());

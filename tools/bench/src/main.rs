@@ -15,6 +15,7 @@
 mod agents;
 mod clock;
 mod connection;
+mod containers;
 mod http;
 mod order_checker;
 mod plan;
@@ -284,17 +285,37 @@ fn run_load(args: &LoadArgs) -> Result<()> {
     Ok(())
 }
 
+/// Returns the rows whose keys are in `only`. If it is empty, returns all rows of a run with these sizes.
+fn select_rows(
+    rows: &'static [ReportRow],
+    sizes: &WorkloadSizes,
+    only: &[String],
+) -> Result<Vec<&'static ReportRow>> {
+    let keys: Vec<_> = rows.iter().map(|row| row.key).collect();
+    if let Some(unknown) = only.iter().find(|key| !keys.contains(&key.as_str())) {
+        bail!(
+            "there is no row {unknown}; the rows are {}",
+            keys.join(", ")
+        );
+    }
+
+    let is_selected = |row: &&ReportRow| match only {
+        [] => sizes.is_full || !row.is_full_only,
+        _ => only.iter().any(|key| key == row.key),
+    };
+    Ok(rows.iter().filter(is_selected).collect())
+}
+
 fn run(rows: &'static [ReportRow], sizes: &WorkloadSizes, args: &RunArgs) -> Result<()> {
     let program = programs::aklight(args.aklight.as_deref())?;
     let all_drivers = systems::all(&program, args.require_auth);
     let agents = agents::all(&program);
-    let has_prefix = |name: &str| {
-        args.systems
-            .iter()
-            .any(|prefix| name.starts_with(prefix.as_str()))
+    let rows = select_rows(rows, sizes, &args.only)?;
+    let is_selected = |name: &str| {
+        let has_row = rows.iter().any(|row| row.systems.contains(&name));
+        let has_prefix = args.systems.iter().any(|prefix| name.starts_with(prefix));
+        has_row && (args.systems.is_empty() || has_prefix)
     };
-    let has_row = |name: &str| rows.iter().any(|row| row.systems.contains(&name));
-    let is_selected = |name: &str| has_row(name) && (args.systems.is_empty() || has_prefix(name));
     let drivers: Vec<&dyn SystemDriver> = all_drivers
         .iter()
         .map(AsRef::as_ref)
@@ -305,22 +326,10 @@ fn run(rows: &'static [ReportRow], sizes: &WorkloadSizes, args: &RunArgs) -> Res
         .filter(|agent| is_selected(agent.name()))
         .collect();
     let systems = SystemSet { drivers, agents };
-    let is_known = |key: &String| rows.iter().any(|row| row.key == key);
-    if let Some(unknown) = args.only.iter().find(|key| !is_known(key)) {
-        let keys: Vec<_> = rows.iter().map(|row| row.key).collect();
-        bail!(
-            "there is no row {unknown}; the rows are {}",
-            keys.join(", ")
-        );
-    }
 
     let sync = sync_latency::measure()?;
     let mut outcomes = Vec::new();
-    let is_selected = |row: &&ReportRow| match args.only.as_slice() {
-        [] => sizes.is_full || !row.is_full_only,
-        only => only.iter().any(|key| key == row.key),
-    };
-    for row in rows.iter().filter(is_selected) {
+    for row in rows {
         eprintln!("{}", row.title);
         run_row(
             row,

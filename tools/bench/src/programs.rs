@@ -32,7 +32,13 @@ pub fn version(program: &Path) -> Option<String> {
     // Mosquitto and collectd print their version only in their help. Mosquitto prints it first and exits with an error;
     // collectd prints it near the end.
     let version_in_help = program.ends_with("mosquitto") || program.ends_with("collectd");
-    let flag = if version_in_help { "-h" } else { "--version" };
+    let flag = if version_in_help {
+        "-h"
+    } else if program.ends_with("netdata") {
+        "-v"
+    } else {
+        "--version"
+    };
     let output = Command::new(program).arg(flag).output().ok()?;
     let text = String::from_utf8_lossy(&output.stdout);
     let mut lines = text.lines();

@@ -124,6 +124,9 @@ const QOS_1: &str = "mosquitto qos 1";
 const PRODUCER: &str = "aklight producer";
 const COLLECTD: &str = "collectd";
 const NODE_EXPORTER: &str = "node exporter";
+const STANDALONE_PRODUCER: &str = "aklight standalone producer";
+const DOCKER_STATS: &str = "docker stats";
+const NETDATA: &str = "netdata";
 
 /// The names of the systems that can push records to subscribers.
 const PUSH_SYSTEMS: &[&str] = &[
@@ -346,6 +349,17 @@ pub const ROWS: &[ReportRow] = &[
             goal(PRODUCER, "CPU", Times(0.3, COLLECTD)),
             goal(PRODUCER, "memory, PSS", Absolute(12.0)),
         ],
+    },
+    // node_exporter takes part for comparison, although it does not measure containers.
+    ReportRow {
+        key: "agent-containers",
+        title: "measuring 50 containers each second",
+        durability: Synced,
+        low_latency: false,
+        is_full_only: true,
+        systems: &[STANDALONE_PRODUCER, DOCKER_STATS, NODE_EXPORTER, NETDATA],
+        workload: Workload::Agents(agent::cost_with_containers),
+        goals: &[],
     },
     row(
         "scale-sizes",

@@ -11,6 +11,11 @@ use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::time::TimeValLike;
 use nix::unistd::{SysconfVar, sysconf};
 
+// The positions of fields in `/proc/PID/stat`, counted from the one after the process name.
+const STAT_PARENT: usize = 1;
+const STAT_OWN_TIME: usize = 11;
+const STAT_CHILDREN_TIME: usize = 13;
+
 /// CPU time that a process has used so far.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct CpuTime {
@@ -61,14 +66,31 @@ fn threads_ns(pid: u32) -> io::Result<u64> {
 }
 
 fn process_ns(pid: u32) -> Option<u64> {
+    stat_cpu_ns(pid, STAT_OWN_TIME)
+}
+
+/// Returns the seconds of CPU time of the children that these processes have waited for.
+pub fn exited_children_cpu_seconds(pids: &[u32]) -> f64 {
+    let times_ns = pids
+        .iter()
+        .filter_map(|pid| stat_cpu_ns(*pid, STAT_CHILDREN_TIME));
+    crate::clock::seconds(times_ns.sum())
+}
+
+/// Returns the sum of the user time at `position` in `/proc/PID/stat`, and the system time that follows it.
+fn stat_cpu_ns(pid: u32, position: usize) -> Option<u64> {
+    let user = stat_field(pid, position)?;
+    let system = stat_field(pid, position + 1)?;
+    let ticks_per_second = u64::try_from(sysconf(SysconfVar::CLK_TCK).ok()??).ok()?;
+    Some((user + system) * crate::clock::SECOND_NS / ticks_per_second)
+}
+
+fn stat_field(pid: u32, position: usize) -> Option<u64> {
     let text = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     // The process name, in parentheses, may contain spaces and parentheses. Fields are therefore counted from the last
     // closing parenthesis.
-    let mut fields = text.rsplit_once(')')?.1.split_whitespace().skip(11);
-    let user: u64 = fields.next()?.parse().ok()?;
-    let system: u64 = fields.next()?.parse().ok()?;
-    let ticks_per_second = u64::try_from(sysconf(SysconfVar::CLK_TCK).ok()??).ok()?;
-    Some((user + system) * crate::clock::SECOND_NS / ticks_per_second)
+    let (_, fields) = text.rsplit_once(')')?;
+    fields.split_whitespace().nth(position)?.parse().ok()
 }
 
 /// The current and the maximum memory of a process, in bytes.
@@ -106,14 +128,28 @@ pub fn proportional_bytes(pids: &[u32]) -> u64 {
     pids.iter().map(pss_bytes).sum()
 }
 
-/// Returns the ids of a process and of all its descendants.
-pub fn process_tree(root: u32) -> Vec<u32> {
+fn all_pids() -> impl Iterator<Item = u32> {
     let entries = fs::read_dir("/proc")
         .into_iter()
         .flatten()
         .filter_map(Result::ok);
-    let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-    let parents: Vec<(u32, u32)> = pids.filter_map(|pid| Some((pid, parent(pid)?))).collect();
+    entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
+}
+
+/// Returns the ids of the processes that have one of these names.
+pub fn pids_named(names: &[&str]) -> Vec<u32> {
+    let has_name = |pid: &u32| {
+        let name = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
+        names.contains(&name.trim())
+    };
+    all_pids().filter(has_name).collect()
+}
+
+/// Returns the ids of a process and of all its descendants.
+pub fn process_tree(root: u32) -> Vec<u32> {
+    let parents: Vec<(u32, u32)> = all_pids()
+        .filter_map(|pid| Some((pid, parent(pid)?)))
+        .collect();
     let mut found = vec![root];
     let mut index = 0;
     while let Some(current) = found.get(index).copied() {
@@ -129,13 +165,7 @@ pub fn process_tree(root: u32) -> Vec<u32> {
 }
 
 fn parent(pid: u32) -> Option<u32> {
-    let text = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    text.rsplit_once(')')?
-        .1
-        .split_whitespace()
-        .nth(1)?
-        .parse()
-        .ok()
+    u32::try_from(stat_field(pid, STAT_PARENT)?).ok()
 }
 
 fn status_field_bytes(status: &str, name: &str) -> u64 {

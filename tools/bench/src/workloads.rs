@@ -55,6 +55,8 @@ pub enum Unit {
     Records,
     /// A number of failures.
     Times,
+    /// A number of processes.
+    Processes,
 }
 
 impl Unit {
@@ -69,6 +71,7 @@ impl Unit {
             Self::Percent => "%",
             Self::Lost | Self::Records => "records",
             Self::Times => "times",
+            Self::Processes => "processes",
         }
     }
 
@@ -89,7 +92,10 @@ impl Unit {
     /// Whether figures in this unit are drawn in charts. Counts are not drawn, because their exact values
     /// matter.
     pub fn is_charted(self) -> bool {
-        !matches!(self, Self::Lost | Self::Records | Self::Times)
+        !matches!(
+            self,
+            Self::Lost | Self::Records | Self::Times | Self::Processes
+        )
     }
 
     pub fn higher_is_better(self) -> bool {

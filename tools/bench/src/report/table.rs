@@ -18,7 +18,13 @@ const SERVERS: [&str; 4] = ["aklight", "redis", "nats", "mosquitto"];
 const QUEUES: [&str; 4] = ["aklight", "redis", "nats", "rabbitmq"];
 
 /// The columns of the table that compares monitoring agents.
-const AGENTS: [&str; 3] = ["aklight", "collectd", "node exporter"];
+const AGENTS: [&str; 5] = [
+    "aklight",
+    "collectd",
+    "node exporter",
+    "docker stats",
+    "netdata",
+];
 
 pub fn write(
     host: &HostInfo,
@@ -133,6 +139,11 @@ fn write_table(
     if rows.is_empty() {
         return Ok(());
     }
+    let has_system = |column: &&str| {
+        let mut systems = rows.iter().flat_map(|row| row.systems);
+        systems.any(|system| system.starts_with(column))
+    };
+    let columns: Vec<_> = columns.iter().copied().filter(has_system).collect();
     writeln!(
         out,
         "\n| work | figure | {} | ratio | goal |",
@@ -144,7 +155,7 @@ fn write_table(
         for (index, (measure, unit)) in results.measures(row.key).into_iter().enumerate() {
             let title = if index == 0 { row.title } else { "" };
             write!(out, "| {title} | {measure}, {} |", unit.symbol())?;
-            for column in columns {
+            for column in &columns {
                 let systems = row
                     .systems
                     .iter()
