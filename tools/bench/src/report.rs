@@ -1,12 +1,15 @@
 //! Writes the results of a run: `report.md`, `results.json`, and a chart for each row.
 
 mod bar_chart;
+mod chart;
 mod line_chart;
 mod number;
 mod results;
-mod svg;
 mod table;
+mod tail_chart;
 mod tail_latency;
+#[cfg(test)]
+mod tests;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -76,9 +79,9 @@ pub fn write(
     for row in rows::all().filter(|row| results.has_row(row.key)) {
         let is_line = row.key.starts_with("scale-");
         let svg = if is_line {
-            Some(line_chart::draw(row, &results))
+            Some(line_chart::draw(row, &results)?)
         } else {
-            bar_chart::draw(row, &results)
+            bar_chart::draw(row, &results)?
         };
         let Some(svg) = svg else { continue };
         let name = format!("{}.svg", row.key);
@@ -104,7 +107,10 @@ pub fn write(
 /// When the directory cannot be written to.
 pub fn write_tail(dir: &Path, tail: &TailResults, sync: SyncLatency) -> Result<()> {
     fs::create_dir_all(dir).with_context(|| format!("creating {}", dir.display()))?;
-    save(&dir.join("tail.svg"), tail_latency::draw(tail).as_bytes())?;
+    save(
+        &dir.join("tail.svg"),
+        tail_chart::draw(&tail.seconds)?.as_bytes(),
+    )?;
     let text = tail_latency::write(tail, &HostInfo::detect(sync), "tail.svg");
     save(&dir.join("tail.md"), text.as_bytes())
 }

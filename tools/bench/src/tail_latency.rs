@@ -416,14 +416,28 @@ const SCAN_INTERVAL_SECONDS: usize = 5;
 /// The figures of one second of a run.
 #[derive(Debug, Clone, Copy)]
 pub struct PerSecondStats {
-    /// The 99th percentile and the maximum latency of acknowledgements, in microseconds.
-    pub acks_us: (f64, f64),
-    /// The 99th percentile and the maximum latency of deliveries, in microseconds.
-    pub deliveries_us: (f64, f64),
+    pub acks: LatencySummary,
+    pub deliveries: LatencySummary,
     /// The broker's resident memory at the end of the second.
     pub memory_bytes: u64,
     /// The disk usage of the broker's directory at its last scan.
     pub disk_bytes: u64,
+}
+
+/// The 99th percentile and the maximum of the latencies in one second.
+#[derive(Debug, Clone, Copy)]
+pub struct LatencySummary {
+    pub p99_us: f64,
+    pub max_us: f64,
+}
+
+impl LatencySummary {
+    fn new(latencies_ns: &Histogram<u64>) -> Self {
+        Self {
+            p99_us: to_f64(latencies_ns.value_at_quantile(0.99)) / 1e3,
+            max_us: to_f64(latencies_ns.max()) / 1e3,
+        }
+    }
 }
 
 /// Collects the latencies and other measurements of a run, second by second.
@@ -465,15 +479,9 @@ impl StatsSampler {
             self.segments.scan(&dir);
         }
 
-        let us = |latencies: &Histogram<u64>| {
-            (
-                to_f64(latencies.value_at_quantile(0.99)) / 1e3,
-                to_f64(latencies.max()) / 1e3,
-            )
-        };
         self.seconds.push(PerSecondStats {
-            acks_us: us(&self.acks),
-            deliveries_us: us(&self.deliveries),
+            acks: LatencySummary::new(&self.acks),
+            deliveries: LatencySummary::new(&self.deliveries),
             memory_bytes: servers.memory().resident,
             disk_bytes: self.disk_bytes,
         });

@@ -1,113 +1,128 @@
 //! Draws a bar chart of one row of the report: a bar for each system's median, with a line from its minimum to its
 //! maximum.
 
+use anyhow::Result;
+use plotters::prelude::*;
+use plotters::style::text_anchor::{HPos, Pos, VPos};
+
+use super::chart::{
+    self, AKLIGHT_COLOUR, AKLIGHT_PALE_COLOUR, COMPETITOR_COLOUR, CategoryAxis, Panel, TEXT_COLOUR,
+};
 use super::number::format_number;
 use super::results::ResultSet;
-use super::svg::{
-    AKLIGHT_COLOUR, AKLIGHT_PALE_COLOUR, COMPETITOR_COLOUR, SvgCanvas, TEXT_COLOUR, TextAnchor,
-};
 use crate::rows::ReportRow;
 use crate::stats::RoundSummary;
 use crate::workloads::Unit;
 
-const WIDTH: f64 = 720.0;
-/// Where bars begin, to the right of the systems' names.
-const MARGIN_LEFT: f64 = 160.0;
-/// The space to the right of the longest bar, in which the bar's value is written.
-const MARGIN_RIGHT: f64 = 130.0;
-const BAR_HEIGHT: f64 = 16.0;
-const ROW_HEIGHT: f64 = 24.0;
-const MARGIN_TOP: f64 = 34.0;
-const GROUP_GAP: f64 = 14.0;
+/// The height of a panel's title and margins, in pixels.
+const FRAME_HEIGHT: u32 = 50;
+/// The height of a bar and of the gap to the next one, in pixels.
+const ROW_HEIGHT: u32 = 24;
 
 /// The maximum number of measured figures in one chart. Further figures appear only in the report's table.
 const MEASUREMENTS_MAX: usize = 6;
 
+/// The bars of one measured figure, which share a panel.
+struct BarGroup {
+    title: String,
+    unit: Unit,
+    bars: Vec<Bar>,
+}
+
+struct Bar {
+    system: &'static str,
+    summary: RoundSummary,
+}
+
 /// Draws the chart of a row of the report. Returns `None` if there is nothing to draw.
-pub fn draw(row: &ReportRow, results: &ResultSet<'_>) -> Option<String> {
-    let mut groups = Vec::new();
-    let measures = results
+pub fn draw(row: &ReportRow, results: &ResultSet<'_>) -> Result<Option<String>> {
+    let groups: Vec<_> = results
         .measures(row.key)
         .into_iter()
-        .filter(|(_, unit)| unit.is_charted());
-    for (measure, unit) in measures.take(MEASUREMENTS_MAX) {
-        let bars = row
-            .systems
-            .iter()
-            .filter_map(|system| Some((*system, results.summary(row.key, system, measure)?)));
-        groups.push((measure, unit, bars.collect::<Vec<_>>()));
-    }
-
+        .filter(|(_, unit)| unit.is_charted())
+        .take(MEASUREMENTS_MAX)
+        .map(|(measure, unit)| bar_group(row, results, measure, unit))
+        .collect();
     if groups.is_empty() {
-        return None;
+        return Ok(None);
     }
-    let height: f64 = groups
-        .iter()
-        .map(|group| MARGIN_TOP + ROW_HEIGHT * len(group.2.len()) + GROUP_GAP)
-        .sum();
-    let mut svg = SvgCanvas::new(WIDTH, height);
-    let mut top = 0.0;
-    for (measure, unit, bars) in groups {
-        let better = if unit.higher_is_better() {
-            "more is better"
-        } else {
-            "less is better"
-        };
-        let title = format!("{}: {measure}, {} ({better})", row.title, unit.symbol());
-        svg.text(MARGIN_LEFT, top + 20.0, 14.0, TextAnchor::Start, &title);
-        top += MARGIN_TOP;
-        draw_group(&mut svg, top, &bars, unit);
-        top += ROW_HEIGHT * len(bars.len()) + GROUP_GAP;
+
+    let mut heights = Vec::new();
+    for group in &groups {
+        heights.push(FRAME_HEIGHT + ROW_HEIGHT * u32::try_from(group.bars.len())?);
     }
-    Some(svg.finish())
+    let svg = chart::render(&heights, |panels| {
+        for (panel, group) in panels.iter().zip(&groups) {
+            draw_group(panel, group)?;
+        }
+        Ok(())
+    })?;
+    Ok(Some(svg))
 }
 
-fn draw_group(svg: &mut SvgCanvas, top: f64, bars: &[(&str, RoundSummary)], unit: Unit) {
-    let max = bars
-        .iter()
-        .map(|(_, summary)| summary.max)
-        .fold(f64::MIN_POSITIVE, f64::max);
-    let scale = (WIDTH - MARGIN_LEFT - MARGIN_RIGHT) / max;
-    for (index, (system, summary)) in bars.iter().enumerate() {
-        let y = top + ROW_HEIGHT * len(index);
-        let middle = y + BAR_HEIGHT / 2.0;
-        svg.text(
-            MARGIN_LEFT - 8.0,
-            middle + 4.5,
-            13.0,
-            TextAnchor::End,
-            system,
-        );
-        svg.bar(
-            MARGIN_LEFT,
-            y,
-            summary.median * scale,
-            BAR_HEIGHT,
-            colour(system),
-        );
+fn bar_group(row: &ReportRow, results: &ResultSet<'_>, measure: &str, unit: Unit) -> BarGroup {
+    let better = if unit.higher_is_better() {
+        "more"
+    } else {
+        "less"
+    };
+    let title = format!(
+        "{}: {measure}, {} ({better} is better)",
+        row.title,
+        unit.symbol()
+    );
 
-        let min = MARGIN_LEFT + summary.min * scale;
-        let max = MARGIN_LEFT + summary.max * scale;
-        svg.line(&[(min, middle), (max, middle)], 1.5, TEXT_COLOUR);
-        let number = format!("{} {}", format_number(summary.median), unit.symbol());
-        svg.text(
-            max.max(MARGIN_LEFT) + 8.0,
-            middle + 4.5,
-            13.0,
-            TextAnchor::Start,
-            &number,
-        );
+    let mut bars = Vec::new();
+    for system in row.systems {
+        if let Some(summary) = results.summary(row.key, system, measure) {
+            bars.push(Bar { system, summary });
+        }
     }
+    BarGroup { title, unit, bars }
 }
 
-fn colour(system: &str) -> &'static str {
+fn draw_group(panel: &Panel<'_>, group: &BarGroup) -> Result<()> {
+    let systems = CategoryAxis {
+        names: group.bars.iter().map(|bar| bar.system).collect(),
+    };
+    let positions = systems.range();
+    let top_down = positions.end..positions.start;
+    // The headroom is for the value that is written after the longest bar.
+    let values = chart::value_range(group.bars.iter().map(|bar| bar.summary.max), 1.25);
+    let mut plot = ChartBuilder::on(panel)
+        .caption(&group.title, chart::title_style())
+        .margin(10)
+        .y_label_area_size(190)
+        .build_cartesian_2d(values, top_down)?;
+    plot.configure_mesh()
+        .disable_mesh()
+        .axis_style(TEXT_COLOUR)
+        .label_style(chart::label_style())
+        .y_labels(systems.names.len())
+        .y_label_formatter(&|position| systems.label(*position))
+        .draw()?;
+
+    let area = plot.plotting_area();
+    let value_style = chart::label_style().pos(Pos::new(HPos::Left, VPos::Center));
+    for (index, Bar { system, summary }) in group.bars.iter().enumerate() {
+        let y = CategoryAxis::position(index);
+        let corners = [(0.0, y - 0.33), (summary.median, y + 0.33)];
+        area.draw(&Rectangle::new(corners, colour(system).filled()))?;
+
+        let spread = [(summary.min, y), (summary.max, y)];
+        area.draw(&PathElement::new(spread, TEXT_COLOUR.stroke_width(2)))?;
+
+        let value = format!("{} {}", format_number(summary.median), group.unit.symbol());
+        let end = EmptyElement::at((summary.max, y));
+        area.draw(&(end + Text::new(value, (8, 0), value_style.clone())))?;
+    }
+    Ok(())
+}
+
+fn colour(system: &str) -> RGBColor {
     match system {
         "aklight" => AKLIGHT_COLOUR,
         _ if system.starts_with("aklight") => AKLIGHT_PALE_COLOUR,
         _ => COMPETITOR_COLOUR,
     }
-}
-
-fn len(count: usize) -> f64 {
-    crate::workloads::to_f64(count as u64)
 }

@@ -1,92 +1,97 @@
 //! Draws line charts that plot a measured figure against the record size, the number of connections or the
 //! number of topics.
 
+use anyhow::Result;
+use plotters::prelude::*;
+use plotters::style::text_anchor::{HPos, Pos, VPos};
+
+use super::chart::{self, AKLIGHT_COLOUR, CategoryAxis, Panel, TEXT_COLOUR};
 use super::number::format_number;
 use super::results::ResultSet;
-use super::svg::{AKLIGHT_COLOUR, SvgCanvas, TEXT_COLOUR, TextAnchor};
 use crate::rows::ReportRow;
+use crate::stats::RoundSummary;
 use crate::workloads::Unit;
 
-const WIDTH: f64 = 720.0;
-const HEIGHT: f64 = 220.0;
-const MARGIN_LEFT: f64 = 60.0;
-const MARGIN_RIGHT: f64 = 60.0;
-const MARGIN_TOP: f64 = 48.0;
-const MARGIN_BOTTOM: f64 = 30.0;
+const PANEL_HEIGHT: u32 = 250;
 
-/// Draws two charts for a row of the report, one below the other. They show the records per second and the
-/// CPU time per record.
-pub fn draw(row: &ReportRow, results: &ResultSet<'_>) -> String {
-    let mut svg = SvgCanvas::new(WIDTH, 2.0 * HEIGHT);
-    let charts = [
-        (Unit::PerSecond, "records/s"),
-        (Unit::Micros, "server CPU per record, µs"),
-    ];
-    for ((unit, label), top) in charts.into_iter().zip([0.0, HEIGHT]) {
-        svg.text(
-            MARGIN_LEFT,
-            top + 20.0,
-            14.0,
-            TextAnchor::Start,
-            &format!("{}: {label}", row.title),
-        );
-        for system in row.systems {
-            draw_series(&mut svg, top, row, system, unit, results);
-        }
-    }
-    svg.finish()
+/// The unit and the title of each panel.
+const PANELS: [(Unit, &str); 2] = [
+    (Unit::PerSecond, "records/s"),
+    (Unit::Micros, "server CPU per record, µs"),
+];
+
+struct Point {
+    /// The label on the x-axis, such as `64 KiB`.
+    label: &'static str,
+    summary: RoundSummary,
 }
 
-fn draw_series(
-    svg: &mut SvgCanvas,
-    top: f64,
-    row: &ReportRow,
-    system: &str,
-    unit: Unit,
-    results: &ResultSet<'_>,
-) {
-    let measures = results
-        .measures(row.key)
-        .into_iter()
-        .filter(|(_, other)| *other == unit);
-    let points: Vec<_> = measures
-        .filter_map(|(name, _)| Some((name, results.summary(row.key, system, name)?)))
-        .collect();
-    let max = points
-        .iter()
-        .map(|(_, summary)| summary.max)
-        .fold(f64::MIN_POSITIVE, f64::max);
-    let steps = crate::workloads::to_f64(points.len().saturating_sub(1).max(1) as u64);
-    let bottom = top + HEIGHT - MARGIN_BOTTOM;
-    let plot_height = HEIGHT - MARGIN_TOP - MARGIN_BOTTOM;
-    svg.line(
-        &[(MARGIN_LEFT, bottom), (WIDTH - MARGIN_RIGHT, bottom)],
-        1.0,
-        TEXT_COLOUR,
-    );
+/// Draws two charts for a row of the report that has one system. They show the records per second and the CPU time per
+/// record.
+pub fn draw(row: &ReportRow, results: &ResultSet<'_>) -> Result<String> {
+    chart::render(&[PANEL_HEIGHT; PANELS.len()], |panels| {
+        for (panel, (unit, title)) in panels.iter().zip(PANELS) {
+            let title = format!("{}: {title}", row.title);
+            draw_line(panel, &title, &points(row, results, unit))?;
+        }
+        Ok(())
+    })
+}
 
-    let mut line = Vec::with_capacity(points.len());
-    for (index, (name, summary)) in points.iter().enumerate() {
-        let x = MARGIN_LEFT
-            + (WIDTH - MARGIN_LEFT - MARGIN_RIGHT) * crate::workloads::to_f64(index as u64) / steps;
-        let y = |value: f64| bottom - plot_height * value / max;
-        svg.line(
-            &[(x, y(summary.min)), (x, y(summary.max))],
-            1.5,
-            TEXT_COLOUR,
-        );
-        svg.dot(x, y(summary.median), AKLIGHT_COLOUR);
-
-        let label = name.split(", CPU").next().unwrap_or(name);
-        svg.text(x, bottom + 18.0, 12.0, TextAnchor::Middle, label);
-        svg.text(
-            x,
-            y(summary.max) - 8.0,
-            12.0,
-            TextAnchor::Middle,
-            &format_number(summary.median),
-        );
-        line.push((x, y(summary.median)));
+fn points(row: &ReportRow, results: &ResultSet<'_>, unit: Unit) -> Vec<Point> {
+    let mut points = Vec::new();
+    for (measure, measure_unit) in results.measures(row.key) {
+        if measure_unit == unit
+            && let Some(system) = row.systems.first()
+            && let Some(summary) = results.summary(row.key, system, measure)
+        {
+            let label = measure.trim_end_matches(", CPU");
+            points.push(Point { label, summary });
+        }
     }
-    svg.line(&line, 2.0, AKLIGHT_COLOUR);
+    points
+}
+
+fn draw_line(panel: &Panel<'_>, title: &str, points: &[Point]) -> Result<()> {
+    let categories = CategoryAxis {
+        names: points.iter().map(|point| point.label).collect(),
+    };
+    // The headroom is for the value that is written above the highest point.
+    let values = chart::value_range(points.iter().map(|point| point.summary.max), 1.2);
+    let mut plot = ChartBuilder::on(panel)
+        .caption(title, chart::title_style())
+        .margin(10)
+        .x_label_area_size(30)
+        .y_label_area_size(85)
+        .build_cartesian_2d(categories.range(), values)?;
+    plot.configure_mesh()
+        .disable_mesh()
+        .axis_style(TEXT_COLOUR)
+        .label_style(chart::label_style())
+        .x_labels(points.len())
+        .x_label_formatter(&|position| categories.label(*position))
+        .y_labels(5)
+        .y_label_formatter(&|value| format_number(*value))
+        .draw()?;
+
+    let area = plot.plotting_area();
+    let value_style = chart::label_style().pos(Pos::new(HPos::Center, VPos::Bottom));
+    let mut medians = Vec::new();
+    for (index, Point { summary, .. }) in points.iter().enumerate() {
+        let x = CategoryAxis::position(index);
+        let spread = [(x, summary.min), (x, summary.max)];
+        area.draw(&PathElement::new(spread, TEXT_COLOUR.stroke_width(2)))?;
+        area.draw(&Circle::new(
+            (x, summary.median),
+            4,
+            AKLIGHT_COLOUR.filled(),
+        ))?;
+        medians.push((x, summary.median));
+
+        let value = format_number(summary.median);
+        let top = EmptyElement::at((x, summary.max));
+        area.draw(&(top + Text::new(value, (0, -8), value_style.clone())))?;
+    }
+    area.draw(&PathElement::new(medians, AKLIGHT_COLOUR.stroke_width(2)))?;
+    Ok(())
 }

@@ -5,7 +5,6 @@ use std::fmt::Write as _;
 
 use super::HostInfo;
 use super::number::format_number;
-use super::svg::{AKLIGHT_COLOUR, AKLIGHT_PALE_COLOUR, SvgCanvas, TEXT_COLOUR, TextAnchor};
 use crate::systems::Durability;
 use crate::tail_latency::{PerSecondStats, TailResults};
 use crate::workloads::to_f64;
@@ -133,8 +132,8 @@ fn write_minutes(out: &mut String, tail: &TailResults) -> std::fmt::Result {
             format_number(min),
             format_number(max),
             max_of(|second| to_f64(second.disk_bytes) / 1e6),
-            max_of(|second| second.acks_us.1 / 1e3),
-            max_of(|second| second.deliveries_us.1 / 1e3),
+            max_of(|second| second.acks.max_us / 1e3),
+            max_of(|second| second.deliveries.max_us / 1e3),
         )?;
     }
     Ok(())
@@ -144,102 +143,4 @@ fn min_max(seconds: &[PerSecondStats], select: impl Fn(&PerSecondStats) -> f64) 
     let min = seconds.iter().map(&select).fold(f64::INFINITY, f64::min);
     let max = seconds.iter().map(&select).fold(0.0, f64::max);
     (min.min(max), max)
-}
-
-const WIDTH: f64 = 720.0;
-const HEIGHT: f64 = 220.0;
-const MARGIN_LEFT: f64 = 60.0;
-const MARGIN_RIGHT: f64 = 20.0;
-const MARGIN_TOP: f64 = 44.0;
-const MARGIN_BOTTOM: f64 = 30.0;
-
-/// Draws latency over time on a logarithmic scale, and memory over time on a scale from zero.
-pub fn draw(tail: &TailResults) -> String {
-    let mut svg = SvgCanvas::new(WIDTH, 3.0 * HEIGHT);
-    // Maps a latency to a height from 0 to 1. The axis spans six powers of ten, from 10 µs to 10 s.
-    let decades = |us: f64| (us.max(10.0).log10() - 1.0) / 6.0;
-    let ticks = [
-        (10.0, "10 µs"),
-        (1e3, "1 ms"),
-        (1e5, "100 ms"),
-        (1e7, "10 s"),
-    ];
-    let ticks = ticks.map(|(us, name)| (decades(us), name.to_owned()));
-
-    for (top, label, select) in [
-        (
-            0.0,
-            "ACK",
-            (|second| second.acks_us) as fn(&PerSecondStats) -> (f64, f64),
-        ),
-        (HEIGHT, "delivery", |second| second.deliveries_us),
-    ] {
-        let title = format!("{label}: p99 and longest (pale) of each second");
-        draw_axes(&mut svg, top, &title, &ticks, tail.seconds.len());
-        draw_series(&mut svg, top, tail, AKLIGHT_PALE_COLOUR, |second| {
-            decades(select(second).1)
-        });
-        draw_series(&mut svg, top, tail, AKLIGHT_COLOUR, |second| {
-            decades(select(second).0)
-        });
-    }
-
-    let megabytes = |second: &PerSecondStats| to_f64(second.memory_bytes) / 1e6;
-    let (_, max) = min_max(&tail.seconds, megabytes);
-    let ticks = [
-        (0.0, "0".to_owned()),
-        (1.0, format!("{} MB", format_number(max))),
-    ];
-    draw_axes(
-        &mut svg,
-        2.0 * HEIGHT,
-        "the broker's memory",
-        &ticks,
-        tail.seconds.len(),
-    );
-    draw_series(&mut svg, 2.0 * HEIGHT, tail, AKLIGHT_COLOUR, |second| {
-        megabytes(second) / max.max(1.0)
-    });
-    svg.finish()
-}
-
-fn y(top: f64, fraction: f64) -> f64 {
-    top + HEIGHT - MARGIN_BOTTOM - (HEIGHT - MARGIN_TOP - MARGIN_BOTTOM) * fraction
-}
-
-fn draw_axes(svg: &mut SvgCanvas, top: f64, title: &str, ticks: &[(f64, String)], seconds: usize) {
-    svg.text(MARGIN_LEFT, top + 20.0, 14.0, TextAnchor::Start, title);
-    for (fraction, name) in ticks {
-        let y = y(top, *fraction);
-        svg.line(
-            &[(MARGIN_LEFT, y), (WIDTH - MARGIN_RIGHT, y)],
-            0.5,
-            TEXT_COLOUR,
-        );
-        svg.text(MARGIN_LEFT - 6.0, y + 4.0, 12.0, TextAnchor::End, name);
-    }
-
-    let end = format!("{seconds} s");
-    svg.text(
-        WIDTH - MARGIN_RIGHT,
-        y(top, 0.0) + 18.0,
-        12.0,
-        TextAnchor::End,
-        &end,
-    );
-}
-
-fn draw_series(
-    svg: &mut SvgCanvas,
-    top: f64,
-    tail: &TailResults,
-    colour: &str,
-    fraction: impl Fn(&PerSecondStats) -> f64,
-) {
-    let steps = to_f64(tail.seconds.len().saturating_sub(1).max(1) as u64);
-    let points = tail.seconds.iter().enumerate().map(|(index, second)| {
-        let x = MARGIN_LEFT + (WIDTH - MARGIN_LEFT - MARGIN_RIGHT) * to_f64(index as u64) / steps;
-        (x, y(top, fraction(second)))
-    });
-    svg.line(&points.collect::<Vec<_>>(), 1.5, colour);
 }
