@@ -31,7 +31,8 @@ from support import ROOT, Cluster, Processes, free_port, wait_for
 MEASURE_SECONDS = 20
 # The servers count as idle when their CPU time in such an interval has stopped falling. A broker applies retention
 # every ten seconds, so each interval includes that once.
-IDLE_INTERVAL_SECONDS, IDLE_RATIO = 10, 0.9
+IDLE_INTERVAL_SECONDS = 10
+IDLE_RATIO = 0.9
 # The limit for a step that concerns all partitions.
 TIMEOUT = 600
 RETRY_SECONDS = 0.05
@@ -42,7 +43,8 @@ FAILOVER_CLIENTS_MAX = 1000
 
 def cpu_shares(servers, seconds):
     """Returns the share of one core that each process uses in the next seconds."""
-    before, started = [process.cpu_seconds() for process in servers], time.monotonic()
+    before = [process.cpu_seconds() for process in servers]
+    started = time.monotonic()
     time.sleep(seconds)
     return [(process.cpu_seconds() - cpu) / (time.monotonic() - started) for process, cpu in zip(servers, before)]
 
@@ -63,7 +65,8 @@ def measure_idle(name, servers):
         if process.poll() is not None:
             sys.exit(f"{name} {number} has exited: {process.output()[-2000:]}")
         proc = Path(f"/proc/{process.pid}")
-        threads, files = (len(list((proc / entry).iterdir())) for entry in ("task", "fd"))
+        threads = len(list((proc / "task").iterdir()))
+        files = len(list((proc / "fd").iterdir()))
         pss_kib = int(re.search(r"Pss:\s+(\d+)", (proc / "smaps_rollup").read_text())[1])
         print(
             f"{f'{name} {number}':<10}{share * 100:>8.1f}{threads:>9}{files:>8}{pss_kib / 1024:>9.0f}"
@@ -77,7 +80,8 @@ def keys_of_partitions(count):
     keys = {}
     while len(keys) < count:
         # Consecutive numbers would miss some partitions if their count is a multiple of 33.
-        key, digest = secrets.token_urlsafe(9), 5381
+        key = secrets.token_urlsafe(9)
+        digest = 5381
         for byte in key.encode():
             digest = (digest * 33 + byte) % 2**32
         keys.setdefault(digest % count, key)
@@ -91,9 +95,11 @@ def quiescent_replicas(broker):
 def create_streams(cluster, partitions, streams):
     """Writes a record to each new partition. Returns a PRODUCE line for each, by the partition's id."""
     wait_for(lambda: cluster[1].http("/streams/state"), what="the cluster supports streams")
-    lines, quiescent = {}, 0
+    lines = {}
+    quiescent = 0
     for number in range(streams):
-        name, count = f"s{number}", len(range(number, partitions, streams))
+        name = f"s{number}"
+        count = len(range(number, partitions, streams))
         stream = cluster[1].http("/streams", json={"name": name, "topics": [name], "partitions": count}).json()
         keys = zip(stream["partitions"], keys_of_partitions(count), strict=True)
         new = {partition["id"]: f"PRODUCE|{name}|{key}|x\n".encode() for partition, key in keys}
@@ -141,7 +147,8 @@ def measure_aklight(processes, program, brokers, partitions, streams):
     views = (view for stream in cluster[1].http("/streams").json()["streams"] for view in stream["partitions"])
     leaders = collections.Counter(view["leader"] for view in views if view["id"] in lines)
     killed = max(cluster, key=lambda broker: leaders[broker.id])
-    survivors, started = [broker for broker in cluster if broker is not killed], time.monotonic()
+    survivors = [broker for broker in cluster if broker is not killed]
+    started = time.monotonic()
     written = dict(itertools.islice(lines.items(), FAILOVER_CLIENTS_MAX))
     seconds = asyncio.run(write_to_all(survivors, written, killed.kill))
     print(
@@ -163,7 +170,8 @@ def measure_aklight(processes, program, brokers, partitions, streams):
 def nats_request(port, subject, body):
     """Sends a request of JetStream. Raises `OSError` if the response is late or an error."""
     with socket.create_connection(("127.0.0.1", port), timeout=10) as connection:
-        options, inbox = '{"verbose":false,"headers":true,"no_responders":true}', f"_INBOX.{time.monotonic_ns()}"
+        options = '{"verbose":false,"headers":true,"no_responders":true}'
+        inbox = f"_INBOX.{time.monotonic_ns()}"
         lines = [f"CONNECT {options}", f"SUB {inbox} 1", f"PUB {subject} {inbox} {len(body)}", body, ""]
         connection.sendall("\r\n".join(lines).encode())
         reader = connection.makefile(encoding="utf-8")
@@ -174,10 +182,12 @@ def nats_request(port, subject, body):
 
 
 def measure_nats(processes, program, streams):
-    ports, routes = [free_port() for _ in range(3)], [f"nats://127.0.0.1:{free_port()}" for _ in range(3)]
+    ports = [free_port() for _ in range(3)]
+    routes = [f"nats://127.0.0.1:{free_port()}" for _ in range(3)]
     servers = {}
     for number, (port, route) in enumerate(zip(ports, routes), 1):
-        name, directory = f"nats{number}", processes.directory / f"nats{number}"
+        name = f"nats{number}"
+        directory = processes.directory / f"nats{number}"
         flags = ["--addr=127.0.0.1", f"--port={port}", "--jetstream", f"--store_dir={directory}"]
         flags += [f"--server_name={name}", "--cluster_name=bench", f"--cluster={route}", f"--routes={','.join(routes)}"]
         servers[processes.start(name, program, *flags)] = directory

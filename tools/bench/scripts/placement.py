@@ -23,7 +23,9 @@ from partitions import cpu_shares, keys_of_partitions
 
 from support import ROOT, Cluster, Processes, wait_for
 
-PARTITIONS, BATCH_RECORDS, PAYLOAD_BYTES = 18, 500, 100
+PARTITIONS = 18
+BATCH_RECORDS = 500
+PAYLOAD_BYTES = 100
 IDLE_SECONDS = LATENCY_SECONDS = 10
 QUIESCENCE_SECONDS = 4
 
@@ -58,15 +60,20 @@ def measure_size(processes, program, size, batches):
     # The brokers allocate their caches once, which is no cost of a record.
     fill(cluster, batches // 2)
     time.sleep(QUIESCENCE_SECONDS)
-    idle, before = sum(cpu_shares(servers, IDLE_SECONDS)), sum(server.cpu_seconds() for server in servers)
-    started, records = time.monotonic(), batches * BATCH_RECORDS * PARTITIONS
+
+    idle = sum(cpu_shares(servers, IDLE_SECONDS))
+    before = sum(server.cpu_seconds() for server in servers)
+    started = time.monotonic()
+    records = batches * BATCH_RECORDS * PARTITIONS
     fill(cluster, batches)
     seconds = sum(server.cpu_seconds() for server in servers) - before
     above_idle = seconds - idle * (time.monotonic() - started)
+
     partitions = cluster[1].http("/streams/s").json()["partitions"]
-    paths = [[broker.data_dir / f"partition_{it['id']}.log" for it in partitions] for broker in cluster]
+    paths = [[broker.data_dir / f"partition_{partition['id']}.log" for partition in partitions] for broker in cluster]
     sizes = [[sum(file.stat().st_size for file in path.glob("*")) for path in row] for row in paths]
-    stored, one_replica = [sum(row) for row in sizes], sum(map(max, zip(*sizes)))
+    stored = [sum(row) for row in sizes]
+    one_replica = sum(map(max, zip(*sizes)))
     print(
         f"{size:>7}{idle * 100:>12.1f}{seconds / records * 1e6:>13.2f}{above_idle / records * 1e6:>12.2f}"
         f"{sum(stored) / one_replica:>14.2f}{max(stored) / min(stored):>18.2f}"
@@ -77,10 +84,13 @@ def measure_size(processes, program, size, batches):
 
 def write_until(broker, is_done):
     """Sends one record at a time. Returns the description of their latencies."""
-    latencies, errors, keys = [], 0, itertools.cycle(keys_of_partitions(PARTITIONS))
+    latencies = []
+    errors = 0
+    keys = itertools.cycle(keys_of_partitions(PARTITIONS))
     with broker.connect() as connection:
         while not is_done():
-            started, line = time.monotonic(), f"PRODUCE|s|{next(keys)}|{'x' * PAYLOAD_BYTES}"
+            started = time.monotonic()
+            line = f"PRODUCE|s|{next(keys)}|{'x' * PAYLOAD_BYTES}"
             while not connection.request(line).startswith("ACK"):
                 errors += 1
             latencies.append((time.monotonic() - started) * 1000)

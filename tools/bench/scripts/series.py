@@ -36,18 +36,23 @@ SYSTEMS = ["AKLight", "Prometheus", "VictoriaMetrics"]
 BATCH_SAMPLES = 2000
 # CPU times are the median of this many rounds, in which the systems take turns: the speed of a shared host varies.
 ROUNDS = 3
-SCRAPE_MS, DAY_MS = 15_000, 86_400_000
+SCRAPE_MS = 15_000
+DAY_MS = 86_400_000
 
 
 class Server:
     """One of `SYSTEMS`, with an empty directory."""
 
     def __init__(self, name, processes, options):
-        self.name, self.data, address = name, processes.directory / "data", f"127.0.0.1:{free_port()}"
+        self.name = name
+        self.data = processes.directory / "data"
+        address = f"127.0.0.1:{free_port()}"
         self.url = f"http://{address}"
         if name == "AKLight":
             self.broker = Cluster(processes, options.programs / "aklight", 1, "--self-scrape-interval=0").start()[1]
-            self.process, self.url, self.data = self.broker.process, self.broker.url, self.broker.data_dir
+            self.process = self.broker.process
+            self.url = self.broker.url
+            self.data = self.broker.data_dir
         elif name == "Prometheus":
             flags = ["--config.file=/dev/null", f"--storage.tsdb.path={self.data}", f"--web.listen-address={address}"]
             flags += ["--web.enable-remote-write-receiver", "--web.enable-admin-api"]
@@ -126,7 +131,8 @@ def report(title, figures, peer="VictoriaMetrics"):
 def record(options):
     options.recordings.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory() as directory, Processes(directory) as processes:
-        broker, port = Cluster(processes, options.programs / "aklight").start()[1], free_port()
+        broker = Cluster(processes, options.programs / "aklight").start()[1]
+        port = free_port()
         flags = [f"--brokers={broker.address}", f"--spool-dir={directory}/spool", "--interval=2s"]
         processes.start("producer", broker.cluster.program, "producer", *flags)
         processes.start("node", "prometheus-node-exporter", f"--web.listen-address=127.0.0.1:{port}")
@@ -137,7 +143,7 @@ def record(options):
                 lines = http(f"http://127.0.0.1:{port}/metrics").text.splitlines()
                 file.writelines(f"{line} {time_ms}\n" for line in lines if not line.startswith("#"))
         with open(options.recordings / "containers.txt", "w") as file, broker.connect() as connection:
-            file.writelines(f"{it.topic} {it.payload}\n" for it in connection.records("metrics/docker/#"))
+            file.writelines(f"{sample.topic} {sample.payload}\n" for sample in connection.records("metrics/docker/#"))
 
 
 def node_scrapes(options):
@@ -161,17 +167,20 @@ def with_instances(scrapes, count):
 
 
 def size(options):
-    records, containers = [], defaultdict(list)
+    records = []
+    containers = defaultdict(list)
     for line in (options.recordings / "containers.txt").read_text().splitlines():
         topic, payload = line.split(" ", 1)
         records.append((topic, "key", payload.encode()))
-        (source, _, metric), fields = topic.rpartition("/"), json.loads(payload)
+        (source, _, metric) = topic.rpartition("/")
+        fields = json.loads(payload)
         for field in (name for name, value in fields.items() if name != "ts" and type(value) in (int, float)):
             labels = {"__name__": re.sub(r"\W", "_", f"{metric}_{field}"), "container": source}
             containers[fields["ts"]].append((encode_labels(labels), fields[field]))
     recordings = {"node_exporter": list(with_instances(node_scrapes(options).items(), 1))}
     for title, scrapes in (recordings | {"containers": sorted(containers.items())}).items():
-        count, figures = sum(len(samples) for _, samples in scrapes), {}
+        count = sum(len(samples) for _, samples in scrapes)
+        figures = {}
         for server in servers(options):
             if title == "containers" and server.name == "AKLight":
                 sample_data.send(server.broker, *(records[n : n + 1000] for n in range(0, len(records), 1000)))
@@ -185,8 +194,10 @@ def size(options):
 
 def ingest(options):
     scrapes = list(with_instances(node_scrapes(options).items(), 20))
-    first, bodies = list(write_requests(scrapes[:20])), list(write_requests(scrapes[20:]))
-    count, figures = sum(len(samples) for _, samples in scrapes[20:]), defaultdict(list)
+    first = list(write_requests(scrapes[:20]))
+    bodies = list(write_requests(scrapes[20:]))
+    count = sum(len(samples) for _, samples in scrapes[20:])
+    figures = defaultdict(list)
     for server in servers(options, SYSTEMS * ROUNDS):
         server.write(first)
         before = server.process.cpu_seconds()
@@ -199,7 +210,8 @@ def ingest(options):
 def memory(options):
     recording = list(node_scrapes(options).values())
     for series, count, names in ((100_000, 40, SYSTEMS), (1_000_000, 4, SYSTEMS[:1])):
-        instances, figures = math.ceil(series / len(recording[0])), {}
+        instances = math.ceil(series / len(recording[0]))
+        figures = {}
         times = range(sample_data.now_ms() - count * SCRAPE_MS, sample_data.now_ms(), SCRAPE_MS)
         bodies = list(write_requests(with_instances(zip(times, recording), instances)))
         for server in servers(options, names):
@@ -208,8 +220,10 @@ def memory(options):
             server.wait_until_idle()
             figures[server.name] = (server.process.memory() - before) / series / 1000
             if len(names) == 1:
-                started, response = time.monotonic(), api(server.url, "query", query='count({job="node"})')
-                seconds, found = time.monotonic() - started, results(response)[0]["value"][1]
+                started = time.monotonic()
+                response = api(server.url, "query", query='count({job="node"})')
+                seconds = time.monotonic() - started
+                found = results(response)[0]["value"][1]
                 print(f"{found} series: {figures[server.name]:.3g} kB each; counting them takes {seconds:.1f} s")
         if len(names) > 1:
             report(f"kB a series, {series:,} series with {count} samples", figures)
@@ -225,12 +239,17 @@ def queries(options):
     def scrapes():
         for nth, time_ms in enumerate(range(end_ms - DAY_MS, end_ms, 1000)):
             if nth % 2 == 0:
-                yield time_ms, [(it, 4096 * (9000 + (nth * n * 7919) % 1013)) for n, it in enumerate(containers)]
+                yield (
+                    time_ms,
+                    [(labels, 4096 * (9000 + (nth * n * 7919) % 1013)) for n, labels in enumerate(containers)],
+                )
             if nth % 15 == 0:
-                totals = [(it, round(nth * n / 280 + (nth * n % 7) / 100, 2)) for n, it in enumerate(counters)]
+                totals = [(labels, round(nth * n / 280 + (nth * n % 7) / 100, 2)) for n, labels in enumerate(counters)]
                 yield time_ms + 1, [(load, nth * 7919 % 400 / 100), *totals]
 
-    end, bodies, figures = end_ms / 1000, list(write_requests(scrapes())), defaultdict(lambda: defaultdict(list))
+    end = end_ms / 1000
+    bodies = list(write_requests(scrapes()))
+    figures = defaultdict(lambda: defaultdict(list))
     requests = {
         "graph of one series over 24 h": ("query_range", dict(query="load1", start=end - 86400, step=300)),
         "rate of 280 series over 1 h": (
@@ -247,7 +266,9 @@ def queries(options):
         for (title, (path, fields)), server in itertools.product(requests.items(), running * ROUNDS):
             fields = fields | ({"end": end} if path == "query_range" else {})
             assert results(api(server.url, path, **fields)), f"{server.name}: {title}"
-            before, started, count = server.process.cpu_seconds(), time.monotonic(), 0
+            before = server.process.cpu_seconds()
+            started = time.monotonic()
+            count = 0
             while time.monotonic() - started < 3:
                 count += bool(api(server.url, path, **fields))
             figures[title][server.name].append((server.process.cpu_seconds() - before) / count * 1000)

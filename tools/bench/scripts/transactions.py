@@ -14,14 +14,18 @@ import sys
 import tempfile
 import time
 from pathlib import Path
+from typing import NamedTuple
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[3] / "tests/e2e"))
 from support import ROOT, TIMEOUT, Cluster, Processes, kafka_clients, wait_for
 
-PARTITIONS, COMMIT_SECONDS, ROUND_SECONDS = 6, 0.1, 3
+PARTITIONS = 6
+COMMIT_SECONDS = 0.1
+ROUND_SECONDS = 3
 # The clock is read once for this many records.
 CHUNK_RECORDS = 250
-MEMORY_PRODUCERS, MEMORY_STEPS = 16, 8
+MEMORY_PRODUCERS = 16
+MEMORY_STEPS = 8
 
 
 def start(processes, program, size):
@@ -33,10 +37,21 @@ def start(processes, program, size):
     return cluster
 
 
-def records_per_second(cluster, producer, payload, is_transactional):
-    """Returns the rate of one round, and the CPU time of all brokers for each record in microseconds."""
-    cpu_seconds = lambda: sum(broker.process.cpu_seconds() for broker in cluster)  # noqa: E731
-    before, started, count = cpu_seconds(), time.monotonic(), 0
+class Round(NamedTuple):
+    """The records per second, and the CPU time of all brokers for each record in microseconds."""
+
+    rate: float
+    cost: float
+
+
+def measure_round(cluster, producer, payload, is_transactional):
+
+    def cpu_seconds():
+        return sum(broker.process.cpu_seconds() for broker in cluster)
+
+    before = cpu_seconds()
+    started = time.monotonic()
+    count = 0
     while (began := time.monotonic()) < started + ROUND_SECONDS:
         if is_transactional:
             producer.begin_transaction()
@@ -53,25 +68,29 @@ def records_per_second(cluster, producer, payload, is_transactional):
         if is_transactional:
             producer.commit_transaction(TIMEOUT)
     assert producer.flush(TIMEOUT) == 0
-    return count / (time.monotonic() - started), (cpu_seconds() - before) / count * 1e6
+    return Round(rate=count / (time.monotonic() - started), cost=(cpu_seconds() - before) / count * 1e6)
 
 
 def measure_throughput(cluster, payload_bytes, rounds):
-    errors, payload = [], os.urandom(payload_bytes)
+    errors = []
+    payload = os.urandom(payload_bytes)
     settings = kafka_clients.login(cluster.key) | {"enable.idempotence": True, "delivery.report.only.error": True}
     settings["on_delivery"] = lambda error, _: errors.append(error)
-    producers = [
-        kafka_clients.producer(cluster, settings),
-        kafka_clients.transactional_producer(cluster, "b", settings),
-    ]
-    # The first round only connects, and fills the caches.
-    results = [
-        [records_per_second(cluster, producer, payload, bool(index)) for index, producer in enumerate(producers)]
-        for _ in range(rounds + 1)
-    ][1:]
+    idempotent_producer = kafka_clients.producer(cluster, settings)
+    transactional_producer = kafka_clients.transactional_producer(cluster, "b", settings)
+
+    idempotent = []
+    transactional = []
+    for _ in range(rounds + 1):
+        idempotent.append(measure_round(cluster, idempotent_producer, payload, is_transactional=False))
+        transactional.append(measure_round(cluster, transactional_producer, payload, is_transactional=True))
     assert not errors, errors[0]
-    ratios = [transactional[0] / idempotent[0] for idempotent, transactional in results]
-    rates, costs = ([statistics.median(it[kind][field] for it in results) for kind in (0, 1)] for field in (0, 1))
+    # The first round only connects, and fills the caches.
+    del idempotent[0], transactional[0]
+
+    ratios = [result.rate / baseline.rate for result, baseline in zip(transactional, idempotent)]
+    rates = [statistics.median(result.rate for result in results) for results in (idempotent, transactional)]
+    costs = [statistics.median(result.cost for result in results) for results in (idempotent, transactional)]
     print(
         f"{len(cluster.brokers):>7}{payload_bytes:>7}{rates[0]:>14,.0f}{rates[1]:>17,.0f}"
         f"{statistics.median(ratios):>7.2f} ({min(ratios):.2f} to {max(ratios):.2f}){costs[0]:>9.2f}{costs[1]:>7.2f}",
@@ -83,7 +102,10 @@ def measure_memory(cluster, transactions):
     def run(producer):
         for number in range(transactions // MEMORY_STEPS // MEMORY_PRODUCERS):
             kafka_clients.begin(producer, "t", number)
-            producer.abort_transaction(TIMEOUT) if number % 2 else producer.commit_transaction(TIMEOUT)
+            if number % 2:
+                producer.abort_transaction(TIMEOUT)
+            else:
+                producer.commit_transaction(TIMEOUT)
 
     producers = [
         kafka_clients.transactional_producer(cluster, f"m{n}", {"linger.ms": 0}) for n in range(MEMORY_PRODUCERS)
@@ -91,9 +113,11 @@ def measure_memory(cluster, transactions):
     print("transactions  a second  MiB")
     with concurrent.futures.ThreadPoolExecutor(MEMORY_PRODUCERS) as executor:
         for step in range(1, MEMORY_STEPS + 1):
-            started, count = time.monotonic(), transactions // MEMORY_STEPS
+            started = time.monotonic()
+            count = transactions // MEMORY_STEPS
             list(executor.map(run, producers))
-            rate, memory = count / (time.monotonic() - started), cluster[1].process.memory() / 2**20
+            rate = count / (time.monotonic() - started)
+            memory = cluster[1].process.memory() / 2**20
             print(f"{step * count:>12,}{rate:>10,.0f}{memory:>6.1f}", flush=True)
 
 

@@ -29,7 +29,11 @@ VIEWS = [
 REPETITIONS = 5
 # Resolves with the milliseconds since `start` when the view has been painted without a loading state.
 WAIT_UNTIL_USABLE = """async ([hash, start]) => {
-    if (hash !== null) { start = performance.now(); location.hash = hash; await new Promise(it => setTimeout(it, 5)); }
+    if (hash !== null) {
+        start = performance.now();
+        location.hash = hash;
+        await new Promise(resolve => setTimeout(resolve, 5));
+    }
     const isUsable = () => document.querySelector('main h1') && !document.querySelector('.loading');
     do await new Promise(requestAnimationFrame); while (!isUsable());
     return performance.now() - start;
@@ -69,7 +73,8 @@ def send_samples(broker, key, options):
 def measure_views(page):
     print("| view | in the page, median ms | max | after a load, median ms | max |\n|---|---|---|---|---|")
     for view in VIEWS:
-        in_page, loaded = [], []
+        in_page = []
+        loaded = []
         for _ in range(REPETITIONS):
             browser.open_view(page, "#/access/account")
             in_page.append(page.evaluate(WAIT_UNTIL_USABLE, [f"#/{view}", 0]))
@@ -89,7 +94,8 @@ def measure_memory(page, minutes):
             browser.open_view(page, f"#/{view}")
             page.wait_for_timeout(20_000)
         session.send("HeapProfiler.collectGarbage")
-        heap, dom = session.send("Runtime.getHeapUsage")["usedSize"], session.send("Memory.getDOMCounters")
+        heap = session.send("Runtime.getHeapUsage")["usedSize"]
+        dom = session.send("Memory.getDOMCounters")
         print(f"| {minute} | {heap / 2**20:.1f} | {dom['nodes']} | {dom['jsEventListeners']} |", flush=True)
 
 
@@ -102,7 +108,8 @@ def main():
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as directory, Processes(Path(directory)) as processes:
         cluster = Cluster(processes, options.program, auth=True).start()
-        broker, env = cluster[1], {"AKLIGHT_KEY": cluster.add_key("alerts", "--role=consumer")}
+        broker = cluster[1]
+        env = {"AKLIGHT_KEY": cluster.add_key("alerts", "--role=consumer")}
         flags = [f"--brokers={broker.address}", f"--offsets-dir={directory}/offsets"]
         processes.start("consumer", options.program, "consumer", *flags, env=env)
         records = [(f"devices/site{n // 1000}/sensor{n % 1000}", "", {"value": n}) for n in range(options.topics)]
