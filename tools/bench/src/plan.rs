@@ -7,9 +7,8 @@
 use std::fmt;
 use std::sync::Arc;
 
-use serde::Serialize;
-
 use anyhow::Result;
+use serde::Serialize;
 
 use crate::agents::MonitoringAgent;
 use crate::clock::{now_ns, seconds_since};
@@ -100,13 +99,16 @@ pub fn run_row(
             let begin_ns = now_ns();
             let result = (system.work)();
             let seconds = seconds_since(begin_ns);
-            system.failures += u32::from(result.is_err());
-            let error = result.as_ref().err().map(|error| format!("{error:#}"));
-            let measurements = result.unwrap_or_default();
-            let system_name = system.name;
+            let (measurements, error) = match result {
+                Ok(measurements) => (measurements, None),
+                Err(error) => {
+                    system.failures += 1;
+                    (Vec::new(), Some(format!("{error:#}")))
+                }
+            };
             on_result(RoundResult {
                 row: row.key,
-                system: system_name,
+                system: system.name,
                 round,
                 seconds,
                 measurements,

@@ -109,7 +109,9 @@ impl QueueConsumer {
                     *received += 1;
                 })
             })?;
-            error.map_or(Ok(()), Err).map_err(anyhow::Error::msg)?;
+            if let Some(error) = error {
+                return Err(anyhow::Error::msg(error));
+            }
             conn.flush()?;
         }
         Ok(())

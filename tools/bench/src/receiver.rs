@@ -78,10 +78,9 @@ impl RecordReceiver {
             )
         })?;
 
-        let result = unknown_payload.map_or(Ok(()), Err);
-        result
-            .map_err(anyhow::Error::msg)
-            .context("a record that was never sent")?;
+        if let Some(payload) = unknown_payload {
+            return Err(anyhow::Error::msg(payload).context("a record that was never sent"));
+        }
         conn.flush()?;
         Ok(received)
     }

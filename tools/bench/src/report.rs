@@ -16,10 +16,11 @@ use std::path::{Path, PathBuf};
 use std::thread::available_parallelism;
 
 use anyhow::{Context, Result};
-use results::ResultSet;
 use serde::Serialize;
 
+use self::results::ResultSet;
 use crate::plan::{RoundResult, SystemSet};
+use crate::programs;
 use crate::rows;
 use crate::sizes::WorkloadSizes;
 use crate::sync_latency::SyncLatency;
@@ -56,7 +57,7 @@ pub fn write(
 ) -> Result<()> {
     fs::create_dir_all(dir).with_context(|| format!("creating {}", dir.display()))?;
     let host = HostInfo::detect(sync);
-    let version = |program: Option<PathBuf>| program.and_then(|p| crate::programs::version(&p));
+    let version = |program: Option<PathBuf>| program.and_then(|path| programs::version(&path));
     let drivers = measured.drivers.iter().map(|driver| SystemInfo {
         name: driver.name(),
         description: if driver.is_persistent() {

@@ -167,7 +167,9 @@ impl RecordSender {
     fn fill(&mut self, window: u64) {
         let capacity = window - self.in_flight();
         let remaining = self.target - self.sent;
-        self.filling |= capacity >= remaining.min(window.div_ceil(4));
+        if capacity >= remaining.min(window.div_ceil(4)) {
+            self.filling = true;
+        }
         if !self.filling {
             return;
         }
@@ -200,7 +202,8 @@ pub fn send_pipelined(
         "use at least one connection and a window of 1"
     );
     for (index, sender) in (0..).zip(senders.iter_mut()) {
-        sender.set_remaining(records / count + u64::from(index < records % count));
+        let extra = if index < records % count { 1 } else { 0 };
+        sender.set_remaining(records / count + extra);
     }
 
     let begin_ns = now_ns();
@@ -209,9 +212,9 @@ pub fn send_pipelined(
     loop {
         if !timed_out && seconds_since(begin_ns) > seconds_max {
             timed_out = true;
-            senders
-                .iter_mut()
-                .for_each(|sender| sender.set_remaining(0));
+            for sender in senders.iter_mut() {
+                sender.set_remaining(0);
+            }
         }
 
         let mut progress = false;

@@ -71,13 +71,12 @@ impl<'a> ServerGroup<'a> {
         };
         let members = ports.chunks(3).map(member).collect();
         let children = (0..count).map(|_| None).collect();
-        let startup_seconds = 0.0;
         let mut servers = Self {
             driver,
             program,
             durability,
             low_latency,
-            startup_seconds,
+            startup_seconds: 0.0,
             dir,
             members,
             children,

@@ -13,6 +13,7 @@
 
 use std::collections::BTreeSet;
 use std::fs::read_dir;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -178,11 +179,12 @@ struct TailRun<'a> {
     records: u64,
     first_ns: u64,
     // When the second subscriber stops reading, and when it resumes.
-    pause_ns: (u64, u64),
+    pause_ns: Range<u64>,
     sender: RecordSender,
     steady: RecordReceiver,
     pausing: RecordReceiver,
-    checkers: [OrderChecker; 2],
+    steady_checker: OrderChecker,
+    pausing_checker: OrderChecker,
     acks: Histogram<u64>,
     deliveries: Histogram<u64>,
     sampler: StatsSampler,
@@ -219,11 +221,12 @@ impl<'a> TailRun<'a> {
             rate,
             records: rate * seconds,
             first_ns,
-            pause_ns: (stops_ns, stops_ns + pause_seconds * SECOND_NS),
+            pause_ns: stops_ns..stops_ns + pause_seconds * SECOND_NS,
             sender,
             steady,
             pausing,
-            checkers: [OrderChecker::default(), OrderChecker::default()],
+            steady_checker: OrderChecker::default(),
+            pausing_checker: OrderChecker::default(),
             acks: new_histogram(),
             deliveries: new_histogram(),
             sampler: StatsSampler::new(first_ns),
@@ -239,7 +242,7 @@ impl<'a> TailRun<'a> {
     }
 
     fn is_pausing(&self, now: u64) -> bool {
-        (self.pause_ns.0..self.pause_ns.1).contains(&now)
+        self.pause_ns.contains(&now)
     }
 
     fn run(&mut self, servers: &ServerGroup<'_>) -> Result<()> {
@@ -308,7 +311,7 @@ impl<'a> TailRun<'a> {
     fn receive_deliveries(&mut self) -> Result<bool> {
         let Self {
             steady,
-            checkers,
+            steady_checker,
             driver,
             load,
             deliveries,
@@ -319,43 +322,45 @@ impl<'a> TailRun<'a> {
         } = self;
 
         let mut received_ns = None;
-        let mut error = None;
+        let mut order = Ok(());
         let received = steady.receive(&mut |number, record| {
             let now = *received_ns.get_or_insert_with(now_ns);
             let latency = now.saturating_sub(scheduled_ns(*first_ns, *rate, number));
             deliveries.saturating_record(latency);
             sampler.deliveries.saturating_record(latency);
-            error = error
-                .take()
-                .or(checkers[0].check(*driver, load, number, record).err());
+            let checked = steady_checker.check(*driver, load, number, record);
+            if order.is_ok() {
+                order = checked;
+            }
         })?;
-        error.map_or(Ok(received), Err)
+        order?;
+        Ok(received)
     }
 
     fn receive_late_deliveries(&mut self, now: u64) -> Result<bool> {
         let Self {
             pausing,
-            checkers,
+            pausing_checker,
             driver,
             load,
             ..
         } = self;
-        let mut error = None;
+        let mut order = Ok(());
         let received = pausing.receive(&mut |number, record| {
-            error = error
-                .take()
-                .or(checkers[1].check(*driver, load, number, record).err());
+            let checked = pausing_checker.check(*driver, load, number, record);
+            if order.is_ok() {
+                order = checked;
+            }
         })?;
 
         // The subscriber that paused has caught up when it has as many records as the one that never pauses.
         let is_caught_up = self.pausing.records >= self.steady.records;
-        if now >= self.pause_ns.1 && self.caught_up_ns.is_none() && is_caught_up {
-            self.caught_up_ns = Some(now - self.pause_ns.1);
+        if now >= self.pause_ns.end && self.caught_up_ns.is_none() && is_caught_up {
+            self.caught_up_ns = Some(now - self.pause_ns.end);
         }
 
-        error
-            .map_or(Ok(received), Err)
-            .context("the subscriber that had paused")
+        order.context("the subscriber that had paused")?;
+        Ok(received)
     }
 
     // Waits until the next scheduled send time, or until an acknowledgement or a delivery arrives. Deliveries to the
@@ -393,7 +398,7 @@ impl<'a> TailRun<'a> {
             acks: self.acks,
             deliveries: self.deliveries,
             seconds: self.sampler.seconds,
-            pause_seconds: (self.pause_ns.1 - self.pause_ns.0) / SECOND_NS,
+            pause_seconds: (self.pause_ns.end - self.pause_ns.start) / SECOND_NS,
             lag: self.lag,
             caught_up_seconds: seconds(self.caught_up_ns.unwrap_or_default()),
             segments_deleted: self.sampler.segments.deleted(),
@@ -503,7 +508,8 @@ impl SegmentTracker {
         let log_dirs = read_dir(dir).into_iter().flatten().flatten();
         let files = log_dirs.flat_map(|log| read_dir(log.path()).into_iter().flatten());
         let paths = files.filter_map(|file| Some(file.ok()?.path()));
-        let is_segment = |path: &PathBuf| path.extension().is_some_and(|e| e == "log");
+        let is_segment =
+            |path: &PathBuf| path.extension().is_some_and(|extension| extension == "log");
         let current: BTreeSet<_> = paths.filter(is_segment).collect();
         self.present = current.len();
         self.known.extend(current);

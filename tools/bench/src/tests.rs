@@ -81,8 +81,8 @@ fn run_once(key: &str) -> Vec<RoundResult> {
     let per_record = aklight(AklightMode::PerRecord);
     let cumulative = aklight(AklightMode::Cumulative);
     let agent = MonitoringAgent::Producer(aklight(AklightMode::PerRecord));
-    let [mqtt, kafka] = [ListenerProtocol::Mqtt, ListenerProtocol::Kafka]
-        .map(|it| AklightListener::new(program(), it));
+    let mqtt = AklightListener::new(program(), ListenerProtocol::Mqtt);
+    let kafka = AklightListener::new(program(), ListenerProtocol::Kafka);
     let systems = SystemSet {
         drivers: vec![&per_record, &cumulative, &mqtt, &kafka],
         agents: vec![&agent],

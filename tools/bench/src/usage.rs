@@ -4,6 +4,7 @@
 //! but does not include threads that have ended. `/proc/PID/stat` includes them, but counts in hundredths of a second.
 //! The time that a server used between two points in time is computed from each source, and the larger result counts.
 
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::{fs, io};
 
@@ -26,14 +27,12 @@ pub struct CpuTime {
 impl CpuTime {
     /// Returns the CPU time of the processes together. Processes that have ended count as zero.
     pub fn from_pids(pids: &[u32]) -> Self {
-        let times = pids.iter().map(|pid| Self {
-            threads_ns: threads_ns(*pid).unwrap_or(0),
-            process_ns: process_ns(*pid).unwrap_or(0),
-        });
-        times.fold(Self::default(), |sum, time| Self {
-            threads_ns: sum.threads_ns + time.threads_ns,
-            process_ns: sum.process_ns + time.process_ns,
-        })
+        let mut sum = Self::default();
+        for &pid in pids {
+            sum.threads_ns += threads_ns(pid).unwrap_or(0);
+            sum.process_ns += process_ns(pid).unwrap_or(0);
+        }
+        sum
     }
 
     /// Returns the seconds of CPU time used since an earlier measurement.
@@ -106,14 +105,14 @@ pub struct MemoryUsage {
 impl MemoryUsage {
     /// Returns the memory of the processes together. Processes that have ended count as zero.
     pub fn from_pids(pids: &[u32]) -> Self {
-        pids.iter().fold(Self::default(), |sum, pid| {
+        let mut sum = Self::default();
+        for pid in pids {
             let text = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-            Self {
-                resident: sum.resident + status_field_bytes(&text, "VmRSS:"),
-                peak: sum.peak + status_field_bytes(&text, "VmHWM:"),
-                anonymous: sum.anonymous + status_field_bytes(&text, "RssAnon:"),
-            }
-        })
+            sum.resident += status_field_bytes(&text, "VmRSS:");
+            sum.peak += status_field_bytes(&text, "VmHWM:");
+            sum.anonymous += status_field_bytes(&text, "RssAnon:");
+        }
+        sum
     }
 }
 
@@ -179,8 +178,6 @@ fn first_number(text: &str) -> Option<u64> {
 
 /// Returns the disk usage of the files in a directory, as `du` counts it, including preallocated space.
 pub fn disk_bytes(dir: &Path) -> u64 {
-    use std::os::unix::fs::MetadataExt as _;
-
     let Ok(entries) = fs::read_dir(dir) else {
         return 0;
     };

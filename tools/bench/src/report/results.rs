@@ -38,7 +38,10 @@ impl<'a> ResultSet<'a> {
             .iter()
             .filter(|outcome| outcome.row == row && outcome.system == system)
             .filter_map(|outcome| {
-                let found = outcome.measurements.iter().find(|m| m.name == measure)?;
+                let found = outcome
+                    .measurements
+                    .iter()
+                    .find(|measurement| measurement.name == measure)?;
                 Some((outcome.round, found.value))
             })
             .collect()
@@ -47,12 +50,8 @@ impl<'a> ResultSet<'a> {
     /// Returns the median, minimum and maximum of a figure of a system over all rounds.
     pub fn summary(&self, row: &str, system: &str, measure: &str) -> Option<RoundSummary> {
         let rounds = self.rounds(row, system, measure);
-        summarize(
-            &rounds
-                .into_iter()
-                .map(|(_, value)| value)
-                .collect::<Vec<_>>(),
-        )
+        let values: Vec<_> = rounds.into_iter().map(|(_, value)| value).collect();
+        summarize(&values)
     }
 
     /// Returns the names and units of the figures in one row of the report, in the order in which they were measured.
@@ -80,11 +79,8 @@ impl<'a> ResultSet<'a> {
     /// Compares AKLight's result in a row of the report with its goal. Returns `None` if a measurement that the
     /// comparison needs is missing.
     pub fn compare_to_goal(&self, row: &ReportRow, goal: &Goal) -> Option<GoalComparison> {
-        let unit = self
-            .measures(row.key)
-            .into_iter()
-            .find(|(name, _)| *name == goal.measure)?
-            .1;
+        let measures = self.measures(row.key);
+        let &(_, unit) = measures.iter().find(|(name, _)| *name == goal.measure)?;
         let (target, baseline) = match goal.target {
             GoalTarget::Absolute(target) => {
                 let actual = self.summary(row.key, goal.system, goal.measure)?.median;
@@ -116,22 +112,21 @@ impl<'a> ResultSet<'a> {
             .systems
             .iter()
             .filter(|system| !system.starts_with("aklight"));
-        let medians = competitors.filter_map(|competitor| {
-            Some((
-                *competitor,
-                self.summary(row.key, competitor, measure)?.median,
-            ))
-        });
-        let better = |a: &f64, b: &f64| {
-            if unit.higher_is_better() {
-                b > a
-            } else {
-                b < a
+        let mut best = None;
+        for &competitor in competitors {
+            let Some(summary) = self.summary(row.key, competitor, measure) else {
+                continue;
+            };
+            let is_better = match best {
+                None => true,
+                Some((_, best_median)) if unit.higher_is_better() => summary.median > best_median,
+                Some((_, best_median)) => summary.median < best_median,
+            };
+            if is_better {
+                best = Some((competitor, summary.median));
             }
-        };
-        medians
-            .reduce(|a, b| if better(&a.1, &b.1) { b } else { a })
-            .map(|(competitor, _)| competitor)
+        }
+        best.map(|(competitor, _)| competitor)
     }
 }
 

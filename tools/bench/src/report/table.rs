@@ -42,15 +42,13 @@ pub fn write(
         .iter()
         .filter(|row| results.has_row(row.key))
         .collect();
-    let loads = [
-        (&servers, describe_topic_load(sizes)),
-        (&queues, describe_queue_load(sizes)),
-    ];
-    let load: String = loads
-        .into_iter()
-        .filter(|(rows, _)| !rows.is_empty())
-        .map(|(_, text)| text)
-        .collect();
+    let mut load = String::new();
+    if !servers.is_empty() {
+        load += &describe_topic_load(sizes);
+    }
+    if !queues.is_empty() {
+        load += &describe_queue_load(sizes);
+    }
 
     // Writing to a String cannot fail, here and below.
     let _ = write_header(&mut out, host, systems, &load);
@@ -65,11 +63,11 @@ pub fn write(
     for (title, file) in charts {
         let _ = write!(out, "\n![{title}]({file})\n");
     }
+
     let mut failures = results.errors().peekable();
     if failures.peek().is_some() {
         out.push_str("\n## Failures\n\n");
     }
-
     for (outcome, error) in failures {
         let error = error.replace('\n', " ");
         let _ = writeln!(out, "- {}, {}: {error}", outcome.row, outcome.system);
@@ -160,8 +158,8 @@ fn write_table(
                     .systems
                     .iter()
                     .filter(|system| system.starts_with(column));
-                let cells =
-                    systems.filter_map(|s| cell(results, row, column, s, measure, index == 0));
+                let cells = systems
+                    .filter_map(|system| cell(results, row, column, system, measure, index == 0));
                 write!(out, " {} |", cells.collect::<Vec<_>>().join("<br>"))?;
             }
 
@@ -210,8 +208,11 @@ fn cell(
             results.summary(row.key, system, name)?.median,
         ))
     };
-    let costs = (cost(SERVER_CPU), cost(CLIENT_CPU), cost(PEAK_MEMORY));
-    if let (true, (Some(server), Some(client), Some(memory))) = (with_costs, costs) {
+    if with_costs
+        && let Some(server) = cost(SERVER_CPU)
+        && let Some(client) = cost(CLIENT_CPU)
+        && let Some(memory) = cost(PEAK_MEMORY)
+    {
         let _ = write!(cell, "<br><sub>{server} + {client} µs, {memory} MB</sub>");
     }
     Some(cell)

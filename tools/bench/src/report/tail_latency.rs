@@ -44,12 +44,13 @@ fn write_header(out: &mut String, tail: &TailResults, host: &HostInfo) -> std::f
         Durability::Synced => "synced before they are acknowledged",
         Durability::Cached => "acknowledged when they are in the page cache",
     };
-    let max_rate = tail.max_rate.map_or_else(String::new, |max_rate| {
-        format!(
+    let max_rate = match tail.max_rate {
+        Some(max_rate) => format!(
             " The rate is half of the highest one, which was {} records/s just before.",
             format_number(max_rate)
-        )
-    });
+        ),
+        None => String::new(),
+    };
     writeln!(
         out,
         "The host has {} cores of {} and runs Linux {}. fdatasync of 4 KiB takes {} µs (p50) \
@@ -125,7 +126,10 @@ fn write_minutes(out: &mut String, tail: &TailResults) -> std::fmt::Result {
 
     for (minute, seconds) in (1..).zip(tail.seconds.chunks(MINUTE)) {
         let (min, max) = min_max(seconds, |second| to_f64(second.memory_bytes) / 1e6);
-        let max_of = |select: fn(&PerSecondStats) -> f64| format_number(min_max(seconds, select).1);
+        let max_of = |select: fn(&PerSecondStats) -> f64| {
+            let (_, max) = min_max(seconds, select);
+            format_number(max)
+        };
         writeln!(
             out,
             "| {minute} | {}–{} | {} | {} | {} |",

@@ -15,9 +15,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use memchr::{memchr, memmem};
-pub use queue::QueueSender;
-pub use reader::{AklightFetcher, AklightSubscriber};
 
+pub use self::queue::QueueSender;
+pub use self::reader::{AklightFetcher, AklightSubscriber};
 use super::{
     ConsumeCodec, Durability, LoadShard, PublishCodec, QueueDriver, ReadSelection, RecordPosition,
     ServerConfig, SystemDriver, parse_frames,
@@ -80,7 +80,8 @@ impl Aklight {
 
     fn connect(&self, server: SocketAddr) -> Result<Connection> {
         let mut conn = Connection::connect(server)?;
-        authenticate(&mut conn, self.key(PRODUCER_KEY)).map(|()| conn)
+        authenticate(&mut conn, self.key(PRODUCER_KEY))?;
+        Ok(conn)
     }
 }
 
@@ -136,7 +137,7 @@ impl SystemDriver for Aklight {
         if let Some(own) = config.members.get(config.number) {
             let peers = (1..)
                 .zip(config.members)
-                .map(|(id, m)| format!("{id}@{}", m.peers));
+                .map(|(id, member)| format!("{id}@{}", member.peers));
             command
                 .arg("--node-id")
                 .arg((config.number + 1).to_string());
@@ -168,9 +169,8 @@ impl SystemDriver for Aklight {
                 let Some(second) = memchr(b'\n', &bytes[first + 1..]) else {
                     return Ok(None);
                 };
-                all_acked = [&bytes[..first], &bytes[first + 1..]]
-                    .iter()
-                    .all(|a| a.starts_with(b"ACK|"));
+                all_acked =
+                    bytes[..first].starts_with(b"ACK|") && bytes[first + 1..].starts_with(b"ACK|");
                 Ok(Some(first + second + 2))
             })?;
             if all_acked {

@@ -102,12 +102,13 @@ impl SystemDriver for Mosquitto {
         _load: &Arc<RecordGenerator>,
         selection: ReadSelection,
     ) -> Option<Box<dyn ConsumeCodec>> {
-        (selection == ReadSelection::Live).then(|| {
-            Box::new(MqttSubscriber {
-                qos: *self,
-                ready: false,
-            }) as _
-        })
+        if selection != ReadSelection::Live {
+            return None;
+        }
+        Some(Box::new(MqttSubscriber {
+            qos: *self,
+            ready: false,
+        }))
     }
 }
 

@@ -98,7 +98,10 @@ impl SystemDriver for Nats {
             .arg(server.dir);
 
         if let Some(own) = server.members.get(server.number) {
-            let routes = server.members.iter().map(|m| format!("nats://{}", m.peers));
+            let routes = server
+                .members
+                .iter()
+                .map(|member| format!("nats://{}", member.peers));
             command
                 .arg("--server_name")
                 .arg(format!("bench-{}", server.number));
@@ -207,14 +210,15 @@ impl SystemDriver for Nats {
             ReadSelection::Topic(topic) => subject(load.topic(topic)),
         };
         let is_live = selection == ReadSelection::Live;
-        (is_live || self.is_persistent()).then(|| {
-            Box::new(NatsSubscriber {
-                mode: *self,
-                filter,
-                is_live,
-                ready: false,
-            }) as _
-        })
+        if !is_live && !self.is_persistent() {
+            return None;
+        }
+        Some(Box::new(NatsSubscriber {
+            mode: *self,
+            filter,
+            is_live,
+            ready: false,
+        }))
     }
 }
 
@@ -349,9 +353,8 @@ fn parse_msg<'a>(
     let mut words = line.split(|byte| *byte == b' ');
     let subscription = words.nth(1).unwrap_or_default();
     // The line ends with one length, or with two if the message has headers.
-    let reply = words
-        .nth_back(1 + usize::from(headers_len > 0))
-        .unwrap_or_default();
+    let lengths = if headers_len > 0 { 2 } else { 1 };
+    let reply = words.nth_back(lengths).unwrap_or_default();
     let body = whole
         .get(headers_len..total)
         .context("headers longer than their message")?;
@@ -477,7 +480,11 @@ impl ConsumeCodec for NatsSubscriber {
                     self.ready = true;
                 }
                 ServerMessage::Ping => out.extend_from_slice(b"PONG\r\n"),
-                ServerMessage::Pong => self.ready |= self.mode == Nats::Core,
+                ServerMessage::Pong => {
+                    if self.mode == Nats::Core {
+                        self.ready = true;
+                    }
+                }
                 ServerMessage::Ignored => {}
             }
             Ok(())

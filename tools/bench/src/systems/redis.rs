@@ -103,7 +103,9 @@ impl SystemDriver for Redis {
                 Self::PubSub => &[b"PUBLISH", topic],
             };
             let mut prefix = format!("*{}\r\n", words.len() + 1).into_bytes();
-            words.iter().for_each(|word| put_bulk(&mut prefix, word));
+            for word in words {
+                put_bulk(&mut prefix, word);
+            }
             prefix.extend_from_slice(format!("${}\r\n", load.payload_bytes()).as_bytes());
             prefix
         });
@@ -447,7 +449,9 @@ impl WorkerCodec for GroupReader {
         let commands: [&[&[u8]]; 2] = [&[b"XACK", QUEUE, GROUP], &[b"XDEL", QUEUE]];
         for args in commands {
             out.extend_from_slice(format!("*{}\r\n", args.len() + self.unacked).as_bytes());
-            args.iter().for_each(|arg| put_bulk(out, arg));
+            for arg in args {
+                put_bulk(out, arg);
+            }
             out.extend_from_slice(&self.ids);
             self.counts.push_back(self.unacked);
         }

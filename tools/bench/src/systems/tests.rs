@@ -81,7 +81,9 @@ fn count_acks(driver: &dyn SystemDriver, sent: u64, input: &[u8], step: usize) -
     let mut publisher = driver.publisher(&load(), LoadShard::ALL);
     let mut out = Vec::new();
     publisher.start(&mut out);
-    (0..sent).for_each(|_| publisher.publish(&mut out));
+    for _ in 0..sent {
+        publisher.publish(&mut out);
+    }
     let mut count = 0;
     feed_in_chunks(input, step, |bytes| {
         publisher.parse(bytes, &mut out, &mut count)
@@ -488,7 +490,7 @@ fn drain(numbers: [u64; 3]) -> Result<()> {
     std::thread::spawn(move || {
         let (socket, _) = listener.accept().expect("the worker connects");
         let tasks = numbers
-            .map(|n| format!("TASK|work|{n}.1|1||{n:016x}\n"))
+            .map(|number| format!("TASK|work|{number}.1|1||{number:016x}\n"))
             .concat()
             + "END|3\n";
         for (_, response) in BufReader::new(&socket).lines().zip([&tasks, "OK\n"]) {

@@ -125,7 +125,7 @@ fn send_until_killed(
     let Some(killer) = killer else {
         return Err(broken).context("before the server was killed");
     };
-    if killer.join().map_or(true, |killed| killed.is_err()) {
+    if !matches!(killer.join(), Ok(Ok(()))) {
         bail!("the server could not be killed: {broken:#}");
     }
 

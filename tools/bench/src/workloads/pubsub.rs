@@ -138,7 +138,9 @@ impl PubSubClients {
     // When the slowest subscriber is `window` records behind, sending pauses until that subscriber has read a quarter
     // of them. The module `sender` uses the same rule.
     fn fill(&mut self, capacity: u64) {
-        self.filling |= capacity >= self.window / 4;
+        if capacity >= self.window / 4 {
+            self.filling = true;
+        }
         if !self.filling {
             return;
         }

@@ -83,7 +83,10 @@ impl<'a> QueueFixture<'a> {
     /// Empties the queue. Returns the measured rate and costs of receiving and acknowledging its messages.
     fn drain(&self, messages: u64) -> Result<Vec<Measurement>> {
         let mut worker = self.worker()?;
-        self.measure_work(|| worker.drain(messages).map(|()| messages))
+        self.measure_work(|| {
+            worker.drain(messages)?;
+            Ok(messages)
+        })
     }
 
     /// Runs `work`, which returns how many messages it handled. Returns the message rate, the CPU time per
@@ -133,13 +136,15 @@ fn send_batches(sender: &mut RecordSender, messages: u64, seconds_max: f64) -> R
 
 /// Measures how fast one server accepts messages.
 pub fn send(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
-    Ok(QueueFixture::start(ctx, 1)?.fill(ctx)?.1)
+    let (_, measurements) = QueueFixture::start(ctx, 1)?.fill(ctx)?;
+    Ok(measurements)
 }
 
 /// Measures how fast one server delivers queued messages and processes their acknowledgements.
 pub fn receive(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
     let fixture = QueueFixture::start(ctx, 1)?;
-    fixture.drain(fixture.fill(ctx)?.0)
+    let (messages, _) = fixture.fill(ctx)?;
+    fixture.drain(messages)
 }
 
 /// Measures sending and receiving on three brokers. The clients connect to the leader of the queue if `leader_distance`
@@ -228,7 +233,9 @@ pub fn memory(ctx: &WorkloadContext<'_>, is_grouped: bool) -> Result<Vec<Measure
     let fixture = QueueFixture::start(ctx, 1)?;
 
     // A first pass fills the broker's caches and buffers, whose size does not depend on the length of the queue.
-    fixture.drain(fixture.fill(ctx)?.0)?;
+    let (warm_up_messages, _) = fixture.fill(ctx)?;
+    fixture.drain(warm_up_messages)?;
+
     let publisher = Box::new(QueueSender::new(&fixture.load, is_grouped));
     let mut sender = RecordSender::connect(fixture.address, publisher)?;
     let mut worker = fixture.worker()?;

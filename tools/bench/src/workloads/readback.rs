@@ -34,16 +34,16 @@ pub fn read_all(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
 /// Measures how long it takes to read the records of one topic from a server that holds a thousand topics.
 pub fn read_topic(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
     let topics = ctx.sizes.topics as u64;
-    let number = TOPIC.min(ctx.sizes.topics - 1);
-    let read = read(ctx, ReadSelection::Topic(number), |n| {
-        n % topics == number as u64
+    let topic = TOPIC.min(ctx.sizes.topics - 1);
+    let read = read(ctx, ReadSelection::Topic(topic), |number| {
+        number % topics == topic as u64
     })?;
     Ok(read.measurements(measure("time", read.seconds * 1e3, Unit::Millis)))
 }
 
 /// Measures how fast a quarter of all records is read, selected by a pattern.
 pub fn read_quarter(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
-    let read = read(ctx, ReadSelection::Quarter, |n| n % 4 == 0)?;
+    let read = read(ctx, ReadSelection::Quarter, |number| number % 4 == 0)?;
     Ok(read.measurements(measure(
         "records",
         to_f64(read.records) / read.seconds,
@@ -92,10 +92,13 @@ fn read(
         .driver
         .read_codec(&ctx.load, selection)
         .context("it cannot read these records")?;
-    let matching = (0..ctx.stored).filter(|n| matches(*n));
-    let (expected, sum) = matching.fold((0, 0_u64), |(expected, sum), n| {
-        (expected + 1, sum.wrapping_add(n))
-    });
+    let mut expected = 0;
+    let mut sum = 0_u64;
+    for number in (0..ctx.stored).filter(|number| matches(*number)) {
+        expected += 1;
+        sum = sum.wrapping_add(number);
+    }
+
     let cpu = servers.cpu();
     let client_cpu = own_cpu_seconds();
     let memory = servers.memory();

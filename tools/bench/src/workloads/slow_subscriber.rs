@@ -45,7 +45,7 @@ pub fn run(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
     let added = servers.memory().peak.saturating_sub(memory.peak);
     let is_complete = clients.receivers[..FAST_SUBSCRIBERS]
         .iter()
-        .all(|it| it.received_each_once(clients.sent));
+        .all(|receiver| receiver.received_each_once(clients.sent));
     ensure!(
         is_complete,
         "the nine subscribers did not receive each record once"
@@ -124,7 +124,7 @@ fn resume_slow_subscriber(clients: &mut PubSubClients) -> Result<Vec<Measurement
         measure("slow subscriber missed", to_f64(missed), Unit::Lost),
         measure(
             "slow subscriber disconnected",
-            to_f64(u64::from(is_disconnected)),
+            if is_disconnected { 1.0 } else { 0.0 },
             Unit::Times,
         ),
     ];

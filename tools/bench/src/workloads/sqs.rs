@@ -224,17 +224,18 @@ fn exchange(conns: &mut [Connection], requests: &[String]) -> Result<Vec<Vec<u8>
         let mut fds: Vec<_> = conns.iter().map(Connection::poll_fd).collect();
         wait(&mut fds)?;
         let ready: Vec<_> = fds.iter().map(|fd| fd.any() != Some(false)).collect();
-        for (conn, _) in conns
-            .iter_mut()
-            .zip(ready)
-            .filter(|(_, is_ready)| *is_ready)
-        {
+        for (conn, is_ready) in conns.iter_mut().zip(ready) {
+            if !is_ready {
+                continue;
+            }
             conn.receive(|bytes, out| {
                 let Some((body, length)) = http::parse_response(bytes)? else {
                     return Ok(0);
                 };
                 responses.push(body.to_vec());
-                out.extend_from_slice(unsent.next().map_or(&[], String::as_bytes));
+                if let Some(request) = unsent.next() {
+                    out.extend_from_slice(request.as_bytes());
+                }
                 Ok(length)
             })?;
             conn.flush()?;

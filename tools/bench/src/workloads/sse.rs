@@ -182,8 +182,8 @@ impl SseClients {
         let mut expected = vec![(0, 0); usize::try_from(self.topics)?];
         for number in BACKLOG..self.sender.sent() {
             let (records, sum) = &mut expected[usize::try_from(number % self.topics)?];
-            *records = *records + 1;
-            *sum = *sum + number;
+            *records += 1;
+            *sum += number;
         }
         let mut pairs = self.clients.iter().zip(expected.iter().cycle());
         let is_complete = pairs.all(|(client, expected)| (client.records, client.sum) == *expected);

@@ -106,7 +106,11 @@ impl AklightFetcher {
         let (_count, mut rest) = parse_number(end).context("an END without a count")?;
         self.in_flight = self.in_flight.saturating_sub(1);
         while !rest.is_empty() {
-            let (partition, next, remainder) = parse_next_offset(rest).context("not a position")?;
+            let (position, remainder) = parse_next_offset(rest).context("not a position")?;
+            let RecordPosition {
+                partition,
+                offset: next,
+            } = position;
             // `fetch_offsets` holds the offset of each partition's previous FETCH. If `next` is still that offset, the
             // partition has no more records.
             if self.fetch_offsets.insert(partition, next) != Some(next) {
@@ -119,13 +123,16 @@ impl AklightFetcher {
 }
 
 /// Parses the first position of a list: `partition:offset`. Returns it with the rest of the list.
-fn parse_next_offset(list: &[u8]) -> Option<(u64, u64, &[u8])> {
+fn parse_next_offset(list: &[u8]) -> Option<(RecordPosition, &[u8])> {
     let end = memchr(b',', list).unwrap_or(list.len());
     let (first, rest) = list.split_at(end);
     let colon = memchr(b':', first)?;
     let (partition, _) = parse_number(&first[..colon]).ok()?;
     let (offset, _) = parse_number(&first[colon + 1..]).ok()?;
-    Some((partition, offset, rest.strip_prefix(b",").unwrap_or(rest)))
+    Some((
+        RecordPosition { partition, offset },
+        rest.strip_prefix(b",").unwrap_or(rest),
+    ))
 }
 
 impl ConsumeCodec for AklightFetcher {

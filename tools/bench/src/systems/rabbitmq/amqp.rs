@@ -47,7 +47,8 @@ pub enum Frame<'a> {
 /// Returns the method with which the server confirms `request`. For every request that the bench sends, the
 /// confirmation has the next method id.
 pub const fn ok_method(request: Method) -> Method {
-    (request.0, request.1 + 1)
+    let (class, number) = request;
+    (class, number + 1)
 }
 
 /// Parses the first frame. Returns it with its length in bytes, or `None` if it is incomplete.
@@ -100,12 +101,15 @@ pub fn parse_tag(arguments: &[u8]) -> Result<(u64, &[u8])> {
 }
 
 /// Appends a method frame.
-pub fn put_method(out: &mut Vec<u8>, (class, number): Method, arguments: &[&[u8]]) {
-    put_frame(out, METHOD, u8::from(class != OPEN.0), |out| {
+pub fn put_method(out: &mut Vec<u8>, method: Method, arguments: &[&[u8]]) {
+    let (class, number) = method;
+    let (connection_class, _) = OPEN;
+    let channel = if class == connection_class { 0 } else { 1 };
+    put_frame(out, METHOD, channel, |out| {
         out.extend_from_slice(&[0, class, 0, number]);
-        arguments
-            .iter()
-            .for_each(|argument| out.extend_from_slice(argument));
+        for argument in arguments {
+            out.extend_from_slice(argument);
+        }
     });
 }
 
