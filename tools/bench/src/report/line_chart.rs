@@ -89,9 +89,21 @@ fn draw_line(panel: &Panel<'_>, title: &str, points: &[Point]) -> Result<()> {
         medians.push((x, summary.median));
 
         let value = format_number(summary.median);
-        let top = EmptyElement::at((x, summary.max));
+        let top = EmptyElement::at((x, label_height(points, index)));
         area.draw(&(top + Text::new(value, (0, -8), value_style.clone())))?;
     }
     area.draw(&PathElement::new(medians, AKLIGHT_COLOUR.stroke_width(2)))?;
     Ok(())
+}
+
+/// Returns the height above which the value of a point crosses neither its spread nor the lines to its neighbours.
+fn label_height(points: &[Point], index: usize) -> f64 {
+    let summary = points[index].summary;
+    let mut height = summary.max;
+    for neighbour in points.iter().take(index + 2).skip(index.saturating_sub(1)) {
+        // A label extends about a third of the way to the next point.
+        let rise = (neighbour.summary.median - summary.median) / 3.0;
+        height = height.max(summary.median + rise);
+    }
+    height
 }
