@@ -15,16 +15,15 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use memchr::{memchr, memmem};
-pub use queue::QueueSender;
-pub use reader::{AklightFetcher, AklightSubscriber};
 
+pub use self::queue::QueueSender;
+pub use self::reader::{AklightFetcher, AklightSubscriber};
 use super::{
     ConsumeCodec, Durability, LoadShard, PublishCodec, QueueDriver, ReadSelection, RecordPosition,
     ServerConfig, SystemDriver, parse_frames,
 };
 use crate::connection::Connection;
 use crate::record_generator::{RecordEncoder, RecordGenerator};
-use crate::valgrind::ValgrindTool;
 
 /// How records are acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -62,8 +61,6 @@ pub struct Aklight {
     pub flags: Vec<String>,
     /// Whether clients must authenticate, and brokers use TLS between each other.
     pub require_auth: bool,
-    /// If set, the brokers run under this tool, which writes its log to this path.
-    pub valgrind: Option<(ValgrindTool, PathBuf)>,
 }
 
 impl Aklight {
@@ -74,7 +71,6 @@ impl Aklight {
             program: program.to_owned(),
             flags: Vec::new(),
             require_auth: false,
-            valgrind: None,
         }
     }
 
@@ -84,7 +80,8 @@ impl Aklight {
 
     fn connect(&self, server: SocketAddr) -> Result<Connection> {
         let mut conn = Connection::connect(server)?;
-        authenticate(&mut conn, self.key(PRODUCER_KEY)).map(|()| conn)
+        authenticate(&mut conn, self.key(PRODUCER_KEY))?;
+        Ok(conn)
     }
 }
 
@@ -140,7 +137,7 @@ impl SystemDriver for Aklight {
         if let Some(own) = config.members.get(config.number) {
             let peers = (1..)
                 .zip(config.members)
-                .map(|(id, m)| format!("{id}@{}", m.peers));
+                .map(|(id, member)| format!("{id}@{}", member.peers));
             command
                 .arg("--node-id")
                 .arg((config.number + 1).to_string());
@@ -150,10 +147,7 @@ impl SystemDriver for Aklight {
                 .arg(peers.collect::<Vec<_>>().join(","));
         }
 
-        match &self.valgrind {
-            Some((tool, log)) => tool.wrap(&command, log),
-            None => Ok(command),
-        }
+        Ok(command)
     }
 
     fn handshake(&self, conn: &mut Connection) -> Result<()> {
@@ -175,9 +169,8 @@ impl SystemDriver for Aklight {
                 let Some(second) = memchr(b'\n', &bytes[first + 1..]) else {
                     return Ok(None);
                 };
-                all_acked = [&bytes[..first], &bytes[first + 1..]]
-                    .iter()
-                    .all(|a| a.starts_with(b"ACK|"));
+                all_acked =
+                    bytes[..first].starts_with(b"ACK|") && bytes[first + 1..].starts_with(b"ACK|");
                 Ok(Some(first + second + 2))
             })?;
             if all_acked {
