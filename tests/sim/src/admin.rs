@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 
 use crate::host::{CrashKind, SimContext, SimHost, peer};
 use crate::network::Link;
-use crate::rng::SimRng;
+use crate::rng::SeededRng;
 
 /// The maximum number of brokers in a simulated cluster, removed ones included. A Raft group has at most five voters,
 /// so this allows for four brokers that do not vote.
@@ -36,7 +36,7 @@ type OutcomeSlot = Arc<Mutex<Option<bool>>>;
 
 /// Acts as an operator: requests changes of the cluster's members and leaders, and starts or removes hosts.
 pub struct ClusterAdmin {
-    rng: SimRng,
+    rng: SeededRng,
     last_id: u64,
     /// The requested changes that have no response yet. If a change adds a broker, the second value is the id of that
     /// broker. The broker is started if the change succeeds.
@@ -49,7 +49,7 @@ pub struct ClusterAdmin {
 impl ClusterAdmin {
     /// Returns the state for a cluster of brokers 1 to `last_id`, without any changes yet.
     pub fn new(seed: u64, last_id: u64) -> Self {
-        let rng = SimRng::for_component(seed, "changes");
+        let rng = SeededRng::for_component(seed, "changes");
         Self {
             rng,
             last_id,

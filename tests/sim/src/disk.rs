@@ -20,7 +20,7 @@ use tokio::time::{Duration, sleep};
 use crate::injected_bugs::{
     InjectedBug, has_assign, with_skipped_compaction, without_aborted_offsets,
 };
-use crate::rng::SimRng;
+use crate::rng::SeededRng;
 use crate::trace::Trace;
 
 /// The speed of a disk.
@@ -30,7 +30,7 @@ pub struct DiskLatency {
 }
 
 struct LatencyState {
-    rng: SimRng,
+    rng: SeededRng,
     sync_us_max: u64,
 }
 
@@ -40,7 +40,7 @@ const SYNC_US_MAX: u64 = 4000;
 impl DiskLatency {
     /// Creates the timing model of a healthy disk, which decides how long each sync takes.
     pub fn new(seed: u64, broker: u64) -> Self {
-        let rng = SimRng::for_component(seed, &format!("pace {broker}"));
+        let rng = SeededRng::for_component(seed, &format!("pace {broker}"));
         Self {
             inner: Arc::new(Mutex::new(LatencyState {
                 rng,

@@ -1,7 +1,7 @@
 //! Selects the features of the broker that a run uses.
 
 use crate::injected_bugs::InjectedBug;
-use crate::rng::SimRng;
+use crate::rng::SeededRng;
 use crate::simulation::{RunMode, Scenario};
 
 /// The workloads and the faults of a run.
@@ -75,7 +75,7 @@ impl Features {
     }
 
     fn random(seed: u64) -> Self {
-        let mut rng = SimRng::for_component(seed, "features");
+        let mut rng = SeededRng::for_component(seed, "features");
         Self {
             plain_clients: false,
             kafka_mqtt: false,

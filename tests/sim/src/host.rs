@@ -38,7 +38,7 @@ use crate::injected_bugs::InjectedBug;
 use crate::listeners::{ProtocolServers, SimListeners};
 use crate::network::SimNetwork;
 use crate::object_storage::SimObjectStorage;
-use crate::rng::SimRng;
+use crate::rng::SeededRng;
 use crate::trace::Trace;
 
 /// Returns an anonymous handle to a broker's store. The simulation uses it for its own requests, which do not come from
@@ -634,7 +634,7 @@ impl SimHost {
     }
 
     /// Flips one bit of a log segment, a base file or a block, or truncates one. The host must be stopped.
-    pub fn corrupt_disk(&self, rng: &mut SimRng) {
+    pub fn corrupt_disk(&self, rng: &mut SeededRng) {
         let files = self.disk.files();
         let segments: Vec<_> = files
             .iter()

@@ -40,11 +40,12 @@ mod nemesis;
 mod network;
 mod object_storage;
 mod recorder;
-mod rng;
 pub mod runner;
 pub mod simulation;
 mod trace;
 pub mod watchdog;
+
+use aklight_workloads::rng;
 
 /// Returns a runtime for the current thread. Its clock stands still until every task waits.
 fn paused_runtime() -> std::io::Result<tokio::runtime::Runtime> {

@@ -12,7 +12,7 @@ use crate::features::Features;
 use crate::host::{CrashKind, SimContext, SimHost};
 use crate::injected_bugs::InjectedBug;
 use crate::network::{Link, SimNetwork};
-use crate::rng::SimRng;
+use crate::rng::SeededRng;
 
 /// The kinds of faults and changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -118,7 +118,7 @@ pub struct FaultCounts {
 
 /// Injects the faults of a run.
 pub struct Nemesis {
-    rng: SimRng,
+    rng: SeededRng,
     enabled: Vec<FaultKind>,
     next_us: u64,
     /// No long outage begins before this time, so that the cluster usually has a majority.
@@ -140,7 +140,7 @@ impl Nemesis {
     /// Creates the nemesis for a cluster of `brokers` brokers. `seed` selects the kinds of faults. If the run includes
     /// an injected bug, the faults that reveal it are always included.
     pub fn new(seed: u64, brokers: u64, bug: Option<InjectedBug>, has_long_outages: bool) -> Self {
-        let mut rng = SimRng::for_component(seed, "nemesis");
+        let mut rng = SeededRng::for_component(seed, "nemesis");
         let mut enabled = FAULT_KINDS.to_vec();
         rng.shuffle(&mut enabled);
         enabled.truncate(usize::try_from(rng.between(2, 7)).unwrap_or(2));

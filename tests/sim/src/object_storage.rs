@@ -10,7 +10,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use crate::injected_bugs::InjectedBug;
-use crate::rng::SimRng;
+use crate::rng::SeededRng;
 use crate::trace::Trace;
 
 /// An object store in memory.
@@ -23,7 +23,7 @@ pub struct SimObjectStorage {
 
 struct ObjectState {
     objects: BTreeMap<String, Bytes>,
-    rng: SimRng,
+    rng: SeededRng,
     /// One of this many requests fails; 0 if none does.
     failing_one_in: u64,
     uploads: u64,
@@ -36,7 +36,7 @@ impl SimObjectStorage {
         let (objects, failing_one_in, uploads, volatile) = Default::default();
         let state = ObjectState {
             objects,
-            rng: SimRng::for_component(seed, "objects"),
+            rng: SeededRng::for_component(seed, "objects"),
             failing_one_in,
             uploads,
             volatile,

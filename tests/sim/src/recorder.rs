@@ -5,9 +5,10 @@ use std::fmt::Write as _;
 use std::sync::Arc;
 
 use aklight_oracle::{
-    Event, Oracle, ProduceOutcome, ProducerSequence, QueueClientEvent, QueueCounts, RecordCounts,
-    RecordId, StreamEvent, StreamOracle, TimeLimits, Violation,
+    Event, Oracle, ProduceOutcome, ProducerSequence, QueueCounts, RecordCounts, RecordId,
+    StreamEvent, StreamOracle, TimeLimits, Violation,
 };
+use aklight_workloads::Recorder;
 use parking_lot::Mutex;
 
 use crate::trace::Trace;
@@ -59,8 +60,67 @@ impl HistoryRecorder {
         }
     }
 
-    /// Reports an event to the oracle, and records it in the trace.
-    pub fn observe(&self, event: &Event) {
+    /// Adds a request to change a stream, which has just ended, to the [`Self::request_log`].
+    pub fn log_request(&self, started_us: u64, text: &str) {
+        let from = started_us as f64 / 1e6;
+        let to = self.now_us() as f64 / 1e6;
+        let line = format!("request from {from:.3} s to {to:.3} s: {text}");
+        self.trace.log(format_args!("{line}"));
+        self.inner.lock().request_log.push(line);
+    }
+
+    /// Returns the requests to change streams, for the report of a failed run.
+    pub fn request_log(&self) -> Vec<String> {
+        self.inner.lock().request_log.clone()
+    }
+
+    /// Prints a line with `--trace`.
+    pub fn log(&self, text: std::fmt::Arguments<'_>) {
+        self.trace.log(text);
+    }
+
+    /// Reports that a client requests the end offsets of partitions. Returns a number that identifies the request.
+    /// The caller must include this number when it reports the response.
+    pub fn request_end_offsets(&self) -> u64 {
+        let request_id = {
+            let mut inner = self.inner.lock();
+            inner.requests += 1;
+            inner.requests
+        };
+        self.observe(&Event::EndOffsetsRequested { request_id });
+        request_id
+    }
+
+    /// Returns how many records were sent, acknowledged and received so far.
+    pub fn counts(&self) -> RecordCounts {
+        self.inner.lock().oracle.counts()
+    }
+
+    /// Ends the recording of events. Returns the violations that the oracle found, and the number of further violations
+    /// that were left out of the list.
+    pub fn finish(&self) -> (Vec<Violation>, u64) {
+        let mut inner = self.inner.lock();
+        let unused = Oracle::new(self.limits);
+        let (mut violations, omitted) = std::mem::take(&mut inner.streams).finish();
+        let (more, more_omitted) = std::mem::replace(&mut inner.oracle, unused).finish();
+        violations.extend(more);
+        (violations, omitted + more_omitted)
+    }
+}
+
+/// Each event is also recorded in the trace.
+impl Recorder for HistoryRecorder {
+    fn now_us(&self) -> u64 {
+        self.trace.now_us()
+    }
+
+    fn next_connection_id(&self) -> u32 {
+        let mut inner = self.inner.lock();
+        inner.connections += 1;
+        inner.connections
+    }
+
+    fn observe(&self, event: &Event) {
         let mut inner = self.inner.lock();
         inner.text.clear();
         // Writing to a `String` cannot fail.
@@ -73,8 +133,7 @@ impl HistoryRecorder {
         }
     }
 
-    /// Reports that a new record is sent. Returns the id that is assigned to the record.
-    pub fn send(
+    fn send(
         &self,
         connection: u32,
         key: u32,
@@ -96,8 +155,7 @@ impl HistoryRecorder {
         record
     }
 
-    /// Reports the result that a producer got for a record.
-    pub fn complete(&self, record: RecordId, outcome: ProduceOutcome) {
+    fn complete(&self, record: RecordId, outcome: ProduceOutcome) {
         self.observe(&Event::ProduceCompleted {
             record,
             outcome,
@@ -105,18 +163,11 @@ impl HistoryRecorder {
         });
     }
 
-    /// Reports an event of a sender or a worker.
-    pub fn queue(&self, event: QueueClientEvent) {
-        self.observe(&Event::Queue(event));
-    }
-
-    /// Returns how many messages of queues were sent, received and finished so far.
-    pub fn queue_counts(&self) -> QueueCounts {
+    fn queue_counts(&self) -> QueueCounts {
         self.inner.lock().oracle.queue_counts()
     }
 
-    /// Reports an event of a run with streams, and records it in the trace.
-    pub fn stream(&self, event: &StreamEvent) {
+    fn stream(&self, event: &StreamEvent) {
         match event {
             StreamEvent::Read {
                 broker,
@@ -137,65 +188,7 @@ impl HistoryRecorder {
         }
     }
 
-    /// Calls a function with the oracle of a run with streams.
-    pub fn with_streams<T>(&self, f: impl FnOnce(&StreamOracle) -> T) -> T {
-        f(&self.inner.lock().streams)
-    }
-
-    /// Adds a request to change a stream, which has just ended, to the [`Self::request_log`].
-    pub fn log_request(&self, started_us: u64, text: &str) {
-        let from = started_us as f64 / 1e6;
-        let to = self.now_us() as f64 / 1e6;
-        let line = format!("request from {from:.3} s to {to:.3} s: {text}");
-        self.trace.log(format_args!("{line}"));
-        self.inner.lock().request_log.push(line);
-    }
-
-    /// Returns the requests to change streams, for the report of a failed run.
-    pub fn request_log(&self) -> Vec<String> {
-        self.inner.lock().request_log.clone()
-    }
-
-    /// Prints a line with `--trace`.
-    pub fn log(&self, text: std::fmt::Arguments<'_>) {
-        self.trace.log(text);
-    }
-
-    pub fn next_connection_id(&self) -> u32 {
-        let mut inner = self.inner.lock();
-        inner.connections += 1;
-        inner.connections
-    }
-
-    /// Reports that a client requests the end offsets of partitions. Returns a number that identifies the request.
-    /// The caller must include this number when it reports the response.
-    pub fn request_end_offsets(&self) -> u64 {
-        let request_id = {
-            let mut inner = self.inner.lock();
-            inner.requests += 1;
-            inner.requests
-        };
-        self.observe(&Event::EndOffsetsRequested { request_id });
-        request_id
-    }
-
-    pub fn now_us(&self) -> u64 {
-        self.trace.now_us()
-    }
-
-    /// Returns how many records were sent, acknowledged and received so far.
-    pub fn counts(&self) -> RecordCounts {
-        self.inner.lock().oracle.counts()
-    }
-
-    /// Ends the recording of events. Returns the violations that the oracle found, and the number of further violations
-    /// that were left out of the list.
-    pub fn finish(&self) -> (Vec<Violation>, u64) {
-        let mut inner = self.inner.lock();
-        let unused = Oracle::new(self.limits);
-        let (mut violations, omitted) = std::mem::take(&mut inner.streams).finish();
-        let (more, more_omitted) = std::mem::replace(&mut inner.oracle, unused).finish();
-        violations.extend(more);
-        (violations, omitted + more_omitted)
+    fn with_streams<T>(&self, inspect: impl FnOnce(&StreamOracle) -> T) -> T {
+        inspect(&self.inner.lock().streams)
     }
 }

@@ -21,15 +21,17 @@ use aklight_log::Fsync;
 use aklight_oracle::{Event, StreamOracle};
 use aklight_store::stats::WritePathCounts;
 use aklight_store::{ClusterView, StoreError, StoreHandle};
+use aklight_workloads::consumer::{ConsumerSpec, consume};
+use aklight_workloads::producer::{ProducerSpec, produce};
+use aklight_workloads::queues::{WorkerSpec, send, work};
+use aklight_workloads::{Environment, Recorder, RunPhase};
 pub use scenarios::Scenario;
 use tokio::runtime::Runtime;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Duration, Instant};
 
 use crate::client::transactions::TransactionOutcome;
-use crate::client::{
-    self, ClientContext, ClientProgress, ConsumerSpec, ProducerSpec, QUEUES, RunPhase, WorkerSpec,
-};
+use crate::client::{self, ClientContext, ClientProgress, QUEUES};
 use crate::features::Features;
 use crate::host::{RETENTION_US, SHORT_RETENTION_US, SimContext, SimHost, peer};
 use crate::injected_bugs::InjectedBug;
@@ -38,7 +40,7 @@ use crate::nemesis::Nemesis;
 use crate::network::{Link, SimNetwork};
 use crate::object_storage::SimObjectStorage;
 use crate::recorder::{CONVERGE_US_MAX, HistoryRecorder};
-use crate::rng::SimRng;
+use crate::rng::SeededRng;
 use crate::trace::Trace;
 
 /// The length of a tick in microseconds. It is the resolution of tokio's timers.
@@ -210,7 +212,7 @@ struct Simulation {
     clients: Runtime,
     clients_started: Instant,
     recorder: HistoryRecorder,
-    rng: SimRng,
+    rng: SeededRng,
     phase: watch::Sender<RunPhase>,
     progress: Arc<ClientProgress>,
     observed_terms: BTreeSet<(u32, u64)>,
@@ -268,7 +270,7 @@ pub fn run(RunSpec { seed, mode, bug }: RunSpec, verbose: bool) -> std::io::Resu
             .then_some(1),
     };
 
-    let mut rng = SimRng::for_component(seed, "world");
+    let mut rng = SeededRng::for_component(seed, "world");
     let cluster_size = match features.moves {
         true => rng.between(3, 7),
         false if rng.one_in(3) => 5,
@@ -520,7 +522,7 @@ impl Simulation {
 
     fn client_context(&self, name: &str) -> ClientContext {
         ClientContext {
-            rng: SimRng::for_component(self.sim.seed, name),
+            rng: SeededRng::for_component(self.sim.seed, name),
             listeners: self.sim.listeners.clone(),
             recorder: self.recorder.clone(),
             phase: self.phase.subscribe(),
@@ -580,24 +582,33 @@ impl Simulation {
         }
 
         for number in 0..producers {
-            self.progress.producing.fetch_add(1, Ordering::Relaxed);
             let producer = ProducerSpec {
                 number,
                 is_idempotent: number % 2 == 0,
+                in_flight_max: 24,
+                records_per_second: None,
             };
-            self.clients
-                .spawn(client::produce(producer, ctx(format!("producer {number}"))));
+            ctx(format!("producer {number}"))
+                .spawn_producing(&self.clients, |ctx| produce(producer, ctx));
         }
 
         let subscriptions = [None, Some(vec![1]), Some(vec![0, 2]), None];
         for (number, topics) in (0..consumers).zip(subscriptions) {
+            let ctx = ctx(format!("consumer {number}"));
+            let patterns = match &topics {
+                None => vec!["#".to_owned()],
+                Some(topics) => topics.iter().map(|topic| ctx.topic_name(*topic)).collect(),
+            };
             let consumer = ConsumerSpec {
                 number,
                 topics,
+                patterns,
                 persistent: number < 3,
+                ack_one_in: 12,
+                session_steps_max: 1500,
+                idle_timeout: None,
             };
-            self.clients
-                .spawn(client::consume(consumer, ctx(format!("consumer {number}"))));
+            self.clients.spawn(consume(consumer, ctx));
         }
 
         for number in 0..readers {
@@ -733,21 +744,16 @@ impl Simulation {
 
     fn start_queue_clients(&self) {
         for queue in QUEUES {
-            let ctx = |name: &str| {
-                self.progress.producing.fetch_add(1, Ordering::Relaxed);
-                self.client_context(&format!("{name} of {}", queue.name))
-            };
-            self.clients.spawn(client::send(queue, ctx("sender")));
+            let ctx = |name: &str| self.client_context(&format!("{name} of {}", queue.name));
+            ctx("sender").spawn_producing(&self.clients, |ctx| send(queue, ctx));
 
             for (number, is_dead_letter) in [false, false, false, true].into_iter().enumerate() {
-                let ctx = ctx(&format!("worker {number}"));
-                self.clients.spawn(client::work(
-                    WorkerSpec {
-                        queue,
-                        is_dead_letter,
-                    },
-                    ctx,
-                ));
+                let worker = WorkerSpec {
+                    queue,
+                    is_dead_letter,
+                };
+                ctx(&format!("worker {number}"))
+                    .spawn_producing(&self.clients, |ctx| work(worker, ctx));
             }
         }
     }

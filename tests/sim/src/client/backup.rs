@@ -3,13 +3,13 @@
 use std::io;
 
 use aklight_store::backup::{BackupRequest, copy_cluster};
+use aklight_workloads::{Environment, Recorder};
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 
 use super::auditor::set_status;
-use super::connection::Connection;
-use super::streams::{random_broker, request};
+use super::streams::request;
 use super::{AuditStatus, ClientContext, pipeline, queues, series, streams, transactions};
 use crate::clock::START_US;
 use crate::features::Features;
@@ -45,7 +45,9 @@ pub async fn back_up(mut ctx: ClientContext) {
 }
 
 async fn try_backup(ctx: &mut ClientContext) -> io::Result<Backup> {
-    let broker = random_broker(ctx).ok_or(io::ErrorKind::ConnectionRefused)?;
+    let broker = ctx
+        .random_broker()
+        .ok_or(io::ErrorKind::ConnectionRefused)?;
     let latency_ms = ctx.rng.below(150);
     let mut backup = Backup {
         parts: Vec::new(),
@@ -115,7 +117,7 @@ async fn audit_broker(
         streams::read_as_of(ctx, broker, backup.started_us).await?;
     }
     if features.series {
-        let connection = Connection::connect(ctx, broker).ok_or("it is down")?;
+        let connection = ctx.connect(broker).await.map_err(|_| "it is down")?;
         series::check_first(ctx, connection, backup.samples).await?;
     }
     if features.transactions {

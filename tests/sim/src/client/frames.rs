@@ -3,11 +3,11 @@
 use std::io;
 use std::sync::atomic::Ordering;
 
+use aklight_workloads::{Environment, Recorder};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::time::timeout;
 
-use super::ClientContext;
-use super::connection::RESPONSE_TIMEOUT;
+use super::{ClientContext, RESPONSE_TIMEOUT};
 use crate::listeners::Protocol;
 
 /// Why a client leaves its connection.

@@ -11,9 +11,10 @@ use aklight_kafka::codec::api::ApiKey;
 use aklight_kafka::codec::batch::{BatchEncoder, BatchProducer, ProducedBatch};
 use aklight_kafka::codec::wire::{Decoder, Encoder, frame_length};
 use aklight_oracle::{ProduceOutcome, ProducerSequence, RecordId};
+use aklight_workloads::{Environment, Recorder, parse_number};
 
+use super::ClientContext;
 use super::frames::{FramedConnection, SessionError, ensure, run_sessions};
-use super::{ClientContext, parse_number};
 use crate::listeners::Protocol;
 
 /// The topic's number in the simulation, and its name in Kafka's protocol.

@@ -1,68 +1,57 @@
 //! Simulated clients. They report the responses of the brokers to the oracle, and connect to another broker after a
-//! failure. All speak the line protocol, except `kafka`, `mqtt` and `transactions`.
+//! failure. All speak the line protocol, except `kafka`, `mqtt` and `transactions`. Those that `aklight-chaos` also runs
+//! are in [`aklight_workloads`], for which [`ClientContext`] is the environment.
 //!
 //! All clients run on one runtime. Each has its own random numbers, so that its behaviour depends only on the responses
 //! that it gets.
 
 mod auditor;
 pub mod backup;
-mod connection;
-mod consumer;
 mod frames;
 pub mod kafka;
 pub mod mqtt;
 pub mod pipeline;
-mod producer;
 mod queues;
 mod reader;
-mod sender;
 pub mod series;
 pub mod streams;
 pub mod transactions;
-mod worker;
 
-use std::collections::BTreeMap;
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use aklight_common::{Offset, PartitionId};
-use aklight_oracle::Rule;
+use aklight_common::queue::TOPIC_PREFIX;
+use aklight_oracle::{ObservedRecord, RecordId, Rule};
+use aklight_protocol::wire::Reply;
+use aklight_workloads::consumer::ConsumerTracker;
+use aklight_workloads::{
+    Connection, ConnectionError, ConnectionInfo, Environment, Recorder, RunPhase, parse_key,
+    parse_number,
+};
 pub use auditor::{AuditStatus, audit};
-pub use consumer::{ConsumerSpec, consume};
 use parking_lot::Mutex;
-pub use producer::{ProducerSpec, produce};
-pub use queues::{QUEUES, QueueSpec, create};
+pub use queues::{QUEUES, create};
 pub use reader::read;
-pub use sender::send;
+use tokio::runtime::Runtime;
 use tokio::sync::watch;
-pub use worker::{WorkerSpec, work};
+use tokio::time::Duration;
 
-use crate::listeners::SimListeners;
+use crate::listeners::{Protocol, SimListeners};
 use crate::recorder::HistoryRecorder;
-use crate::rng::SimRng;
+use crate::rng::SeededRng;
 
-/// The number of topics. Their names are `t/0`, `t/1` and so on.
-pub const TOPICS: u16 = 4;
+/// How long a client waits for a response. A broker takes at most 5 s to acknowledge or refuse a record. The other 3 s
+/// allow for a broker that is paused in the meantime.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// The number of different record keys, not counting the empty key. Key 1 is `k1`, key 2 is `k2`, and so on. Key 0 is
-/// the empty key.
-pub const KEYS: u32 = 12;
-
-/// The phase of a simulation, as clients see it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum RunPhase {
-    /// The normal phase: producers send new records, while the other clients consume and read them.
-    Load,
-    /// Producers send no new records. They only resend records whose result is still unknown.
-    Drain,
-    /// The final check of all replicas. The queues are empty by now, so the workers stop.
-    Audit,
-}
+/// The maximum length of a line that a simulated client receives, in bytes.
+const LINE_BYTES_MAX: usize = 1 << 16;
 
 /// The parts of the simulation that a client uses.
 #[derive(Clone)]
 pub struct ClientContext {
-    pub rng: SimRng,
+    pub rng: SeededRng,
     pub listeners: SimListeners,
     pub recorder: HistoryRecorder,
     pub phase: watch::Receiver<RunPhase>,
@@ -78,8 +67,7 @@ pub struct ClientContext {
 pub struct ClientProgress {
     /// The number of producers, senders and workers that may still cause a record to be written.
     pub producing: AtomicU64,
-    /// The progress of each persistent consumer, by its number.
-    pub delivered: Mutex<BTreeMap<u32, ConsumerProgress>>,
+    pub consumers: ConsumerTracker,
     /// The violations of guarantees that clients have found. The oracle does not know these.
     pub violations: Mutex<Vec<String>>,
     /// The number of requests to change a stream that have succeeded.
@@ -88,17 +76,6 @@ pub struct ClientProgress {
     pub transactions: Mutex<transactions::TransactionHistory>,
     pub pipeline: Mutex<pipeline::PipelineHistory>,
     pub backup: Mutex<Option<backup::Backup>>,
-}
-
-/// The progress of a persistent consumer.
-#[derive(Debug, Clone, Default)]
-pub struct ConsumerProgress {
-    /// The topics that the consumer reads; `None` for all.
-    pub topics: Option<Vec<u16>>,
-    /// The consumer's start offset in each partition.
-    pub start_offsets: BTreeMap<PartitionId, Offset>,
-    /// The highest offset that was sent to the consumer in each partition.
-    pub highest: BTreeMap<PartitionId, Offset>,
 }
 
 impl ClientProgress {
@@ -124,38 +101,110 @@ impl ClientContext {
         }
     }
 
-    fn is_draining(&self) -> bool {
-        *self.phase.borrow() >= RunPhase::Drain
-    }
-
-    /// Pauses between two writes.
-    async fn throttle_ms(&mut self, low: u64, high: u64) {
-        self.pause_ms(low, high * self.slowdown).await;
-    }
-
-    async fn pause_ms(&mut self, low: u64, high: u64) {
-        let ms = self.rng.between(low, high);
-        tokio::time::sleep(tokio::time::Duration::from_millis(ms)).await;
-    }
-}
-
-fn topic_name(topic: u16) -> String {
-    format!("t/{topic}")
-}
-
-/// Returns the record key with the id `key`, such as `k7`. Id 0 stands for the empty key.
-fn key_name(key: u32) -> String {
-    if key == 0 {
-        String::new()
-    } else {
-        format!("k{key}")
+    /// Starts a client that may cause records to be written. The audits wait for its end.
+    pub fn spawn_producing<F>(self, clients: &Runtime, client: impl FnOnce(Self) -> F)
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        let progress = Arc::clone(&self.progress);
+        progress.producing.fetch_add(1, Ordering::Relaxed);
+        let client = client(self);
+        clients.spawn(async move {
+            client.await;
+            progress.producing.fetch_sub(1, Ordering::Relaxed);
+        });
     }
 }
 
-/// Returns the number in the name of a topic or key, or `fallback` if the name does not have the expected form.
-fn parse_number<T: std::str::FromStr>(name: &[u8], prefix: &str, fallback: T) -> T {
-    let text = std::str::from_utf8(name)
-        .ok()
-        .and_then(|name| name.strip_prefix(prefix));
-    text.and_then(|text| text.parse().ok()).unwrap_or(fallback)
+impl Environment for ClientContext {
+    const TOPICS: u16 = 4;
+
+    type Recorder = HistoryRecorder;
+
+    fn brokers(&self) -> Vec<u64> {
+        self.listeners.brokers()
+    }
+
+    async fn connect(&self, broker: u64) -> Result<Connection, ConnectionError> {
+        let Some((stream, incarnation)) = self.listeners.connect(broker, Protocol::Line) else {
+            return Err(io::Error::from(io::ErrorKind::ConnectionRefused).into());
+        };
+        let info = ConnectionInfo {
+            broker,
+            incarnation,
+            number: self.recorder.next_connection_id(),
+            response_timeout: RESPONSE_TIMEOUT,
+            line_bytes_max: LINE_BYTES_MAX,
+        };
+        Ok(Connection::new(stream, info))
+    }
+
+    fn rng(&mut self) -> &mut SeededRng {
+        &mut self.rng
+    }
+
+    fn recorder(&self) -> &HistoryRecorder {
+        &self.recorder
+    }
+
+    fn consumers(&self) -> &ConsumerTracker {
+        &self.progress.consumers
+    }
+
+    fn phase(&self) -> RunPhase {
+        *self.phase.borrow()
+    }
+
+    fn has_queues(&self) -> bool {
+        self.has_queues
+    }
+
+    fn slowdown(&self) -> u64 {
+        self.slowdown
+    }
+
+    fn topic_name(&self, topic: u16) -> String {
+        format!("t/{topic}")
+    }
+
+    fn client_id(&self, name: &str) -> String {
+        name.to_owned()
+    }
+
+    /// A record of a queue is identified by a checksum of its content, because most such records are written by brokers
+    /// and not by simulated clients.
+    fn parse_record(&self, reply: &Reply<'_>) -> Option<ObservedRecord> {
+        let Reply::Message {
+            topic,
+            offset,
+            partition,
+            key,
+            payload,
+            ..
+        } = reply
+        else {
+            return None;
+        };
+
+        if topic.starts_with(TOPIC_PREFIX) {
+            let digest = [topic.as_bytes(), key, payload]
+                .into_iter()
+                .fold(0, crc32c::crc32c_append);
+            return Some(ObservedRecord {
+                partition: *partition,
+                offset: *offset,
+                record: RecordId::foreign(digest.into()),
+                key: u32::MAX,
+                topic: u16::MAX,
+            });
+        }
+
+        Some(ObservedRecord {
+            partition: *partition,
+            offset: *offset,
+            record: RecordId(parse_number(payload, "", u64::MAX >> 1)),
+            key: parse_key(key).unwrap_or(u32::MAX),
+            topic: parse_number(topic.as_bytes(), "t/", u16::MAX),
+        })
+    }
 }

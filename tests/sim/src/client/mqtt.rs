@@ -10,9 +10,10 @@ use aklight_mqtt::codec::packet::{
     CONNACK, PUBACK, PUBCOMP, PUBLISH, PUBREC, PUBREL, Packet, SUBACK,
 };
 use aklight_oracle::{ProducerSequence, RecordId};
+use aklight_workloads::{Environment, Recorder, parse_number};
 
+use super::ClientContext;
 use super::frames::{FramedConnection, SessionError, ensure, run_sessions};
-use super::{ClientContext, parse_number};
 use crate::listeners::Protocol;
 
 /// The number of the topic `t/2`.

@@ -10,15 +10,15 @@ use std::time::Duration;
 use aklight_common::{Offset, Pattern};
 use aklight_oracle::{Event, Rule};
 use aklight_protocol::api::{NewStream, StreamSettings};
-use aklight_protocol::wire::{Command, ProducerMode, Reply};
+use aklight_protocol::wire::{Command, Reply};
 use aklight_store::reading::ReadScope;
 use aklight_store::{StoreError, StoreHandle};
+use aklight_workloads::{Connection, ConnectionError, Environment, Recorder, parse_number};
 use tokio::runtime::Runtime;
 
 use super::auditor::set_status;
-use super::connection::{Connection, ConnectionLost};
-use super::streams::{random_broker, request};
-use super::{AuditStatus, ClientContext, parse_number};
+use super::streams::request;
+use super::{AuditStatus, ClientContext};
 use crate::features::Features;
 
 /// The name of the stream, which is also its only topic.
@@ -146,8 +146,8 @@ async fn produce(mut ctx: ClientContext) {
     let mut unacked = BTreeSet::new();
     let mut last_broker = None;
     while !(is_finished(&ctx) && unacked.is_empty()) {
-        if let Some(connection) = Connection::connect_any(&mut ctx, last_broker) {
-            last_broker = Some(connection.broker);
+        if let Some(connection) = Connection::connect_any(&mut ctx, last_broker).await {
+            last_broker = Some(connection.broker());
             // After any error, the records are sent again on the next connection.
             let _ = run_session(&mut ctx, connection, &mut unacked).await;
         }
@@ -160,13 +160,8 @@ async fn run_session(
     ctx: &mut ClientContext,
     mut connection: Connection,
     unacked: &mut BTreeSet<usize>,
-) -> Result<(), ConnectionLost> {
-    connection
-        .request_ok(&Command::RegisterProducer {
-            id: STREAM,
-            mode: ProducerMode::PerRecord,
-        })
-        .await?;
+) -> Result<(), ConnectionError> {
+    connection.register_producer(STREAM).await?;
     loop {
         send_until_refused(ctx, &mut connection, unacked).await?;
         if unacked.is_empty() || ctx.rng.one_in(3) {
@@ -181,7 +176,7 @@ async fn send_until_refused(
     ctx: &mut ClientContext,
     connection: &mut Connection,
     unacked: &mut BTreeSet<usize>,
-) -> Result<(), ConnectionLost> {
+) -> Result<(), ConnectionError> {
     let mut in_flight: VecDeque<_> = unacked.iter().copied().collect();
     connection
         .send(&Vec::from_iter(unacked.iter().copied().map(command)))
@@ -210,10 +205,12 @@ async fn send_until_refused(
         };
 
         let Some(line) = line else { continue };
-        let number = in_flight.pop_front().ok_or(ConnectionLost)?;
+        let Some(number) = in_flight.pop_front() else {
+            return Err(ConnectionError::UnexpectedReply(line));
+        };
         ctx.recorder.log(format_args!(
             "broker {} replies to record {number}: {}",
-            connection.broker,
+            connection.broker(),
             line.escape_ascii()
         ));
         if let Ok(Reply::Ack { .. }) = Reply::decode(&line) {
@@ -249,7 +246,7 @@ async fn lift_retention(mut ctx: ClientContext) {
 
     loop {
         ctx.pause_ms(100, 500).await;
-        let Some(broker) = random_broker(&mut ctx) else {
+        let Some(broker) = ctx.random_broker() else {
             continue;
         };
         let lift = |store: StoreHandle| async move {
@@ -269,7 +266,7 @@ async fn lift_retention(mut ctx: ClientContext) {
 async fn read_during_load(mut ctx: ClientContext) {
     while !ctx.is_draining() {
         ctx.pause_ms(1000, 6000).await;
-        if let Some(broker) = random_broker(&mut ctx) {
+        if let Some(broker) = ctx.random_broker() {
             // A broker that cannot catch up refuses the read.
             let _ = check(&ctx, broker, ctx.recorder.now_us()).await;
         }

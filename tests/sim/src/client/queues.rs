@@ -1,27 +1,21 @@
 //! The queues of a simulation, and the messages in them.
 //!
 //! There is a queue in each partition. The dead letters of `jobs` stay in their partition, and those of `mail` move to
-//! the other one, which often has another leader. A message's payload is its number, and its group is `k1`, `k2` and so
-//! on.
+//! the other one, which often has another leader.
 
 use aklight_common::queue::{QueueName, QueueSettings};
 use aklight_oracle::Rule;
 use aklight_store::{StoreError, StoreHandle};
+use aklight_workloads::queues::QueueSpec;
 
 use super::ClientContext;
 use super::streams::request;
 
-/// A queue of the simulation, with its dead-letter queue.
-#[derive(Debug, Clone, Copy)]
-pub struct QueueSpec {
-    /// The number by which the oracle knows the queue.
-    pub number: u16,
-    pub name: &'static str,
-    /// The name of the dead-letter queue.
-    pub dead_letter_queue: &'static str,
-    /// The number of attempts after which a message becomes a dead letter.
-    pub attempts: u32,
-}
+/// The longest delay of a message. It is long enough that retention moves the message to the base meanwhile.
+const DELAY_MS_MAX: u64 = 12_000;
+
+/// The longest visibility timeout. It is longer than a leader election.
+const VISIBILITY_TIMEOUT_MS_MAX: u64 = 6000;
 
 /// A queue with the default settings. It is created automatically when its first message is sent.
 const JOBS: QueueSpec = QueueSpec {
@@ -29,6 +23,8 @@ const JOBS: QueueSpec = QueueSpec {
     name: "jobs",
     dead_letter_queue: "jobs.dead",
     attempts: 5,
+    delay_ms_max: DELAY_MS_MAX,
+    visibility_timeout_ms_max: VISIBILITY_TIMEOUT_MS_MAX,
 };
 
 /// A queue that is created with settings. It allows few delivery attempts, so that many messages become dead letters.
@@ -37,6 +33,8 @@ const MAIL: QueueSpec = QueueSpec {
     name: "mail",
     dead_letter_queue: "bounced",
     attempts: 2,
+    delay_ms_max: DELAY_MS_MAX,
+    visibility_timeout_ms_max: VISIBILITY_TIMEOUT_MS_MAX,
 };
 
 pub const QUEUES: [QueueSpec; 2] = [JOBS, MAIL];

@@ -11,10 +11,10 @@ use std::sync::atomic::Ordering;
 use aklight_common::PartitionOffsets;
 use aklight_oracle::{Event, Rule};
 use aklight_protocol::wire::{Command, HistoryScope, Reply};
+use aklight_workloads::{Connection, ConnectionError, Environment, Recorder};
 use parking_lot::Mutex;
 use tokio::runtime::Runtime;
 
-use super::connection::{Connection, ConnectionLost};
 use super::{AuditStatus, ClientContext};
 use crate::clock::START_US;
 
@@ -50,7 +50,7 @@ pub fn start(clients: &Runtime, context: impl Fn(&str) -> ClientContext) {
 
 async fn write(mut ctx: ClientContext) {
     while !ctx.is_draining() {
-        if let Some(mut connection) = Connection::connect_any(&mut ctx, None) {
+        if let Some(mut connection) = Connection::connect_any(&mut ctx, None).await {
             // The result of a lost request stays unknown, so its samples may be stored or not.
             while !ctx.is_draining() && write_burst(&mut ctx, &mut connection).await.is_ok() {
                 ctx.throttle_ms(10, 200).await;
@@ -64,7 +64,7 @@ async fn write(mut ctx: ClientContext) {
 async fn write_burst(
     ctx: &mut ClientContext,
     connection: &mut Connection,
-) -> Result<(), ConnectionLost> {
+) -> Result<(), ConnectionError> {
     let history = Arc::clone(&ctx.progress);
     let mut values = Vec::new();
     let mut commands = Vec::new();
@@ -89,7 +89,7 @@ async fn write_burst(
     for value in values {
         let line = connection.read_response().await?;
         let Ok(Reply::Ack { .. }) = Reply::decode(&line) else {
-            return Err(ConnectionLost);
+            return Err(ConnectionError::UnexpectedReply(line.clone()));
         };
         history.samples.lock().acknowledged.push(value);
     }
@@ -112,7 +112,7 @@ async fn flush(mut ctx: ClientContext) {
 async fn read_during_load(mut ctx: ClientContext) {
     while !ctx.is_draining() {
         ctx.pause_ms(200, 2000).await;
-        if let Some(connection) = Connection::connect_any(&mut ctx, None) {
+        if let Some(connection) = Connection::connect_any(&mut ctx, None).await {
             let _ = check(&ctx, connection).await;
         }
     }
@@ -124,7 +124,7 @@ pub async fn audit(mut ctx: ClientContext, status: AuditStatus) {
         ctx.pause_ms(100, 100).await;
     }
     for broker in ctx.listeners.brokers() {
-        while let Some(connection) = Connection::connect(&ctx, broker) {
+        while let Ok(connection) = ctx.connect(broker).await {
             let Err(error) = check(&ctx, connection).await else {
                 break;
             };
@@ -158,7 +158,7 @@ pub(super) async fn check_first(
         scope,
         after: None,
     };
-    let lost = |ConnectionLost| "the connection is lost".to_owned();
+    let lost = |_| "the connection is lost".to_owned();
     connection.send(&[command]).await.map_err(lost)?;
 
     let mut found = BTreeSet::new();
@@ -193,7 +193,7 @@ pub(super) async fn check_first(
     {
         ctx.report(
             Rule::ExactQueries,
-            &format!("broker {} {text}", connection.broker),
+            &format!("broker {} {text}", connection.broker()),
         );
     }
     Ok(())

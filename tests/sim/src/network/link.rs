@@ -1,6 +1,6 @@
 //! One direction of the connection between two brokers.
 
-use crate::rng::SimRng;
+use crate::rng::SeededRng;
 
 /// The properties of a link. The default values describe a quiet local network.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -36,7 +36,7 @@ impl Default for Link {
 }
 
 impl Link {
-    pub fn delay_us(&self, rng: &mut SimRng) -> u64 {
+    pub fn delay_us(&self, rng: &mut SeededRng) -> u64 {
         if chance(self.late_one_in, rng) {
             return rng.between(self.delay_us_min, self.late_us_max);
         }
@@ -44,16 +44,16 @@ impl Link {
     }
 
     /// Whether the next call is lost.
-    pub fn drops(&self, rng: &mut SimRng) -> bool {
+    pub fn drops(&self, rng: &mut SeededRng) -> bool {
         chance(self.lost_one_in, rng)
     }
 
     /// Decides at random whether the next request is delivered twice.
-    pub fn duplicates(&self, rng: &mut SimRng) -> bool {
+    pub fn duplicates(&self, rng: &mut SeededRng) -> bool {
         chance(self.duplicated_one_in, rng)
     }
 }
 
-fn chance(one_in: u64, rng: &mut SimRng) -> bool {
+fn chance(one_in: u64, rng: &mut SeededRng) -> bool {
     one_in > 0 && rng.one_in(one_in)
 }

@@ -44,7 +44,7 @@ use tokio::runtime::Handle;
 use tokio::time::timeout;
 
 use crate::injected_bugs::InjectedBug;
-use crate::rng::SimRng;
+use crate::rng::SeededRng;
 use crate::trace::Trace;
 
 /// The minimum delay of a message, in microseconds. It is one tick of the simulation, so that the order in which
@@ -78,7 +78,7 @@ pub struct NetworkStats {
 }
 
 pub(crate) struct NetworkState {
-    rng: SimRng,
+    rng: SeededRng,
     links: BTreeMap<(u64, u64), Link>,
     endpoints: BTreeMap<u64, Endpoint>,
     incarnations: BTreeMap<u64, u32>,
@@ -100,7 +100,7 @@ impl SimNetwork {
     /// Returns a network that delivers every message.
     pub fn new(seed: u64, trace: Trace, bug: Option<InjectedBug>) -> Self {
         let inner = NetworkState {
-            rng: SimRng::for_component(seed, "network"),
+            rng: SeededRng::for_component(seed, "network"),
             links: BTreeMap::new(),
             endpoints: BTreeMap::new(),
             incarnations: BTreeMap::new(),

@@ -7,15 +7,17 @@ use aklight_common::{BrokerId, Offset, PartitionId, Pattern};
 use aklight_oracle::{Event, StoredRecord, StreamEvent, StreamOracle};
 use aklight_store::reading::ReadScope;
 use aklight_store::{StoreError, StoreHandle};
+use aklight_workloads::streams::{COMPACTED, PROBE_PAYLOAD, TOPICS};
+use aklight_workloads::{Environment, Recorder};
 
-use super::{COMPACTED, PROBE_PAYLOAD, TOPICS, random_broker, request};
+use super::request;
 use crate::client::auditor::set_status;
 use crate::client::{AuditStatus, ClientContext, pipeline, transactions};
 
 /// Reads at random brokers until the simulation stops the clients.
 pub async fn read_during_load(mut ctx: ClientContext) {
     while !ctx.is_draining() {
-        if let Some(broker) = random_broker(&mut ctx) {
+        if let Some(broker) = ctx.random_broker() {
             // A broker that cannot catch up refuses the read.
             let _ = read(&ctx, broker).await;
         }

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use aklight_kafka::codec::api::ApiKey;
 use aklight_kafka::codec::wire::{Decoder, Encoder, frame_length};
+use aklight_workloads::Environment;
 
 use crate::client::ClientContext;
 use crate::client::frames::FramedConnection;
-use crate::client::streams::random_broker;
 use crate::listeners::Protocol;
 
 /// An error code of Kafka's protocol.
@@ -121,14 +121,14 @@ impl KafkaConnections {
 
     fn broker(&mut self) -> Option<u64> {
         if self.broker.is_none() || self.ctx.rng.one_in(30) {
-            self.broker = random_broker(&mut self.ctx);
+            self.broker = self.ctx.random_broker();
         }
         self.broker
     }
 
     async fn coordinator(&mut self) -> Option<u64> {
         if self.coordinator.is_none() {
-            let broker = random_broker(&mut self.ctx);
+            let broker = self.ctx.random_broker();
             let request = encode(ApiKey::FindCoordinator, 0, |out| out.string("g"));
             let frame = self.send(broker, &request, false).await?;
             self.coordinator = u64::try_from(Decoder::new(&frame[10..]).i32()?).ok();

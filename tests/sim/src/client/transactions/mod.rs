@@ -15,13 +15,14 @@ use aklight_oracle::{Event, Rule};
 use aklight_protocol::api::{CleanupPolicy, NewStream, StreamSettings};
 use aklight_store::reading::ReadScope;
 use aklight_store::{StoreError, StoreHandle};
+use aklight_workloads::{Environment, Recorder};
 use connections::KafkaConnections;
 use history::WorkloadRecord;
 pub use history::{TransactionHistory, TransactionOutcome};
 use tokio::runtime::Runtime;
 
 use super::auditor::set_status;
-use super::streams::{random_broker, request};
+use super::streams::request;
 use super::{AuditStatus, ClientContext};
 use crate::host::RETENTION_US;
 
@@ -108,7 +109,7 @@ fn report_read<'a>(
 async fn read_during_load(mut ctx: ClientContext) {
     while !ctx.is_draining() {
         ctx.pause_ms(200, 3000).await;
-        let Some(broker) = random_broker(&mut ctx) else {
+        let Some(broker) = ctx.random_broker() else {
             continue;
         };
 

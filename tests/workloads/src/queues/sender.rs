@@ -1,22 +1,18 @@
-//! A simulated sender. It sends bursts of messages to one queue with PRODUCE_ONCE, and retries each message until it is
+//! A sender. It sends bursts of messages to one queue with PRODUCE_ONCE, and retries each message until it is
 //! acknowledged. Half of the messages have a group, and some have a delay.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::Ordering;
 
 use aklight_common::queue::{TOPIC_PREFIX, header};
 use aklight_oracle::QueueClientEvent;
-use aklight_protocol::wire::{Command, ProduceOptions, ProducerMode, Reply};
+use aklight_protocol::wire::{Command, ProduceOptions, Reply};
 
-use super::connection::{Connection, ConnectionLost};
-use super::{ClientContext, QueueSpec, key_name};
+use super::QueueSpec;
+use crate::{Connection, ConnectionError, Environment, Recorder, key_name};
 
 /// The number of message groups in a queue. It is small, so that a message often has to wait for an earlier message of
 /// its group.
 const GROUPS: u64 = 6;
-
-/// The longest delay of a message. It is long enough that retention moves the message to the base meanwhile.
-const DELAY_MS_MAX: u64 = 12_000;
 
 /// A message that is not acknowledged yet.
 struct PendingMessage {
@@ -24,15 +20,15 @@ struct PendingMessage {
     delay_ms: Option<u64>,
 }
 
-struct SenderState {
+struct SenderState<E> {
     queue: QueueSpec,
-    ctx: ClientContext,
+    ctx: E,
     /// The messages that are not acknowledged, by their numbers.
     pending: BTreeMap<u64, PendingMessage>,
 }
 
-/// Sends messages until the simulation stops the clients, and all messages are acknowledged.
-pub async fn send(queue: QueueSpec, ctx: ClientContext) {
+/// Sends messages until the load ends, and all messages are acknowledged.
+pub async fn send(queue: QueueSpec, ctx: impl Environment) {
     let mut run = SenderState {
         queue,
         ctx,
@@ -40,51 +36,49 @@ pub async fn send(queue: QueueSpec, ctx: ClientContext) {
     };
     let mut last_broker = None;
     while !run.is_done() {
-        if let Some(connection) = Connection::connect_any(&mut run.ctx, last_broker) {
-            last_broker = Some(connection.broker);
+        if let Some(connection) = Connection::connect_any(&mut run.ctx, last_broker).await {
+            last_broker = Some(connection.broker());
             // After any error, the pending messages are sent again on the next connection.
             let _ = run.run_session(connection).await;
         }
         run.ctx.pause_ms(10, 300).await;
     }
-    run.ctx.progress.producing.fetch_sub(1, Ordering::Relaxed);
 }
 
-impl SenderState {
+impl<E: Environment> SenderState<E> {
     fn is_done(&self) -> bool {
         self.ctx.is_draining() && self.pending.is_empty()
     }
 
-    async fn run_session(&mut self, mut connection: Connection) -> Result<(), ConnectionLost> {
-        let id = format!("s{}", self.queue.number);
-        let mode = ProducerMode::PerRecord;
-        connection
-            .request_ok(&Command::RegisterProducer { id: &id, mode })
-            .await?;
+    async fn run_session(&mut self, mut connection: Connection) -> Result<(), ConnectionError> {
+        let id = self.ctx.client_id(&format!("s{}", self.queue.number));
+        connection.register_producer(&id).await?;
 
         let topic = format!("{TOPIC_PREFIX}{}", self.queue.name);
-        for _ in 0..self.ctx.rng.between(5, 100) {
+        for _ in 0..self.ctx.rng().between(5, 100) {
             if self.is_done() {
                 break;
             }
             if self.pending.is_empty() {
-                (0..self.ctx.rng.between(1, 5)).for_each(|_| self.add());
+                for _ in 0..self.ctx.rng().between(1, 5) {
+                    self.add();
+                }
             }
 
             let commands: Vec<_> = self
                 .pending
                 .iter()
-                .map(|(number, it)| it.command(&topic, *number))
+                .map(|(number, message)| message.command(&topic, *number))
                 .collect();
             connection.send(&commands).await?;
 
             while let Some(oldest) = self.pending.first_entry() {
                 let line = connection.read_response().await?;
                 let Ok(Reply::Ack { offset, .. }) = Reply::decode(&line) else {
-                    return Err(ConnectionLost);
+                    return Err(ConnectionError::UnexpectedReply(line.clone()));
                 };
                 let (message, _) = oldest.remove_entry();
-                self.ctx.recorder.queue(QueueClientEvent::Accepted {
+                self.ctx.recorder().queue(QueueClientEvent::Accepted {
                     message,
                     id: offset.0,
                 });
@@ -95,7 +89,7 @@ impl SenderState {
     }
 
     fn add(&mut self) {
-        let rng = &mut self.ctx.rng;
+        let rng = self.ctx.rng();
         let group = if rng.one_in(2) {
             0
         } else {
@@ -105,15 +99,16 @@ impl SenderState {
 
         // A delayed message blocks its group, so only messages without a group get long delays.
         let longest_ms = if group == 0 {
-            DELAY_MS_MAX
+            self.queue.delay_ms_max
         } else {
-            DELAY_MS_MAX / 10
+            self.queue.delay_ms_max / 10
         };
         let delay_ms = rng.one_in(12).then(|| rng.between(1, longest_ms));
+
         let queue = self.queue.number;
         let attempts_max = self.queue.attempts;
-        let message = self.ctx.recorder.queue_counts().sent;
-        self.ctx.recorder.queue(QueueClientEvent::Sent {
+        let message = self.ctx.recorder().queue_counts().sent;
+        self.ctx.recorder().queue(QueueClientEvent::Sent {
             message,
             queue,
             group,

@@ -3,14 +3,12 @@
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
-use std::sync::atomic::Ordering;
 
-use aklight_oracle::{RecordId, RecordKind, StreamEvent};
-use aklight_protocol::wire::{Command, ProduceOptions, ProducerMode, Reply};
+use aklight_oracle::{RecordId, RecordKind, StreamEvent, StreamOracle};
+use aklight_protocol::wire::{Command, ProduceOptions, Reply};
 
 use super::{COMPACTED, TOPICS};
-use crate::client::ClientContext;
-use crate::client::connection::{Connection, ConnectionLost};
+use crate::{Connection, ConnectionError, Environment, Recorder};
 
 /// All producers pause for the last `IDLE_US` of each `CYCLE_US`. A partition becomes quiescent after three seconds.
 const CYCLE_US: u64 = 16_000_000;
@@ -23,6 +21,37 @@ const KEYS: u64 = 6;
 /// keys end with a tombstone, and no later write hides a value that has reappeared.
 const NEW_KEY_INTERVAL_US: u64 = 300_000;
 const RECENT_KEYS: u64 = 20;
+
+/// The settings of a producer.
+#[derive(Debug, Clone, Copy)]
+pub struct StreamProducerSpec {
+    /// The id with which the producer registers.
+    pub id: &'static str,
+    /// Whether the producer writes to the compacted stream.
+    pub is_compacted: bool,
+    /// The time at which the first cycle of sending and pausing begins.
+    pub cycle_start_us: u64,
+    /// By how many sequence numbers a repeated record may precede the newest one. Brokers remember only so many.
+    pub repeat_distance_max: u64,
+}
+
+/// The producers of the workload.
+pub const PRODUCERS: [StreamProducerSpec; 3] = [
+    StreamProducerSpec::new("p0", false),
+    StreamProducerSpec::new("p1", false),
+    StreamProducerSpec::new("p2", true),
+];
+
+impl StreamProducerSpec {
+    const fn new(id: &'static str, is_compacted: bool) -> Self {
+        Self {
+            id,
+            is_compacted,
+            cycle_start_us: 0,
+            repeat_distance_max: u64::MAX,
+        }
+    }
+}
 
 #[derive(Clone)]
 struct PendingRecord {
@@ -61,58 +90,51 @@ impl PendingRecord {
     }
 }
 
-struct ProducerState {
-    id: &'static str,
-    is_compacted: bool,
-    ctx: ClientContext,
+struct ProducerState<E> {
+    producer: StreamProducerSpec,
+    ctx: E,
     pending: VecDeque<PendingRecord>,
     acked: Vec<PendingRecord>,
 }
 
-/// Sends records until the simulation stops the clients, and all records are acknowledged.
-pub async fn produce(id: &'static str, is_compacted: bool, ctx: ClientContext) {
+/// Sends records until the load ends, and all records are acknowledged.
+pub async fn produce(producer: StreamProducerSpec, ctx: impl Environment) {
     let mut run = ProducerState {
-        id,
-        is_compacted,
+        producer,
         ctx,
         pending: VecDeque::new(),
         acked: Vec::new(),
     };
     let mut last_broker = None;
     while !run.is_done() {
-        if let Some(connection) = Connection::connect_any(&mut run.ctx, last_broker) {
-            last_broker = Some(connection.broker);
+        if let Some(connection) = Connection::connect_any(&mut run.ctx, last_broker).await {
+            last_broker = Some(connection.broker());
             // After any error, the pending records are sent again on the next connection.
             let _ = run.run_session(connection).await;
         }
         run.ctx.pause_ms(10, 300).await;
     }
-    run.ctx.progress.producing.fetch_sub(1, Ordering::Relaxed);
 }
 
-impl ProducerState {
+impl<E: Environment> ProducerState<E> {
     fn is_done(&self) -> bool {
         self.ctx.is_draining() && self.pending.is_empty()
     }
 
-    async fn run_session(&mut self, mut connection: Connection) -> Result<(), ConnectionLost> {
-        let id = self.id;
-        let mode = ProducerMode::PerRecord;
-        connection
-            .request_ok(&Command::RegisterProducer { id, mode })
-            .await?;
+    async fn run_session(&mut self, mut connection: Connection) -> Result<(), ConnectionError> {
+        connection.register_producer(self.producer.id).await?;
 
-        for _ in 0..self.ctx.rng.between(5, 200) {
+        for _ in 0..self.ctx.rng().between(5, 200) {
             if self.is_done() {
                 break;
             }
-            if self.pending.is_empty() && self.ctx.recorder.now_us() % CYCLE_US < CYCLE_US - IDLE_US
-            {
+            let elapsed_us = self.ctx.recorder().now_us() - self.producer.cycle_start_us;
+            if self.pending.is_empty() && elapsed_us % CYCLE_US < CYCLE_US - IDLE_US {
                 self.add_burst();
             }
 
             self.send_pending(&mut connection).await?;
-            if !self.pending.is_empty() && self.ctx.rng.one_in(2) {
+            if !self.pending.is_empty() && self.ctx.rng().one_in(2) {
                 break;
             }
             self.ctx.throttle_ms(10, 100).await;
@@ -121,28 +143,25 @@ impl ProducerState {
     }
 
     fn add_burst(&mut self) {
-        for _ in 0..self.ctx.rng.between(1, 5) {
+        for _ in 0..self.ctx.rng().between(1, 5) {
             let (topic, key, kind) = self.random_record();
             if self
                 .pending
                 .iter()
-                .any(|it| it.topic == topic && it.key == key)
+                .any(|pending| pending.topic == topic && pending.key == key)
             {
                 continue;
             }
 
-            let record = RecordId(
-                self.ctx
-                    .recorder
-                    .with_streams(|oracle| oracle.counts().sent),
-            );
+            let counts = self.ctx.recorder().with_streams(StreamOracle::counts);
+            let record = RecordId(counts.sent);
             let event = StreamEvent::Sent {
                 record,
                 topic: topic.to_owned(),
                 key: key.clone(),
                 kind,
             };
-            self.ctx.recorder.stream(&event);
+            self.ctx.recorder().stream(&event);
             self.pending.push_back(PendingRecord {
                 record,
                 topic,
@@ -150,19 +169,31 @@ impl ProducerState {
                 kind,
             });
         }
-        if self.ctx.rng.one_in(8) {
-            self.pending.extend(self.ctx.rng.pick(&self.acked).cloned());
+
+        if self.ctx.rng().one_in(8) {
+            self.forget_old_records();
+            self.pending
+                .extend(self.ctx.rng().pick(&self.acked).cloned());
         }
     }
 
+    fn forget_old_records(&mut self) {
+        let Some(newest) = self.acked.iter().map(|acked| acked.record.0).max() else {
+            return;
+        };
+        let oldest = newest.saturating_sub(self.producer.repeat_distance_max);
+        self.acked.retain(|acked| acked.record.0 >= oldest);
+    }
+
+    /// Returns the topic, the key and the kind of a new record.
     fn random_record(&mut self) -> (&'static str, String, RecordKind) {
-        let newest = RECENT_KEYS + self.ctx.recorder.now_us() / NEW_KEY_INTERVAL_US;
-        let rng = &mut self.ctx.rng;
-        if !self.is_compacted {
+        let newest = RECENT_KEYS + self.ctx.recorder().now_us() / NEW_KEY_INTERVAL_US;
+        let rng = self.ctx.rng();
+        if !self.producer.is_compacted {
             let topic = TOPICS[rng.below(TOPICS.len() as u64) as usize];
             return (
                 topic,
-                format!("{}k{}", self.id, rng.below(KEYS)),
+                format!("{}k{}", self.producer.id, rng.below(KEYS)),
                 RecordKind::Plain,
             );
         }
@@ -181,7 +212,7 @@ impl ProducerState {
     }
 
     /// Sends the pending records. Those that are not acknowledged remain pending.
-    async fn send_pending(&mut self, connection: &mut Connection) -> Result<(), ConnectionLost> {
+    async fn send_pending(&mut self, connection: &mut Connection) -> Result<(), ConnectionError> {
         let commands: Vec<_> = self.pending.iter().map(PendingRecord::command).collect();
         connection.send(&commands).await?;
         drop(commands);
@@ -204,12 +235,12 @@ impl ProducerState {
                 self.pending.push_back(pending);
                 let reason = format!(
                     "broker {}: {}",
-                    connection.broker,
+                    connection.broker(),
                     String::from_utf8_lossy(&line)
                 );
                 StreamEvent::Failed { record, reason }
             };
-            self.ctx.recorder.stream(&event);
+            self.ctx.recorder().stream(&event);
         }
         Ok(())
     }

@@ -1,7 +1,7 @@
 //! Random numbers from a seed. They are made with SplitMix64, which is small, mixes well, and gives the same
 //! numbers on every platform.
 //!
-//! Each part of a simulation has its own generator ([`SimRng::for_component`]). If one part draws an additional random
+//! Each part of a run has its own generator ([`SeededRng::for_component`]). If one part draws an additional random
 //! number, the numbers of the other parts therefore stay the same.
 
 /// The step of SplitMix64: 2 to the power of 64, divided by the golden ratio.
@@ -18,10 +18,10 @@ pub const fn mix(state: u64) -> u64 {
 
 /// A generator of random numbers.
 #[derive(Debug, Clone)]
-pub struct SimRng(u64);
+pub struct SeededRng(u64);
 
-impl SimRng {
-    /// Returns a separate random number generator for the simulation's component with the name `component`.
+impl SeededRng {
+    /// Returns a separate random number generator for the component with the name `component`.
     pub fn for_component(seed: u64, component: &str) -> Self {
         Self(mix(seed) ^ mix(u64::from(crc32c::crc32c(component.as_bytes()))))
     }
@@ -48,6 +48,7 @@ impl SimRng {
         items.get(i)
     }
 
+    /// Puts the elements into a random order.
     pub fn shuffle<T>(&mut self, items: &mut [T]) {
         for last in (1..items.len()).rev() {
             let other = usize::try_from(self.below(last as u64 + 1)).unwrap_or(0);
@@ -63,7 +64,7 @@ mod tests {
     #[test]
     fn components_get_distinct_but_repeatable_sequences() {
         let draws = |seed, component| {
-            let mut rng = SimRng::for_component(seed, component);
+            let mut rng = SeededRng::for_component(seed, component);
             (0..8).map(|_| rng.below(1000)).collect::<Vec<_>>()
         };
         assert_eq!(draws(1, "a"), draws(1, "a"));

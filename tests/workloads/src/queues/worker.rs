@@ -1,4 +1,4 @@
-//! A simulated worker. It receives messages of one queue, works on several at a time, and fails in the ways of real
+//! A worker. It receives messages of one queue, works on several at a time, and fails in the ways of real
 //! workers.
 //!
 //! Most messages are finished at once. Some take long, even longer than their visibility timeout. Some are extended,
@@ -6,25 +6,27 @@
 //! Occasionally the worker closes its connection while messages are in flight. It continues to use their receipts on
 //! the next connection. When the load ends, the worker stops failing, so that the queue can become empty.
 
-use std::sync::atomic::Ordering;
-
 use aklight_common::queue::Receipt;
 use aklight_oracle::{QueueClientEvent, ReceivedMessage};
 use aklight_protocol::wire::{Command, ErrorCode, Reply};
+use bytes::Bytes;
 
-use super::connection::{Connection, ConnectionLost};
-use super::{ClientContext, QueueSpec, RunPhase, parse_number};
+use super::QueueSpec;
+use crate::{
+    Connection, ConnectionError, Environment, Recorder, RunPhase, parse_key, parse_number,
+};
 
 /// Every message whose number is a multiple of this is a poison message: workers always fail to process it, so it must
 /// become a dead letter.
 const POISON_EVERY: u64 = 7;
 
-/// The range of visibility timeouts, in milliseconds. Some are shorter than a leader election, and others are longer.
-const VISIBILITY_TIMEOUT_MS: (u64, u64) = (200, 6000);
+/// The shortest visibility timeout, in milliseconds. It is shorter than a leader election.
+const VISIBILITY_TIMEOUT_MS_MIN: u64 = 200;
 
 /// The settings of a worker.
 #[derive(Debug, Clone, Copy)]
 pub struct WorkerSpec {
+    /// The queue on which the worker works.
     pub queue: QueueSpec,
     /// Whether the worker takes the queue's dead letters instead of its messages.
     pub is_dead_letter: bool,
@@ -39,18 +41,18 @@ struct InFlightMessage {
     action_at_us: u64,
 }
 
-struct WorkerState {
+struct WorkerState<E> {
     worker: WorkerSpec,
     /// The name of the queue from which the worker receives.
     queue: &'static str,
-    ctx: ClientContext,
+    ctx: E,
     in_flight: Vec<InFlightMessage>,
     /// The messages whose DONE has no response yet.
     pending_acks: Vec<ReceivedMessage>,
 }
 
 /// Works until the queues are empty and every DONE has a response.
-pub async fn work(worker: WorkerSpec, ctx: ClientContext) {
+pub async fn work(worker: WorkerSpec, ctx: impl Environment) {
     let queue = if worker.is_dead_letter {
         worker.queue.dead_letter_queue
     } else {
@@ -66,36 +68,35 @@ pub async fn work(worker: WorkerSpec, ctx: ClientContext) {
 
     // The worker for dead letters often starts only when the load ends. This tests that retention does not lose the
     // dead letters while they wait.
-    while worker.is_dead_letter && !run.ctx.is_draining() && !run.ctx.rng.one_in(30) {
+    while worker.is_dead_letter && !run.ctx.is_draining() && !run.ctx.rng().one_in(30) {
         run.ctx.pause_ms(1000, 1000).await;
     }
 
     let mut last_broker = None;
     while !run.is_done() {
-        if let Some(mut connection) = Connection::connect_any(&mut run.ctx, last_broker) {
-            last_broker = Some(connection.broker);
+        if let Some(mut connection) = Connection::connect_any(&mut run.ctx, last_broker).await {
+            last_broker = Some(connection.broker());
             // After any error, the worker continues on the next connection.
             let _ = run.run_session(&mut connection).await;
         }
         run.ctx.pause_ms(10, 300).await;
     }
-    run.ctx.progress.producing.fetch_sub(1, Ordering::Relaxed);
 }
 
 const fn receipt(received: ReceivedMessage) -> Receipt {
     Receipt::new(received.id, received.attempt)
 }
 
-impl WorkerState {
+impl<E: Environment> WorkerState<E> {
     fn is_done(&self) -> bool {
-        *self.ctx.phase.borrow() >= RunPhase::Audit && self.pending_acks.is_empty()
+        self.ctx.phase() >= RunPhase::Audit && self.pending_acks.is_empty()
     }
 
-    async fn run_session(&mut self, connection: &mut Connection) -> Result<(), ConnectionLost> {
-        let mut rounds = self.ctx.rng.between(10, 400);
+    async fn run_session(&mut self, connection: &mut Connection) -> Result<(), ConnectionError> {
+        let mut rounds = self.ctx.rng().between(10, 400);
         while !self.is_done() && (rounds > 0 || self.ctx.is_draining()) {
             rounds = rounds.saturating_sub(1);
-            let now_us = self.ctx.recorder.now_us();
+            let now_us = self.ctx.recorder().now_us();
             while let Some(i) = self
                 .in_flight
                 .iter()
@@ -112,21 +113,19 @@ impl WorkerState {
         Ok(())
     }
 
-    async fn receive(&mut self, connection: &mut Connection) -> Result<(), ConnectionLost> {
-        let rng = &mut self.ctx.rng;
-        let requested_us = self.ctx.recorder.now_us();
+    async fn receive(&mut self, connection: &mut Connection) -> Result<(), ConnectionError> {
+        let requested_us = self.ctx.recorder().now_us();
         let next_ms = self
             .in_flight
             .iter()
             .map(|message| message.action_at_us.saturating_sub(requested_us) / 1000)
             .min();
-        let wait_ms = (rng.below(4) * 300).min(next_ms.unwrap_or(u64::MAX));
-        let [max, wait_ms, visibility_timeout_ms] = [
-            rng.between(1, 8),
-            wait_ms,
-            rng.between(VISIBILITY_TIMEOUT_MS.0, VISIBILITY_TIMEOUT_MS.1),
-        ]
-        .map(|number| u32::try_from(number).unwrap_or(u32::MAX));
+
+        let rng = self.ctx.rng();
+        let wait_ms = (rng.below(4) * 300).min(next_ms.unwrap_or(u64::MAX)) as u32;
+        let max = rng.between(1, 8) as u32;
+        let longest_ms = self.worker.queue.visibility_timeout_ms_max;
+        let visibility_timeout_ms = rng.between(VISIBILITY_TIMEOUT_MS_MIN, longest_ms) as u32;
         let command = Command::Receive {
             queue: self.queue,
             max,
@@ -137,7 +136,7 @@ impl WorkerState {
 
         loop {
             let line = connection.read_response().await?;
-            self.report_alive(connection.number, requested_us);
+            self.report_alive(connection.number(), requested_us);
             let (receipt, group, payload) = match Reply::decode(&line) {
                 Ok(Reply::Task {
                     receipt,
@@ -146,25 +145,21 @@ impl WorkerState {
                     ..
                 }) => (receipt, group, payload),
                 Ok(Reply::End { .. }) => return Ok(()),
-                _ => return self.after_error().await,
+                _ => return self.after_error(&line).await,
             };
             let received = ReceivedMessage {
                 message: parse_number(&payload, "", u64::MAX),
                 queue: self.worker.queue.number,
                 is_dead_letter: self.worker.is_dead_letter,
-                group: if group.is_empty() {
-                    0
-                } else {
-                    parse_number(&group, "k", u32::MAX)
-                },
+                group: parse_key(&group).unwrap_or(u32::MAX),
                 id: receipt.id,
                 attempt: receipt.attempt,
             };
 
-            let connection = connection.number;
+            let connection = connection.number();
             let visibility_timeout_us = u64::from(visibility_timeout_ms) * 1000;
-            let at_us = self.ctx.recorder.now_us();
-            self.ctx.recorder.queue(QueueClientEvent::Received {
+            let at_us = self.ctx.recorder().now_us();
+            self.ctx.recorder().queue(QueueClientEvent::Received {
                 received,
                 connection,
                 requested_us,
@@ -172,15 +167,13 @@ impl WorkerState {
                 at_us,
             });
 
-            let is_slow = !self.ctx.is_draining() && self.ctx.rng.one_in(12);
-            self.schedule(
-                InFlightMessage {
-                    received,
-                    visibility_timeout_ms,
-                    action_at_us: at_us,
-                },
-                is_slow,
-            );
+            let is_slow = !self.ctx.is_draining() && self.ctx.rng().one_in(12);
+            let message = InFlightMessage {
+                received,
+                visibility_timeout_ms,
+                action_at_us: at_us,
+            };
+            self.schedule(message, is_slow);
         }
     }
 
@@ -192,7 +185,7 @@ impl WorkerState {
         } else {
             0
         };
-        let action_at_us = self.ctx.recorder.now_us() + self.ctx.rng.below(longest_us);
+        let action_at_us = self.ctx.recorder().now_us() + self.ctx.rng().below(longest_us);
         self.in_flight.push(InFlightMessage {
             action_at_us,
             ..message
@@ -204,7 +197,7 @@ impl WorkerState {
         &mut self,
         connection: &mut Connection,
         message: InFlightMessage,
-    ) -> Result<(), ConnectionLost> {
+    ) -> Result<(), ConnectionError> {
         let InFlightMessage {
             received,
             visibility_timeout_ms,
@@ -212,9 +205,9 @@ impl WorkerState {
         } = message;
         let queue = self.queue;
         let receipt = receipt(received);
-        let at_us = self.ctx.recorder.now_us();
+        let at_us = self.ctx.recorder().now_us();
         let is_poison = !received.is_dead_letter && received.message.is_multiple_of(POISON_EVERY);
-        let mut chance = |once_in| !self.ctx.is_draining() && self.ctx.rng.one_in(once_in);
+        let mut chance = |once_in| !self.ctx.is_draining() && self.ctx.rng().one_in(once_in);
         let abandons = chance(40);
         let extends = chance(15);
         let fails = chance(15);
@@ -231,14 +224,14 @@ impl WorkerState {
                 visibility_timeout_ms,
             };
             if self.request(connection, hold).await? == Some(true) {
-                self.ctx.recorder.queue(QueueClientEvent::Extended {
+                self.ctx.recorder().queue(QueueClientEvent::Extended {
                     received,
                     requested_us: at_us,
                 });
             }
         } else if is_poison || fails {
             self.ctx
-                .recorder
+                .recorder()
                 .queue(QueueClientEvent::NackSent { received, at_us });
             let delay_ms = if delays {
                 visibility_timeout_ms / 10
@@ -246,16 +239,13 @@ impl WorkerState {
                 0
             };
             let reason = b"failed"[..].into();
-            self.request(
-                connection,
-                Command::Return {
-                    queue,
-                    receipt,
-                    delay_ms,
-                    reason,
-                },
-            )
-            .await?;
+            let nack = Command::Return {
+                queue,
+                receipt,
+                delay_ms,
+                reason,
+            };
+            self.request(connection, nack).await?;
         } else {
             self.pending_acks.push(received);
         }
@@ -263,12 +253,12 @@ impl WorkerState {
     }
 
     /// Sends a DONE for each finished message, all at once. Messages whose result is unknown stay in `pending_acks`.
-    async fn finish(&mut self, connection: &mut Connection) -> Result<(), ConnectionLost> {
+    async fn finish(&mut self, connection: &mut Connection) -> Result<(), ConnectionError> {
         let acks = self.pending_acks.clone();
-        let at_us = self.ctx.recorder.now_us();
+        let at_us = self.ctx.recorder().now_us();
         let mut commands = Vec::new();
         for received in &acks {
-            self.ctx.recorder.queue(QueueClientEvent::AckSent {
+            self.ctx.recorder().queue(QueueClientEvent::AckSent {
                 received: *received,
                 at_us,
             });
@@ -285,9 +275,9 @@ impl WorkerState {
             };
             self.pending_acks.retain(|other| *other != received);
             if is_done {
-                let at_us = self.ctx.recorder.now_us();
+                let at_us = self.ctx.recorder().now_us();
                 self.ctx
-                    .recorder
+                    .recorder()
                     .queue(QueueClientEvent::AckConfirmed { received, at_us });
             }
         }
@@ -298,8 +288,8 @@ impl WorkerState {
         &mut self,
         connection: &mut Connection,
         command: Command<'_>,
-    ) -> Result<Option<bool>, ConnectionLost> {
-        let requested_us = self.ctx.recorder.now_us();
+    ) -> Result<Option<bool>, ConnectionError> {
+        let requested_us = self.ctx.recorder().now_us();
         connection.send(&[command]).await?;
         self.receive_response(connection, requested_us).await
     }
@@ -310,29 +300,34 @@ impl WorkerState {
         &mut self,
         connection: &mut Connection,
         requested_us: u64,
-    ) -> Result<Option<bool>, ConnectionLost> {
+    ) -> Result<Option<bool>, ConnectionError> {
         let line = connection.read_response().await?;
-        self.report_alive(connection.number, requested_us);
+        self.report_alive(connection.number(), requested_us);
         match Reply::decode(&line) {
             Ok(Reply::Ok) => Ok(Some(true)),
             Ok(Reply::Err(error)) if error.code == ErrorCode::StaleReceipt => Ok(Some(false)),
-            _ => self.after_error().await.map(|()| None),
+            _ => {
+                self.after_error(&line).await?;
+                Ok(None)
+            }
         }
     }
 
     fn report_alive(&self, connection: u32, requested_us: u64) {
-        self.ctx.recorder.queue(QueueClientEvent::ConnectionAlive {
-            connection,
-            requested_us,
-        });
+        self.ctx
+            .recorder()
+            .queue(QueueClientEvent::ConnectionAlive {
+                connection,
+                requested_us,
+            });
     }
 
     /// Pauses after an error. The worker usually keeps its connection, so that its messages stay in flight during an
     /// election.
-    async fn after_error(&mut self) -> Result<(), ConnectionLost> {
+    async fn after_error(&mut self, line: &Bytes) -> Result<(), ConnectionError> {
         self.ctx.pause_ms(10, 100).await;
-        if self.ctx.rng.one_in(4) {
-            Err(ConnectionLost)
+        if self.ctx.rng().one_in(4) {
+            Err(ConnectionError::UnexpectedReply(line.clone()))
         } else {
             Ok(())
         }
