@@ -1,7 +1,8 @@
 //! Sends records with AKLight's own client, [`Producer`], which fails over automatically.
 //!
-//! The producers in `producers.rs` use the protocol directly, so that the oracle sees every reply. They do not test the
-//! client library that real programs use, so this module does. The library must neither lose nor duplicate a record.
+//! The producers of [`aklight_workloads`] use the protocol directly, so that the oracle sees every reply. They do not
+//! test the client library that real programs use, so this module does. The library must neither lose nor duplicate a
+//! record.
 //!
 //! The oracle checks that records with the same key keep their order, but only within one connection. A
 //! record that is sent again may be stored after later ones, and the client does not report when it
@@ -13,19 +14,17 @@ use std::time::Duration;
 
 use aklight_client::{ClientConfig, DeliveryHandle, Producer};
 use aklight_oracle::{ProduceOutcome, ProducerSequence, RecordId};
-use rand::SeedableRng;
-use rand::rngs::SmallRng;
+use aklight_workloads::{Environment, KEYS, Recorder, key_name};
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::context::{ChaosContext, RunStage};
-use super::producers::{encode_fields, random_key, random_topic};
-use super::recorder::SendAttempt;
+use super::recorder::TOPICS;
 
 /// The interval at which the producer sends the next records.
 const TICK: Duration = Duration::from_millis(20);
 
-/// The maximum number of records in flight. The producers in `producers.rs` have the same limit.
+/// The maximum number of records in flight. It keeps the producer from flooding a broker that hangs.
 const IN_FLIGHT_MAX: usize = 512;
 
 /// The request timeout. It is shorter than the client's default, to imitate an aggressive setting.
@@ -33,10 +32,10 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// Sends records until the sending phase of the run ends. Then waits until every record has an outcome or the run is
 /// over.
-pub async fn run(context: ChaosContext, number: u32, records_per_second: f64) {
+pub async fn run(mut context: ChaosContext, number: u32, records_per_second: f64) {
     let mut config = ClientConfig::new(
         context.addresses.iter().cloned().collect(),
-        &format!("chaos-{}-{number}", context.run_id),
+        &context.client_id(&format!("p{number}")),
     );
     config.request_timeout = REPLY_TIMEOUT;
 
@@ -44,7 +43,7 @@ pub async fn run(context: ChaosContext, number: u32, records_per_second: f64) {
     let mut in_flight = JoinSet::new();
     let mut stage_watch = context.clone();
     tokio::select! {
-        () = produce(&context, &producer, number, records_per_second, &mut in_flight) => {}
+        () = produce(&mut context, &producer, number, records_per_second, &mut in_flight) => {}
         () = stage_watch.wait_for(RunStage::Finished) => {
             let text = format!(
                 "producer {number}, which uses the client library, got no reply for {} records",
@@ -56,24 +55,23 @@ pub async fn run(context: ChaosContext, number: u32, records_per_second: f64) {
 }
 
 async fn produce(
-    context: &ChaosContext,
+    context: &mut ChaosContext,
     producer: &Producer,
     number: u32,
     records_per_second: f64,
     in_flight: &mut JoinSet<()>,
 ) {
-    let mut rng = SmallRng::seed_from_u64(context.seed ^ u64::from(number) << 32);
     let mut tick = interval(TICK);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut send_budget = 0.0;
-    while !(context.has_reached(RunStage::Draining) && in_flight.is_empty()) {
+    while !(context.is_draining() && in_flight.is_empty()) {
         tokio::select! {
             _ = tick.tick() => {
                 send_budget += records_per_second * TICK.as_secs_f64();
                 while send_budget >= 1.0 {
                     send_budget -= 1.0;
-                    if in_flight.len() < IN_FLIGHT_MAX && !context.has_reached(RunStage::Draining) {
-                        let (record, delivery) = send(context, producer, number, &mut rng).await;
+                    if in_flight.len() < IN_FLIGHT_MAX && !context.is_draining() {
+                        let (record, delivery) = send(context, producer, number).await;
                         in_flight.spawn(record_outcome(context.clone(), record, delivery));
                     }
                 }
@@ -84,27 +82,31 @@ async fn produce(
 }
 
 async fn send(
-    context: &ChaosContext,
+    context: &mut ChaosContext,
     producer: &Producer,
     number: u32,
-    rng: &mut SmallRng,
 ) -> (RecordId, DeliveryHandle) {
-    let key = random_key(rng, number);
-    let topic = random_topic(rng);
+    // A quarter of the records have no key.
+    let rng = context.rng();
+    let key = if rng.one_in(4) {
+        0
+    } else {
+        rng.between(1, KEYS.into()) as u32
+    };
+    let topic = rng.below(TOPICS.into()) as u16;
+
     let sequence = Some(ProducerSequence {
         producer: number,
         sequence: producer.next_sequence(),
     });
     let connection = context.recorder.next_connection_id();
-    let record = context.recorder.record_send(SendAttempt {
-        connection,
-        key,
-        topic,
-        sequence,
-    });
-    let (key, payload) = encode_fields(key, record);
+    let record = context.recorder.send(connection, key, topic, sequence);
+
+    let topic = context.topic_name(topic);
+    let key = key_name(key);
+    let payload = record.0.to_string();
     let delivery = producer
-        .enqueue(&context.recorder.topic(topic), &key, &payload)
+        .enqueue(&topic, key.as_bytes(), payload.as_bytes())
         .await;
     (record, delivery)
 }
@@ -120,5 +122,5 @@ async fn record_outcome(context: ChaosContext, record: RecordId, delivery: Deliv
             ProduceOutcome::Refused
         }
     };
-    context.recorder.record_outcome(record, outcome);
+    context.recorder.complete(record, outcome);
 }

@@ -7,16 +7,14 @@
 
 use std::time::Duration;
 
-use aklight_client::{PartitionInfo, default_http_address};
+use aklight_client::default_http_address;
 use aklight_common::{BrokerId, Term};
-use aklight_oracle::Event;
+use aklight_workloads::ConnectionError;
 use reqwest::Method;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
-use super::connection::LineConnection;
 use super::context::ChaosContext;
-use super::report::Timeline;
 
 /// How often the brokers are polled for their end offsets and leaders.
 const POLL_INTERVAL: Duration = Duration::from_millis(700);
@@ -29,49 +27,31 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(7);
 const HTTP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Polls one broker for the end offset of each partition, until the task is cancelled.
-pub async fn poll_end_offsets(context: ChaosContext, index: usize) {
-    let broker = BrokerId(index as u64 + 1);
+pub async fn poll_end_offsets(context: ChaosContext, broker: u64) {
     loop {
-        if let Err(reason) = poll_one_incarnation(&context, index, broker).await {
+        if let Err(reason) = poll_one_incarnation(&context, broker).await {
             tracing::debug!(%broker, %reason, "the broker did not report its end offsets");
         }
         sleep(POLL_INTERVAL).await;
     }
 }
 
-async fn poll_one_incarnation(
-    context: &ChaosContext,
-    index: usize,
-    broker: BrokerId,
-) -> Result<(), String> {
-    let mut conn =
-        LineConnection::open(&context.addresses[index], REPLY_TIMEOUT, &context.clock).await?;
-    // The incarnation must change whenever the broker restarts. No connection survives a restart.
-    let incarnation = context.recorder.next_connection_id();
+async fn poll_one_incarnation(context: &ChaosContext, broker: u64) -> Result<(), ConnectionError> {
+    let mut connection = context.connect_with_timeout(broker, REPLY_TIMEOUT).await?;
     loop {
         let request_id = Some(context.recorder.record_end_offsets_request());
-        // Partitions without a known leader are skipped. For such a partition, the broker reports the end offset
-        // of its own replica, which may be incomplete.
-        let has_leader = |partition: &PartitionInfo| partition.leader.is_some();
-        for info in conn.partitions().await?.into_iter().filter(has_leader) {
-            let PartitionInfo {
-                id: partition, end, ..
-            } = info;
-            let event = Event::EndOffsetObserved {
-                broker,
-                incarnation,
-                partition,
-                end,
-                request_id,
-            };
-            context.recorder.observe(&event);
+        for range in connection.offset_ranges().await? {
+            // Without a known leader, the broker reports the end offset of its own replica, which may be incomplete.
+            if range.has_leader {
+                connection.report_end_offset(context, range.partition, range.end, request_id);
+            }
         }
         sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Polls all brokers for the leaders of the partitions and of the metadata, and prints each new leader.
-pub async fn poll_leaders(context: ChaosContext, timeline: Timeline, http: ChaosHttpClient) {
+pub async fn poll_leaders(context: ChaosContext) {
     let addresses: Vec<String> = context
         .addresses
         .iter()
@@ -79,7 +59,7 @@ pub async fn poll_leaders(context: ChaosContext, timeline: Timeline, http: Chaos
         .collect();
     loop {
         for address in &addresses {
-            for observed in http.leaders(address).await {
+            for observed in context.http.leaders(address).await {
                 let GroupLeader {
                     group,
                     number,
@@ -88,7 +68,7 @@ pub async fn poll_leaders(context: ChaosContext, timeline: Timeline, http: Chaos
                     is_shown,
                 } = observed;
                 if context.recorder.record_leader(number, term, leader) && is_shown {
-                    timeline.event(&format!(
+                    context.timeline.event(&format!(
                         "           broker{leader} leads {group} in term {term}"
                     ));
                 }

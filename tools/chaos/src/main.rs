@@ -17,10 +17,11 @@
 //! With `--jobs`, the load is SQL: [`jobs`] kills brokers, jobs servers and workers, and [`sales`] is the test data.
 //!
 //! The modules: [`brokers`] runs each broker as a [`process`], [`nemesis`] injects faults, and [`disk`] is a small disk.
-//! [`producers`], [`client_workload`] and [`consumers`] create the load. `client_workload` uses AKLight's client
-//! library, and the other two use [`connection`] for their connections. [`queue`] adds a sender and workers, and
-//! [`streams`] changes streams under load. They are not used with `--against`, because the queue and the streams would
-//! remain in the user's cluster. [`cluster_poller`] polls the brokers.
+//! Most clients are those of [`aklight_workloads`], which the simulator runs too; [`context`] is their environment.
+//! [`records`] starts the producers and consumers, and [`client_workload`] is a producer that uses AKLight's client
+//! library. [`queue`] adds a sender and workers, and [`streams`] changes streams under load. These two are not used
+//! with `--against`, because the queue and the streams would remain in the user's cluster. [`cluster_poller`] polls the
+//! brokers.
 //! [`recorder`] reports what all of them observe to the oracle ([`aklight_oracle`]), which finds lost, changed and
 //! duplicated records. [`final_check`] waits until the healed cluster has converged and reads it, and [`report`] prints
 //! the events of the run.
@@ -38,16 +39,15 @@ mod brokers;
 mod client_workload;
 mod cluster_poller;
 mod connection;
-mod consumers;
 mod context;
 mod disk;
 mod final_check;
 mod jobs;
 mod nemesis;
 mod process;
-mod producers;
 mod queue;
 mod recorder;
+mod records;
 mod report;
 mod sales;
 mod streams;
@@ -66,6 +66,7 @@ use aklight_client::parse_brokers;
 use aklight_common::clock::{SharedClock, SystemClock};
 use aklight_verify::findings::Findings;
 use aklight_verify::log_check::{self, CheckStats};
+use aklight_workloads::Environment;
 use anyhow::{Context, bail};
 use clap::Parser;
 use rand::SeedableRng;
@@ -77,25 +78,17 @@ use tokio::time::sleep;
 
 use self::brokers::TestBroker;
 use self::cluster_poller::ChaosHttpClient;
-use self::consumers::ConsumerTask;
 use self::context::{ChaosContext, RunStage};
 use self::disk::SmallDisk;
-use self::final_check::ConsumerProgress;
 use self::nemesis::Nemesis;
-use self::producers::ProducerTask;
-use self::recorder::{HistoryRecorder, TopicSubset};
+use self::recorder::HistoryRecorder;
 use self::report::{ChaosReport, Timeline};
-use self::streams::StreamWorkload;
 
 /// How long a new cluster may take until it serves clients.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long the brokers of an external cluster (`--against`) may take to recover at the end of a run.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(180);
-
-/// The number of producers of each kind. There are several, so that records of many connections mix in each batch.
-const PLAIN_PRODUCERS: u32 = 3;
-const IDEMPOTENT_PRODUCERS: u32 = 2;
 
 /// The base size of the small disk that one broker gets for disk-full faults. The actual size is this
 /// value plus the space for the producers' records. The base size covers the open log segments and a
@@ -292,7 +285,7 @@ struct Workload {
     context: ChaosContext,
     stage: Sender<RunStage>,
     producers: JoinSet<()>,
-    consumers: Vec<ConsumerProgress>,
+
     background: JoinSet<()>,
 }
 
@@ -318,21 +311,17 @@ impl ChaosRun {
             .iter()
             .map(|broker| broker.line_address.to_string())
             .collect();
-        let http = ChaosHttpClient::new()?;
-        let mut workload = self.start_workload(addresses, http.clone());
+        let mut workload = self.start_workload(addresses, ChaosHttpClient::new()?);
         queue::start(&workload.context, &mut workload.producers);
 
         let recorder = Arc::clone(&workload.context.recorder);
-        let context = workload.context.clone();
-        let timeline = self.timeline.clone();
-        let streams = StreamWorkload {
-            context,
-            http,
-            timeline,
-        };
-        match streams.set_up().await {
-            Ok(()) => drop(workload.producers.spawn(streams.run())),
-            Err(reason) => recorder.record_error(reason),
+        match streams::set_up(&workload.context).await {
+            Ok(()) => {
+                workload
+                    .producers
+                    .spawn(streams::run(workload.context.clone()));
+            }
+            Err(error) => recorder.record_error(error.to_string()),
         }
 
         let mut exit = EXIT_SUCCESS;
@@ -444,7 +433,7 @@ impl ChaosRun {
     ) -> Result<(), String> {
         let until_ms = self.clock.monotonic_ms() + limit.as_millis() as u64;
         for address in addresses {
-            while let Err(reason) = nemesis::check_serving(address, &self.clock).await {
+            while let Err(reason) = nemesis::check_serving(address).await {
                 if self.clock.monotonic_ms() >= until_ms {
                     return Err(format!("{address} does not serve ({reason})"));
                 }
@@ -456,53 +445,20 @@ impl ChaosRun {
 
     /// Starts the producers, the consumers, and the tasks that observe the brokers.
     fn start_workload(&self, addresses: Vec<String>, http: ChaosHttpClient) -> Workload {
-        let count = addresses.len();
-        let recorder = Arc::new(HistoryRecorder::new(&self.run_id, self.clock.clone()));
-        let (context, stage) = ChaosContext::new(
-            addresses,
-            recorder,
-            self.clock.clone(),
-            &self.run_id,
-            self.seed,
-        );
+        let (context, stage) = ChaosContext::new(self, addresses, http);
         let mut producers = JoinSet::new();
+        records::start_producers(&context, self.records_per_second, &mut producers);
+
         let mut background = JoinSet::new();
-        let rate = self.records_per_second / f64::from(PLAIN_PRODUCERS + IDEMPOTENT_PRODUCERS + 1);
-        for number in 0..PLAIN_PRODUCERS + IDEMPOTENT_PRODUCERS {
-            let idempotent = number >= PLAIN_PRODUCERS;
-            producers.spawn(ProducerTask::new(context.clone(), number, idempotent, rate).run());
+        records::start_consumers(&context, self.records_per_second, &mut background);
+        for broker in context.brokers() {
+            background.spawn(cluster_poller::poll_end_offsets(context.clone(), broker));
         }
-
-        let number = PLAIN_PRODUCERS + IDEMPOTENT_PRODUCERS;
-        producers.spawn(client_workload::run(context.clone(), number, rate));
-        let mut consumers = Vec::new();
-
-        // One consumer acknowledges records soon after it receives them, and the other two wait longer.
-        let profiles = [
-            (TopicSubset::All, 200..800),
-            (TopicSubset::Even, 1_000..4_000),
-            (TopicSubset::Odd, 500..6_000),
-        ];
-        for (number, (topics, ack_interval_ms)) in (1..).zip(profiles) {
-            let (task, progress) =
-                ConsumerTask::new(context.clone(), number, topics, ack_interval_ms);
-            background.spawn(task.run());
-            consumers.push((topics, progress));
-        }
-
-        for number in 0..count {
-            background.spawn(cluster_poller::poll_end_offsets(context.clone(), number));
-        }
-        background.spawn(cluster_poller::poll_leaders(
-            context.clone(),
-            self.timeline.clone(),
-            http,
-        ));
+        background.spawn(cluster_poller::poll_leaders(context.clone()));
         Workload {
             context,
             stage,
             producers,
-            consumers,
             background,
         }
     }
@@ -514,11 +470,9 @@ impl ChaosRun {
             context,
             stage,
             producers,
-            consumers,
             ..
         } = workload;
-        final_check::wait_for_convergence(context, stage, producers, consumers, &self.timeline)
-            .await;
+        final_check::wait_for_convergence(context, stage, producers).await;
         self.timeline
             .event("reading every replica from start to end");
         final_check::read_replicas(context).await

@@ -18,7 +18,7 @@ use tokio::time::{sleep, timeout};
 
 use super::brokers::TestBroker;
 use super::cluster_poller::ChaosHttpClient;
-use super::connection::LineConnection;
+use super::connection;
 use super::disk::SmallDisk;
 use super::report::Timeline;
 
@@ -344,7 +344,7 @@ impl Nemesis {
             }
 
             let address = self.brokers[index].line_address.to_string();
-            match timeout(CHECK_TIMEOUT, check_serving(&address, &self.clock)).await {
+            match timeout(CHECK_TIMEOUT, check_serving(&address)).await {
                 Ok(Ok(())) => {
                     index += 1;
                     continue;
@@ -359,15 +359,18 @@ impl Nemesis {
 }
 
 /// Checks that the broker at this address responds to CLUSTER and knows a leader of every partition.
-pub async fn check_serving(address: &str, clock: &SharedClock) -> Result<(), String> {
-    let mut conn = LineConnection::open(address, CHECK_TIMEOUT, clock).await?;
-    let partitions = conn.partitions().await?;
-    match partitions
-        .iter()
-        .find(|partition| partition.leader.is_none())
-    {
-        Some(partition) => Err(format!("partition {} has no leader", partition.id)),
-        None if partitions.is_empty() => Err("there are no partitions yet".to_owned()),
+pub async fn check_serving(address: &str) -> Result<(), String> {
+    // Nothing is reported to the oracle, so the broker and the connection need no numbers.
+    let mut connection = connection::open(address, 0, 0, CHECK_TIMEOUT)
+        .await
+        .map_err(|error| format!("{address}: {error}"))?;
+    let ranges = connection
+        .offset_ranges()
+        .await
+        .map_err(|error| error.to_string())?;
+    match ranges.iter().find(|range| !range.has_leader) {
+        Some(range) => Err(format!("partition {} has no leader", range.partition)),
+        None if ranges.is_empty() => Err("there are no partitions yet".to_owned()),
         None => Ok(()),
     }
 }

@@ -5,19 +5,20 @@
 //! its methods take the same lock, so a cause at one client is always reported before its effect at
 //! another client.
 //!
-//! Each record identifies itself: its topic is `chaos/<run>/even|odd/<topic>`, its key is a number (or empty for 0),
+//! Each record identifies itself: its topic is `chaos/<run>/even|odd/<topic>`, its key is `k<number>` or empty,
 //! and its payload is the number of the record. Any other record does not belong to this run.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use aklight_common::clock::SharedClock;
-use aklight_common::{BrokerId, PartitionId, Pattern, Term};
+use aklight_common::{BrokerId, PartitionId, Term};
 use aklight_oracle::{
     Event, ObservedRecord, Oracle, ProduceOutcome, ProducerSequence, QueueCounts, RecordCounts,
     RecordId, StreamEvent, StreamOracle, TimeLimits, Violation,
 };
 use aklight_protocol::wire::Reply;
+use aklight_workloads::{Recorder, parse_key};
 
 /// The number of topics to which records are sent. Each consumer reads either all topics, or only the even-numbered
 /// ones, or only the odd-numbered ones.
@@ -29,7 +30,7 @@ pub const TOPICS: u16 = 16;
 pub const CONVERGENCE_TIMEOUT_S: u64 = 60;
 
 /// How long brokers keep records. They run with the default of `--retention`, which is seven days.
-const RETENTION_US: u64 = 7 * 24 * 3600 * 1_000_000;
+pub const RETENTION_US: u64 = 7 * 24 * 3600 * 1_000_000;
 
 const LIMITS: TimeLimits = TimeLimits {
     converge_us_max: CONVERGENCE_TIMEOUT_S * 1_000_000,
@@ -55,24 +56,13 @@ impl TopicSubset {
         (0..TOPICS).filter(|topic| self.contains(*topic)).collect()
     }
 
-    pub fn contains(self, topic: u16) -> bool {
+    fn contains(self, topic: u16) -> bool {
         match self {
             Self::All => true,
             Self::Even => topic.is_multiple_of(2),
             Self::Odd => !topic.is_multiple_of(2),
         }
     }
-}
-
-/// Describes one attempt to send a record, for the report to the oracle.
-#[derive(Debug, Clone, Copy)]
-pub struct SendAttempt {
-    pub connection: u32,
-    /// The id of the record's key, or 0 if the record has no key.
-    pub key: u32,
-    pub topic: u16,
-    /// The producer and the sequence number, if the record is sent with PRODUCE_ONCE.
-    pub sequence: Option<ProducerSequence>,
 }
 
 /// The longest time in which no producer received an ACK.
@@ -137,23 +127,6 @@ impl HistoryRecorder {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Passes an event to the oracle.
-    pub fn observe(&self, event: &Event) {
-        self.state().oracle.observe(event);
-    }
-
-    /// Passes an event to the oracle of the workload with streams.
-    pub fn observe_stream(&self, event: &StreamEvent) {
-        self.state()
-            .streams
-            .observe(self.clock.monotonic_us(), event);
-    }
-
-    /// Calls a function with the oracle of the workload with streams.
-    pub fn with_streams<T>(&self, f: impl FnOnce(&StreamOracle) -> T) -> T {
-        f(&self.state().streams)
-    }
-
     /// Whether a partition has acknowledged a record on one of the run's numbered topics.
     pub fn has_records_in(&self, partition: PartitionId) -> bool {
         self.state().partitions.contains(&partition)
@@ -170,60 +143,12 @@ impl HistoryRecorder {
     }
 
     /// Returns the pattern to which a consumer subscribes.
-    ///
-    /// # Errors
-    /// Never, as long as the run's name is one level of a topic.
-    pub fn pattern(&self, topics: TopicSubset) -> anyhow::Result<Pattern> {
+    pub fn pattern(&self, topics: TopicSubset) -> String {
         let run_id = &self.run_id;
-        Ok(Pattern::new(&match topics {
+        match topics {
             TopicSubset::All => format!("chaos/{run_id}/#"),
             TopicSubset::Even => format!("chaos/{run_id}/even/+"),
             TopicSubset::Odd => format!("chaos/{run_id}/odd/+"),
-        })?)
-    }
-
-    pub fn next_connection_id(&self) -> u32 {
-        let mut state = self.state();
-        state.next_connection += 1;
-        state.next_connection
-    }
-
-    /// Reports that a new record is about to be sent. Returns the id that the record is given.
-    pub fn record_send(&self, attempt: SendAttempt) -> RecordId {
-        let mut state = self.state();
-        let record = RecordId(state.next_record);
-        state.next_record += 1;
-        state.oracle.observe(&sent_event(record, attempt));
-        record
-    }
-
-    /// Reports that a record is about to be sent again, with the same record id.
-    pub fn record_resend(&self, record: RecordId, attempt: SendAttempt) {
-        self.observe(&sent_event(record, attempt));
-    }
-
-    /// Reports the outcome of a record, which is unknown if no reply arrived.
-    pub fn record_outcome(&self, record: RecordId, outcome: ProduceOutcome) {
-        let at_us = self.clock.monotonic_us();
-        let mut state = self.state();
-        state.oracle.observe(&Event::ProduceCompleted {
-            record,
-            outcome,
-            at_us,
-        });
-
-        if let ProduceOutcome::Acked(partition, _) = outcome {
-            state.partitions.insert(partition);
-            let since_us = state
-                .last_ack_us
-                .map_or(0, |last_us| at_us.saturating_sub(last_us));
-            if since_us > state.ack_gap.longest_us {
-                state.ack_gap = AckGap {
-                    longest_us: since_us,
-                    ended_us: at_us,
-                };
-            }
-            state.last_ack_us = Some(at_us);
         }
     }
 
@@ -264,14 +189,17 @@ impl HistoryRecorder {
         self.state().elections
     }
 
-    /// Returns how many messages of the queue were sent, received and acked so far.
-    pub fn queue_counts(&self) -> QueueCounts {
-        self.state().oracle.queue_counts()
-    }
-
     /// Adds an error that cannot be found by comparing records, such as a broker that exited unexpectedly.
     pub fn record_error(&self, text: String) {
         self.state().errors.push(text);
+    }
+
+    /// Like [`Self::record_error`], for an error that recurs with each retry.
+    pub fn record_error_once(&self, text: String) {
+        let mut state = self.state();
+        if !state.errors.contains(&text) {
+            state.errors.push(text);
+        }
     }
 
     /// Returns the counts so far, and the longest time without an ACK.
@@ -310,34 +238,28 @@ impl HistoryRecorder {
 
         let partition = *partition;
         let offset = *offset;
-        let numbers = self
-            .topic_number(topic)
-            .zip(parse_number(key))
-            .zip(parse_number(payload));
-        let observed = match numbers {
-            Some(((topic, key), record)) => {
-                let record = RecordId(record);
-                let key = u32::try_from(key).unwrap_or(FOREIGN_KEY);
-                ObservedRecord {
-                    partition,
-                    offset,
-                    record,
-                    key,
-                    topic,
-                }
-            }
-            None => {
-                let record = RecordId::foreign(digest(&[topic.as_bytes(), key, payload]));
-                ObservedRecord {
-                    partition,
-                    offset,
-                    record,
-                    key: FOREIGN_KEY,
-                    topic: FOREIGN_TOPIC,
-                }
-            }
-        };
-        Some(observed)
+        if let Some(topic) = self.topic_number(topic)
+            && let Some(key) = parse_key(key)
+            && let Ok(payload) = str::from_utf8(payload)
+            && let Ok(number) = payload.parse()
+        {
+            return Some(ObservedRecord {
+                partition,
+                offset,
+                record: RecordId(number),
+                key,
+                topic,
+            });
+        }
+
+        let record = RecordId::foreign(digest(&[topic.as_bytes(), key, payload]));
+        Some(ObservedRecord {
+            partition,
+            offset,
+            record,
+            key: FOREIGN_KEY,
+            topic: FOREIGN_TOPIC,
+        })
     }
 
     fn topic_number(&self, topic: &str) -> Option<u16> {
@@ -353,27 +275,77 @@ impl HistoryRecorder {
     }
 }
 
-fn sent_event(record: RecordId, attempt: SendAttempt) -> Event {
-    let SendAttempt {
-        connection,
-        key,
-        topic,
-        sequence,
-    } = attempt;
-    Event::Sent {
-        record,
-        connection,
-        key,
-        topic,
-        sequence,
+impl Recorder for HistoryRecorder {
+    fn observe(&self, event: &Event) {
+        self.state().oracle.observe(event);
     }
-}
 
-/// Parses a key or a payload of this run, which is a number. An empty field counts as 0.
-pub fn parse_number(field: &[u8]) -> Option<u64> {
-    match field {
-        b"" => Some(0),
-        digits => std::str::from_utf8(digits).ok()?.parse().ok(),
+    fn stream(&self, event: &StreamEvent) {
+        self.state()
+            .streams
+            .observe(self.clock.monotonic_us(), event);
+    }
+
+    fn with_streams<T>(&self, inspect: impl FnOnce(&StreamOracle) -> T) -> T {
+        inspect(&self.state().streams)
+    }
+
+    fn next_connection_id(&self) -> u32 {
+        let mut state = self.state();
+        state.next_connection += 1;
+        state.next_connection
+    }
+
+    fn now_us(&self) -> u64 {
+        self.clock.monotonic_us()
+    }
+
+    fn send(
+        &self,
+        connection: u32,
+        key: u32,
+        topic: u16,
+        sequence: Option<ProducerSequence>,
+    ) -> RecordId {
+        let mut state = self.state();
+        let record = RecordId(state.next_record);
+        state.next_record += 1;
+        state.oracle.observe(&Event::Sent {
+            record,
+            connection,
+            key,
+            topic,
+            sequence,
+        });
+        record
+    }
+
+    fn complete(&self, record: RecordId, outcome: ProduceOutcome) {
+        let at_us = self.clock.monotonic_us();
+        let mut state = self.state();
+        state.oracle.observe(&Event::ProduceCompleted {
+            record,
+            outcome,
+            at_us,
+        });
+
+        if let ProduceOutcome::Acked(partition, _) = outcome {
+            state.partitions.insert(partition);
+            let since_us = state
+                .last_ack_us
+                .map_or(0, |last_us| at_us.saturating_sub(last_us));
+            if since_us > state.ack_gap.longest_us {
+                state.ack_gap = AckGap {
+                    longest_us: since_us,
+                    ended_us: at_us,
+                };
+            }
+            state.last_ack_us = Some(at_us);
+        }
+    }
+
+    fn queue_counts(&self) -> QueueCounts {
+        self.state().oracle.queue_counts()
     }
 }
 
@@ -393,7 +365,7 @@ fn digest(fields: &[&[u8]]) -> u64 {
 #[cfg(test)]
 mod tests {
     use aklight_common::clock::{ManualClock, SystemClock};
-    use aklight_common::{Offset, PartitionId};
+    use aklight_common::{Offset, PartitionId, Pattern};
 
     use super::*;
 
@@ -418,7 +390,7 @@ mod tests {
         let recorder = HistoryRecorder::new("r1", SystemClock::shared());
         let topic = recorder.topic(3);
         let observed = recorder
-            .parse_record(&message(&topic, b"12", b"99"))
+            .parse_record(&message(&topic, b"k12", b"99"))
             .expect("a record");
         assert_eq!(
             (observed.record, observed.key, observed.topic),
@@ -434,14 +406,12 @@ mod tests {
             .expect("a record");
         assert_eq!(keyless.key, 0);
         assert!(
-            recorder
-                .pattern(TopicSubset::Odd)
+            Pattern::new(&recorder.pattern(TopicSubset::Odd))
                 .expect("a pattern")
                 .matches(&topic)
         );
         assert!(
-            !recorder
-                .pattern(TopicSubset::Even)
+            !Pattern::new(&recorder.pattern(TopicSubset::Even))
                 .expect("a pattern")
                 .matches(&topic)
         );
@@ -469,20 +439,14 @@ mod tests {
     fn the_longest_gap_is_measured_between_acks() {
         let clock = ManualClock::at(1_000);
         let recorder = HistoryRecorder::new("r1", clock.clone());
-        let attempt = SendAttempt {
-            connection: 1,
-            key: 0,
-            topic: 0,
-            sequence: None,
-        };
 
         for (offset, later_us) in [(0, 5_000), (1, 20), (2, 700), (3, 9_000)] {
-            let record = recorder.record_send(attempt);
+            let record = recorder.send(1, 0, 0, None);
             clock.advance_us(later_us);
             // `ProduceOutcome::Unknown` must not count as an ACK.
-            let unknown = recorder.record_send(attempt);
-            recorder.record_outcome(unknown, ProduceOutcome::Unknown);
-            recorder.record_outcome(
+            let unknown = recorder.send(1, 0, 0, None);
+            recorder.complete(unknown, ProduceOutcome::Unknown);
+            recorder.complete(
                 record,
                 ProduceOutcome::Acked(PartitionId(0), Offset(offset)),
             );

@@ -6,6 +6,7 @@ use std::io::Write;
 
 use aklight_common::clock::SharedClock;
 use aklight_oracle::{QueueCounts, RecordCounts, Rule, StreamOracle};
+use aklight_workloads::Recorder;
 
 use super::nemesis::FaultCounts;
 use super::recorder::{AckGap, HistoryRecorder};
