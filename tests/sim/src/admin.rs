@@ -84,17 +84,21 @@ impl ClusterAdmin {
         };
 
         // The last broker that remains must serve Kafka clients.
-        if matches!(change, AdminOp::Remove | AdminOp::Decommission) {
-            target = hosts
-                .iter()
-                .find(|it| !it.serves_kafka())
-                .map_or(target, |it| it.id);
+        if matches!(change, AdminOp::Remove | AdminOp::Decommission)
+            && let Some(host) = hosts.iter().find(|host| !host.serves_kafka())
+        {
+            target = host.id;
         }
 
         if let Some(corruptible) = corruptible {
             let views = hosts.iter().filter_map(SimHost::cluster);
             let members = views
-                .map(|view| view.brokers.iter().filter(|it| !it.decommissioning).count())
+                .map(|view| {
+                    view.brokers
+                        .iter()
+                        .filter(|broker| !broker.decommissioning)
+                        .count()
+                })
                 .min();
             if matches!(change, AdminOp::Remove | AdminOp::Decommission)
                 && members.is_none_or(|members| members <= 3)
@@ -151,7 +155,9 @@ impl ClusterAdmin {
         });
 
         if spawned {
-            self.has_decommissioned |= change == AdminOp::Decommission;
+            if change == AdminOp::Decommission {
+                self.has_decommissioned = true;
+            }
             self.last_id = new_broker.unwrap_or(self.last_id);
             self.pending.push((outcome, new_broker));
         }
@@ -203,15 +209,16 @@ impl ClusterAdmin {
         // it, and the operator has to stop it.
         let is_member = |id| hosts.iter().any(|host| host.id == id && !is_removed(host));
         let knows_no_member = |host: &SimHost| {
-            !host.peers.iter().any(|it| is_member(it.id.0))
+            !host.peers.iter().any(|peer| is_member(peer.id.0))
                 && host
                     .cluster()
-                    .is_some_and(|it| !it.brokers.iter().any(|it| is_member(it.id)))
+                    .is_some_and(|view| !view.brokers.iter().any(|broker| is_member(broker.id)))
         };
-        let ended = hosts
+        let ended: Vec<_> = hosts
             .iter()
-            .filter(|it| is_removed(it) && (!it.is_up() || knows_no_member(it)));
-        let ended: Vec<_> = ended.map(|host| host.id).collect();
+            .filter(|host| is_removed(host) && (!host.is_up() || knows_no_member(host)))
+            .map(|host| host.id)
+            .collect();
 
         // The brokers' views of the cluster are built only when they are needed. Building them in every tick took a
         // fifth of the simulation's running time.
@@ -231,11 +238,9 @@ impl ClusterAdmin {
             host.start()?;
         }
 
-        if let Some(view) = hosts
-            .iter()
-            .filter(|_| self.has_decommissioned)
-            .find_map(SimHost::cluster)
-            && let Some(broker) = view.brokers.iter().find(|it| it.decommissioning)
+        if self.has_decommissioned
+            && let Some(view) = hosts.iter().find_map(SimHost::cluster)
+            && let Some(broker) = view.brokers.iter().find(|broker| broker.decommissioning)
         {
             return Ok(Some(format!("broker {} to be decommissioned", broker.id)));
         }

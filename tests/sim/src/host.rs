@@ -84,8 +84,8 @@ const LIMITS: ClientLimits = ClientLimits {
 /// never delete a record, even if its clock is wrong.
 pub const RETENTION_US: u64 = 24 * 3600 * 1_000_000;
 
-/// How long brokers keep records in a run with queues or series, in microseconds. The short time tests two cases: retention
-/// moves unfinished messages to the base, and a broker needs a snapshot after a few seconds of downtime.
+/// How long brokers keep records in a run with queues or series, in microseconds. The short time tests two cases:
+/// retention moves unfinished messages to the base, and a broker needs a snapshot after a few seconds of downtime.
 pub const SHORT_RETENTION_US: u64 = 1_000_000;
 
 /// After this time, the replicas of a dead broker are rebuilt in a run with `--placement`. Many faults last longer.
@@ -251,7 +251,7 @@ impl SimHost {
             open_log: Arc::new(move |dir, options| {
                 logs.open_log(dir, options, log_clock.clone(), &latency)
             }),
-            object_storage: sim.objects.clone().map(|it| Arc::new(it) as _),
+            object_storage: sim.objects.clone().map(|objects| Arc::new(objects) as _),
             transport: sim.net.transport(self.id),
             authenticator: Authenticator::new(AuthConfig::DISABLED, clock.clone()),
         };
@@ -475,7 +475,9 @@ impl SimHost {
             kind = CrashKind::PowerLoss;
         }
 
-        self.has_stale_hint |= kind == CrashKind::PowerLoss;
+        if kind == CrashKind::PowerLoss {
+            self.has_stale_hint = true;
+        }
         self.sim
             .trace
             .record("crash", &[self.id, u64::from(kind == CrashKind::PowerLoss)]);
@@ -488,10 +490,9 @@ impl SimHost {
             Some(backup) if self.sim.bug == Some(InjectedBug::RestoredBackup) => backup,
             _ => after,
         };
-        self.sim
-            .objects
-            .iter()
-            .for_each(SimObjectStorage::lose_volatile);
+        if let Some(objects) = &self.sim.objects {
+            objects.lose_volatile();
+        }
         self.sim.listeners.close(self.id);
         self.sim.net.leave(self.id);
 
@@ -516,9 +517,10 @@ impl SimHost {
             BrokerId(self.id),
             self.peers.clone(),
         );
-        parts
-            .iter()
-            .try_for_each(|(name, bytes)| restore.add(name, bytes))
+        for (name, bytes) in parts {
+            restore.add(name, bytes)?;
+        }
+        Ok(())
     }
 
     /// Calls a function with the broker, if it is serving.

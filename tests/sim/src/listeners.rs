@@ -136,6 +136,8 @@ impl SimListeners {
             Some(listener) => std::mem::take(&mut listener.connections),
             None => Vec::new(),
         };
-        connections.iter().for_each(ConnectionBreaker::disconnect);
+        for connection in &connections {
+            connection.disconnect();
+        }
     }
 }

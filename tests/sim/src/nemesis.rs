@@ -284,9 +284,9 @@ impl Nemesis {
                     .request(AdminOp::TransferLeader, corruptible, hosts)
             }
             FaultKind::FailingObjectStore => {
-                sim.objects
-                    .iter()
-                    .for_each(|it| it.set_failing(self.rng.between(1, 4)));
+                if let Some(objects) = &sim.objects {
+                    objects.set_failing(self.rng.between(1, 4));
+                }
                 self.recoveries.push((until_us, FaultRecovery::ObjectStore));
             }
             FaultKind::Decommission => {
@@ -337,7 +337,9 @@ impl Nemesis {
                     continue;
                 }
                 FaultRecovery::ObjectStore => {
-                    sim.objects.iter().for_each(|it| it.set_failing(0));
+                    if let Some(objects) = &sim.objects {
+                        objects.set_failing(0);
+                    }
                     continue;
                 }
             };

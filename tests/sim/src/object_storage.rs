@@ -56,10 +56,9 @@ impl SimObjectStorage {
     /// Drops the objects that are not durable.
     pub fn lose_volatile(&self) {
         let state = &mut *self.state.lock();
-        state
-            .volatile
-            .drain(..)
-            .for_each(|key| drop(state.objects.remove(&key)));
+        for key in state.volatile.drain(..) {
+            state.objects.remove(&key);
+        }
     }
 
     pub fn uploads(&self) -> u64 {
@@ -93,9 +92,9 @@ impl ObjectStorage for SimObjectStorage {
         self.trace.log(format_args!("upload of {key}"));
         state.objects.insert(key.to_owned(), bytes.into());
         state.uploads += 1;
-        state
-            .volatile
-            .extend((self.bug == Some(InjectedBug::DeletedBeforeUpload)).then(|| key.to_owned()));
+        if self.bug == Some(InjectedBug::DeletedBeforeUpload) {
+            state.volatile.push(key.to_owned());
+        }
         state.check()
     }
 
@@ -105,7 +104,7 @@ impl ObjectStorage for SimObjectStorage {
         let object = state
             .objects
             .get(key)
-            .filter(|it| range.end <= it.len() as u64)
+            .filter(|object| range.end <= object.len() as u64)
             .ok_or(io::ErrorKind::NotFound)?;
         Ok(object.slice(range.start as usize..range.end as usize))
     }

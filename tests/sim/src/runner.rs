@@ -130,20 +130,29 @@ fn run_args(RunSpec { seed, mode, bug }: RunSpec) -> Vec<String> {
     } = mode;
 
     let mut args = vec!["--seed".to_owned(), seed.to_string()];
-    args.extend(
-        bug.into_iter()
-            .flat_map(|bug| ["--inject-bug".to_owned(), bug.to_string()]),
-    );
-    args.extend(fsync_interval.then(|| "--fsync-interval".to_owned()));
-    args.extend(single_replica.then(|| "--single-replica".to_owned()));
-    args.extend(queues.then(|| "--queues".to_owned()));
-    args.extend(kafka_mqtt.then(|| "--kafka-mqtt".to_owned()));
-    args.extend(streams.then(|| "--streams".to_owned()));
-    args.extend(placement.then(|| "--placement".to_owned()));
-    args.extend(series.then(|| "--series".to_owned()));
-    args.extend(transactions.then(|| "--transactions".to_owned()));
-    args.extend(all_features.then(|| "--all-features".to_owned()));
-    args.extend(scenario.map(|scenario| format!("--scenario={scenario}")));
+    if let Some(bug) = bug {
+        args.extend(["--inject-bug".to_owned(), bug.to_string()]);
+    }
+
+    let flags = [
+        ("--fsync-interval", fsync_interval),
+        ("--single-replica", single_replica),
+        ("--queues", queues),
+        ("--kafka-mqtt", kafka_mqtt),
+        ("--streams", streams),
+        ("--placement", placement),
+        ("--series", series),
+        ("--transactions", transactions),
+        ("--all-features", all_features),
+    ];
+    for (flag, is_set) in flags {
+        if is_set {
+            args.push(flag.to_owned());
+        }
+    }
+    if let Some(scenario) = scenario {
+        args.push(format!("--scenario={scenario}"));
+    }
     args
 }
 

@@ -20,7 +20,7 @@ use aklight_common::{BrokerId, Term};
 use aklight_log::Fsync;
 use aklight_oracle::{Event, StreamOracle};
 use aklight_store::stats::WritePathCounts;
-use aklight_store::{ClusterView, StoreError, StoreHandle};
+use aklight_store::{StoreError, StoreHandle};
 use aklight_workloads::consumer::{ConsumerSpec, consume};
 use aklight_workloads::producer::{ProducerSpec, produce};
 use aklight_workloads::queues::{WorkerSpec, send, work};
@@ -75,7 +75,8 @@ const POLL_US: u64 = 250_000;
 /// The shortest and the longest time with faults, in microseconds.
 const FAULTS_US: (u64, u64) = (8_000_000, 30_000_000);
 
-/// The same for a run with streams or series. Retention runs every ten seconds, and drops a tombstone in its third round.
+/// The same for a run with streams or series. Retention runs every ten seconds, and drops a tombstone in its third
+/// round.
 const STREAM_FAULTS_US: (u64, u64) = (35_000_000, 65_000_000);
 
 /// The same for a run with transactions. Most of these runs include a round of compaction.
@@ -271,10 +272,12 @@ pub fn run(RunSpec { seed, mode, bug }: RunSpec, verbose: bool) -> std::io::Resu
     };
 
     let mut rng = SeededRng::for_component(seed, "world");
-    let cluster_size = match features.moves {
-        true => rng.between(3, 7),
-        false if rng.one_in(3) => 5,
-        false => 3,
+    let cluster_size = if features.moves {
+        rng.between(3, 7)
+    } else if rng.one_in(3) {
+        5
+    } else {
+        3
     };
     let brokers = match mode.scenario {
         Some(scenario) => scenario.brokers(seed),
@@ -438,7 +441,10 @@ impl Simulation {
             }
         }
 
-        self.restored_hosts.iter_mut().try_for_each(SimHost::step)?;
+        for host in &mut self.restored_hosts {
+            host.step()?;
+        }
+
         let until = self.clients_started + Duration::from_micros(now_us);
         self.clients
             .block_on(async { tokio::time::sleep_until(until).await });
@@ -450,37 +456,46 @@ impl Simulation {
         if self.sim.bug == Some(InjectedBug::RestoredBackup)
             && now_us.is_multiple_of(BACKUP_INTERVAL_US)
         {
-            self.hosts.iter_mut().for_each(SimHost::back_up);
+            for host in &mut self.hosts {
+                host.back_up();
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs the simulation until the next request is due.
+    fn wait_for_poll(&mut self) -> std::io::Result<()> {
+        for _ in 0..POLL_US / TICK_US {
+            self.tick()?;
         }
         Ok(())
     }
 
     fn observe_reassignments(&mut self) -> std::io::Result<()> {
-        let view = self
-            .hosts
-            .iter()
-            .filter(|it| self.sim.features.moves && !it.is_paused)
-            .find_map(SimHost::cluster);
-        for group in view.iter().flat_map(ClusterView::reassigning) {
+        if !self.sim.features.moves {
+            return Ok(());
+        }
+        let mut running = self.hosts.iter().filter(|host| !host.is_paused);
+        let Some(view) = running.find_map(SimHost::cluster) else {
+            return Ok(());
+        };
+
+        for group in view.reassigning() {
             let is_new = self
                 .reassignments
                 .insert((group.group.clone(), group.target_replicas.clone()));
-            let partition = group
-                .group
-                .strip_prefix("partition ")
-                .and_then(|it| it.parse().ok());
-            if let Some(id) = partition
-                .filter(|_| is_new && self.sim.bug == Some(InjectedBug::DeletedBeforeSuccessor))
+            if is_new
+                && self.sim.bug == Some(InjectedBug::DeletedBeforeSuccessor)
+                && let Some(number) = group.group.strip_prefix("partition ")
+                && let Ok(partition) = number.parse()
             {
-                let is_source = |it: &&mut SimHost| {
-                    it.is_up()
-                        && group.voters.contains(&it.id)
-                        && !group.target_replicas.contains(&it.id)
-                };
-                self.hosts
-                    .iter_mut()
-                    .filter(is_source)
-                    .try_for_each(|host| host.delete_replica(id))?;
+                for host in &mut self.hosts {
+                    let is_source = group.voters.contains(&host.id)
+                        && !group.target_replicas.contains(&host.id);
+                    if host.is_up() && is_source {
+                        host.delete_replica(partition)?;
+                    }
+                }
             }
         }
         Ok(())
@@ -618,9 +633,9 @@ impl Simulation {
     }
 
     fn report(&self, extra: Vec<String>) -> RunReport {
-        let counts = self.recorder.counts();
-        let messages = self.recorder.queue_counts();
-        let in_streams = self.recorder.with_streams(StreamOracle::counts);
+        // The counts must be taken before the recorder is finished.
+        let counters = self.counters();
+
         let (violations, omitted) = self.recorder.finish();
         let mut texts: Vec<_> = violations.iter().map(ToString::to_string).collect();
         if omitted > 0 {
@@ -629,7 +644,9 @@ impl Simulation {
 
         texts.extend(extra);
         for host in &self.hosts {
-            if let Some(reason) = host.start_error.as_ref().filter(|_| !texts.is_empty()) {
+            if !texts.is_empty()
+                && let Some(reason) = &host.start_error
+            {
                 texts.push(format!("broker {} once failed to start: {reason}", host.id));
             }
         }
@@ -637,6 +654,17 @@ impl Simulation {
         if !texts.is_empty() {
             texts.extend(self.recorder.request_log());
         }
+        RunReport {
+            violations: texts,
+            digest: self.sim.trace.digest(),
+            counters,
+        }
+    }
+
+    fn counters(&self) -> Vec<(&'static str, u64)> {
+        let counts = self.recorder.counts();
+        let messages = self.recorder.queue_counts();
+        let in_streams = self.recorder.with_streams(StreamOracle::counts);
         let faults = self.nemesis.faults;
         let write_paths: WritePathCounts = self
             .hosts
@@ -646,7 +674,8 @@ impl Simulation {
             .sum();
         let samples = self.progress.samples.lock();
         let transactions = self.progress.transactions.lock();
-        let counters = vec![
+
+        vec![
             ("simulated_us", self.now_us()),
             ("sent", counts.sent),
             ("acked", counts.acked),
@@ -700,13 +729,7 @@ impl Simulation {
             ("mailbox_inline", write_paths.mailbox_inline),
             ("log_inline", write_paths.log_inline),
             ("log_queued", write_paths.log_queued),
-        ];
-
-        RunReport {
-            violations: texts,
-            digest: self.sim.trace.digest(),
-            counters,
-        }
+        ]
     }
 }
 
@@ -722,7 +745,7 @@ impl Simulation {
                 let existing: Vec<_> = views
                     .iter()
                     .flat_map(|view| &view.partitions)
-                    .map(|it| it.id)
+                    .map(|partition| partition.id)
                     .collect();
                 let left = self.hosts.iter().find_map(|host| {
                     let id = host
@@ -737,7 +760,7 @@ impl Simulation {
                 let Some(left) = left else { return Ok(None) };
                 text = left;
             }
-            (0..POLL_US / TICK_US).try_for_each(|_| self.tick())?;
+            self.wait_for_poll()?;
         }
         Ok(Some(text))
     }
@@ -772,7 +795,7 @@ impl Simulation {
                 return Ok(None);
             }
             before.clone_from(&views);
-            (0..POLL_US / TICK_US).try_for_each(|_| self.tick())?;
+            self.wait_for_poll()?;
         }
 
         let counts: Vec<_> = views

@@ -44,8 +44,8 @@ impl SeededRng {
 
     /// Returns a random element, or `None` if there are no elements.
     pub fn pick<'a, T>(&mut self, items: &'a [T]) -> Option<&'a T> {
-        let i = usize::try_from(self.below(items.len() as u64)).ok()?;
-        items.get(i)
+        let index = usize::try_from(self.below(items.len() as u64)).ok()?;
+        items.get(index)
     }
 
     /// Puts the elements into a random order.

@@ -94,12 +94,12 @@ pub(super) fn decode_batches(mut rest: &[u8]) -> Option<(Vec<Vec<u8>>, Option<i6
     let mut payloads = Vec::new();
     let mut next = None;
     while !rest.is_empty() {
-        let mut r = Decoder::new(rest);
-        let first = r.i64()?;
-        let size = r.i32()?;
-        let attributes = r.take(9).and(r.i16())?;
-        let last = r.i32()?;
-        let count = r.take(30).and(r.i32())?;
+        let mut reader = Decoder::new(rest);
+        let first = reader.i64()?;
+        let size = reader.i32()?;
+        let attributes = reader.take(9).and(reader.i16())?;
+        let last = reader.i32()?;
+        let count = reader.take(30).and(reader.i32())?;
         let batch = rest.split_off(..12 + size as usize)?;
 
         // An empty batch only moves the position, and so does a control batch.
@@ -123,7 +123,8 @@ impl KafkaClient {
     async fn send_request(
         &self,
         frames: &mut FramedConnection,
-        (key, version): (ApiKey, i16),
+        key: ApiKey,
+        version: i16,
         prefix: impl FnOnce(&mut Encoder) -> &mut Encoder,
         suffix: impl FnOnce(&mut Encoder) -> &mut Encoder,
     ) -> Result<(), SessionError> {
@@ -141,13 +142,13 @@ impl KafkaClient {
         read: impl FnOnce(&mut Decoder<'_>) -> Option<T>,
     ) -> Result<T, SessionError> {
         let frame = frames.next(frame_length).await?;
-        let mut r = Decoder::new(&frame);
-        let before = r
+        let mut reader = Decoder::new(&frame);
+        let before = reader
             .take(8 + prefix_bytes + 4)
-            .and_then(|_| r.string())
-            .and_then(|_| r.take(8));
+            .and_then(|_| reader.string())
+            .and_then(|_| reader.take(8));
         before
-            .and_then(|_| read(&mut r))
+            .and_then(|_| read(&mut reader))
             .ok_or_else(|| SessionError::Violation("a Kafka response is not valid".to_owned()))
     }
 
@@ -192,7 +193,8 @@ impl KafkaClient {
             );
             self.send_request(
                 frames,
-                (ApiKey::Produce, 3),
+                ApiKey::Produce,
+                3,
                 |out| out.nullable_string(None).i16(-1).i32(0),
                 |out| out.bytes(&bytes),
             )
@@ -201,7 +203,7 @@ impl KafkaClient {
 
         while let Some((sequence, records)) = self.unacknowledged.front() {
             let (error_code, first) =
-                Self::read_response(frames, 0, |r| r.i16().zip(r.i64())).await?;
+                Self::read_response(frames, 0, |reader| reader.i16().zip(reader.i64())).await?;
             // A real client fails if its oldest batch in flight is refused as out of order (error code 45).
             ensure(error_code != 45, || {
                 format!("Kafka: the batch with the sequence {sequence} is refused as out of order")
@@ -224,14 +226,18 @@ impl KafkaClient {
         let limits = (1 << 16, self.position);
         self.send_request(
             frames,
-            (ApiKey::Fetch, 4),
+            ApiKey::Fetch,
+            4,
             |out| out.i32(-1).i32(20).i32(1).i32(limits.0).i8(0),
             |out| out.i64(limits.1).i32(limits.0),
         )
         .await?;
 
-        let (error_code, bytes) = Self::read_response(frames, 4, |r| {
-            Some((r.i16()?, r.take(20).and_then(|_| r.bytes())?.to_vec()))
+        let (error_code, bytes) = Self::read_response(frames, 4, |reader| {
+            Some((
+                reader.i16()?,
+                reader.take(20).and_then(|_| reader.bytes())?.to_vec(),
+            ))
         })
         .await?;
         ensure(error_code != 1, || {
@@ -258,14 +264,15 @@ impl KafkaClient {
         let group = format!("g{}", self.partition);
         self.send_request(
             frames,
-            (ApiKey::OffsetFetch, 1),
+            ApiKey::OffsetFetch,
+            1,
             |out| out.string(&group),
             |out| out,
         )
         .await?;
 
-        let (offset, error_code) = Self::read_response(frames, 0, |r| {
-            Some((r.i64()?, r.string().and_then(|_| r.i16())?))
+        let (offset, error_code) = Self::read_response(frames, 0, |reader| {
+            Some((reader.i64()?, reader.string().and_then(|_| reader.i16())?))
         })
         .await?;
         ensure(error_code != 0 || offset >= self.committed, || {
@@ -276,12 +283,13 @@ impl KafkaClient {
         })?;
         self.send_request(
             frames,
-            (ApiKey::OffsetCommit, 0),
+            ApiKey::OffsetCommit,
+            0,
             |out| out.string(&group),
             |out| out.i64(self.position).string(""),
         )
         .await?;
-        if Self::read_response(frames, 0, |r| r.i16()).await? == 0 {
+        if Self::read_response(frames, 0, |reader| reader.i16()).await? == 0 {
             self.committed = self.position;
         }
         Ok(())

@@ -1,6 +1,6 @@
 //! Simulated clients. They report the responses of the brokers to the oracle, and connect to another broker after a
-//! failure. All speak the line protocol, except `kafka`, `mqtt` and `transactions`. Those that `aklight-chaos` also runs
-//! are in [`aklight_workloads`], for which [`ClientContext`] is the environment.
+//! failure. All speak the line protocol, except `kafka`, `mqtt` and `transactions`. Those that `aklight-chaos` also
+//! runs are in [`aklight_workloads`], for which [`ClientContext`] is the environment.
 //!
 //! All clients run on one runtime. Each has its own random numbers, so that its behaviour depends only on the responses
 //! that it gets.

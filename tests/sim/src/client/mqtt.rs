@@ -49,7 +49,10 @@ pub async fn run(mut ctx: ClientContext) {
                 return Ok(true);
             }
             let free = (1..=IN_FLIGHT_MAX).find(|id| !client.sent.contains_key(id));
-            if let Some(id) = free.filter(|_| client.is_subscribed && !ctx.is_draining()) {
+            if let Some(id) = free
+                && client.is_subscribed
+                && !ctx.is_draining()
+            {
                 let sequence = Some(ProducerSequence {
                     producer: 101,
                     sequence: 0,

@@ -1,7 +1,8 @@
 //! A producer that pipelines the records of one key, as the client library does, and an administrator who lifts the
 //! retention of their stream.
 //!
-//! Every read must have the records in the order of their numbers, and every acknowledged record that the retention keeps.
+//! Every read must have the records in the order of their numbers, and every acknowledged record that the retention
+//! keeps.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::atomic::Ordering;
@@ -136,8 +137,8 @@ pub fn start(clients: &Runtime, features: Features, context: impl Fn(&str) -> Cl
     }
 }
 
-/// Whether no new records are to be sent. After a change of the retention, they would make the leader purge its log, and
-/// its snapshot would then repair a replica that has deleted too much.
+/// Whether no new records are to be sent. After a change of the retention, they would make the leader purge its log,
+/// and its snapshot would then repair a replica that has deleted too much.
 fn is_finished(ctx: &ClientContext) -> bool {
     ctx.is_draining() || ctx.progress.pipeline.lock().unlimited_since_us > Some(0)
 }

@@ -65,8 +65,8 @@ pub async fn create(store: &StoreHandle) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Checks that each dead-letter queue has received as many messages as its queue has given up. Returns the reason if that
-/// cannot be decided now.
+/// Checks that each dead-letter queue has received as many messages as its queue has given up. Returns the reason if
+/// that cannot be decided now.
 pub(super) async fn check_dead_letters(ctx: &ClientContext, broker: u64) -> Result<(), String> {
     let list = |store: StoreHandle| async move { store.queues().await };
     let views = request(ctx, broker, list).await?;

@@ -33,10 +33,10 @@ async fn run_session(
         report_fresh_end_offsets(ctx, connection).await?;
     }
     for _ in 0..ctx.rng.between(1, 10) {
-        for OffsetRange {
-            partition, start, ..
-        } in connection.report_offset_ranges(ctx).await?
-        {
+        for range in connection.report_offset_ranges(ctx).await? {
+            let OffsetRange {
+                partition, start, ..
+            } = range;
             // The reader usually continues where it stopped in the partition. Sometimes it goes back to an earlier
             // offset.
             let position = positions.entry(partition).or_insert(start);

@@ -185,7 +185,7 @@ pub(super) async fn check_first(
     history.queries += 1;
     let missing: Vec<_> = history.acknowledged[..required]
         .iter()
-        .filter(|it| !found.contains(*it))
+        .filter(|sample| !found.contains(*sample))
         .collect();
     if let Some(text) = wrong.or(missing
         .first()

@@ -163,10 +163,9 @@ impl SimNetwork {
     /// Sets the properties of all links.
     pub fn set_links(&self, link: &Link) {
         let mut inner = self.inner.lock();
-        inner
-            .links
-            .values_mut()
-            .for_each(|each| *each = link.clone());
+        for existing in inner.links.values_mut() {
+            *existing = link.clone();
+        }
     }
 
     pub fn link(&self, from: u64, to: u64) -> Link {
@@ -239,16 +238,15 @@ impl NetworkState {
 /// Records a message between brokers in the simulation's trace of events.
 fn trace_message(trace: &Trace, event: &str, message: &Envelope) {
     let digest = u64::from(crc32c::crc32c(&message.body));
-    let (from, to, group, kind) = (
+    let numbers = [
         message.from,
         message.to,
         u64::from(message.group),
         u64::from(message.kind),
-    );
-    trace.record(
-        event,
-        &[from, to, group, kind, message.body.len() as u64, digest],
-    );
+        message.body.len() as u64,
+        digest,
+    ];
+    trace.record(event, &numbers);
 }
 
 /// The transport that one broker uses to reach the others.

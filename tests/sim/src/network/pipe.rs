@@ -49,10 +49,9 @@ impl<T> Pipe<T> {
                 .map(|(arrival_us, _)| *arrival_us)
         {
             self.in_flight.swap(count - 2, count - 1);
-            self.in_flight
-                .iter_mut()
-                .skip(count - 2)
-                .for_each(|(time, _)| *time = arrival_us);
+            for (time, _) in self.in_flight.iter_mut().skip(count - 2) {
+                *time = arrival_us;
+            }
             if let Some((time, _)) = self.in_flight.back_mut() {
                 *time = self.last_arrival_us;
             }

@@ -97,12 +97,12 @@ impl<E: Environment> WorkerState<E> {
         while !self.is_done() && (rounds > 0 || self.ctx.is_draining()) {
             rounds = rounds.saturating_sub(1);
             let now_us = self.ctx.recorder().now_us();
-            while let Some(i) = self
+            while let Some(index) = self
                 .in_flight
                 .iter()
                 .position(|message| message.action_at_us <= now_us)
             {
-                let message = self.in_flight.remove(i);
+                let message = self.in_flight.remove(index);
                 self.act(connection, message).await?;
             }
 

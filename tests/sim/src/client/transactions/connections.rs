@@ -48,9 +48,13 @@ fn encode(key: ApiKey, version: i16, body: impl FnOnce(&mut Encoder) -> &mut Enc
 }
 
 /// Skips the part of a response that precedes the fields of its only partition.
-pub fn skip_to_partition(r: &mut Decoder<'_>) -> Option<()> {
-    let count_bytes = if r.is_flexible { 1 } else { 4 };
-    (r.take(count_bytes)?, r.string()?, r.take(count_bytes + 4)?)
+pub fn skip_to_partition(reader: &mut Decoder<'_>) -> Option<()> {
+    let count_bytes = if reader.is_flexible { 1 } else { 4 };
+    (
+        reader.take(count_bytes)?,
+        reader.string()?,
+        reader.take(count_bytes + 4)?,
+    )
         .2
         .first()
         .map(drop)
@@ -75,7 +79,8 @@ impl KafkaConnections {
     /// Sends a request until it has a final response. `read` returns the error code and the result of a response.
     pub async fn request<T>(
         &mut self,
-        (key, version): (ApiKey, i16),
+        key: ApiKey,
+        version: i16,
         body: impl FnOnce(&mut Encoder) -> &mut Encoder,
         read: impl Fn(&mut Decoder<'_>) -> Option<(ErrorCode, T)>,
     ) -> Result<T, ErrorCode> {
@@ -93,14 +98,14 @@ impl KafkaConnections {
                 self.coordinator().await
             };
             if let Some(frame) = self.send(broker, &request, may_be_late).await {
-                let mut r = Decoder {
+                let mut reader = Decoder {
                     rest: &frame[8..],
                     version,
                     is_flexible: key.is_flexible(version),
                 };
-                match r
+                match reader
                     .tagged_fields()
-                    .and_then(|()| read(&mut r))
+                    .and_then(|()| read(&mut reader))
                     .expect("a broker sends valid responses")
                 {
                     (0, result) => return Ok(result),

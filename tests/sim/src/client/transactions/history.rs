@@ -75,7 +75,10 @@ impl TransactionHistory {
     }
 
     pub fn count(&self, outcome: TransactionOutcome) -> u64 {
-        self.outcomes.iter().filter(|it| **it == outcome).count() as u64
+        self.outcomes
+            .iter()
+            .filter(|other| **other == outcome)
+            .count() as u64
     }
 
     /// Checks a record that a reader of committed records has got.
@@ -101,41 +104,38 @@ impl TransactionHistory {
         self.outcomes.clone()
     }
 
-    /// Checks that `records` has all or none of each transaction's input and output, and all if it is committed in `outcomes`.
+    /// Checks that `records` has all or none of each transaction's input and output, and all if it is committed in
+    /// `outcomes`.
     pub fn check_atomic(
         &self,
         records: &[WorkloadRecord],
         outcomes: &[TransactionOutcome],
     ) -> Vec<(Rule, String)> {
-        // For each transaction, the number of records that were sent, and of those that are found.
-        let mut counts = vec![(0, 0); self.outcomes.len()];
-        self.records
-            .iter()
-            .filter(|(_, topic)| *topic != CHANGELOG)
-            .for_each(|(transaction, _)| counts[*transaction].0 += 1);
-        records
-            .iter()
-            .filter_map(|it| self.records.get(it.id as usize))
-            .for_each(|(transaction, _)| counts[*transaction].1 += 1);
+        let mut sent_counts = vec![0; self.outcomes.len()];
+        for (transaction, topic) in &self.records {
+            if *topic != CHANGELOG {
+                sent_counts[*transaction] += 1;
+            }
+        }
+        let mut found_counts = vec![0; self.outcomes.len()];
+        for record in records {
+            if let Some((transaction, _)) = self.records.get(record.id as usize) {
+                found_counts[*transaction] += 1;
+            }
+        }
 
         let mut violations = Vec::new();
-        for (transaction, (sent, found)) in counts.into_iter().enumerate() {
-            let broken = [
-                (
-                    Rule::NoLostTransactions,
-                    found < sent
-                        && outcomes.get(transaction) == Some(&TransactionOutcome::Committed),
-                ),
-                (Rule::AtomicTransactions, 0 < found && found < sent),
-                (Rule::NoDuplicates, found > sent),
-            ];
+        for (transaction, (sent, found)) in sent_counts.into_iter().zip(found_counts).enumerate() {
             let text = || format!("transaction {transaction} has {found} of its {sent} records");
-            violations.extend(
-                broken
-                    .into_iter()
-                    .filter(|it| it.1)
-                    .map(|(rule, _)| (rule, text())),
-            );
+            if found < sent && outcomes.get(transaction) == Some(&TransactionOutcome::Committed) {
+                violations.push((Rule::NoLostTransactions, text()));
+            }
+            if 0 < found && found < sent {
+                violations.push((Rule::AtomicTransactions, text()));
+            }
+            if found > sent {
+                violations.push((Rule::NoDuplicates, text()));
+            }
         }
         violations
     }
@@ -148,9 +148,9 @@ impl TransactionHistory {
     ) -> Vec<(Rule, String)> {
         let mut violations = self.check_atomic(&[input, output].concat(), &self.outcomes);
         let mut copies: BTreeMap<_, u32> = input.iter().map(|record| (record.id, 0)).collect();
-        output
-            .iter()
-            .for_each(|record| *copies.entry(record.value).or_insert(1) += 1);
+        for record in output {
+            *copies.entry(record.value).or_insert(1) += 1;
+        }
 
         let wrong = copies.into_iter().find(|(_, count)| *count != 1);
         violations.extend(wrong.map(|(id, count)| {

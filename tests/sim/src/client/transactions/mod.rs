@@ -1,6 +1,6 @@
 //! The clients of a run with transactions. Producers write an input, and the members of a group copy it to an output.
-//! They abort transactions, abandon them, fence each other and send late requests. Readers and the audit use the store too,
-//! as all other protocols do.
+//! They abort transactions, abandon them, fence each other and send late requests. Readers and the audit use the store
+//! too, as all other protocols do.
 
 mod connections;
 mod history;
@@ -164,7 +164,7 @@ async fn check_all_complete(store: StoreHandle) -> Result<(), StoreError> {
     let unstable = store
         .local_partitions()
         .into_iter()
-        .find(|it| it.end < it.high_watermark);
+        .find(|partition| partition.end < partition.high_watermark);
     match (store.transactions()?.first(), unstable) {
         (None, None) => Ok(()),
         unfinished => Err(StoreError::Unavailable(format!("{unfinished:?}"))),
@@ -232,9 +232,9 @@ async fn audit_broker(kafka: &mut KafkaConnections, broker: u64) -> Result<(), S
         }
     }
 
-    violations
-        .into_iter()
-        .for_each(|(rule, text)| kafka.ctx.report(rule, &format!("broker {broker}: {text}")));
+    for (rule, text) in violations {
+        kafka.ctx.report(rule, &format!("broker {broker}: {text}"));
+    }
     Ok(())
 }
 

@@ -51,10 +51,11 @@ async fn run_generation(
     let mut positions = BTreeMap::new();
     loop {
         let GroupMembership { generation, member } = &*membership;
-        let read = |r: &mut Decoder<'_>| r.i16().map(|code| (code, ()));
+        let read = |reader: &mut Decoder<'_>| reader.i16().map(|code| (code, ()));
         kafka
             .request(
-                (ApiKey::Heartbeat, 0),
+                ApiKey::Heartbeat,
+                0,
                 |out| out.string(GROUP).i32(*generation).string(member),
                 read,
             )
@@ -65,16 +66,12 @@ async fn run_generation(
                 Some(position) => position,
                 None => committed_offset(kafka, partition).await?,
             };
-            let (records, next) = fetch(kafka, (INPUT, partition), position).await?;
-            if let Some(mut producer) = idle.take_if(|_| !records.is_empty()) {
-                let commits = copy(
-                    kafka,
-                    &mut producer,
-                    membership,
-                    (partition, next),
-                    &records,
-                )
-                .await?;
+            let (records, next) = fetch(kafka, partition, position).await?;
+            if !records.is_empty()
+                && let Some(mut producer) = idle.take()
+            {
+                let commits =
+                    copy(kafka, &mut producer, membership, partition, next, &records).await?;
                 *idle = Some(producer);
                 positions.insert(partition, if commits { next } else { position });
             } else {
@@ -90,7 +87,8 @@ async fn copy(
     kafka: &mut KafkaConnections,
     producer: &mut TransactionalProducer,
     membership: &GroupMembership,
-    (partition, next): (i32, i64),
+    partition: i32,
+    next: i64,
     records: &[WorkloadRecord],
 ) -> Result<bool, ErrorCode> {
     let is_faulty = |ctx: &mut ClientContext, one_in| !ctx.is_draining() && ctx.rng.one_in(one_in);
@@ -105,18 +103,19 @@ async fn copy(
     let origins: Vec<_> = records.iter().map(|record| Some(record.id)).collect();
     for (target, origins) in (0..).zip(origins.chunks(origins.len().div_ceil(PARTITIONS as usize)))
     {
-        producer.send(kafka, (OUTPUT, target), origins).await?;
+        producer.send(kafka, OUTPUT, target, origins).await?;
     }
 
     producer
-        .send(kafka, (CHANGELOG, partition), &[Some(next.cast_unsigned())])
+        .send(kafka, CHANGELOG, partition, &[Some(next.cast_unsigned())])
         .await?;
     producer
-        .send_offset(kafka, membership, (partition, next))
+        .send_offset(kafka, membership, partition, next)
         .await?;
     pause_at_times(&mut kafka.ctx).await;
     let commits = !is_faulty(&mut kafka.ctx, 6);
-    producer.end(kafka, commits).await.map(|()| commits)
+    producer.end(kafka, commits).await?;
+    Ok(commits)
 }
 
 /// Joins the next generation, and returns the member's partitions.
@@ -125,7 +124,8 @@ async fn join(
     membership: &mut GroupMembership,
 ) -> Result<Vec<u8>, ErrorCode> {
     let joining = kafka.request(
-        (ApiKey::JoinGroup, 0),
+        ApiKey::JoinGroup,
+        0,
         |out| {
             out.string(GROUP)
                 .i32(SESSION_MS as i32)
@@ -135,25 +135,21 @@ async fn join(
                 .string("random")
                 .bytes(&[])
         },
-        |r| {
-            let code = r.i16()?;
-            let generation = r.i32()?;
-            let _protocol = r.string()?;
-            let _leader = r.string()?;
-            let member = r.string()?.to_owned();
-            let members = r.list(|r| r.string().zip(r.bytes()))?;
-            Some((
-                code,
-                (
-                    GroupMembership { generation, member },
-                    members.map(|it| it.0.to_owned()).collect::<Vec<_>>(),
-                ),
-            ))
+        |reader| {
+            let code = reader.i16()?;
+            let generation = reader.i32()?;
+            let _protocol = reader.string()?;
+            let _leader = reader.string()?;
+            let member = reader.string()?.to_owned();
+            let members = reader.list(|reader| reader.string().zip(reader.bytes()))?;
+            let members: Vec<_> = members.map(|(id, _)| id.to_owned()).collect();
+            Some((code, (GroupMembership { generation, member }, members)))
         },
     );
 
-    let members;
-    (*membership, members) = joining.await?;
+    let (joined, members) = joining.await?;
+    *membership = joined;
+
     // Only the leader gets the members.
     let mut assignments = BTreeMap::<_, Vec<_>>::new();
     for partition in 0..PARTITIONS as u8 {
@@ -163,7 +159,8 @@ async fn join(
     }
 
     let syncing = kafka.request(
-        (ApiKey::SyncGroup, 0),
+        ApiKey::SyncGroup,
+        0,
         |out| {
             out.string(GROUP)
                 .i32(membership.generation)
@@ -173,7 +170,7 @@ async fn join(
                 out.string(member).bytes(partitions)
             })
         },
-        |r| Some((r.i16()?, r.bytes()?.to_vec())),
+        |reader| Some((reader.i16()?, reader.bytes()?.to_vec())),
     );
     syncing.await
 }
@@ -184,7 +181,8 @@ pub async fn committed_offset(
     partition: i32,
 ) -> Result<i64, ErrorCode> {
     let fetching = kafka.request(
-        (ApiKey::OffsetFetch, 7),
+        ApiKey::OffsetFetch,
+        7,
         |out| {
             out.string(GROUP)
                 .count(1)
@@ -194,25 +192,29 @@ pub async fn committed_offset(
                 .tagged_fields()
                 .i8(1)
         },
-        |r| {
-            let offset = r.i32().and(skip_to_partition(r)).and(r.i64())?;
-            let _epoch = r.i32()?;
-            let _metadata = r.string()?;
-            Some((r.i16()?, offset.max(0)))
+        |reader| {
+            let offset = reader
+                .i32()
+                .and(skip_to_partition(reader))
+                .and(reader.i64())?;
+            let _epoch = reader.i32()?;
+            let _metadata = reader.string()?;
+            Some((reader.i16()?, offset.max(0)))
         },
     );
     fetching.await
 }
 
-/// Reads committed records, and reports them to the history. Also returns the next offset.
+/// Reads committed records of the input, and reports them to the history. Also returns the next offset.
 async fn fetch(
     kafka: &mut KafkaConnections,
-    (topic, partition): (&str, i32),
+    partition: i32,
     offset: i64,
 ) -> Result<(Vec<WorkloadRecord>, i64), ErrorCode> {
     let bytes_max = 1 << kafka.ctx.rng.between(10, 14);
     let fetching = kafka.request(
-        (ApiKey::Fetch, 4),
+        ApiKey::Fetch,
+        4,
         |out| {
             out.i32(-1)
                 .i32(0)
@@ -220,16 +222,19 @@ async fn fetch(
                 .i32(bytes_max)
                 .i8(1)
                 .count(1)
-                .string(topic)
+                .string(INPUT)
                 .count(1)
                 .i32(partition)
                 .i64(offset)
                 .i32(bytes_max)
         },
-        |r| {
+        |reader| {
             Some((
-                r.i32().and(skip_to_partition(r)).and(r.i16())?,
-                r.take(20).and(r.bytes())?.to_vec(),
+                reader
+                    .i32()
+                    .and(skip_to_partition(reader))
+                    .and(reader.i16())?,
+                reader.take(20).and(reader.bytes())?.to_vec(),
             ))
         },
     );

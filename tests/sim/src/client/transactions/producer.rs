@@ -36,32 +36,34 @@ pub struct TransactionalProducer {
     transaction: usize,
 }
 
-fn error_code(r: &mut Decoder<'_>) -> Option<(ErrorCode, ())> {
-    r.i32().and(r.i16()).map(|code| (code, ()))
+fn error_code(reader: &mut Decoder<'_>) -> Option<(ErrorCode, ())> {
+    reader.i32().and(reader.i16()).map(|code| (code, ()))
 }
 
-fn partition_error_code(r: &mut Decoder<'_>) -> Option<(ErrorCode, ())> {
-    r.i32()
-        .and(skip_to_partition(r))
-        .and(r.i16())
+fn partition_error_code(reader: &mut Decoder<'_>) -> Option<(ErrorCode, ())> {
+    reader
+        .i32()
+        .and(skip_to_partition(reader))
+        .and(reader.i16())
         .map(|code| (code, ()))
 }
 
 impl TransactionalProducer {
     pub async fn init(kafka: &mut KafkaConnections, id: &'static str) -> Result<Self, ErrorCode> {
         let timeout_ms = kafka.ctx.rng.between(TIMEOUT_MS.0, TIMEOUT_MS.1) as i32;
-        let read = |r: &mut Decoder<'_>| {
+        let read = |reader: &mut Decoder<'_>| {
             Some((
-                error_code(r)?.0,
+                error_code(reader)?.0,
                 ProducerEpoch {
-                    id: r.i64()?,
-                    epoch: r.i16()?,
+                    id: reader.i64()?,
+                    epoch: reader.i16()?,
                 },
             ))
         };
         let epoch = kafka
             .request(
-                (ApiKey::InitProducerId, 2),
+                ApiKey::InitProducerId,
+                2,
                 |out| out.string(id).i32(timeout_ms),
                 read,
             )
@@ -83,15 +85,18 @@ impl TransactionalProducer {
         self.transaction = ctx.progress.transactions.lock().begin();
     }
 
-    /// Writes one batch, with a record for each value. `None` stands for a record of the input, which is its own origin.
+    /// Writes one batch, with a record for each value. `None` stands for a record of the input, which is its own
+    /// origin.
     pub async fn send(
         &mut self,
         kafka: &mut KafkaConnections,
-        (topic, partition): (&'static str, i32),
+        topic: &'static str,
+        partition: i32,
         values: &[Option<u64>],
     ) -> Result<(), ErrorCode> {
         let adding = kafka.request(
-            (ApiKey::AddPartitionsToTxn, 2),
+            ApiKey::AddPartitionsToTxn,
+            2,
             |out| {
                 self.identify(out)
                     .count(1)
@@ -126,7 +131,8 @@ impl TransactionalProducer {
 
         *next += payloads.len() as i32;
         let producing = kafka.request(
-            (ApiKey::Produce, 3),
+            ApiKey::Produce,
+            3,
             |out| {
                 out.string(self.id)
                     .i16(-1)
@@ -137,7 +143,11 @@ impl TransactionalProducer {
                     .i32(partition)
                     .bytes(&batch)
             },
-            |r| skip_to_partition(r).and(r.i16()).map(|code| (code, ())),
+            |reader| {
+                skip_to_partition(reader)
+                    .and(reader.i16())
+                    .map(|code| (code, ()))
+            },
         );
         let produced = producing.await;
         if produced == Err(OUT_OF_ORDER) {
@@ -154,18 +164,21 @@ impl TransactionalProducer {
         &self,
         kafka: &mut KafkaConnections,
         GroupMembership { generation, member }: &GroupMembership,
-        (partition, offset): (i32, i64),
+        partition: i32,
+        offset: i64,
     ) -> Result<(), ErrorCode> {
         kafka
             .request(
-                (ApiKey::AddOffsetsToTxn, 3),
+                ApiKey::AddOffsetsToTxn,
+                3,
                 |out| self.identify(out).string(GROUP),
                 error_code,
             )
             .await?;
 
         let committing = kafka.request(
-            (ApiKey::TxnOffsetCommit, 3),
+            ApiKey::TxnOffsetCommit,
+            3,
             |out| {
                 out.string(self.id)
                     .string(GROUP)
@@ -204,7 +217,8 @@ impl TransactionalProducer {
         });
         kafka
             .request(
-                (ApiKey::EndTxn, 3),
+                ApiKey::EndTxn,
+                3,
                 |out| self.identify(out).i8(commits.into()),
                 error_code,
             )
@@ -249,11 +263,7 @@ async fn run_transaction(
         let partition = kafka.ctx.rng.below(PARTITIONS.into());
         let count = kafka.ctx.rng.between(1, 12);
         producer
-            .send(
-                kafka,
-                (INPUT, partition as i32),
-                &vec![None; count as usize],
-            )
+            .send(kafka, INPUT, partition as i32, &vec![None; count as usize])
             .await?;
         kafka.ctx.pause_ms(0, 20).await;
     }
@@ -264,5 +274,6 @@ async fn run_transaction(
         _ => {}
     }
     let commits = !kafka.ctx.rng.one_in(4);
-    producer.end(kafka, commits).await.map(|()| true)
+    producer.end(kafka, commits).await?;
+    Ok(true)
 }
