@@ -71,7 +71,7 @@ pub async fn run(
     chaos
         .wait_until_serving(&addresses, STARTUP_TIMEOUT)
         .await
-        .map_err(|it| anyhow!(it))?;
+        .map_err(|reason| anyhow!(reason))?;
 
     let run = JobsTest {
         chaos,
@@ -103,9 +103,9 @@ pub async fn run(
         "results      {}, the slowest in {longest_s:.1} s",
         run.results.get()
     ));
-    problems
-        .iter()
-        .for_each(|problem| timeline.line(&format!("error        {problem}")));
+    for problem in &problems {
+        timeline.line(&format!("error        {problem}"));
+    }
     if !problems.is_empty() {
         return Ok((ExitCode::FAILURE, false));
     }
@@ -159,17 +159,15 @@ impl JobsTest<'_> {
             };
             self.is_stopping.set(true);
             self.chaos.timeline.event("waiting for the last results");
-            processes
-                .iter_mut()
-                .try_for_each(ChildProcess::start)
-                .map(|()| exit)
+            processes.iter_mut().try_for_each(ChildProcess::start)?;
+            Ok(exit)
         };
         let (published, exit) = tokio::try_join!(try_join_all(clients), killer)?;
         for (name, expected) in CLIENTS.iter().zip(published) {
             let records = self.pool.fetch_all(&Pattern::new(&topic(name))?).await?;
             let rows = records
                 .iter()
-                .map(|it| String::from_utf8_lossy(&it.payload).into_owned());
+                .map(|record| String::from_utf8_lossy(&record.payload).into_owned());
             compare(rows.collect(), expected)
                 .with_context(|| format!("the topic {}", topic(name)))?;
         }

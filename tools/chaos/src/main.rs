@@ -16,15 +16,14 @@
 //!
 //! With `--jobs`, the load is SQL: [`jobs`] kills brokers, jobs servers and workers, and [`sales`] is the test data.
 //!
-//! The modules: [`brokers`] runs each broker as a [`process`], [`nemesis`] injects faults, and [`disk`] is a small disk.
-//! Most clients are those of [`aklight_workloads`], which the simulator runs too; [`context`] is their environment.
-//! [`records`] starts the producers and consumers, and [`client_workload`] is a producer that uses AKLight's client
-//! library. [`queue`] adds a sender and workers, and [`streams`] changes streams under load. These two are not used
-//! with `--against`, because the queue and the streams would remain in the user's cluster. [`cluster_poller`] polls the
-//! brokers.
-//! [`recorder`] reports what all of them observe to the oracle ([`aklight_oracle`]), which finds lost, changed and
-//! duplicated records. [`final_check`] waits until the healed cluster has converged and reads it, and [`report`] prints
-//! the events of the run.
+//! The modules: [`brokers`] runs each broker as a [`process`], [`nemesis`] injects faults, and [`disk`] is a small
+//! disk. Most clients are those of [`aklight_workloads`], which the simulator runs too; [`context`] is their
+//! environment. [`records`] starts the producers and consumers, and [`client_workload`] is a producer that uses
+//! AKLight's client library. [`queue`] adds a sender and workers, and [`streams`] changes streams under load. These two
+//! are not used with `--against`, because the queue and the streams would remain in the user's cluster.
+//! [`cluster_poller`] polls the brokers. [`recorder`] reports what all of them observe to the oracle
+//! ([`aklight_oracle`]), which finds lost, changed and duplicated records. [`final_check`] waits until the healed
+//! cluster has converged and reads it, and [`report`] prints the events of the run.
 //!
 //! Everything runs in one thread, because the kernel kills a broker as soon as the thread that started it ends.
 //!
@@ -147,7 +146,7 @@ fn parse_addresses(list: &str) -> Result<BrokerAddresses, String> {
 fn parse_duration_ms(text: &str) -> Result<u64, &'static str> {
     let ms = humantime::parse_duration(text)
         .ok()
-        .and_then(|it| it.as_millis().try_into().ok());
+        .and_then(|duration| duration.as_millis().try_into().ok());
     ms.filter(|ms| (600..=86_400_000).contains(ms))
         .ok_or("write a duration from 600ms to 1d")
 }
@@ -196,7 +195,11 @@ fn run_local_cluster(chaos: &ChaosRun, args: &ChaosArgs) -> anyhow::Result<ExitC
         );
     }
 
-    let jobs_program = args.jobs.then(|| args.program.find()).transpose()?;
+    let jobs_program = if args.jobs {
+        Some(args.program.find()?)
+    } else {
+        None
+    };
     file_mode::set_private_umask();
     fs::create_dir_all(&dir).with_context(|| format!("{} cannot be created", dir.display()))?;
     let dir = dir.canonicalize()?;
@@ -237,7 +240,9 @@ fn run_record_workload(
     let timeline = chaos.timeline.clone();
     let mut nemesis = Nemesis::new(brokers, small_disk, http, clock, timeline, rng);
     let (exit, is_clean) = block_on(chaos.run_with_nemesis(&mut nemesis))?;
-    if let Some(victim) = nemesis.small_disk_broker().filter(|_| keep || !is_clean) {
+    if (keep || !is_clean)
+        && let Some(victim) = nemesis.small_disk_broker()
+    {
         // The files of the small disk are copied for later inspection, because dropping `nemesis` unmounts it.
         let broker_dir = &nemesis.brokers[victim].dir;
         disk::copy_dir(broker_dir, &broker_dir.with_extension("disk"))
@@ -352,11 +357,9 @@ impl ChaosRun {
             if let Err(reason) = broker.process.terminate().await {
                 recorder.record_error(reason);
             }
-            broker
-                .process
-                .panics()
-                .into_iter()
-                .for_each(|line| recorder.record_error(line));
+            for line in broker.process.panics() {
+                recorder.record_error(line);
+            }
         }
 
         self.check_data_dirs(nemesis, &recorder);
@@ -384,9 +387,9 @@ impl ChaosRun {
             Err(error) => recorder.record_error(format!("the data directories cannot be checked: {error:#}")),
         }
 
-        findings
-            .lines()
-            .for_each(|line| recorder.record_error(line));
+        for line in findings.lines() {
+            recorder.record_error(line);
+        }
     }
 
     /// Sends records to an external cluster (`--against`) and checks it. This command causes no faults in that cluster.
@@ -489,14 +492,12 @@ impl ChaosRun {
         workload.background.abort_all();
         self.timeline.event("checking the history");
         let is_clean = report.print(&self.timeline, &recorder, self.seed);
-        (
-            if is_clean {
-                ExitCode::from(exit)
-            } else {
-                ExitCode::FAILURE
-            },
-            is_clean,
-        )
+        let code = if is_clean {
+            ExitCode::from(exit)
+        } else {
+            ExitCode::FAILURE
+        };
+        (code, is_clean)
     }
 }
 

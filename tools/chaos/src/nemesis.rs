@@ -178,9 +178,9 @@ impl Nemesis {
             FaultKind::KillAll => {
                 self.fault_counts.cluster_kills += 1;
                 self.timeline.event("kill -9    all brokers at once");
-                self.brokers
-                    .iter_mut()
-                    .for_each(|broker| broker.process.kill());
+                for broker in &mut self.brokers {
+                    broker.process.kill();
+                }
                 let downtime_ms = self.rng.random_range(DOWNTIME_MS);
                 self.wait_ms(downtime_ms).await
             }

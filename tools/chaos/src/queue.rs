@@ -1,5 +1,5 @@
-//! Starts the sender and the workers of the run's queue. The oracle checks that no message is lost, is redelivered while
-//! it is in flight, or overtakes an earlier message of its group.
+//! Starts the sender and the workers of the run's queue. The oracle checks that no message is lost, is redelivered
+//! while it is in flight, or overtakes an earlier message of its group.
 
 use std::time::Duration;
 

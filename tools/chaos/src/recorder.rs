@@ -74,6 +74,16 @@ pub struct AckGap {
     pub ended_us: u64,
 }
 
+/// What went wrong in a run.
+pub struct RunFindings {
+    /// The errors that were reported with [`HistoryRecorder::record_error`].
+    pub errors: Vec<String>,
+    /// The first violations that the oracles found.
+    pub violations: Vec<Violation>,
+    /// The number of further violations.
+    pub omitted: u64,
+}
+
 /// Records the history of a run for the oracle.
 pub struct HistoryRecorder {
     run_id: String,
@@ -181,7 +191,9 @@ impl HistoryRecorder {
         }
 
         // The first leader of a group is not counted, because it was elected before the first fault.
-        state.elections += u64::from(is_new && before.is_some());
+        if is_new && before.is_some() {
+            state.elections += 1;
+        }
         is_new
     }
 
@@ -208,10 +220,8 @@ impl HistoryRecorder {
         (state.oracle.counts(), state.ack_gap)
     }
 
-    /// Ends the observation. Nothing may be reported afterwards. Returns three values: the errors that were reported
-    /// with [`HistoryRecorder::record_error`], a list of the violations that the oracle found, and the number of
-    /// violations that were omitted from this list.
-    pub fn finish(&self) -> (Vec<String>, Vec<Violation>, u64) {
+    /// Ends the observation. Nothing may be reported afterwards.
+    pub fn finish(&self) -> RunFindings {
         let mut state = self.state();
         let oracle = std::mem::replace(&mut state.oracle, Oracle::new(LIMITS));
         let errors = std::mem::take(&mut state.errors);
@@ -219,7 +229,11 @@ impl HistoryRecorder {
         drop(state);
         let (mut violations, omitted) = oracle.finish();
         violations.extend(in_streams);
-        (errors, violations, omitted + omitted_in_streams)
+        RunFindings {
+            errors,
+            violations,
+            omitted: omitted + omitted_in_streams,
+        }
     }
 
     /// Returns the record in a MESSAGE line, or `None` for any other line.

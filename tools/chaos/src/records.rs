@@ -35,8 +35,8 @@ pub fn start_producers(context: &ChaosContext, records_per_second: f64, tasks: &
         let producer = ProducerSpec {
             number,
             is_idempotent: number >= PLAIN_PRODUCERS,
-            // A producer reads replies only when enough records are in flight, so a low rate needs a low limit. The upper
-            // limit is well below the number that the protocol allows for PRODUCE_ONCE.
+            // A producer reads replies only when enough records are in flight, so a low rate needs a low limit. The
+            // upper limit is well below the number that the protocol allows for PRODUCE_ONCE.
             in_flight_max: (rate as u64 / 2).clamp(3, 512),
             records_per_second: Some(rate),
         };

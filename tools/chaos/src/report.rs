@@ -9,7 +9,7 @@ use aklight_oracle::{QueueCounts, RecordCounts, Rule, StreamOracle};
 use aklight_workloads::Recorder;
 
 use super::nemesis::FaultCounts;
-use super::recorder::{AckGap, HistoryRecorder};
+use super::recorder::{AckGap, HistoryRecorder, RunFindings};
 
 /// The results of a chaos run, apart from what its clients observed.
 pub struct ChaosReport {
@@ -28,7 +28,7 @@ impl ChaosReport {
         let (counts, ack_gap) = recorder.counts();
         let messages = recorder.queue_counts();
         let in_streams = recorder.with_streams(StreamOracle::counts);
-        let (errors, violations, omitted) = recorder.finish();
+        let findings = recorder.finish();
         timeline.line("");
 
         let sent = counts.sent;
@@ -86,38 +86,49 @@ impl ChaosReport {
             ));
         }
 
-        // If there are very many violations, only the first ones are listed, so the counts below may be too low.
-        let at_least = if omitted > 0 { "at least " } else { "" };
-        let count_violations = |rules: &[Rule]| {
-            violations
-                .iter()
-                .filter(|v| rules.contains(&v.rule))
-                .count()
-        };
-        let lost = count_violations(&[Rule::Durability, Rule::AtLeastOnce, Rule::NoMessageLoss]);
-        timeline.line(&format!("lost         {at_least}{lost}"));
-        timeline.line(&format!(
-            "duplicated   {at_least}{}",
-            count_violations(&[Rule::NoDuplicates, Rule::DeadLetterOnce])
-        ));
-        for text in &errors {
-            timeline.line(&format!("ERROR        {text}"));
-        }
-
-        for violation in &violations {
-            timeline.line(&format!("VIOLATION    {violation}"));
-        }
-        if omitted > 0 {
-            timeline.line(&format!("VIOLATION    and {omitted} more"));
-        }
-
-        let total = (errors.len() + violations.len()) as u64 + omitted;
-        match total {
-            0 => timeline.line("no violations found"),
-            _ => timeline.line(&format!("{total} findings with seed {seed}")),
-        }
-        total == 0
+        print_findings(timeline, findings, seed)
     }
+}
+
+/// Returns true if there are no findings.
+fn print_findings(timeline: &Timeline, findings: RunFindings, seed: u64) -> bool {
+    let RunFindings {
+        errors,
+        violations,
+        omitted,
+    } = findings;
+
+    // If there are very many violations, only the first ones are listed, so the counts below may be too low.
+    let at_least = if omitted > 0 { "at least " } else { "" };
+    let count_violations = |rules: &[Rule]| {
+        violations
+            .iter()
+            .filter(|violation| rules.contains(&violation.rule))
+            .count()
+    };
+    let lost = count_violations(&[Rule::Durability, Rule::AtLeastOnce, Rule::NoMessageLoss]);
+    timeline.line(&format!("lost         {at_least}{lost}"));
+    timeline.line(&format!(
+        "duplicated   {at_least}{}",
+        count_violations(&[Rule::NoDuplicates, Rule::DeadLetterOnce])
+    ));
+    for text in &errors {
+        timeline.line(&format!("ERROR        {text}"));
+    }
+
+    for violation in &violations {
+        timeline.line(&format!("VIOLATION    {violation}"));
+    }
+    if omitted > 0 {
+        timeline.line(&format!("VIOLATION    and {omitted} more"));
+    }
+
+    let total = (errors.len() + violations.len()) as u64 + omitted;
+    match total {
+        0 => timeline.line("no violations found"),
+        _ => timeline.line(&format!("{total} findings with seed {seed}")),
+    }
+    total == 0
 }
 
 fn print_queue(

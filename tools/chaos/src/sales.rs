@@ -56,7 +56,8 @@ impl Sales {
 
     /// Returns the payload of each sale's record.
     pub fn payloads(&self) -> Vec<String> {
-        let line = |(id, it): (_, &Sale)| format!("{id},{},{},{}", it.store, it.user, it.cents);
+        let line =
+            |(id, sale): (_, &Sale)| format!("{id},{},{},{}", sale.store, sale.user, sale.cents);
         self.0.iter().enumerate().map(line).collect()
     }
 
@@ -107,8 +108,8 @@ fn sums_by_store(sales: &[Sale]) -> Vec<String> {
     let mut sums = BTreeMap::<_, (u64, u64)>::new();
     for sale in sales {
         let (count, cents) = sums.entry(sale.store).or_default();
-        *count = *count + 1;
-        *cents = *cents + u64::from(sale.cents);
+        *count += 1;
+        *cents += u64::from(sale.cents);
     }
     sums.iter()
         .map(|(store, (count, cents))| format!("{store},{count},{cents}"))
@@ -117,9 +118,10 @@ fn sums_by_store(sales: &[Sale]) -> Vec<String> {
 
 fn top_buyers(sales: &[Sale]) -> Vec<String> {
     let mut counts = vec![vec![0_u32; USERS as usize]; STORES as usize];
-    sales
-        .iter()
-        .for_each(|sale| counts[sale.store as usize][sale.user as usize] += 1);
+    for sale in sales {
+        counts[sale.store as usize][sale.user as usize] += 1;
+    }
+
     let mut rows = Vec::new();
     for (store, counts) in counts.iter().enumerate() {
         let mut users: Vec<_> = counts.iter().enumerate().collect();

@@ -196,8 +196,8 @@ async fn read_broker(context: &ChaosContext, broker: u64) -> anyhow::Result<()> 
     let mut records = Vec::new();
     for partition in views.iter().flat_map(|view| &view.partitions) {
         for pattern in [CLAIMS[0], COMPACTED] {
-            // The first read may begin before the replica has caught up. It could then get a value, and rightly miss its
-            // tombstone.
+            // The first read may begin before the replica has caught up. It could then get a value, and rightly miss
+            // its tombstone.
             read_partition(context, &mut connection, partition, pattern).await?;
             records.extend(read_partition(context, &mut connection, partition, pattern).await?);
         }
