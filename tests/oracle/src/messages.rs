@@ -203,7 +203,9 @@ impl MessageHistory {
                 let is_first = self
                     .get(received.message)
                     .is_some_and(|message| !message.is_finished());
-                self.counts.finished += u64::from(is_first);
+                if is_first {
+                    self.counts.finished += 1;
+                }
                 self.update(received, |delivery| {
                     _ = delivery.acked_us.get_or_insert(at_us)
                 });
@@ -218,20 +220,23 @@ impl MessageHistory {
         };
         let is_new_dead_letter = delivery.received.is_dead_letter && !message.is_dead_letter();
         message.deliveries.push(delivery);
-        self.counts.dead += u64::from(is_new_dead_letter);
+        if is_new_dead_letter {
+            self.counts.dead += 1;
+        }
     }
 
     fn get_mut(&mut self, message: u64) -> Option<&mut SentMessage> {
         self.messages.get_mut(usize::try_from(message).ok()?)
     }
 
-    fn update(&mut self, received: ReceivedMessage, update_fn: impl FnMut(&mut Delivery)) {
-        let deliveries = self
-            .get_mut(received.message)
-            .into_iter()
-            .flat_map(|sent| &mut sent.deliveries);
-        deliveries
-            .filter(|delivery| delivery.received == received)
-            .for_each(update_fn);
+    fn update(&mut self, received: ReceivedMessage, mut update_fn: impl FnMut(&mut Delivery)) {
+        let Some(message) = self.get_mut(received.message) else {
+            return;
+        };
+        for delivery in &mut message.deliveries {
+            if delivery.received == received {
+                update_fn(delivery);
+            }
+        }
     }
 }

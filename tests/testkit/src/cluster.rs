@@ -28,16 +28,16 @@ pub struct Cluster {
     _permit: ClusterPermit,
 }
 
-/// The election timeout of a cluster whose flags name none. With the default, unoptimized brokers on a busy host replace
-/// leaders that are alive.
+/// The election timeout of a cluster whose flags name none. With the default, unoptimized brokers on a busy host
+/// replace leaders that are alive.
 const ELECTION_TIMEOUT: &str = "--election-timeout=750ms";
 
 /// The thread of each [`ClusterPermit`].
 static PERMIT_HOLDERS: Mutex<Vec<ThreadId>> = Mutex::new(Vec::new());
 static PERMIT_RELEASED: Condvar = Condvar::new();
 
-/// Allows a test to run several brokers. An overloaded host would delay their heartbeats, so the number of such tests is
-/// limited, however many threads the test runner has.
+/// Allows a test to run several brokers. An overloaded host would delay their heartbeats, so the number of such tests
+/// is limited, however many threads the test runner has.
 pub struct ClusterPermit(ThreadId);
 
 impl ClusterPermit {
@@ -176,7 +176,9 @@ impl Cluster {
     pub fn start_all(&mut self) {
         let mut stopped = self.ids();
         stopped.retain(|id| self.nodes[id].process.is_none());
-        stopped.iter().for_each(|id| self.spawn(*id));
+        for id in &stopped {
+            self.spawn(*id);
+        }
         for id in stopped {
             self.process(id).wait_for_log(READY_LOG_TEXT);
         }
@@ -213,10 +215,12 @@ impl Cluster {
     /// Kills all brokers with `kill -9`, without waiting for one to exit before the next is killed.
     pub fn kill_all(&mut self) {
         let running = self.running();
-        running
-            .iter()
-            .for_each(|id| self.process(*id).signal(Signal::SIGKILL));
-        running.iter().for_each(|id| self.kill(*id));
+        for id in &running {
+            self.process(*id).signal(Signal::SIGKILL);
+        }
+        for id in running {
+            self.kill(id);
+        }
     }
 
     /// Stops a broker with SIGTERM, and waits until it has exited.
@@ -314,7 +318,10 @@ impl Cluster {
         let has_leader = group["replicas"]
             .as_array()
             .is_some_and(|replicas| !replicas.is_empty());
-        group["leader"].as_u64().filter(|_| has_leader)
+        if !has_leader {
+            return None;
+        }
+        group["leader"].as_u64()
     }
 
     /// Waits until all running brokers name the same running broker as the leader of a Raft group.
@@ -326,9 +333,10 @@ impl Cluster {
             || {
                 let leaders: BTreeSet<_> =
                     running.iter().map(|id| self.leader(*id, group)).collect();
-                let leader = (leaders.len() == 1)
-                    .then(|| leaders.first().copied().flatten())
-                    .flatten();
+                if leaders.len() != 1 {
+                    return None;
+                }
+                let leader = *leaders.first()?;
                 leader.filter(|leader| running.contains(leader))
             },
         )

@@ -183,9 +183,9 @@ impl BrokerState {
     /// Sends each subscriber the records that it has not received yet.
     fn push(&mut self) {
         if !matches!(self.fault, Some(Fault::Paused | Fault::SubscriptionStalled)) {
-            self.sessions
-                .values_mut()
-                .for_each(|session| session.push(&self.partitions));
+            for session in self.sessions.values_mut() {
+                session.push(&self.partitions);
+            }
         }
     }
 
@@ -342,7 +342,7 @@ impl FakeBroker {
         self.lock()
             .partitions
             .iter()
-            .map(|it| it.iter().map(StoredRecord::text).collect())
+            .map(|records| records.iter().map(StoredRecord::text).collect())
             .collect()
     }
 

@@ -134,7 +134,7 @@ impl LineClient {
             let resume: u64 = end
                 .rsplit(':')
                 .next()
-                .and_then(|it| it.parse().ok())
+                .and_then(|offset| offset.parse().ok())
                 .expect(end);
 
             // A response without records is not the end if the broker has skipped records of other topics.

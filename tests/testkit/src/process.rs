@@ -65,7 +65,8 @@ impl LineBuffer {
         let deadline = std::time::Instant::now() + timeout;
         std::iter::from_fn(move || {
             let mut state = self.state.lock();
-            let is_waiting = |it: &mut LineBufferState| it.is_open && it.position == it.lines.len();
+            let is_waiting =
+                |state: &mut LineBufferState| state.is_open && state.position == state.lines.len();
             self.changed
                 .wait_while_until(&mut state, is_waiting, deadline);
             let line = state.lines.get(state.position).cloned()?;
@@ -77,7 +78,7 @@ impl LineBuffer {
     /// Waits until the stream has ended, for at most [`CLOSE_TIMEOUT`].
     fn wait_for_close(&self) {
         self.changed
-            .wait_while_for(&mut self.state.lock(), |it| it.is_open, CLOSE_TIMEOUT);
+            .wait_while_for(&mut self.state.lock(), |state| state.is_open, CLOSE_TIMEOUT);
     }
 }
 

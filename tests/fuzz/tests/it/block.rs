@@ -85,9 +85,9 @@ fn read_all(tsdb: &Tsdb) -> Result<(), TsdbError> {
     tsdb.select(&[], &mut set)?;
     for series in set.into_series() {
         let samples = series.samples(&ALL)?;
-        samples
-            .iter()
-            .for_each(|(_, value)| _ = samples.object(value));
+        for (_, value) in samples.iter() {
+            _ = samples.object(value);
+        }
         series.last(&ALL)?;
     }
 
@@ -100,16 +100,17 @@ fn read_all(tsdb: &Tsdb) -> Result<(), TsdbError> {
     );
     drop(appender);
     tsdb.flush(DAY_MS, &|| false)?;
-    tsdb.compactions(i64::MAX)
-        .into_iter()
-        .try_for_each(|it| it.run(&|| false).map(drop))
+    for compaction in tsdb.compactions(i64::MAX) {
+        compaction.run(&|| false)?;
+    }
+    Ok(())
 }
 
 #[test]
 fn mutated_blocks() {
     let (manifest, valid) = valid_block();
     let frames = find_frames(&valid);
-    assert_eq!(frames.last().map(|it| it.end + 8), Some(valid.len()));
+    assert_eq!(frames.last().map(|frame| frame.end + 8), Some(valid.len()));
     let manifest = AssertUnwindSafe(manifest);
     bolero::check!()
         .with_test_time(crate::duration())

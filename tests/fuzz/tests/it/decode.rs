@@ -113,7 +113,9 @@ fn bodies() {
             }
 
             let mut builder = RecordBatchBuilder::new();
-            records.iter().for_each(|record| builder.push(record));
+            for record in &records {
+                builder.push(record);
+            }
             let body = builder.finish();
             let decoded: Result<Vec<_>, _> = body.records().collect();
             assert_eq!(decoded, Ok(records));

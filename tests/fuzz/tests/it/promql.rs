@@ -142,10 +142,14 @@ fn queries() {
                     &FuzzQuerier(input, budget),
                     &mut Annotations::default(),
                 ) {
-                    let distinct: BTreeSet<_> = results.iter().map(|it| &it.labels).collect();
+                    let distinct: BTreeSet<_> =
+                        results.iter().map(|series| &series.labels).collect();
                     assert_eq!(distinct.len(), results.len(), "{text}");
                     let count = steps.times().count();
-                    assert!(results.iter().all(|it| it.values.len() == count), "{text}");
+                    assert!(
+                        results.iter().all(|series| series.values.len() == count),
+                        "{text}"
+                    );
                 }
             });
         });

@@ -58,12 +58,11 @@ impl StoredRecord {
         attributes: RecordAttributes<'_>,
     ) -> Self {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        let id = attributes
-            .header(ID_HEADER)
-            .filter(|_| attributes.has_null_payload());
-        let record = text(id.unwrap_or(payload))
-            .parse()
-            .map_or(RecordId::foreign(0), RecordId);
+        let id = match attributes.header(ID_HEADER) {
+            Some(header) if attributes.has_null_payload() => header,
+            _ => payload,
+        };
+        let record = text(id).parse().map_or(RecordId::foreign(0), RecordId);
         Self {
             record,
             topic: text(topic),

@@ -180,7 +180,7 @@ impl StreamOracle {
         for consumer in self
             .consumers
             .values_mut()
-            .filter(|it| it.pattern.matches(&key.0))
+            .filter(|consumer| consumer.pattern.matches(&key.0))
         {
             consumer
                 .undelivered
@@ -227,8 +227,10 @@ impl StreamOracle {
         let Some(sent) = self.records.get_mut(&id) else {
             return;
         };
-        self.counts.acked += u64::from(sent.acked.is_none());
-        sent.acked.get_or_insert((position, at_us));
+        if sent.acked.is_none() {
+            self.counts.acked += 1;
+            sent.acked = Some((position, at_us));
+        }
 
         let deleted_us = self
             .deleted_us
@@ -250,7 +252,8 @@ impl StreamOracle {
     /// Checks a record that a client has read. Returns whether it was sent.
     fn check_record(&mut self, stored: &StoredRecord, observer: &str) -> bool {
         let sent = self.records.get(&stored.record);
-        let was_sent = sent.is_some_and(|it| it.key.0 == stored.topic && it.key.1 == stored.key);
+        let was_sent =
+            sent.is_some_and(|sent| sent.key.0 == stored.topic && sent.key.1 == stored.key);
         if was_sent {
             self.check_position(stored.record, stored.position, observer);
         } else {
@@ -297,7 +300,7 @@ impl StreamOracle {
 
         let key = &self.records[&stored.record].key;
         let state = self.consumers.get_mut(&consumer);
-        let Some(undelivered) = state.and_then(|it| it.undelivered.get_mut(key)) else {
+        let Some(undelivered) = state.and_then(|state| state.undelivered.get_mut(key)) else {
             return;
         };
         let count = undelivered.partition_point(|id| *id <= stored.record);
@@ -391,14 +394,13 @@ impl StreamOracle {
             "{kind:?} {topic} {key}, sent at {}",
             seconds(sent.sent_us)
         )];
-        facts.extend(
-            sent.last_error
-                .as_ref()
-                .map(|error| format!("last error: {error}")),
-        );
-        facts.extend(sent.acked.map(|((partition, offset), us)| {
-            format!("acknowledged as {partition}:{offset} at {}", seconds(us))
-        }));
+        if let Some(error) = &sent.last_error {
+            facts.push(format!("last error: {error}"));
+        }
+        if let Some(((partition, offset), us)) = sent.acked {
+            let time = seconds(us);
+            facts.push(format!("acknowledged as {partition}:{offset} at {time}"));
+        }
         facts.extend(sent.positions.iter().map(|(partition, offset)| {
             let stream = self
                 .streams

@@ -72,7 +72,9 @@ pub(super) fn serve(socket: &TcpStream, number: usize, shared: &SharedState) {
         }
 
         // Like a real broker, this one pushes nothing until it has read all SUBSCRIBEs that arrived together.
-        session.is_pushing |= !session.patterns.is_empty() && reader.buffer().is_empty();
+        if !session.patterns.is_empty() && reader.buffer().is_empty() {
+            session.is_pushing = true;
+        }
         state.sessions.insert(number, session);
         state.push();
         line.clear();
@@ -280,7 +282,7 @@ impl BrokerState {
         if let Some(index) = plan
             .rejections
             .iter()
-            .position(|(it, _)| *it == record.sequence)
+            .position(|(sequence, _)| *sequence == record.sequence)
         {
             return Some(error(
                 plan.rejections.remove(index).1,
@@ -313,9 +315,11 @@ impl BrokerState {
         // This simplifies the rule of a real broker, which remembers the highest numbers however far apart they are.
         let highest = self.highest.entry(record.producer.clone()).or_default();
         *highest = record.sequence.max(*highest);
-        let is_too_old = record.sequence < highest.saturating_sub(SEQUENCE_WINDOW);
-        self.below_window += usize::from(is_too_old);
-        is_too_old.then(|| error(ErrorCode::BadSequence, "too old"))
+        if record.sequence < highest.saturating_sub(SEQUENCE_WINDOW) {
+            self.below_window += 1;
+            return Some(error(ErrorCode::BadSequence, "too old"));
+        }
+        None
     }
 
     /// Stores a record unless it is a duplicate, and acknowledges it. Returns whether the connection stays open.
@@ -328,12 +332,16 @@ impl BrokerState {
         let id = (record.producer.clone(), record.sequence);
         let topic = record.topic.clone();
         let existing = self.offsets.get(&id).copied();
-        self.duplicates += usize::from(existing.is_some());
+        if existing.is_some() {
+            self.duplicates += 1;
+        }
         let (partition, offset) = existing.unwrap_or_else(|| {
-            let partition = match self.is_ordered {
-                true if is_lease(&record) => self.lease_partition,
-                true => 0,
-                false => (record.sequence % 2) as u32,
+            let partition = if !self.is_ordered {
+                (record.sequence % 2) as u32
+            } else if is_lease(&record) {
+                self.lease_partition
+            } else {
+                0
             };
             (partition, self.append(record, partition))
         });
@@ -396,7 +404,7 @@ impl BrokerState {
         let mut next = Vec::new();
         let partitions = visible(&self.partitions);
         for (partition, records) in
-            partitions.filter(|(id, _)| only_partition.is_none_or(|it| it == *id))
+            partitions.filter(|(id, _)| only_partition.is_none_or(|only| only == *id))
         {
             let mut offset = from;
             while count < max
@@ -422,7 +430,9 @@ impl BrokerState {
             .filter(|(record, ..)| pattern.matches(&record.topic))
             .map(|(record, partition, offset)| (&record.topic, message(record, partition, offset)))
             .collect();
-        newest.values().for_each(|message| message.encode(out));
+        for message in newest.values() {
+            message.encode(out);
+        }
         Reply::End {
             count: newest.len() as u64,
             next: None,
@@ -506,15 +516,14 @@ fn messages(
     patterns: &[Pattern],
 ) -> Vec<u8> {
     let mut out = Vec::new();
-    records_from(partitions, from.clone())
-        .filter(|(record, ..)| {
-            patterns
-                .iter()
-                .any(|pattern| pattern.matches(&record.topic))
-        })
-        .for_each(|(record, partition, offset)| {
-            message(record, partition, offset).encode(&mut out)
-        });
+    for (record, partition, offset) in records_from(partitions, from.clone()) {
+        if patterns
+            .iter()
+            .any(|pattern| pattern.matches(&record.topic))
+        {
+            message(record, partition, offset).encode(&mut out);
+        }
+    }
     out
 }
 

@@ -29,7 +29,8 @@ impl Invariant for GroupOrder {
             let first = message
                 .source_deliveries()
                 .min_by_key(|delivery| delivery.at_us);
-            if let Some(((number, before), first)) = before.zip(first)
+            if let Some((number, before)) = before
+                && let Some(first) = first
                 && !has_left(messages, before, first)
             {
                 let text = format!(

@@ -14,7 +14,9 @@ impl Invariant for NoMessageLoss {
             return;
         };
         for (number, message) in history.messages.iter() {
-            if let Some(id) = message.id.filter(|_| !message.is_finished()) {
+            if let Some(id) = message.id
+                && !message.is_finished()
+            {
                 let text = format!(
                     "message {number} of queue {} was acknowledged with id {id}, was received {} times, and was never finished",
                     message.queue,
