@@ -10,7 +10,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use crate::injected_bugs::InjectedBug;
-use crate::rng::SimRng;
+use crate::rng::SeededRng;
 use crate::trace::Trace;
 
 /// An object store in memory.
@@ -23,7 +23,7 @@ pub struct SimObjectStorage {
 
 struct ObjectState {
     objects: BTreeMap<String, Bytes>,
-    rng: SimRng,
+    rng: SeededRng,
     /// One of this many requests fails; 0 if none does.
     failing_one_in: u64,
     uploads: u64,
@@ -36,7 +36,7 @@ impl SimObjectStorage {
         let (objects, failing_one_in, uploads, volatile) = Default::default();
         let state = ObjectState {
             objects,
-            rng: SimRng::for_component(seed, "objects"),
+            rng: SeededRng::for_component(seed, "objects"),
             failing_one_in,
             uploads,
             volatile,
@@ -56,10 +56,9 @@ impl SimObjectStorage {
     /// Drops the objects that are not durable.
     pub fn lose_volatile(&self) {
         let state = &mut *self.state.lock();
-        state
-            .volatile
-            .drain(..)
-            .for_each(|key| drop(state.objects.remove(&key)));
+        for key in state.volatile.drain(..) {
+            state.objects.remove(&key);
+        }
     }
 
     pub fn uploads(&self) -> u64 {
@@ -93,9 +92,9 @@ impl ObjectStorage for SimObjectStorage {
         self.trace.log(format_args!("upload of {key}"));
         state.objects.insert(key.to_owned(), bytes.into());
         state.uploads += 1;
-        state
-            .volatile
-            .extend((self.bug == Some(InjectedBug::DeletedBeforeUpload)).then(|| key.to_owned()));
+        if self.bug == Some(InjectedBug::DeletedBeforeUpload) {
+            state.volatile.push(key.to_owned());
+        }
         state.check()
     }
 
@@ -105,7 +104,7 @@ impl ObjectStorage for SimObjectStorage {
         let object = state
             .objects
             .get(key)
-            .filter(|it| range.end <= it.len() as u64)
+            .filter(|object| range.end <= object.len() as u64)
             .ok_or(io::ErrorKind::NotFound)?;
         Ok(object.slice(range.start as usize..range.end as usize))
     }

@@ -10,9 +10,10 @@ use aklight_mqtt::codec::packet::{
     CONNACK, PUBACK, PUBCOMP, PUBLISH, PUBREC, PUBREL, Packet, SUBACK,
 };
 use aklight_oracle::{ProducerSequence, RecordId};
+use aklight_workloads::{Environment, Recorder, parse_number};
 
+use super::ClientContext;
 use super::frames::{FramedConnection, SessionError, ensure, run_sessions};
-use super::{ClientContext, parse_number};
 use crate::listeners::Protocol;
 
 /// The number of the topic `t/2`.
@@ -48,7 +49,10 @@ pub async fn run(mut ctx: ClientContext) {
                 return Ok(true);
             }
             let free = (1..=IN_FLIGHT_MAX).find(|id| !client.sent.contains_key(id));
-            if let Some(id) = free.filter(|_| client.is_subscribed && !ctx.is_draining()) {
+            if let Some(id) = free
+                && client.is_subscribed
+                && !ctx.is_draining()
+            {
                 let sequence = Some(ProducerSequence {
                     producer: 101,
                     sequence: 0,

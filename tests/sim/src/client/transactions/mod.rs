@@ -1,6 +1,6 @@
 //! The clients of a run with transactions. Producers write an input, and the members of a group copy it to an output.
-//! They abort transactions, abandon them, fence each other and send late requests. Readers and the audit use the store too,
-//! as all other protocols do.
+//! They abort transactions, abandon them, fence each other and send late requests. Readers and the audit use the store
+//! too, as all other protocols do.
 
 mod connections;
 mod history;
@@ -15,13 +15,14 @@ use aklight_oracle::{Event, Rule};
 use aklight_protocol::api::{CleanupPolicy, NewStream, StreamSettings};
 use aklight_store::reading::ReadScope;
 use aklight_store::{StoreError, StoreHandle};
+use aklight_workloads::{Environment, Recorder};
 use connections::KafkaConnections;
 use history::WorkloadRecord;
 pub use history::{TransactionHistory, TransactionOutcome};
 use tokio::runtime::Runtime;
 
 use super::auditor::set_status;
-use super::streams::{random_broker, request};
+use super::streams::request;
 use super::{AuditStatus, ClientContext};
 use crate::host::RETENTION_US;
 
@@ -108,7 +109,7 @@ fn report_read<'a>(
 async fn read_during_load(mut ctx: ClientContext) {
     while !ctx.is_draining() {
         ctx.pause_ms(200, 3000).await;
-        let Some(broker) = random_broker(&mut ctx) else {
+        let Some(broker) = ctx.random_broker() else {
             continue;
         };
 
@@ -163,7 +164,7 @@ async fn check_all_complete(store: StoreHandle) -> Result<(), StoreError> {
     let unstable = store
         .local_partitions()
         .into_iter()
-        .find(|it| it.end < it.high_watermark);
+        .find(|partition| partition.end < partition.high_watermark);
     match (store.transactions()?.first(), unstable) {
         (None, None) => Ok(()),
         unfinished => Err(StoreError::Unavailable(format!("{unfinished:?}"))),
@@ -231,9 +232,9 @@ async fn audit_broker(kafka: &mut KafkaConnections, broker: u64) -> Result<(), S
         }
     }
 
-    violations
-        .into_iter()
-        .for_each(|(rule, text)| kafka.ctx.report(rule, &format!("broker {broker}: {text}")));
+    for (rule, text) in violations {
+        kafka.ctx.report(rule, &format!("broker {broker}: {text}"));
+    }
     Ok(())
 }
 
