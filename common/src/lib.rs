@@ -3,7 +3,7 @@
 //! The modules [`ids`], [`topic`] and [`pattern`] define names, and [`record`] defines stored data. This crate does no
 //! I/O, and needs no async runtime.
 //!
-//! The log (crate `aklight-log`) and Raft (crate `aklight-store`) are deliberately not part of this crate.
+//! The log (crate `aklight-log`) and Raft (crate `aklight-raft`) are deliberately not part of this crate.
 
 pub mod budget;
 pub mod byte_scan;

@@ -6,13 +6,12 @@
 
 use std::collections::BTreeMap;
 
+use aklight_cluster::metadata::ClientState;
 use aklight_common::{Offset, PartitionId, PartitionOffsets, Pattern};
+use aklight_partition::StoreError;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
-
-use crate::error::StoreError;
-use crate::metadata::ClientState;
 
 /// The kind of the state that holds the committed offsets of a Kafka group.
 pub const KAFKA_OFFSETS: &str = "kafka-offsets";

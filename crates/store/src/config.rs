@@ -5,9 +5,8 @@ use std::time::Duration;
 
 use aklight_common::BrokerId;
 use aklight_log::{LogOptions, Retention};
-
-use crate::replication::{ElectionTimeout, Peer};
-use crate::series::SeriesConfig;
+use aklight_raft::{ElectionTimeout, Peer};
+use aklight_series::SeriesConfig;
 
 /// The number of partitions of a new cluster, unless another number is configured.
 pub const PARTITIONS_DEFAULT: u32 = 2;

@@ -2,99 +2,104 @@
 //! protocol.
 //!
 //! ```text
-//! writes       handle ─▶ writer ─▶ partition (order, high watermark) ─▶ replication (Raft, the log)
-//! reads        handle ─▶ read (records of the log, live or past), history (PromQL, charts and rows of samples)
-//! samples      series (each replica derives a series store from its log)
-//! queues       handle ─▶ queues (the leader assigns messages, and logs the queue events)
-//! the cluster  metadata (consumers, offsets, brokers), cluster (bootstrap, heartbeats, replica repair),
-//!              control (membership, leader placement)
+//! writes       handle ─▶ writer ─▶ aklight-partition (order, high watermark) ─▶ aklight-raft (Raft, the log)
+//! reads        handle ─▶ aklight-partition (records of the log, live or past)
+//! samples      handle ─▶ ingest (writes), aklight-series (PromQL, charts and rows)
+//! queues       handle ─▶ aklight-partition (the leader assigns messages, and logs the queue events)
+//! the cluster  control (membership, leader placement) ─▶ aklight-cluster (metadata, heartbeats, replica repair)
 //! ```
 //!
 //! The protocol servers of a broker use the store through a [`StoreHandle`]. [`Node`] starts and stops a store, on the
-//! disk, clock and network that it is given.
+//! disk, clock and network that it is given. The lower crates check no permissions, so servers do not depend on them.
+//! This crate re-exports the types that they need.
 //!
 //! Modules import each other in one direction only. In this list, a module may import those to its left:
-//! {replication, streams} → base → partition → {read, metadata} → {queues, quotas, series} → {cluster, retention} → store → writer →
-//! {control, history} → {handle, node}.
+//! quotas → store → writer → {control, ingest} → {handle, node}.
 
 pub mod account_semaphore;
-pub mod backup;
-mod base;
-mod blocking;
 pub mod client_formats;
-mod cluster;
 mod config;
 mod control;
-pub mod data_dir;
-mod error;
-pub mod events;
 mod handle;
-pub mod history;
-pub mod inspect;
-mod metadata;
+mod ingest;
 mod node;
-mod partition;
-mod peer_message;
-mod queues;
 mod quotas;
-mod read;
-mod replication;
-mod retention;
-mod series;
-pub mod stats;
 mod store;
-mod streams;
 mod telemetry;
-mod timestamp;
 mod writer;
 
-pub use aklight_protocol::api::{BrokerState, ClusterView};
-pub use base::ObjectStorage;
-pub use blocking::{BlockingExecutor, block_on, run_blocking, spawn_blocking};
-pub use cluster::{
+pub use aklight_cluster::metadata::transactions::{GroupOffsets, ProducerEpoch};
+pub use aklight_cluster::metadata::{ClientState, FormatError, StateOwner, Will, read_accounts};
+pub use aklight_cluster::{
     BrokerStatus, FaultInjector, GroupStatus, InjectedFault, PeerRpcHandler, SharedPeerRpcHandler,
+    inspect,
 };
+pub use aklight_partition::base::ObjectStorage;
+pub use aklight_partition::blocking::{BlockingExecutor, block_on, run_blocking};
+pub use aklight_partition::partition::lost::replaces_lost_partition;
+pub use aklight_partition::partition::queues::ReceiveRequest;
+pub use aklight_partition::partition::retained::RETAIN_HEADER;
+pub use aklight_partition::partition::sequences::GAPLESS_SUFFIX;
+pub use aklight_partition::partition::{AppendOutcome, AppendResult};
+pub use aklight_partition::queues::{DeliveredMessage, DeliveredMessages};
+pub use aklight_partition::streams::{PARTITIONS_MAX, SEGMENT_BYTES_MIN};
+pub use aklight_partition::{LogGap, StoreError, events, stats};
+pub use aklight_protocol::api::{BrokerState, ClusterView};
+pub use aklight_raft::ElectionTimeout;
+pub use aklight_raft::blocking::spawn_blocking;
+pub use aklight_series::SeriesConfig;
+pub use aklight_series::decode::TIME_WINDOW_MS;
 pub use config::{PlacementConfig, StoreConfig, TieringConfig};
 pub use control::{AlertingCheck, ClusterChange, CoordinatorEpoch, ReadinessFailure};
-pub use error::{LogGap, StoreError};
 pub use handle::{
     ClientStateHandle, ClientStateWatch, CreateTimeRange, OffsetRange, OutgoingMessage,
     PartitionView, QueueHandle, RegisteredConsumer, StartPosition, StateOwnerGuard, StoreHandle,
     TRANSACTION_TIMEOUT_MS_MAX, TimeRangeReader, TopicLayout, TransactionError, TransactionHandle,
 };
-pub use metadata::transactions::{GroupOffsets, ProducerEpoch};
-pub use metadata::{ClientState, FormatError, StateOwner, Will, read_accounts};
 pub use node::{AdvertisedAddresses, Node, NodeEnvironment, NodeError, OpenLogFn};
-pub use partition::lost::replaces_lost_partition;
-pub use partition::queues::ReceiveRequest;
-pub use partition::retained::RETAIN_HEADER;
-pub use partition::sequences::GAPLESS_SUFFIX;
-pub use partition::{AppendOutcome, AppendResult};
-pub use queues::{DeliveredMessage, DeliveredMessages};
-pub use replication::ElectionTimeout;
-pub use series::SeriesConfig;
-pub use series::decode::TIME_WINDOW_MS;
 pub use store::{PERMIT_BYTES, ShutdownReason, Store, permits};
-pub use streams::{PARTITIONS_MAX, SEGMENT_BYTES_MIN};
 pub use telemetry::Telemetry;
 pub use writer::{APPEND_TIMEOUT, AppendHandle, BatchWriter};
+
+/// The backup of a running cluster, and its restoration.
+pub mod backup {
+    pub use aklight_cluster::backup::{
+        BackupRequest, ClusterRestore, CopyReport, FIRST_PART, copy_cluster,
+    };
+}
+
+/// The names and the formats of the files in a broker's data directory.
+pub mod data_dir {
+    pub use aklight_cluster::data_dir::{
+        BACKUP_LOCK_FILE, BrokerIdentity, DataDirError, IDENTITY_FILE, METADATA_DIR, STREAMS_FILE,
+        check_format, has_peers, is_data_entry, is_expected_entry, set_restored,
+    };
+}
+
+/// The types for reading and writing samples.
+pub mod history {
+    pub use aklight_series::history::{
+        Chart, ChartLine, ChartRequest, HistoryReader, RowReader, RowSink, container_metrics,
+    };
+
+    pub use crate::ingest::{Point, RejectedPoints, SampleBatch};
+}
 
 /// The types for reading records.
 pub mod reading {
     pub use aklight_log::Batch;
-
-    pub use crate::read::barrier::{READ_TIMEOUT, ReadScope};
-    pub use crate::read::latest::{LatestRecord, LatestRecords};
-    pub use crate::read::pattern_watch::PatternWatch;
-    pub use crate::read::scan::{IsolationLevel, ScanChunk, TopicFilter, TopicScan};
-    pub use crate::read::subscription::{
+    pub use aklight_partition::read::barrier::{READ_TIMEOUT, ReadScope};
+    pub use aklight_partition::read::latest::{LatestRecord, LatestRecords};
+    pub use aklight_partition::read::pattern_watch::PatternWatch;
+    pub use aklight_partition::read::scan::{IsolationLevel, ScanChunk, TopicFilter, TopicScan};
+    pub use aklight_partition::read::subscription::{
         MATCH_NODES_MAX, PendingRecords, PushResult, SUBSCRIPTIONS_MAX, SubscriptionSet,
     };
 }
 
 /// The messages between brokers, and their transport.
 pub mod transport {
-    pub use crate::replication::{
+    pub use aklight_raft::{
         Envelope, GroupId, MESSAGE_BYTES_MAX, NoPeers, Peer, PeerError, PeerHandler, PeerTransport,
         ResponseStream, RpcKind, RpcLane, WIRE_VERSION, committed_index,
     };

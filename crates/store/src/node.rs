@@ -19,9 +19,37 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use aklight_auth::Authenticator;
+use aklight_cluster::data_dir::{BrokerIdentity, DataDir, DataDirError};
+use aklight_cluster::metadata::{
+    BrokerInfo, ConsumerExpiry, MetadataCommand, MetadataError, MetadataStateMachine, MetadataStore,
+};
+use aklight_cluster::retention::{RetentionTask, TieringTask};
+use aklight_cluster::{
+    FailureDetector, FaultyTransport, JoinError, PeerRpcHandler, QuiescenceMonitor, ReplicaRepair,
+};
 use aklight_common::clock::SharedClock;
 use aklight_common::{BrokerId, PartitionId, RaftIndex, boxed};
 use aklight_log::{Disk, Log, LogOptions, OpenError, OpenReport, RepairError};
+use aklight_partition::base::{BaseDir, BaseFile, ObjectStorage, RemoteDir, RemoteStorage};
+use aklight_partition::blocking::BlockingExecutor;
+use aklight_partition::events::EventLog;
+use aklight_partition::partition::remote_cache::RemoteCache;
+use aklight_partition::partition::scrub::Scrubber;
+use aklight_partition::partition::series::SharedSeriesState;
+use aklight_partition::partition::{
+    PartitionContext, PartitionStateMachine, Partitions, ProxyContext, base_manifest, compression,
+};
+use aklight_partition::read::pattern_watch::WatchRegistry;
+use aklight_partition::stats::Stats;
+use aklight_partition::streams::{Assignment, SERIES_STREAM_ID, StreamDefaults, StreamTable};
+use aklight_partition::timestamp::TimestampGenerator;
+use aklight_raft::blocking::spawn_blocking_io;
+use aklight_raft::{
+    BootstrapMode, GroupConfig, GroupError, GroupId, PeerTransport, Peers, RaftGroup,
+    ReplicatedStateMachine, committed_hint, state_of_checkpoint,
+};
+use aklight_series::SeriesTasks;
+use aklight_series::limits::SeriesLimiter;
 use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
 use logs::OpenedLogs;
@@ -32,38 +60,10 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::account_semaphore::AccountSemaphore;
-use crate::base::{BaseDir, BaseFile, ObjectStorage, RemoteDir, RemoteStorage};
-use crate::blocking::BlockingExecutor;
-use crate::cluster::{
-    self, FailureDetector, FaultyTransport, JoinError, PeerRpcHandler, QuiescenceMonitor,
-    ReplicaRepair,
-};
 use crate::config::{PARTITIONS_DEFAULT, StoreConfig};
 use crate::control;
-use crate::data_dir::{BrokerIdentity, DataDir, DataDirError};
-use crate::events::EventLog;
-use crate::metadata::{
-    BrokerInfo, ConsumerExpiry, MetadataCommand, MetadataError, MetadataStateMachine, MetadataStore,
-};
-use crate::partition::remote_cache::RemoteCache;
-use crate::partition::scrub::Scrubber;
-use crate::partition::series::SharedSeriesState;
-use crate::partition::{
-    PartitionContext, PartitionStateMachine, Partitions, ProxyContext, base_manifest, compression,
-};
-use crate::read::pattern_watch::WatchRegistry;
-use crate::replication::{
-    BootstrapMode, GroupConfig, GroupError, GroupId, PeerTransport, Peers, RaftGroup,
-    ReplicatedStateMachine, committed_hint, spawn_blocking_io, state_of_checkpoint,
-};
-use crate::retention::{RetentionTask, TieringTask};
-use crate::series::SeriesTasks;
-use crate::series::limits::SeriesLimiter;
-use crate::stats::Stats;
 use crate::store::{PERMIT_BYTES, Store};
-use crate::streams::{Assignment, SERIES_STREAM_ID, StreamDefaults, StreamTable};
 use crate::telemetry::Telemetry;
-use crate::timestamp::TimestampGenerator;
 
 /// How long a shutdown waits for the partition actors, and then for a segment that is being compressed. The waits are
 /// short, because Docker kills a container that does not stop in time (`stop_grace_period` in the Compose file).
@@ -256,7 +256,12 @@ impl Node {
             transport,
             ..
         } = environment.clone();
-        let data_dir = DataDir::open(disk, &config.data_dir, config.broker, cluster::random_id())?;
+        let data_dir = DataDir::open(
+            disk,
+            &config.data_dir,
+            config.broker,
+            aklight_cluster::random_id(),
+        )?;
         let data_dir = Arc::new(data_dir);
         let transport = FaultyTransport {
             inner: transport,
@@ -444,7 +449,7 @@ impl NodeContext {
         require_peers(config, known_ids)?;
 
         let has_entries = metadata_log.bounds().last.is_some();
-        let bootstrap = cluster::join(
+        let bootstrap = aklight_cluster::join(
             rpc_handler,
             data_dir,
             peers,
@@ -712,7 +717,7 @@ impl NodeContext {
             let incarnation = self.data_dir.identity().incarnation;
             loop {
                 sleep(REMOVAL_CHECK_INTERVAL).await;
-                if cluster::is_removal_confirmed(&self.peers, &incarnation).await {
+                if aklight_cluster::is_removal_confirmed(&self.peers, &incarnation).await {
                     self.data_dir.mark_removed();
                     let broker = self.config.broker;
                     let cluster = self.peers.cluster();
@@ -848,7 +853,8 @@ impl NodeContext {
         };
 
         let members = metadata.group().voters();
-        match cluster::fetch_initial_members(&self.peers, own_info.clone(), &members).await {
+        match aklight_cluster::fetch_initial_members(&self.peers, own_info.clone(), &members).await
+        {
             // If another broker has become the leader, it creates the cluster instead, and this broker
             // receives the metadata from it.
             Some(brokers) => {

@@ -7,14 +7,13 @@ use aklight_auth::{Principal, SharedResource};
 use aklight_common::PartitionId;
 use aklight_common::quota::QuotaUsage;
 use aklight_common::record::Record;
+use aklight_partition::StoreError;
+use aklight_partition::partition::retained::retained_bytes;
+use aklight_partition::partition::topics::TOPICS_MAX;
+use aklight_partition::partition::{PRODUCE_TIMEOUT, Partition};
 use aklight_queue::{CHECKPOINT_BYTES_MAX, DEDUP_BYTES, QUEUES_MAX, Queue};
 use foldhash::HashMap;
 use parking_lot::Mutex;
-
-use crate::error::StoreError;
-use crate::partition::retained::retained_bytes;
-use crate::partition::topics::TOPICS_MAX;
-use crate::partition::{PRODUCE_TIMEOUT, Partition};
 
 /// New topics are counted only in a partition that has this many, so that other writes need no lookup of their topic.
 pub const COUNTED_TOPICS_MIN: usize = TOPICS_MAX / 16;

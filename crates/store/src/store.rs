@@ -8,7 +8,18 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use aklight_auth::Authenticator;
+use aklight_cluster::metadata::{MemberStatus, MetadataStore};
+use aklight_cluster::{BrokerStatus, FailureDetector, FaultInjector, InjectedFault, short_name};
 use aklight_common::BrokerId;
+use aklight_partition::blocking::BlockingExecutor;
+use aklight_partition::events::EventLog;
+use aklight_partition::partition::Partitions;
+use aklight_partition::partition::lag_cache::LagCache;
+use aklight_partition::read::pattern_watch::WatchRegistry;
+use aklight_partition::stats::{Stats, WritePathCounts};
+use aklight_partition::timestamp::TimestampGenerator;
+use aklight_raft::{Peers, RaftGroup};
+use aklight_series::limits::SeriesLimiter;
 use futures_util::FutureExt as _;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
@@ -16,17 +27,6 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::account_semaphore::AccountSemaphore;
-use crate::blocking::BlockingExecutor;
-use crate::cluster::{BrokerStatus, FailureDetector, FaultInjector, InjectedFault, short_name};
-use crate::events::EventLog;
-use crate::metadata::{MemberStatus, MetadataStore};
-use crate::partition::Partitions;
-use crate::partition::lag_cache::LagCache;
-use crate::read::pattern_watch::WatchRegistry;
-use crate::replication::{Peers, RaftGroup};
-use crate::series::limits::SeriesLimiter;
-use crate::stats::{Stats, WritePathCounts};
-use crate::timestamp::TimestampGenerator;
 
 /// A replicated, partitioned log of records, with everything that this broker knows about its consumers and its
 /// cluster.
@@ -47,8 +47,8 @@ pub struct Store {
     pub(crate) watches: Arc<WatchRegistry>,
     pub(crate) series_limiter: Arc<SeriesLimiter>,
     pub(crate) write_quotas: crate::quotas::WriteQuotas,
-    pub(crate) subscription_quota: crate::read::subscription_quota::SubscriptionQuota,
-    pub(crate) recent_metadata: crate::series::RecentMetadata,
+    pub(crate) subscription_quota: aklight_partition::read::subscription_quota::SubscriptionQuota,
+    pub(crate) recent_metadata: aklight_series::RecentMetadata,
     /// Limits how many queries read the series stores at a time.
     pub(crate) queries: AccountSemaphore,
     /// The number of partitions for which this broker has file descriptors.

@@ -4,9 +4,8 @@
 use std::sync::Arc;
 
 use aklight_common::clock::SharedClock;
-
-use crate::events::EventLog;
-use crate::stats::Stats;
+use aklight_partition::events::EventLog;
+use aklight_partition::stats::Stats;
 
 /// The events and counters that show the state of a broker.
 #[derive(Clone)]

@@ -17,19 +17,19 @@ use aklight_common::queue::{QueueName, TOPIC_PREFIX, WORKERS_PREFIX};
 use aklight_common::record::{ProducerSequence, Record, RecordBatch, RecordBatchBuilder};
 use aklight_common::topic::check_topic;
 use aklight_common::{Offset, PartitionId, boxed};
+use aklight_partition::StoreError;
+use aklight_partition::partition::retained::{RETAIN_HEADER, retained_bytes};
+use aklight_partition::partition::series::{is_sample_topic, may_have_samples};
+use aklight_partition::partition::{
+    AppendOutcome, AppendResult, FirstFailure, MOVE_PRODUCER_PREFIX, PRODUCE_TIMEOUT, PendingBatch,
+    ProduceError, newest_retained,
+};
 use aklight_queue::{SendOptions, size};
 use producer_order::ProducerOrder;
 use routing::RecordRouter;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::{Instant, timeout_at};
 
-use crate::error::StoreError;
-use crate::partition::retained::{RETAIN_HEADER, retained_bytes};
-use crate::partition::series::{is_sample_topic, may_have_samples};
-use crate::partition::{
-    AppendOutcome, AppendResult, FirstFailure, MOVE_PRODUCER_PREFIX, PRODUCE_TIMEOUT, PendingBatch,
-    ProduceError, newest_retained,
-};
 use crate::quotas;
 use crate::store::{Store, permits};
 

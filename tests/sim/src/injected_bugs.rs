@@ -20,13 +20,13 @@ const MOVE_PRODUCER_PREFIX: &[u8] = b"$queue.";
 const ASSIGN_PREFIXES: [&[u8]; 2] = [br#"{"assign":{"messages""#, br#"{"assign_new""#];
 
 /// A part of the error with which a leader refuses records whose topic has moved
-/// (`crates/store/src/partition/admission.rs`).
+/// (`crates/partition/src/partition/admission.rs`).
 const TOPIC_MOVED_TEXT: &[u8] = b"a stream was created, changed or deleted";
 
 /// The first byte of a leader's response if it has stored a forwarded batch. The first offset follows.
 const STORED_RESPONSE_TAG: u8 = 2;
 
-/// The name of the query that writes the marker of transactions (`crates/store/src/partition/transactions.rs`).
+/// The name of the query that writes the marker of transactions (`crates/partition/src/partition/transactions.rs`).
 const MARKER_QUERY: &[u8] = b"transaction_marker";
 
 /// Returns the index after the first occurrence of `text`.
@@ -48,7 +48,7 @@ pub fn ack_for_moved_topic(response: &[u8], offset: u64) -> Option<Bytes> {
     Some(ack.into())
 }
 
-/// Copies a partition's checkpoint, and marks all records that it covers as compacted (`crates/store/src/base/mod.rs`).
+/// Copies a partition's checkpoint, and marks all records that it covers as compacted (`crates/partition/src/base/mod.rs`).
 /// Returns `None` if the partition has no base.
 #[must_use]
 pub fn with_skipped_compaction(checkpoint: &[u8]) -> Option<Vec<u8>> {
@@ -105,7 +105,7 @@ pub fn has_assign(bytes: &[u8]) -> bool {
 
 /// Copies a batch that one broker forwards to another, and changes the producer id of the messages that move between
 /// queues. The byte `mark` replaces a digit of the id. The batch begins with its checksum
-/// (`crates/store/src/partition/forward_codec.rs`).
+/// (`crates/partition/src/partition/forward_codec.rs`).
 #[must_use]
 pub fn with_changed_producer(batch: &Bytes, mark: u8) -> Bytes {
     let mut bytes = batch.to_vec();

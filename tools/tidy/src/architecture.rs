@@ -3,18 +3,29 @@
 
 use crate::source::{production_files, read};
 
-/// The modules of the store, from the lowest layer to the highest. A module may use lower layers only. Modules that are
+/// The modules of a crate, from the lowest layer to the highest. A module may use lower layers only. Modules that are
 /// not listed, such as `config` and `error`, may be used by any layer.
-const STORE_LAYERS: [&[&str]; 10] = [
-    &["replication", "streams"],
+type Layers = &'static [&'static [&'static str]];
+
+const PARTITION_LAYERS: Layers = &[
+    &["streams"],
     &["base"],
     &["partition"],
-    &["read", "metadata"],
-    &["queues", "quotas", "series"],
-    &["backup", "cluster", "retention"],
+    &["read"],
+    &["queues"],
+];
+
+const CLUSTER_LAYERS: Layers = &[
+    &["metadata"],
+    &["data_dir"],
+    &["backup", "bootstrap", "inspect", "retention"],
+];
+
+const STORE_LAYERS: Layers = &[
+    &["quotas"],
     &["store"],
     &["writer"],
-    &["control", "history"],
+    &["control", "ingest"],
     &["handle", "node"],
 ];
 
@@ -40,7 +51,6 @@ fn assert_confined(fragment: &str, dir: &str, allowed: &[&str]) {
 
 #[test]
 fn libraries_are_confined_to_their_modules() {
-    assert_confined("openraft::", "", &["crates/store/src/replication/"]);
     assert_confined(
         "use tonic::",
         "",
@@ -89,16 +99,35 @@ fn the_sql_engine_stays_in_its_own_workspace() {
 
 #[test]
 fn modules_of_the_store_use_lower_layers_only() {
+    assert_layered("crates/partition/src/", PARTITION_LAYERS);
+    assert_layered("crates/cluster/src/", CLUSTER_LAYERS);
+    assert_layered("crates/store/src/", STORE_LAYERS);
+}
+
+#[test]
+fn series_stores_do_not_use_their_readers() {
+    assert_confined(
+        "HistoryReader",
+        "crates/series/",
+        &["crates/series/src/history/"],
+    );
+}
+
+/// Asserts that the modules in `dir` use lower layers only.
+#[track_caller]
+fn assert_layered(dir: &str, layers: Layers) {
     let mut violations = Vec::new();
     for file in production_files() {
-        let Some(path) = file.path.strip_prefix("crates/store/src/") else {
+        let Some(path) = file.path.strip_prefix(dir) else {
             continue;
         };
         let module = path.split(['/', '.']).next().unwrap_or_default();
-        let layers = STORE_LAYERS
-            .iter()
-            .skip_while(|layer| !layer.contains(&module));
-        for other in layers.copied().flatten().filter(|other| **other != module) {
+        let forbidden = layers.iter().skip_while(|layer| !layer.contains(&module));
+        for other in forbidden
+            .copied()
+            .flatten()
+            .filter(|other| **other != module)
+        {
             if [":", ";"]
                 .iter()
                 .any(|end| file.has_code(&format!("crate::{other}{end}")))

@@ -92,7 +92,7 @@ pub fn cluster_id(cluster: &Cluster) -> String {
         .to_owned()
 }
 
-/// Encodes a vote as `replication/wire.rs` does.
+/// Encodes a vote as `crates/raft/src/wire.rs` does.
 pub fn vote(term: u64, broker: u64, is_committed: bool) -> Vec<u8> {
     [
         &term.to_le_bytes()[..],

@@ -104,7 +104,7 @@ fn corrupt(disk: &MemoryDisk, rng: &mut SeededRng) {
 }
 
 /// Returns the entries that a broker would receive when it fetches its missing entries from a peer (see
-/// `crates/store/src/cluster/repair.rs`).
+/// `crates/cluster/src/repair.rs`).
 fn fetch_from_peer(
     gaps_report: &RepairReport,
     gap: &Corruption,

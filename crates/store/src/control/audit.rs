@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use aklight_auth::{AUDIT_TOPIC, AuditEntry};
 use aklight_common::record::Record;
+use aklight_partition::StoreError;
 use serde::Serialize;
 use tokio::time::sleep;
 
-use crate::error::StoreError;
 use crate::store::Store;
 use crate::writer::BatchWriter;
 

@@ -10,13 +10,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_auth::BUILT_IN_KEYS;
+use aklight_cluster::disk::read;
 use aklight_log::Disk;
+use aklight_partition::StoreError;
+use aklight_partition::read::barrier::READ_TIMEOUT;
+use aklight_raft::blocking::spawn_blocking_io;
 use tokio::time::sleep;
 
-use crate::data_dir;
-use crate::error::StoreError;
-use crate::read::barrier::READ_TIMEOUT;
-use crate::replication::spawn_blocking_io;
 use crate::store::Store;
 
 /// The interval between checks. A client is refused for about this long after its key was renewed.
@@ -58,7 +58,7 @@ async fn refresh_key(
     let file_error = |error| StoreError::Internal(format!("{}: {error}", file.display()));
     let read_disk = disk.clone();
     let path = file.clone();
-    let stored = match spawn_blocking_io(move || data_dir::read(&*read_disk, &path)).await {
+    let stored = match spawn_blocking_io(move || read(&*read_disk, &path)).await {
         Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
         read => String::from_utf8_lossy(&read.map_err(file_error)?).into_owned(),
     };

@@ -12,15 +12,17 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
+use aklight_cluster::metadata::{
+    ClientState, ClientStateChange, MetadataCommand, StateOwner, Will,
+};
 use aklight_common::BrokerId;
+use aklight_partition::StoreError;
+use aklight_partition::read::barrier::READ_TIMEOUT;
+use aklight_raft::Role;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::error::StoreError;
-use crate::metadata::{ClientState, ClientStateChange, MetadataCommand, StateOwner, Will};
-use crate::read::barrier::READ_TIMEOUT;
-use crate::replication::Role;
 use crate::store::Store;
 use crate::writer::BatchWriter;
 
@@ -73,9 +75,9 @@ pub async fn store_wills(store: &Arc<Store>, wills: &[&Will]) -> Result<(), Stor
     };
 
     let mut writers = Vec::new();
-    for wills in wills.chunk_by(|one, next| one.account == next.account) {
+    for wills in wills.chunk_by(|one, next| one.account() == next.account()) {
         let mut principal = None;
-        if let Some(account) = &wills[0].account {
+        if let Some(account) = wills[0].account() {
             principal = store.authenticator().deferred_principal(account)?;
             if principal.is_none() {
                 store.events.warn(

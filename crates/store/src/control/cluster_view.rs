@@ -8,15 +8,15 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use aklight_cluster::metadata::BrokerInfo;
+use aklight_cluster::{BrokerStatus, GroupStatus, short_name};
 use aklight_common::BrokerId;
+use aklight_partition::streams::{Assignment, REPLICAS_DEFAULT, Stream, StreamTable};
 use aklight_protocol::api::{BrokerState, BrokerView, ClusterView, RaftGroupView, ReplicaView};
+use aklight_raft::GroupId;
 
 use super::available_brokers;
-use crate::cluster::{BrokerStatus, GroupStatus, short_name};
-use crate::metadata::BrokerInfo;
-use crate::replication::GroupId;
 use crate::store::Store;
-use crate::streams::{Assignment, REPLICAS_DEFAULT, Stream, StreamTable};
 
 /// The cluster as this broker sees it.
 pub fn status(store: &Store) -> ClusterView {

@@ -3,15 +3,15 @@
 
 use std::sync::Arc;
 
+use aklight_cluster::metadata::{MetadataCommand, OverdueConsumers};
+use aklight_cluster::request_status;
 use aklight_common::PartitionOffsets;
+use aklight_partition::StoreError;
+use aklight_raft::Role;
 use futures_util::future::join_all;
 use tokio::time::sleep;
 
 use super::quorum::RPC_TIMEOUT;
-use crate::cluster::request_status;
-use crate::error::StoreError;
-use crate::metadata::{MetadataCommand, OverdueConsumers};
-use crate::replication::Role;
 use crate::store::Store;
 
 /// Deletes the positions of a persistent consumer. If the consumer reconnects, it begins at the end of the log,

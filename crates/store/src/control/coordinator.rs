@@ -11,12 +11,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use aklight_cluster::metadata::{ClientState, ClientStateChange, MetadataCommand, StateOwner};
 use aklight_common::{BrokerId, boxed};
+use aklight_partition::StoreError;
+use aklight_raft::Role;
 use tokio::time::Instant;
 
-use crate::error::StoreError;
-use crate::metadata::{ClientState, ClientStateChange, MetadataCommand, StateOwner};
-use crate::replication::Role;
 use crate::store::Store;
 
 /// The key of the claim. Its owner is the process of the coordinator, and its value names the Raft term.

@@ -12,16 +12,14 @@ use std::time::Duration;
 
 use aklight_common::queue::{QueueName, header};
 use aklight_common::record::{ProducerSequence, Record};
+use aklight_partition::partition::queues::QueueOp;
+use aklight_partition::partition::{MOVE_PRODUCER_PREFIX, Partition};
+use aklight_partition::{StoreError, queues};
 use aklight_queue::{IdRange, MessageMove, MessageSlice, QueueEvent, RemovalReason, moved_headers};
+use aklight_raft::Role;
 use tokio::time::sleep;
 
 use super::transactions::wait_for_backup;
-use crate::error::StoreError;
-use crate::partition::MOVE_PRODUCER_PREFIX;
-use crate::partition::Partition;
-use crate::partition::queues::QueueOp;
-use crate::queues;
-use crate::replication::Role;
 use crate::store::Store;
 use crate::writer::BatchWriter;
 

@@ -7,14 +7,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use aklight_cluster::data_dir::DataDir;
 use aklight_common::record::Record;
 use aklight_log::LogHealth;
+use aklight_partition::StoreError;
+use aklight_raft::blocking::spawn_blocking_io;
 use serde_json::json;
 use tokio::time::sleep;
 
-use crate::data_dir::DataDir;
-use crate::error::StoreError;
-use crate::replication::spawn_blocking_io;
 use crate::store::Store;
 use crate::writer::BatchWriter;
 

@@ -4,15 +4,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use aklight_cluster::GroupStatus;
 use aklight_common::BrokerId;
+use aklight_partition::streams::{Assignment, SERIES_STREAM_ID};
+use aklight_raft::GroupId;
 use tokio::time::{sleep, timeout};
 
 use super::reconciler::preferred_leader_of;
 use super::streams::{enable_streams, wait_until_writable};
-use crate::cluster::GroupStatus;
-use crate::replication::GroupId;
 use crate::store::Store;
-use crate::streams::{Assignment, SERIES_STREAM_ID};
 
 /// After this time a broker serves clients regardless, because another broker may have failed. A healthy cluster takes
 /// about a second.

@@ -2,17 +2,17 @@
 //! is written only when every member can read it.
 //!
 //! Each broker reports the highest version that it can read
-//! ([`BrokerStatus::format_version`](crate::cluster::BrokerStatus)). The leader of the metadata raises the cluster's
+//! ([`BrokerStatus::format_version`](aklight_cluster::BrokerStatus)). The leader of the metadata raises the cluster's
 //! version to the lowest of these.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use aklight_cluster::GroupStatus;
+use aklight_cluster::metadata::{FORMAT_VERSION, MetadataCommand};
 use aklight_common::BrokerId;
+use aklight_partition::StoreError;
+use aklight_partition::read::barrier::READ_TIMEOUT;
 
-use crate::cluster::GroupStatus;
-use crate::error::StoreError;
-use crate::metadata::{FORMAT_VERSION, MetadataCommand};
-use crate::read::barrier::READ_TIMEOUT;
 use crate::store::Store;
 
 /// Raises the format version as far as all brokers support it.

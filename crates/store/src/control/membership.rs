@@ -13,21 +13,22 @@
 use std::fmt;
 use std::time::Duration;
 
+use aklight_cluster::metadata::{BrokerInfo, MemberStatus, MetadataCommand};
+use aklight_cluster::{
+    FAULT_DELAY_MS_MAX, GroupStatus, InjectedFault, TransferLeaderRequest, faults_disabled_message,
+    to_json,
+};
 use aklight_common::{BrokerId, PartitionId};
+use aklight_partition::StoreError;
+use aklight_partition::streams::{Assignment, Liveness};
+use aklight_raft::{GroupId, PeerError, RpcKind};
 use tokio::time::{sleep, timeout};
 
 use super::consumer_positions::delete_consumer;
 use super::placement::placement_brokers;
-use super::quorum::{check_quorum_without, format_ids, is_reachable};
-use crate::cluster::{
-    FAULT_DELAY_MS_MAX, GroupStatus, InjectedFault, TransferLeaderRequest, faults_disabled_message,
-    to_json,
-};
-use crate::error::StoreError;
-use crate::metadata::{BrokerInfo, MemberStatus, MetadataCommand};
-use crate::replication::{GroupId, PeerError, RpcKind};
+use super::quorum::{check_quorum_without, is_reachable};
+use super::replica_changes::format_ids;
 use crate::store::Store;
-use crate::streams::{Assignment, Liveness};
 
 /// How long a request waits for its change to be carried out. The time is long enough for several elections. It also
 /// allows for a change that takes several steps, because the reconciler carries out one step per second.

@@ -5,17 +5,18 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use aklight_cluster::metadata::MetadataCommand;
 use aklight_common::BrokerId;
-use tokio::time::{sleep, timeout};
-
-use super::quorum::check_quorum_without;
-use crate::metadata::MetadataCommand;
-use crate::replication::GroupId;
-use crate::streams::{
+use aklight_partition::StoreError;
+use aklight_partition::streams::{
     Liveness, NEW_PARTITIONS_MAX, PlacementBroker, PlacementBrokers, PlacementPlanner, Stream,
     StreamChange, StreamDefinition,
 };
-use crate::{Store, StoreError};
+use aklight_raft::GroupId;
+use tokio::time::{sleep, timeout};
+
+use super::quorum::check_quorum_without;
+use crate::Store;
 
 /// The longest and the shortest time between two plans. A change of the table of streams ends the wait.
 const PLAN_INTERVAL: Duration = Duration::from_secs(1);
@@ -29,7 +30,7 @@ pub(super) fn placement_brokers(store: &Store) -> PlacementBrokers {
         .brokers()
         .into_iter()
         .filter(|(_, info)| !info.incarnation.is_empty());
-    let describe = |(id, info): (BrokerId, crate::metadata::BrokerInfo)| {
+    let describe = |(id, info): (BrokerId, aklight_cluster::metadata::BrokerInfo)| {
         let liveness = match store.failure_detector.dead_for(id) {
             None => Liveness::Alive,
             Some(time) if time < store.rebuild_delay => Liveness::Dead,

@@ -12,14 +12,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use aklight_cluster::{BrokerStatus, GroupStatus, current_status, request_status};
 use aklight_common::BrokerId;
+use aklight_partition::streams::PlacementBrokers;
+use aklight_raft::GroupId;
 use tokio::time::{Instant, sleep};
 
-use super::replica_changes::target_voters;
-use crate::cluster::{BrokerStatus, GroupStatus, current_status, request_status};
-use crate::replication::GroupId;
+use super::replica_changes::{format_ids, target_voters};
 use crate::store::Store;
-use crate::streams::PlacementBrokers;
 
 /// How long to wait for another broker's reply.
 pub(super) const RPC_TIMEOUT: Duration = Duration::from_secs(3);
@@ -169,14 +169,6 @@ fn check_group(
 
 fn is_majority(subset: &BTreeSet<BrokerId>, voters: &BTreeSet<BrokerId>) -> bool {
     subset.len() * 2 > voters.len()
-}
-
-/// Formats broker ids as a comma-separated list.
-pub(super) fn format_ids(ids: impl IntoIterator<Item = impl ToString>) -> String {
-    ids.into_iter()
-        .map(|id| id.to_string())
-        .collect::<Vec<_>>()
-        .join(", ")
 }
 
 #[cfg(test)]

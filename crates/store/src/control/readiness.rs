@@ -4,13 +4,14 @@ use std::sync::Arc;
 
 use aklight_common::limits::LINE_BYTES_MAX;
 use aklight_common::{BrokerId, Pattern};
+use aklight_partition::StoreError;
+use aklight_partition::blocking::block_on;
+use aklight_partition::read::latest::find_latest;
+use aklight_partition::read::remote::read_at_positions;
+use aklight_raft::GroupId;
+use aklight_raft::blocking::spawn_blocking_io;
 use serde::Deserialize;
 
-use crate::blocking::block_on;
-use crate::error::StoreError;
-use crate::read::latest::find_latest;
-use crate::read::remote::read_at_positions;
-use crate::replication::{GroupId, spawn_blocking_io};
 use crate::store::Store;
 
 /// The age, in microseconds, above which a consumer's status record shows that it makes no progress. A consumer that

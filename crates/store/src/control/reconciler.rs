@@ -14,21 +14,21 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use aklight_cluster::data_dir::DataDir;
+use aklight_cluster::is_removal_confirmed;
+use aklight_cluster::metadata::{BrokerInfo, MemberStatus, MetadataCommand};
 use aklight_common::{BrokerId, RaftIndex};
+use aklight_partition::streams::{Assignment, PlacementBrokers, StreamChange, StreamTable};
+use aklight_raft::{GroupId, Peer, RaftGroup, RaftGroupState, Role};
 use futures_util::{StreamExt, stream};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::coordinator::record_coordinator;
 use super::format_version::raise_format_version;
 use super::placement::placement_brokers;
-use super::quorum::format_ids;
+use super::replica_changes::format_ids;
 use super::replica_changes::{DesiredMembers, ReconcileStep};
-use crate::cluster::is_removal_confirmed;
-use crate::data_dir::DataDir;
-use crate::metadata::{BrokerInfo, MemberStatus, MetadataCommand};
-use crate::replication::{GroupId, Peer, RaftGroup, RaftGroupState, Role};
 use crate::store::{ShutdownReason, Store};
-use crate::streams::{Assignment, PlacementBrokers, StreamChange, StreamTable};
 
 /// The number of groups whose members a broker changes at a time.
 const CONCURRENT_CHANGES_MAX: usize = 16;

@@ -1,8 +1,9 @@
 //! Encrypts the secrets of stored settings again after the cluster's secret has been replaced, while the brokers still
 //! have the old one too.
 
-use crate::error::StoreError;
-use crate::metadata::{MetadataCommand, SettingChange, StoredSetting};
+use aklight_cluster::metadata::{MetadataCommand, SettingChange, StoredSetting};
+use aklight_partition::StoreError;
+
 use crate::store::Store;
 
 /// Stores each setting again whose secrets are not encrypted with the current secret. Only the leader of the metadata

@@ -6,10 +6,8 @@
 use std::collections::BTreeSet;
 
 use aklight_common::{BrokerId, RaftIndex};
-
-use super::quorum::format_ids;
-use crate::replication::RaftGroupState;
-use crate::streams::{Liveness, PlacementBrokers, rack_peers};
+use aklight_partition::streams::{Liveness, PlacementBrokers, rack_peers};
+use aklight_raft::RaftGroupState;
 
 /// The maximum number of voters in a Raft group. Five voters tolerate the loss of two, and each further one makes every
 /// write slower. Further replicas are learners.
@@ -163,11 +161,20 @@ pub(super) fn target_voters(
     chosen.into_iter().map(BrokerId).collect()
 }
 
+/// Formats broker ids as a comma-separated list.
+pub(super) fn format_ids(ids: impl IntoIterator<Item = impl ToString>) -> String {
+    ids.into_iter()
+        .map(|id| id.to_string())
+        .collect::<Vec<_>>()
+        .join(", ")
+}
+
 #[cfg(test)]
 pub(super) mod tests {
+    use aklight_partition::streams::PlacementBroker;
+    use aklight_raft::{GroupMembers, Role};
+
     use super::*;
-    use crate::replication::{GroupMembers, Role};
-    use crate::streams::PlacementBroker;
 
     fn ids(ids: &[u64]) -> BTreeSet<BrokerId> {
         ids.iter().copied().map(BrokerId).collect()

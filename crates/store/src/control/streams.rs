@@ -5,23 +5,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_auth::AUDIT_TOPIC;
+use aklight_cluster::metadata::MetadataCommand;
+use aklight_cluster::{request_status, request_streams_version};
 use aklight_common::{BrokerId, Offset, Pattern, boxed};
+use aklight_partition::StoreError;
+use aklight_partition::partition::Partition;
+use aklight_partition::read::barrier::{self, READ_TIMEOUT, ReadScope};
+use aklight_partition::streams::{
+    AUDIT_STREAM, SERIES_STREAM_ID, SERIES_TOPICS, STATE_STREAM, STATE_TOPICS, Stream,
+    StreamChange, StreamTable,
+};
 use aklight_protocol::api::StreamSettings;
+use aklight_raft::{GroupId, Role};
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::quorum::RPC_TIMEOUT;
-use crate::cluster::{request_status, request_streams_version};
-use crate::error::StoreError;
-use crate::metadata::MetadataCommand;
-use crate::partition::Partition;
-use crate::read::barrier::{self, READ_TIMEOUT, ReadScope};
-use crate::replication::{GroupId, Role};
 use crate::store::Store;
-use crate::streams::{
-    AUDIT_STREAM, SERIES_STREAM_ID, SERIES_TOPICS, STATE_STREAM, STATE_TOPICS, Stream,
-    StreamChange, StreamTable,
-};
 
 /// The backoff of the steps that wait for a leader or for other brokers.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);

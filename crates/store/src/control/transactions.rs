@@ -12,17 +12,17 @@ use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Duration;
 
+use aklight_cluster::data_dir::BACKUP_LOCK_FILE;
+use aklight_cluster::metadata::transactions::{
+    TransactionChange, TransactionMetadata, TransactionState, TransactionalProducer, split_key,
+};
+use aklight_cluster::metadata::{ClientStateChange, MetadataCommand};
 use aklight_common::{PartitionId, boxed};
+use aklight_partition::StoreError;
+use aklight_partition::partition::transactions::TransactionMarker;
 use futures_util::future::{join, join_all};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::data_dir::BACKUP_LOCK_FILE;
-use crate::error::StoreError;
-use crate::metadata::transactions::{
-    TransactionChange, TransactionMetadata, TransactionState, TransactionalProducer, split_key,
-};
-use crate::metadata::{ClientStateChange, MetadataCommand};
-use crate::partition::transactions::TransactionMarker;
 use crate::store::Store;
 
 /// The interval between checks of the unfinished transactions.

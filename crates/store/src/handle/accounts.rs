@@ -11,12 +11,12 @@ use aklight_auth::{
     Account, AccountEdit, AccountKind, AuthError, AuthRequest, Credential, DirectoryChange,
     NewSession, PermissionGrant, Principal, RedeemedLoginLink, Session,
 };
+use aklight_cluster::metadata::MetadataCommand;
 use aklight_common::boxed;
+use aklight_partition::StoreError;
+use aklight_partition::read::barrier::{READ_TIMEOUT, SHORT_READ_TIMEOUT};
 
 use super::StoreHandle;
-use crate::error::StoreError;
-use crate::metadata::MetadataCommand;
-use crate::read::barrier::{READ_TIMEOUT, SHORT_READ_TIMEOUT};
 use crate::store::Store;
 
 impl Store {

@@ -3,19 +3,19 @@
 use std::sync::Arc;
 
 use aklight_auth::Permission;
+use aklight_cluster::backup::BackupRequest;
 use aklight_common::{BrokerId, PartitionId, Pattern, boxed};
+use aklight_partition::StoreError;
+use aklight_partition::partition::{PRODUCE_TIMEOUT, PartitionProxy};
+use aklight_partition::read::backup::BackupQuery;
+use aklight_partition::read::barrier::{READ_TIMEOUT, ReadScope};
+use aklight_partition::read::queries::ReplicaStartQuery;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use serde::Serialize;
 use tokio::time::Instant;
 
 use super::StoreHandle;
-use crate::backup::BackupRequest;
-use crate::error::StoreError;
-use crate::partition::{PRODUCE_TIMEOUT, PartitionProxy};
-use crate::read::backup::BackupQuery;
-use crate::read::barrier::{READ_TIMEOUT, ReadScope};
-use crate::read::queries::ReplicaStartQuery;
 
 /// The topics in a backup. No wildcard matches a first level that begins with `$`.
 const ALL_TOPICS: [&str; 4] = ["#", "$SYS/#", "$queue/#", "$jobs/#"];
@@ -27,7 +27,7 @@ fn encode(response: &impl Serialize) -> Result<Bytes, StoreError> {
 }
 
 impl StoreHandle {
-    /// Returns a part of a backup, for [`crate::backup::copy_cluster`].
+    /// Returns a part of a backup, for [`aklight_cluster::backup::copy_cluster`].
     ///
     /// # Errors
     /// When the principal is not an administrator who may read all topics, or the part cannot be read now.
@@ -49,8 +49,9 @@ impl StoreHandle {
             BackupRequest::Metadata => {
                 self.audit(action);
                 self.store.metadata.barrier(READ_TIMEOUT).await?;
-                let checkpoint =
-                    crate::run_blocking(|| self.store.metadata.group().backup_checkpoint());
+                let checkpoint = aklight_partition::blocking::run_blocking(|| {
+                    self.store.metadata.group().backup_checkpoint()
+                });
                 checkpoint
                     .map(Bytes::from)
                     .map_err(|error| StoreError::Internal(error.to_string()))

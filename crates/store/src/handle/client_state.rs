@@ -7,19 +7,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_auth::{Acl, AuthError, Permission, SharedResource};
+use aklight_cluster::metadata::{
+    ClientState, ClientStateChange, MetadataCommand, STATES_BYTES_MAX, StateOwner, Will,
+    create_will,
+};
 use aklight_common::queue::TOPIC_PREFIX;
 use aklight_common::record::Record;
 use aklight_common::{Pattern, boxed};
+use aklight_partition::StoreError;
+use aklight_partition::read::barrier::READ_TIMEOUT;
 use aklight_queue::SendOptions;
 use tokio::sync::watch;
 
 use super::StoreHandle;
 use crate::control;
-use crate::error::StoreError;
-use crate::metadata::{
-    ClientState, ClientStateChange, MetadataCommand, STATES_BYTES_MAX, StateOwner, Will,
-};
-use crate::read::barrier::READ_TIMEOUT;
 use crate::store::Store;
 use crate::writer::audit::audited_write;
 
@@ -230,7 +231,7 @@ impl StoreHandle {
         if record.topic.starts_with(TOPIC_PREFIX) {
             SendOptions::check(record.attributes).map_err(|error| StoreError::Invalid(error.0))?;
         }
-        Ok(Will::new(record, self.principal.account_name(), delay_ms))
+        Ok(create_will(record, self.principal.account_name(), delay_ms))
     }
 
     /// Stores the record of a will.

@@ -8,25 +8,25 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_auth::{Acl, Permission};
+use aklight_cluster::metadata::ClientState;
 use aklight_common::mqtt_topic::{FilterKind, parse_filter};
 use aklight_common::{Offset, PartitionId, PartitionOffsets, Pattern, boxed};
+use aklight_partition::StoreError;
+use aklight_partition::blocking::run_blocking;
+use aklight_partition::partition::PartitionProxy;
+use aklight_partition::partition::lag_cache::TopicSelection;
+use aklight_partition::read::barrier::ReadScope;
+use aklight_partition::read::lag::LagCounter;
 use aklight_protocol::api::{
     ConsumerKind, ConsumerSelector, ConsumerView, PositionView, SubscriptionView,
 };
 use tokio::time::Instant;
 
 use super::StoreHandle;
-use crate::blocking::run_blocking;
 use crate::client_formats::{
     KAFKA_MEMBERS, KAFKA_OFFSETS, KafkaOffsets, MQTT_SESSION, MQTT_SHARED, MqttSession,
     MqttSharedGroup, has_kafka_members, kafka_positions, parse,
 };
-use crate::error::StoreError;
-use crate::metadata::ClientState;
-use crate::partition::PartitionProxy;
-use crate::partition::lag_cache::TopicSelection;
-use crate::read::barrier::ReadScope;
-use crate::read::lag::LagCounter;
 
 /// How long a request may count. Finished counts are cached, so the next request gets further.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(2);

@@ -6,25 +6,25 @@
 use std::sync::Arc;
 
 use aklight_auth::Acl;
+use aklight_cluster::metadata::ClientState;
 use aklight_common::{Offset, PartitionId, PartitionOffsets, Pattern, boxed};
+use aklight_partition::StoreError;
+use aklight_partition::blocking::block_on;
+use aklight_partition::partition::PartitionProxy;
+use aklight_partition::partition::query::query_all;
+use aklight_partition::read::barrier::ReadScope;
+use aklight_partition::read::queries::{OffsetForTimeQuery, TopicEntry, TopicsQuery};
+use aklight_partition::streams::StreamTable;
 use aklight_protocol::api::{ConsumerKind, ConsumerSelector, ConsumerView};
 
 use super::client_state::can_view;
 use super::consumer_lag::StoredConsumer;
 use super::{OffsetRange, StartPosition, StoreHandle};
-use crate::blocking::block_on;
 use crate::client_formats::{
     KAFKA_MEMBERS, KAFKA_OFFSETS, KafkaOffsets, MqttSession, MqttSharedGroup, kafka_positions,
     parse, with_value,
 };
 use crate::control::{self, ClusterChange};
-use crate::error::StoreError;
-use crate::metadata::ClientState;
-use crate::partition::PartitionProxy;
-use crate::partition::query::query_all;
-use crate::read::barrier::ReadScope;
-use crate::read::queries::{OffsetForTimeQuery, TopicEntry, TopicsQuery};
-use crate::streams::StreamTable;
 
 impl StoredConsumer {
     fn selector(&self) -> ConsumerSelector {

@@ -4,14 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_auth::AuthError;
+use aklight_cluster::metadata::{CONSUMER_PATTERNS_MAX, ConnectedConsumer, ConsumerPatterns};
 use aklight_common::{Offset, PartitionId, PartitionOffsets, boxed};
+use aklight_partition::StoreError;
+use aklight_partition::read::barrier::{self, ReadScope};
+use aklight_partition::read::subscription::SubscriptionSet;
 use tokio::time::{Instant, timeout};
 
 use super::StoreHandle;
-use crate::error::StoreError;
-use crate::metadata::{CONSUMER_PATTERNS_MAX, ConnectedConsumer, ConsumerPatterns};
-use crate::read::barrier::{self, ReadScope};
-use crate::read::subscription::SubscriptionSet;
 use crate::store::Store;
 use crate::writer::APPEND_TIMEOUT;
 

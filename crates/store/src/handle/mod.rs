@@ -44,6 +44,11 @@ use std::sync::Arc;
 use aklight_auth::{Acl, Permission, Principal};
 use aklight_common::record::Record;
 use aklight_common::{BrokerId, Offset, PartitionId, Pattern, boxed};
+use aklight_partition::StoreError;
+use aklight_partition::partition::{AppendOutcome, PartitionProxy, PartitionState};
+use aklight_partition::read::scan::IsolationLevel;
+use aklight_partition::read::{barrier, latest};
+use aklight_partition::streams::Stream;
 use aklight_protocol::api::ClusterView;
 pub use client_state::{ClientStateHandle, ClientStateWatch, StateOwnerGuard};
 pub use consumers::RegisteredConsumer;
@@ -56,12 +61,7 @@ pub use topics::{StartPosition, TopicLayout};
 pub use transactions::{TRANSACTION_TIMEOUT_MS_MAX, TransactionError, TransactionHandle};
 
 use crate::control::{self, ClusterChange};
-use crate::error::StoreError;
-use crate::partition::{AppendOutcome, PartitionProxy, PartitionState};
-use crate::read::scan::IsolationLevel;
-use crate::read::{barrier, latest};
 use crate::store::Store;
-use crate::streams::Stream;
 use crate::writer::{self, BatchWriter};
 
 /// The handle through which one client's requests reach a store.

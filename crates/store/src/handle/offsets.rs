@@ -7,15 +7,15 @@ use std::collections::BTreeMap;
 
 use aklight_common::record::{RawRecord, Record};
 use aklight_common::{Offset, PartitionId, PartitionOffsets, Pattern, boxed};
+use aklight_partition::StoreError;
+use aklight_partition::partition::query::query_all;
+use aklight_partition::read::queries::{RetainedPosition, RetainedQuery, TopicsQuery};
+use aklight_partition::read::reader;
+use aklight_partition::read::remote::read_at_positions;
+use aklight_partition::read::scan::{IsolationLevel, TopicFilter, TopicScan};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 
 use super::StoreHandle;
-use crate::error::StoreError;
-use crate::partition::query::query_all;
-use crate::read::queries::{RetainedPosition, RetainedQuery, TopicsQuery};
-use crate::read::reader;
-use crate::read::remote::read_at_positions;
-use crate::read::scan::{IsolationLevel, TopicFilter, TopicScan};
 
 /// The range of offsets in which a partition holds the records of some topics. All fields are 0 if it has never had
 /// such a record.

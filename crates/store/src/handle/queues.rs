@@ -19,15 +19,15 @@ use aklight_common::queue::{
 };
 use aklight_common::record::{Record, RecordAttributes};
 use aklight_common::{Offset, Pattern, boxed};
+use aklight_partition::StoreError;
+use aklight_partition::partition::queues::{QueueWriteResult, ReceiveRequest};
+use aklight_partition::partition::{AppendOutcome, Partition};
+use aklight_partition::queues::{self, DeliveredMessages, QueueRequest};
+use aklight_partition::read::barrier::{self, READ_TIMEOUT, SHORT_READ_TIMEOUT};
 use aklight_queue::{IdRange, QueueEvent, SendOptions};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::StoreHandle;
-use crate::error::StoreError;
-use crate::partition::queues::{QueueWriteResult, ReceiveRequest};
-use crate::partition::{AppendOutcome, Partition};
-use crate::queues::{self, DeliveredMessages, QueueRequest};
-use crate::read::barrier::{self, READ_TIMEOUT, SHORT_READ_TIMEOUT};
 
 /// The maximum number of attempts to change a queue's settings while other clients change them too.
 const UPDATE_ATTEMPTS_MAX: usize = 16;

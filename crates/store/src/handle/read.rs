@@ -11,23 +11,23 @@ use std::time::Duration;
 use aklight_auth::Acl;
 use aklight_common::record::Record;
 use aklight_common::{Offset, PartitionId, PartitionOffsets, Pattern, boxed};
+use aklight_partition::StoreError;
+use aklight_partition::blocking::block_on;
+use aklight_partition::partition::query::query_all;
+use aklight_partition::partition::{Partition, PartitionProxy};
+use aklight_partition::read::barrier::ReadScope;
+use aklight_partition::read::latest::{self, LatestRecord, LatestRecords};
+use aklight_partition::read::pattern_watch::PatternWatch;
+use aklight_partition::read::queries::{
+    BarrierQuery, BatchesQuery, EncodedBatch, LossQuery, TimeRangeQuery, TopicEntry, TopicsQuery,
+};
+use aklight_partition::read::scan::{TopicFilter, TopicScan};
+use aklight_partition::read::subscription::{DeliverFn, PushResult, SubscriptionSet};
+use aklight_partition::read::time_range::{self, TopicSet};
+use aklight_partition::read::{RecordSink, barrier, reader, remote};
 use tokio::sync::watch;
 
 use super::StoreHandle;
-use crate::blocking::block_on;
-use crate::error::StoreError;
-use crate::partition::query::query_all;
-use crate::partition::{Partition, PartitionProxy};
-use crate::read::barrier::ReadScope;
-use crate::read::latest::{self, LatestRecord, LatestRecords};
-use crate::read::pattern_watch::PatternWatch;
-use crate::read::queries::{
-    BarrierQuery, BatchesQuery, EncodedBatch, LossQuery, TimeRangeQuery, TopicEntry, TopicsQuery,
-};
-use crate::read::scan::{TopicFilter, TopicScan};
-use crate::read::subscription::{DeliverFn, PushResult, SubscriptionSet};
-use crate::read::time_range::{self, TopicSet};
-use crate::read::{RecordSink, barrier, reader, remote};
 
 impl StoreHandle {
     /// Checks that the principal may read at least one topic that one of the patterns could match. Returns the
@@ -217,7 +217,7 @@ impl StoreHandle {
         deliver: DeliverFn<'_>,
     ) -> Result<PushResult, StoreError> {
         subscriptions.set_acl(self.principal.acl()?);
-        crate::read::pattern_watch::push(watches, subscriptions, deliver)
+        aklight_partition::read::pattern_watch::push(watches, subscriptions, deliver)
     }
 
     /// Returns the number of records that the subscriptions of a connection have not reached yet.

@@ -8,17 +8,18 @@ use aklight_common::budget::Budget;
 use aklight_common::metrics::VALUE;
 use aklight_common::record::Record;
 use aklight_common::{Pattern, boxed, series};
+use aklight_partition::StoreError;
+use aklight_partition::blocking::{block_on, run_cancellable};
+use aklight_partition::partition::query::query_all;
+use aklight_partition::read::barrier::ReadScope;
+use aklight_series::history::HistoryReader;
+use aklight_series::queries::{self, SampleAtQuery};
+use aklight_series::{self as stores, kind, put_field_key, sample_patterns};
 use tokio::time::timeout;
 
 use super::StoreHandle;
-use crate::blocking::{block_on, run_cancellable};
-use crate::error::StoreError;
-use crate::history::remote_series::RemoteSeries;
-use crate::history::{HistoryReader, RejectedPoints, SampleBatch};
-use crate::partition::query::query_all;
-use crate::read::barrier::ReadScope;
-use crate::series::queries::{self, SampleAtQuery};
-use crate::series::{self as stores, kind, put_field_key, sample_patterns};
+use crate::ingest::remote_series::RemoteSeries;
+use crate::ingest::{RejectedPoints, SampleBatch};
 use crate::store::Store;
 use crate::writer::BatchWriter;
 
@@ -109,13 +110,20 @@ impl StoreHandle {
             .acquire(&format!("{protocol} {}", self.principal.name()))
             .await;
         let acl = self.principal.acl().map_err(StoreError::from)?;
-        let store = self.store.clone();
+        let partitions = self.store.partitions.clone();
+        let timestamps = self.store.timestamps.clone();
         let budget = self.request_budget();
         let _cancel = budget.cancel_on_drop();
         run_cancellable(move |cancelled| {
             // The permit is held until the query has ended, even if the client no longer waits for the response.
             let _permit = permit;
-            let output = query(&HistoryReader::new(store, &acl, budget.clone(), cancelled))?;
+            let output = query(&HistoryReader::new(
+                partitions,
+                timestamps,
+                &acl,
+                budget.clone(),
+                cancelled,
+            ))?;
             budget.check().map_err(StoreError::from)?;
             Ok(output)
         })

@@ -13,15 +13,15 @@
 use std::collections::BTreeMap;
 
 use aklight_auth::{AuthError, Permission};
+use aklight_cluster::metadata::{MetadataCommand, SettingChange, StoredSetting, setting_key};
 use aklight_common::{Pattern, boxed};
+use aklight_partition::StoreError;
+use aklight_partition::read::barrier::{READ_TIMEOUT, SHORT_READ_TIMEOUT};
 use aklight_protocol::api::{RetentionSetting, SettingKind, SettingView, StorageView};
 use aklight_tsdb::DAY_MS;
 use serde_json::{Map, Value};
 
 use super::StoreHandle;
-use crate::error::StoreError;
-use crate::metadata::{MetadataCommand, SettingChange, StoredSetting, setting_key};
-use crate::read::barrier::{READ_TIMEOUT, SHORT_READ_TIMEOUT};
 
 /// The limits on the settings of one kind, and on the JSON of one setting. Every checkpoint of the metadata holds all.
 const SETTINGS_MAX: usize = 500;

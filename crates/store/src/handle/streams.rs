@@ -13,21 +13,23 @@ use std::sync::atomic::Ordering;
 
 use aklight_auth::SharedResource;
 use aklight_auth::{Acl, Permission};
+use aklight_cluster::retention::release_older;
 use aklight_common::quota::QuotaUsage;
 use aklight_common::{Offset, PartitionId, Pattern, boxed};
+use aklight_partition::StoreError;
+use aklight_partition::partition::query::query_all;
+use aklight_partition::read::barrier;
+use aklight_partition::read::barrier::{READ_TIMEOUT, ReadScope};
+use aklight_partition::streams::{
+    ACCOUNT_PARTITIONS_MAX, REPLICAS_DEFAULT, Stream, StreamChange, StreamTable,
+};
 use aklight_protocol::api::{NewStream, StreamPartitionView, StreamSettings, StreamView};
+use aklight_series::queries::DaysQuery;
+use aklight_series::sample_patterns;
 use tokio::time::Instant;
 
 use super::StoreHandle;
 use crate::control;
-use crate::error::StoreError;
-use crate::partition::query::query_all;
-use crate::read::barrier;
-use crate::read::barrier::{READ_TIMEOUT, ReadScope};
-use crate::retention::release_older;
-use crate::series::queries::DaysQuery;
-use crate::series::sample_patterns;
-use crate::streams::{ACCOUNT_PARTITIONS_MAX, REPLICAS_DEFAULT, Stream, StreamChange, StreamTable};
 
 fn has_all(acl: &Acl, permission: Permission, stream: &Stream) -> bool {
     stream.topics.iter().all(|claim| acl.has(permission, claim))
@@ -641,7 +643,7 @@ impl StoreHandle {
         let usage = QuotaUsage {
             own,
             used,
-            limit: (capacity as u64).min(crate::streams::PARTITIONS_MAX.into()),
+            limit: (capacity as u64).min(aklight_partition::streams::PARTITIONS_MAX.into()),
         };
         let added = owned(&new).saturating_sub(own);
         self.principal

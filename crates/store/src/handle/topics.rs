@@ -7,17 +7,18 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use aklight_cluster::metadata::{DeletedRange, MetadataCommand, TOPIC_MARKERS_MAX, TopicChange};
 use aklight_common::{Offset, PartitionId, PartitionOffsets, Pattern, Topic, boxed};
+use aklight_partition::StoreError;
+use aklight_partition::partition::query::query_all;
+use aklight_partition::partition::{Partition, PartitionProxy};
+use aklight_partition::read::barrier::{self, READ_TIMEOUT, ReadScope};
+use aklight_partition::read::queries::{
+    OffsetForTimeQuery, ReleaseRetainedQuery, RetainedQuery, TopicEntry, TopicsQuery,
+};
 use aklight_protocol::api::{NewStream, StreamView};
 
 use super::StoreHandle;
-use crate::error::StoreError;
-use crate::metadata::{DeletedRange, MetadataCommand, TOPIC_MARKERS_MAX, TopicChange};
-use crate::partition::query::query_all;
-use crate::partition::{Partition, PartitionProxy};
-use crate::read::barrier::{self, READ_TIMEOUT, ReadScope};
-use crate::read::queries::{OffsetForTimeQuery, TopicEntry, TopicsQuery};
-use crate::read::queries::{ReleaseRetainedQuery, RetainedQuery};
 
 /// Where a reader begins.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -8,19 +8,19 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use aklight_auth::{Acl, Permission, SharedResource};
+use aklight_cluster::metadata::transactions::{
+    GroupOffsets, ProducerEpoch, TransactionChange, TransactionMetadata, TransactionState,
+    TransactionalProducer, UNASSIGNED, producer_key, split_key,
+};
+use aklight_cluster::metadata::{ClientState, ClientStateChange};
 use aklight_common::{PartitionId, Pattern, boxed};
+use aklight_partition::StoreError;
+use aklight_partition::partition::series::is_sample_topic;
 use aklight_protocol::api::{TransactionStatus, TransactionView};
 
 use super::StoreHandle;
 use crate::client_formats::{KAFKA_OFFSETS, parse, with_value};
 use crate::control;
-use crate::error::StoreError;
-use crate::metadata::transactions::{
-    GroupOffsets, ProducerEpoch, TransactionChange, TransactionMetadata, TransactionState,
-    TransactionalProducer, UNASSIGNED, producer_key, split_key,
-};
-use crate::metadata::{ClientState, ClientStateChange};
-use crate::partition::series::is_sample_topic;
 
 /// The longest timeout of a transaction, in milliseconds. Kafka's `transaction.max.timeout.ms` has the same default.
 pub const TRANSACTION_TIMEOUT_MS_MAX: u32 = 15 * 60 * 1000;

@@ -9,17 +9,17 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+use aklight_cluster::data_dir::DataDir;
 use aklight_common::PartitionId;
 use aklight_log::{Log, OpenError, OpenReport};
+use aklight_partition::base::BaseDir;
+use aklight_partition::partition::lost::create_lost_partition;
+use aklight_raft::blocking::spawn_blocking_io;
+use aklight_raft::{GroupId, Peer};
 use futures_util::future::{try_join, try_join_all};
 
 use super::{NodeContext, NodeError};
-use crate::base::BaseDir;
 use crate::config::PARTITIONS_DEFAULT;
-use crate::data_dir::DataDir;
-use crate::partition::lost::create_lost_partition;
-use crate::replication::Peer;
-use crate::replication::{GroupId, spawn_blocking_io};
 
 /// The logs of a starting broker.
 pub(super) struct OpenedLogs {

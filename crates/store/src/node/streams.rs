@@ -14,14 +14,15 @@ use std::time::Duration;
 use aklight_common::{BrokerId, PartitionId, boxed};
 use aklight_log::Disk;
 use aklight_log::disk::remove_dir_all;
+use aklight_partition::partition::{Partition, Partitions};
+use aklight_partition::streams::StreamTable;
+use aklight_raft::blocking::spawn_blocking_io;
+use aklight_raft::{BootstrapMode, Peer};
 use futures_util::{StreamExt, stream};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::{GROUPS_AT_ONCE, NodeContext, NodeError};
-use crate::partition::{Partition, Partitions};
-use crate::replication::{BootstrapMode, Peer, spawn_blocking_io};
-use crate::streams::StreamTable;
 
 /// The backoff after a replica could not be opened or deleted.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);

@@ -5,9 +5,8 @@
 
 use aklight_common::limits::ACTION_BYTES_MAX;
 use aklight_common::record::Record;
+use aklight_partition::StoreError;
 use serde_json::{Map, Value};
-
-use crate::error::StoreError;
 
 const ACTIONS_TOPIC: &str = "actions/alerts";
 const HOSTS_PREFIX: &str = "info/docker/";

@@ -6,10 +6,9 @@
 use aklight_auth::Principal;
 use aklight_common::Pattern;
 use aklight_common::record::Record;
+use aklight_partition::StoreError;
 use aklight_protocol::jobs::{COMMANDS, PRIVATE, STATUS};
 use serde::Deserialize;
-
-use crate::error::StoreError;
 
 /// The part of a command or a status that is checked. Like the server's types, it rejects a repeated field.
 #[derive(Deserialize)]

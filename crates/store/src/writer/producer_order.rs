@@ -7,11 +7,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use aklight_common::PartitionId;
+use aklight_partition::StoreError;
+use aklight_partition::partition::FirstFailure;
 use tokio::time::Instant;
 
 use super::APPEND_TIMEOUT;
-use crate::error::StoreError;
-use crate::partition::FirstFailure;
 
 /// Above this number of refused topics, all topics are refused.
 const TOPICS_MAX: usize = 256;

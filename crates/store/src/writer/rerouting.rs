@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use aklight_common::record::RecordBatch;
 use aklight_common::{PartitionId, boxed};
+use aklight_partition::StoreError;
+use aklight_partition::partition::PRODUCE_TIMEOUT;
+use aklight_partition::read::barrier::SHORT_READ_TIMEOUT;
 use tokio::time::{Instant, sleep};
 
 use super::BatchWriter;
-use crate::error::StoreError;
-use crate::partition::PRODUCE_TIMEOUT;
-use crate::read::barrier::SHORT_READ_TIMEOUT;
 
 /// The backoff while the fences of a new stream are not known.
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);

@@ -4,18 +4,17 @@ use std::collections::BTreeMap;
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use aklight_cluster::metadata::MetadataCommand;
 use aklight_common::PartitionId;
 use aklight_common::boxed;
 use aklight_common::partitioner::djb2;
 use aklight_common::record::{ProducerSequence, Record};
+use aklight_partition::StoreError;
+use aklight_partition::partition::Partitions;
+use aklight_partition::partition::sequences::SequenceStatus;
+use aklight_partition::streams::{KeyRouting, Stream, StreamChange, StreamTable};
 
-use crate::error::StoreError;
-use crate::metadata::MetadataCommand;
-use crate::partition::Partitions;
-use crate::partition::sequences::SequenceStatus;
 use crate::store::Store;
-use crate::streams::{KeyRouting, StreamChange};
-use crate::streams::{Stream, StreamTable};
 
 /// Routes the records that arrive together by one version of the table of streams.
 pub(super) struct RecordRouter {

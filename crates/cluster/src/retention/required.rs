@@ -1,0 +1,183 @@
+//! The records that outlive retention and compaction: retained records, unfinished messages of queues, and the newest
+//! record of each state topic.
+//!
+//! Invariant: a record that is not required now is never required later. So any replica may drop it at any time.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use aklight_common::record::Record;
+use aklight_common::{Offset, PartitionId, Pattern, boxed};
+use aklight_partition::StoreError;
+use aklight_partition::partition::offset_ranges::OffsetRanges;
+use aklight_partition::partition::query::query_all;
+use aklight_partition::partition::{Partition, PartitionProxy, Partitions};
+use aklight_partition::read::queries::{ReleaseRetainedQuery, RetainedQuery};
+use aklight_partition::read::reader;
+use aklight_partition::streams::{STATE_STREAM, STATE_TOPICS};
+
+/// The maximum number of retained records that one command releases.
+const RELEASED_MAX: usize = 1000;
+
+/// Returns the offsets of the required records before the offset `below`. May read from the disk.
+pub(super) fn required_records(
+    partitions: &Partitions,
+    partition: &Partition,
+    below: Offset,
+) -> Result<OffsetRanges, StoreError> {
+    let now_us = partition.now_us();
+    let is_clock_steady = partition.has_steady_clock();
+    let mut offsets = state_records(partitions, partition, below)?;
+    for (_, entry) in partition.retained().before(below) {
+        if entry.is_required(now_us, is_clock_steady)
+            && entry.offset >= partition.deleted_before().0
+        {
+            offsets.push(entry.offset);
+        }
+    }
+
+    let mut ranges: Vec<_> = offsets
+        .into_iter()
+        .map(|offset| offset..offset + 1)
+        .collect();
+    for queue in partition.queues.table().iter() {
+        ranges.extend(queue.offsets_before(below.0));
+    }
+
+    let mut required = OffsetRanges::default();
+    required.extend(ranges);
+    Ok(required)
+}
+
+/// Returns the offset of the newest record of each state topic, if it lies in this partition before `below`. The stream
+/// `default` has such records from the time before the stream `state` existed.
+fn state_records(
+    partitions: &Partitions,
+    partition: &Partition,
+    below: Offset,
+) -> Result<Vec<u64>, StoreError> {
+    let streams = partitions.streams();
+    let related = partitions.related(
+        streams
+            .get(STATE_STREAM)
+            .unwrap_or(streams.default_stream()),
+    );
+    if related.iter().all(|other| other.id != partition.id) {
+        return Ok(Vec::new());
+    }
+
+    let mut required = Vec::new();
+    let mut unless_final = Vec::new();
+    let patterns = STATE_TOPICS
+        .iter()
+        .filter_map(|text| Pattern::new(text).ok());
+    for (topic, stats) in patterns
+        .flat_map(|it| partition.topics.matching(&it))
+        .filter(|(_, it)| it.last < below.0)
+    {
+        let others = related.iter().filter(|other| other.id != partition.id);
+        let times = others
+            .flat_map(|other| other.topics.lookup_many(&[&topic]))
+            .map(|(_, it)| it.last_time_us);
+        match times.max() {
+            Some(time_us) if time_us > stats.last_time_us => {}
+            // Without this record, an older one would become the newest.
+            Some(_) => required.push(stats.last),
+            None => unless_final.push(Offset(stats.last)),
+        }
+    }
+
+    unless_final.sort_unstable();
+    reader::read_at_offsets(partition, &unless_final, &mut |_, offset, record| {
+        required.extend((!is_final(record)).then_some(offset.0));
+    })?;
+    Ok(required)
+}
+
+/// Whether a record clears its state topic: it is empty, it ends an alert, or it marks a consumer as forgotten.
+fn is_final(record: &Record<'_>) -> bool {
+    let state = aklight_common::json::text_field(record.payload, "state");
+    record.payload.is_empty() || matches!(state.as_deref(), Some("ok" | "forgotten"))
+}
+
+/// Removes all but the newest retained entry of the matching topics in these partitions, on all replicas. Returns the time
+/// and the partition of each remaining entry.
+///
+/// # Errors
+/// When it is not certain that they are removed.
+#[boxed]
+pub async fn release_older(
+    partitions: Vec<Arc<PartitionProxy>>,
+    patterns: Vec<Pattern>,
+) -> Result<BTreeMap<String, (u64, PartitionId)>, StoreError> {
+    let found = query_all(partitions, &RetainedQuery(patterns)).await?;
+    let mut newest = BTreeMap::new();
+    for (proxy, entry) in found
+        .iter()
+        .flat_map(|(proxy, entries)| entries.iter().map(move |it| (proxy, it)))
+    {
+        let known: &mut (u64, PartitionId) = newest.entry(entry.topic.clone()).or_default();
+        *known = (*known).max((entry.time_us, proxy.id));
+    }
+
+    for (proxy, entries) in found {
+        let superseded = entries
+            .into_iter()
+            .filter(|it| newest[&it.topic].1 != proxy.id);
+        for records in superseded
+            .map(|entry| (entry.topic, entry.offset))
+            .collect::<Vec<_>>()
+            .chunks(RELEASED_MAX)
+        {
+            proxy.query(&ReleaseRetainedQuery(records.to_vec())).await?;
+        }
+    }
+    Ok(newest)
+}
+
+/// Finds the topics whose retained entry in `partition` lies before `below`, and which have entries in other partitions
+/// too. Removes all but the newest entry of each, on all replicas. An entry that has expired or was cleared is kept only
+/// while it hides one in another partition, so it is otherwise removed from this replica.
+///
+/// # Errors
+/// When it is not certain that they are removed.
+pub(super) async fn release_superseded(
+    partitions: &Partitions,
+    partition: &Partition,
+    below: Offset,
+) -> Result<(), StoreError> {
+    let streams = partitions.streams();
+    let now_us = partition.now_us();
+    let mut by_stream = BTreeMap::<_, Vec<_>>::new();
+    let is_clock_steady = partition.has_steady_clock();
+    for (topic, entry) in partition.retained().before(below) {
+        let stream = streams.for_topic(&topic);
+        by_stream.entry(stream.id).or_default().push((topic, entry));
+    }
+
+    for (stream, entries) in by_stream
+        .iter()
+        .filter_map(|(id, entries)| Some((streams.by_id(*id)?, entries)))
+    {
+        let related = partitions.select(stream.related_partitions());
+        for entries in entries.chunks(RELEASED_MAX) {
+            let newest = release_older(
+                related.clone(),
+                entries
+                    .iter()
+                    .filter_map(|(topic, _)| Pattern::new(topic).ok())
+                    .collect(),
+            )
+            .await?;
+            for (topic, entry) in entries {
+                let is_live = entry.is_required(now_us, is_clock_steady)
+                    && entry.offset >= partition.deleted_before().0;
+                if !is_live && newest.get(topic).is_none_or(|(_, id)| *id == partition.id) {
+                    partition.retained().release(topic, entry.offset);
+                }
+            }
+            tokio::task::consume_budget().await;
+        }
+    }
+    Ok(())
+}

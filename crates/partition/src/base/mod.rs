@@ -1,0 +1,199 @@
+//! The base of a partition: the records before the start of its Raft log that outlive retention.
+//!
+//! Raft needs every entry of its log, so the log itself is never compacted. Before entries are purged, their surviving
+//! records are written to immutable files, at their original offsets (`retention/cleaner.rs`). A checkpoint and a
+//! snapshot name these files in a [`BaseManifest`]. A replica that installs a snapshot gets the sender's base in place
+//! of its own, so it cannot miss a tombstone.
+//!
+//! ```text
+//! 0 ─────────────── start ─────────────── end ──────────────── high watermark
+//!   base: read only by    base: compacted      Raft log
+//!   offset                records
+//! ```
+//!
+//! Before `start`, the base holds only records that some table names: retained messages, unfinished messages of queues,
+//! and the newest records of state topics.
+
+mod file;
+mod remote;
+
+use std::sync::Arc;
+
+use aklight_common::Offset;
+use aklight_log::Batch;
+pub(crate) use file::batch_of_run;
+pub use file::{
+    BaseDir, BaseFile, BaseFileWriter, BaseReadError, ObjectMeta, StoredFile, TopicSummary,
+};
+pub(crate) use remote::UNAVAILABLE;
+pub use remote::{ObjectStorage, RemoteDir, RemoteStorage};
+use serde::{Deserialize, Serialize};
+
+/// The offsets that describe a base.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BaseBounds {
+    /// The log start offset, unless the Raft log begins after `end`.
+    pub start: u64,
+    /// The offset after the range that the base covers.
+    pub end: u64,
+    /// Before this offset, no two records have the same topic and key.
+    pub compacted_end: u64,
+    /// A former value of `compacted_end`, and its time in Unix milliseconds. The tombstones before that offset expire
+    /// relative to that time.
+    pub tombstone_horizon: Option<(u64, u64)>,
+}
+
+/// A base in the form in which a checkpoint saves it.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct BaseManifest {
+    pub(crate) bounds: BaseBounds,
+    /// The files, in the order of their offsets.
+    pub files: Vec<StoredFile>,
+}
+
+/// The base of a partition. It is immutable, and replaced as a whole.
+#[derive(Clone, Default)]
+pub struct PartitionBase {
+    /// The offsets that the base covers.
+    pub bounds: BaseBounds,
+    /// The files, in the order of their offsets.
+    pub files: Vec<Arc<BaseFile>>,
+}
+
+impl PartitionBase {
+    /// Opens the files of a manifest. A file that cannot be opened is reported when its records are read.
+    pub fn open(dir: &BaseDir, manifest: BaseManifest) -> Self {
+        let files = manifest
+            .files
+            .into_iter()
+            .map(|file| Arc::new(BaseFile::open(dir, file)));
+        Self {
+            bounds: manifest.bounds,
+            files: files.collect(),
+        }
+    }
+
+    /// Returns the offset after the records that the base covers.
+    pub const fn end(&self) -> Offset {
+        Offset(self.bounds.end)
+    }
+
+    pub(crate) fn manifest(&self) -> BaseManifest {
+        BaseManifest {
+            bounds: self.bounds,
+            files: self.files.iter().map(|it| it.stored).collect(),
+        }
+    }
+
+    /// Returns the manifest for a snapshot that ends at `end`, where the sender's Raft log begins. The base can already
+    /// reach further, while a purge is in progress.
+    /// If it ends earlier, the records in between are lost, and the snapshot starts at `end`.
+    pub(crate) fn manifest_at(&self, end: Offset) -> BaseManifest {
+        let BaseManifest { bounds, mut files } = self.manifest();
+        files.retain(|file| file.end <= end.0);
+        let bounds = BaseBounds {
+            start: if bounds.end < end.0 {
+                end.0
+            } else {
+                bounds.start.min(end.0)
+            },
+            end: end.0,
+            compacted_end: bounds.compacted_end.min(end.0),
+            tombstone_horizon: bounds
+                .tombstone_horizon
+                .filter(|(offset, _)| *offset <= end.0),
+        };
+        BaseManifest { bounds, files }
+    }
+
+    /// Returns the disk space of all files, in bytes.
+    pub fn bytes(&self) -> u64 {
+        self.files.iter().map(|file| file.stored.bytes).sum()
+    }
+
+    /// Returns the size of the objects that have records of the base, in bytes.
+    pub fn remote_bytes(&self) -> u64 {
+        self.files
+            .iter()
+            .filter_map(|file| file.stored.object)
+            .map(|object| object.bytes)
+            .sum()
+    }
+
+    /// Rounds an offset down to the start of the object that it lies in, if it lies in one.
+    pub fn object_boundary(&self, offset: Offset) -> Offset {
+        let file = self
+            .files_from(offset)
+            .next()
+            .filter(|file| file.stored.object.is_some());
+        file.map_or(offset, |file| offset.min(Offset(file.stored.first)))
+    }
+
+    /// Returns the start of the object that has the first record at or after `from` with at least this time, if that record
+    /// is in an object. Makes no request.
+    pub fn object_at_time(&self, from: Offset, time_us: u64) -> Option<Offset> {
+        let file = self
+            .files_from(from)
+            .find(|file| file.has_record_since(from, time_us))?;
+        file.stored
+            .object
+            .map(|_| from.max(Offset(file.stored.first)))
+    }
+
+    fn files_from(&self, from: Offset) -> impl Iterator<Item = &Arc<BaseFile>> {
+        self.files[self.files.partition_point(|file| file.stored.end <= from.0)..].iter()
+    }
+
+    /// Returns the end offset and the size in bytes of each block that has records at or after `from`.
+    pub fn block_sizes(&self, from: Offset) -> impl Iterator<Item = (Offset, u64)> {
+        self.files_from(from)
+            .flat_map(move |file| file.block_sizes(from))
+    }
+
+    /// Reads the first records from `from` up to `to` (exclusive), about `bytes_max` bytes. Each batch is a run of
+    /// consecutive offsets. The list is empty only if there is no such record.
+    ///
+    /// # Errors
+    /// When the first block cannot be read.
+    pub(crate) fn read(
+        &self,
+        from: Offset,
+        to: Offset,
+        bytes_max: usize,
+    ) -> Result<Vec<Batch>, BaseReadError> {
+        for file in self
+            .files_from(from)
+            .take_while(|file| file.stored.first < to.0)
+        {
+            let batches = file.read(from, to, bytes_max)?;
+            if !batches.is_empty() {
+                return Ok(batches);
+            }
+        }
+        Ok(Vec::new())
+    }
+
+    /// Returns the offset of the first record at or after `from` whose timestamp is at least `time_us`, or else the end
+    /// of the base.
+    ///
+    /// # Errors
+    /// When the block with that record cannot be read.
+    pub(crate) fn offset_at_time(
+        &self,
+        from: Offset,
+        time_us: u64,
+    ) -> Result<Offset, BaseReadError> {
+        let found = self
+            .files_from(from)
+            .find_map(|file| file.offset_at_time(from, time_us).transpose());
+        found.unwrap_or(Ok(self.end()))
+    }
+
+    /// Returns the summary of a topic in the last file that has it.
+    pub(crate) fn latest(&self, topic: &str) -> Option<TopicSummary> {
+        self.files
+            .iter()
+            .rev()
+            .find_map(|file| file.topics().get(topic).copied())
+    }
+}

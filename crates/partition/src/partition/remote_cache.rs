@@ -1,0 +1,224 @@
+//! What a broker remembers of partitions that it has no replica of, for the code that cannot wait: recent batches for
+//! subscriptions, and sequence numbers for routing.
+//!
+//! A lookup that misses starts a request in the background. Readers are notified when it has ended, and look again.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use aklight_common::{Offset, PartitionId, boxed};
+use aklight_log::Batch;
+use parking_lot::{Mutex, RwLock};
+use serde::{Deserialize, Serialize};
+use tokio::sync::Semaphore;
+use tokio::time::sleep;
+
+use super::query::PartitionQuery;
+use super::sequences::{ProducerCheckpoint, ProducerSequences, SequenceStatus};
+use super::{Partition, PartitionProxy};
+use crate::error::{LogGap, StoreError};
+
+/// The memory for cached batches, in bytes. It suffices for 128 subscribers that lag at different offsets.
+const CACHE_BYTES: usize = 32 << 20;
+
+/// The memory that a range takes besides its records.
+const RANGE_OVERHEAD_BYTES: usize = 512;
+
+/// The maximum number of requests for records that exist, and of those that wait for new records. Together they fit the
+/// 1,024 streams of a connection. Further partitions learn of new records from the heartbeats.
+const FETCHES_MAX: usize = 64;
+const POLLS_MAX: usize = 512;
+
+/// The pause after a failed request.
+pub(crate) const FAILURE_BACKOFF: Duration = Duration::from_millis(200);
+
+/// All records of a partition in a range of offsets.
+pub(crate) struct CachedRange {
+    pub offsets: Range<Offset>,
+    pub batches: Result<Vec<Batch>, LogGap>,
+}
+
+impl CachedRange {
+    fn bytes(&self) -> usize {
+        self.batches
+            .iter()
+            .flatten()
+            .map(|batch| batch.body.len() + size_of::<Batch>())
+            .sum::<usize>()
+            + RANGE_OVERHEAD_BYTES
+    }
+}
+
+#[derive(Default)]
+struct CachedRanges {
+    by_end: BTreeMap<(PartitionId, Offset), Arc<CachedRange>>,
+    /// The keys and sizes of the ranges, oldest first.
+    order: VecDeque<((PartitionId, Offset), usize)>,
+    bytes: usize,
+    /// The first offset and the error of the last request that has failed, for each partition.
+    errors: BTreeMap<PartitionId, (Offset, String)>,
+    /// The first offset of each running request.
+    requested: BTreeSet<(PartitionId, Offset)>,
+}
+
+/// The batches that all subscribers of a broker share.
+pub struct RemoteCache {
+    ranges: Mutex<CachedRanges>,
+    pub(crate) fetches: Semaphore,
+    pub(crate) polls: Arc<Semaphore>,
+}
+
+impl Default for RemoteCache {
+    fn default() -> Self {
+        Self {
+            ranges: Mutex::default(),
+            fetches: Semaphore::new(FETCHES_MAX),
+            polls: Arc::new(Semaphore::new(POLLS_MAX)),
+        }
+    }
+}
+
+impl RemoteCache {
+    pub(crate) fn get(&self, id: PartitionId, from: Offset) -> Option<Arc<CachedRange>> {
+        let ranges = self.ranges.lock();
+        let (_, range) = ranges
+            .by_end
+            .range((id, from.next())..=(id, Offset(u64::MAX)))
+            .next()?;
+        range.offsets.contains(&from).then(|| range.clone())
+    }
+
+    /// Registers a request. Returns false if the same one is running.
+    pub(crate) fn begin_request(&self, id: PartitionId, from: Offset) -> bool {
+        self.ranges.lock().requested.insert((id, from))
+    }
+
+    /// Records why the records from `from` on cannot be read.
+    pub(crate) fn set_error(&self, id: PartitionId, from: Offset, error: String) {
+        self.ranges.lock().errors.insert(id, (from, error));
+    }
+
+    /// Returns the reason if the partition's last request that has failed was for the records from `from` on.
+    pub(crate) fn error(&self, id: PartitionId, from: Offset) -> Option<String> {
+        let ranges = self.ranges.lock();
+        let (failed, error) = ranges.errors.get(&id)?;
+        (*failed == from).then(|| error.clone())
+    }
+
+    /// Ends a request, and caches its result if it has one.
+    pub(crate) fn end_request(
+        &self,
+        id: PartitionId,
+        from: Offset,
+        mut range: Option<CachedRange>,
+    ) {
+        let ranges = &mut *self.ranges.lock();
+        ranges.requested.remove(&(id, from));
+        // The new range must be the first that ends after its start, or its reader would not find it.
+        let Some(range) = range.take_if(|range| !range.offsets.is_empty()) else {
+            return;
+        };
+        let key = (id, range.offsets.end);
+        let bytes = range.bytes();
+        ranges
+            .by_end
+            .extract_if((id, from.next())..=key, |_, _| true)
+            .for_each(drop);
+        while ranges.bytes + bytes > CACHE_BYTES
+            && let Some((oldest, bytes)) = ranges.order.pop_front()
+        {
+            ranges.by_end.remove(&oldest);
+            ranges.bytes -= bytes;
+        }
+
+        ranges.by_end.insert(key, Arc::new(range));
+        ranges.order.push_back((key, bytes));
+        ranges.bytes += bytes;
+    }
+}
+
+/// Returns the high watermark, and the sequence numbers of at least the records before it.
+#[derive(Serialize, Deserialize)]
+pub struct SequencesQuery;
+
+impl PartitionQuery for SequencesQuery {
+    const NAME: &'static str = "sequences";
+    const IS_LINEARIZABLE: bool = true;
+    type Output = (u64, Vec<ProducerCheckpoint>);
+
+    async fn run(&self, replica: &Arc<Partition>) -> Result<Self::Output, StoreError> {
+        Ok((replica.high_watermark().0, replica.sequences()))
+    }
+}
+
+/// A copy of the sequence numbers of a partition, with the offset and the version of the table of streams that it covers.
+#[derive(Default)]
+pub(super) struct RemoteSequences {
+    copy: RwLock<Option<(u64, u64, ProducerSequences)>>,
+    is_requested: AtomicBool,
+}
+
+impl PartitionProxy {
+    /// Calls `read` with the partition's sequence numbers. They cover the records before the offset `end`, and those that
+    /// were stored before the table of streams had `version`. Returns `None` if this broker does not know them yet.
+    fn read_sequences<T>(
+        self: &Arc<Self>,
+        (end, version): (u64, u64),
+        read: impl FnOnce(&ProducerSequences) -> T,
+    ) -> Option<T> {
+        if let Some(local) = &*self.local.read() {
+            return (local.high_watermark().0 >= end).then(|| read(&local.applied_state.sequences));
+        }
+        if let Some((.., sequences)) = self
+            .sequences
+            .copy
+            .read()
+            .as_ref()
+            .filter(|it| it.0 >= end && it.1 >= version)
+        {
+            return Some(read(sequences));
+        }
+
+        if !self.sequences.is_requested.swap(true, Ordering::AcqRel) {
+            tokio::spawn(self.clone().copy_sequences());
+        }
+        None
+    }
+
+    /// Whether [`Self::sequence_status`] has a result.
+    #[inline]
+    pub fn knows_sequences(self: &Arc<Self>, covered: (u64, u64)) -> bool {
+        self.read_sequences(covered, |_| ()).is_some()
+    }
+
+    /// Returns whether the partition has a producer's record with this sequence number. See `Self::read_sequences`.
+    #[inline]
+    pub fn sequence_status(
+        self: &Arc<Self>,
+        covered: (u64, u64),
+        producer: &str,
+        sequence: u64,
+    ) -> Option<SequenceStatus> {
+        self.read_sequences(covered, |sequences| {
+            sequences.read(|table| table.lookup(producer, sequence))
+        })
+    }
+
+    #[boxed]
+    async fn copy_sequences(self: Arc<Self>) {
+        let version = self.context.streams.borrow().version();
+        match self.query(&SequencesQuery).await {
+            Ok((end, producers)) => {
+                let sequences = ProducerSequences::default();
+                sequences.restore(producers);
+                *self.sequences.copy.write() = Some((end, version, sequences));
+            }
+            Err(_) => sleep(FAILURE_BACKOFF).await,
+        }
+        self.sequences.is_requested.store(false, Ordering::Release);
+        self.context.notify_readers();
+    }
+}

@@ -1,0 +1,100 @@
+//! Determines when records were received, for readers that search by time.
+//!
+//! A record gets its timestamp from the broker that receives it, and the leader of its partition may correct the
+//! timestamp (see `timestamp.rs`). If a clock runs ahead and is then set back, the records written before the
+//! correction have timestamps in the future, and later records have lower timestamps. So a partition consists of
+//! ranges, within which timestamps never decrease. Usually there is only one range. A search by time looks at each
+//! range separately. A timestamp in the future is replaced by the latest time at which the record can have been
+//! received: when a later range began, or now.
+//!
+//! Not handled: a timestamp is recognized as wrong only while it is more than `CLOCK_SKEW_US_MAX` in the future. Once
+//! the clock has come closer than that, the wrong timestamp is taken as the time at which the record was received.
+
+use std::cell::OnceCell;
+
+use aklight_common::Offset;
+use aklight_log::TimestampRange;
+
+use crate::partition::Partition;
+use crate::timestamp::CLOCK_SKEW_US_MAX;
+
+/// A part of a partition in which the records' timestamps never decrease.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct MonotonicRange {
+    /// The offset of the first record in this part of the partition.
+    pub from: Offset,
+    /// The offset after the last record of this part of the partition.
+    pub end: Offset,
+    /// An upper bound on the time at which the records of this part were received. They arrived before any later part
+    /// of the partition began. So the bound is the earliest start time of the later parts, or the current time if that
+    /// is earlier.
+    pub ingest_max_us: u64,
+}
+
+/// The times at which the records of a partition were received.
+pub(crate) struct IngestTimes<'a> {
+    partition: &'a Partition,
+    now_us: u64,
+    ranges: OnceCell<Vec<MonotonicRange>>,
+}
+
+impl<'a> IngestTimes<'a> {
+    /// Prepares a search by time in a partition. The clock is read once, here.
+    pub fn new(partition: &'a Partition) -> Self {
+        Self {
+            partition,
+            now_us: partition.now_us(),
+            ranges: OnceCell::new(),
+        }
+    }
+
+    /// Returns the parts of the partition in which timestamps never decrease, in order.
+    pub fn ranges(&self) -> &[MonotonicRange] {
+        self.ranges.get_or_init(|| {
+            // `ingest_max_us` is the latest time at which a part's records can have been received: the earliest start
+            // time of all later parts. To compute it, the loop goes through the parts backwards.
+            let mut end = Offset(u64::MAX);
+            let mut ingest_max_us = self.now_us;
+            let mut ranges: Vec<_> = (self.partition.log.timestamp_ranges().into_iter().rev())
+                .map(|TimestampRange { from, begin_us }| {
+                    let range = MonotonicRange {
+                        from,
+                        end,
+                        ingest_max_us,
+                    };
+                    end = from;
+                    ingest_max_us = ingest_max_us.min(begin_us);
+                    range
+                })
+                .collect();
+
+            let base = self.partition.base();
+            ranges.retain(|range| range.end > base.end());
+            ranges
+                .iter_mut()
+                .for_each(|range| range.from = range.from.max(base.end()));
+
+            if base.bounds.start < base.bounds.end {
+                // The start time of the log's first segment is no bound, because the base can have records of it.
+                let ingest_max_us = ranges.last().map_or(self.now_us, |next| next.ingest_max_us);
+                ranges.push(MonotonicRange {
+                    from: Offset(base.bounds.start),
+                    end: base.end(),
+                    ingest_max_us,
+                });
+            }
+            ranges.reverse();
+            ranges
+        })
+    }
+
+    /// Returns when the record at `offset` was received. This is its timestamp `time_us`, unless the timestamp is far
+    /// in the future. In that case, returns the latest time at which the record can have been received.
+    pub fn ingest_time_us(&self, offset: Offset, time_us: u64) -> u64 {
+        if time_us <= self.now_us.saturating_add(CLOCK_SKEW_US_MAX) {
+            return time_us;
+        }
+        let containing = self.ranges().iter().find(|range| offset < range.end);
+        containing.map_or(self.now_us, |range| range.ingest_max_us)
+    }
+}

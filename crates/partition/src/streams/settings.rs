@@ -1,0 +1,216 @@
+//! Validates the settings of a stream, and fills in their defaults.
+
+use aklight_log::Retention;
+use aklight_protocol::api::{CleanupPolicy, StreamSettings};
+
+use super::{AUDIT_STREAM, Stream};
+use crate::error::StoreError;
+
+const HOUR_MS: u64 = 3_600_000;
+
+/// The default of Kafka's `delete.retention.ms`.
+const TOMBSTONE_RETENTION_MS: u64 = 24 * HOUR_MS;
+
+/// The default for the longest wait for compaction. Until then, a reader that lags still sees every update of a key.
+const COMPACTION_LAG_MS: u64 = HOUR_MS;
+
+/// The default retention of the audit log. Incidents are often investigated weeks later.
+const AUDIT_RETENTION_MS: u64 = 90 * 24 * HOUR_MS;
+
+/// The default limits of the stream `series`. A subscriber that is away for longer finds the samples only by queries.
+const SERIES_RETENTION_MS: u64 = 6 * HOUR_MS;
+const SERIES_BYTES: u64 = 1 << 30;
+
+/// The default size limit of the streams `audit` and `state`. A lack of disk space never shortens them, so the limit
+/// is also at most `1 / BUILT_IN_DISK_DIVISOR` of the disk.
+const BUILT_IN_BYTES: u64 = 256 << 20;
+const BUILT_IN_DISK_DIVISOR: u64 = 50;
+
+/// The minimum size of a segment. Each segment costs two files and several syncs.
+pub const SEGMENT_BYTES_MIN: u64 = 64 << 10;
+
+/// A size limit holds at least this many segments, because whole segments are deleted.
+const SEGMENTS_PER_LIMIT: u64 = 4;
+
+/// The settings of this broker that the defaults of streams come from.
+#[derive(Debug, Clone, Copy)]
+pub struct StreamDefaults {
+    /// The limits on the age and the size of a partition's records.
+    pub retention: Retention,
+    /// The size at which a segment is sealed.
+    pub segment_bytes: u64,
+    /// The size of the disk, or `None` if records may fill it.
+    pub disk_bytes: Option<u64>,
+    /// How many bytes a partition keeps on the local disk, or `None` if there is no object store.
+    pub local_bytes: Option<u64>,
+}
+
+/// The settings that are in force for the partitions of a stream. See [`StreamSettings`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RetentionPolicy {
+    /// Whether old records are deleted, compacted or both.
+    pub cleanup: CleanupPolicy,
+    /// The limits, which apply only if the cleanup policy deletes.
+    pub retention: Retention,
+    /// The size of the log above which its oldest segments are moved to the object store, if they are.
+    pub local_bytes: Option<u64>,
+    /// The size at which a segment is sealed.
+    pub segment_bytes: u64,
+    /// How long compaction keeps a tombstone.
+    pub tombstone_retention_ms: u64,
+    /// How old a record must be before it is compacted.
+    pub compaction_lag_ms_min: u64,
+    /// How long a record may stay uncompacted.
+    pub compaction_lag_ms_max: u64,
+}
+
+impl RetentionPolicy {
+    /// Whether no record is ever deleted for lack of space.
+    pub fn is_unlimited(&self) -> bool {
+        self.local_bytes.is_some()
+            || !self.cleanup.deletes()
+            || self.retention == Retention::default()
+    }
+
+    /// Returns the policy in the form that users see.
+    pub fn to_settings(self) -> StreamSettings {
+        StreamSettings {
+            cleanup: self.cleanup,
+            replicas: None,
+            retention_ms: Some(self.retention.age_us.map_or(0, |us| us.div_ceil(1000))),
+            retention_bytes: Some(self.retention.bytes.unwrap_or_default()),
+            local_retention_bytes: Some(self.local_bytes.unwrap_or_default()),
+            segment_bytes: Some(self.segment_bytes),
+            tombstone_retention_ms: Some(self.tombstone_retention_ms),
+            compaction_lag_ms_min: Some(self.compaction_lag_ms_min),
+            compaction_lag_ms_max: Some(self.compaction_lag_ms_max),
+            kafka_configs: Default::default(),
+        }
+    }
+}
+
+impl Stream {
+    /// Returns the settings in force: those of the stream, and `defaults` where it has none.
+    pub fn policy(&self, defaults: &StreamDefaults) -> RetentionPolicy {
+        let settings = &self.settings;
+        let series_ms = SERIES_RETENTION_MS.min(
+            defaults
+                .retention
+                .age_us
+                .map_or(u64::MAX, |us| us.div_ceil(1000)),
+        );
+        let age_ms = settings
+            .retention_ms
+            .or((self.name == AUDIT_STREAM).then_some(AUDIT_RETENTION_MS));
+        let age_ms = age_ms.or(self.is_series().then_some(series_ms));
+        let age_us = age_ms
+            .map(|ms| ms.saturating_mul(1000))
+            .or(defaults.retention.age_us);
+        let default_bytes = if self.is_series() {
+            Some(SERIES_BYTES.min(defaults.retention.bytes.unwrap_or(u64::MAX)))
+        } else if self.is_built_in() && !self.is_default() {
+            let share = defaults
+                .disk_bytes
+                .map_or(u64::MAX, |bytes| bytes / BUILT_IN_DISK_DIVISOR);
+            Some(BUILT_IN_BYTES.min(share))
+        } else {
+            // A size limit that the user did not choose must not shorten a retention that the user did choose.
+            defaults
+                .retention
+                .bytes
+                .filter(|_| settings.retention_ms.is_none())
+        };
+
+        let retention = Retention {
+            age_us: age_us.filter(|us| *us > 0),
+            bytes: settings
+                .retention_bytes
+                .or(default_bytes)
+                .filter(|bytes| *bytes > 0),
+        };
+        let share = retention
+            .bytes
+            .filter(|_| !self.is_default())
+            .map(|it| it / SEGMENTS_PER_LIMIT);
+        let is_tiered = settings.cleanup == CleanupPolicy::Delete
+            && (self.is_default() || !self.is_built_in())
+            && settings
+                .kafka_configs
+                .get("remote.storage.enable")
+                .is_none_or(|it| it == "true");
+        let local_bytes = defaults
+            .local_bytes
+            .map(|bytes| settings.local_retention_bytes.unwrap_or(bytes));
+        let local_bytes = local_bytes.filter(|bytes| *bytes > 0 && is_tiered);
+        let local_share = local_bytes.map(|it| it / SEGMENTS_PER_LIMIT);
+        let segment_bytes = share
+            .into_iter()
+            .chain(local_share)
+            .chain(settings.segment_bytes)
+            .min();
+        let compaction_lag_ms_min = settings.compaction_lag_ms_min.unwrap_or_default();
+
+        // Kafka compacts a segment when it is closed, so its users set `segment.ms` to get an earlier compaction.
+        let segment_ms = settings
+            .kafka_configs
+            .get("segment.ms")
+            .and_then(|it| it.parse().ok());
+        RetentionPolicy {
+            cleanup: settings.cleanup,
+            retention,
+            local_bytes,
+            segment_bytes: segment_bytes
+                .map_or(u64::MAX, |bytes| bytes.max(SEGMENT_BYTES_MIN))
+                .min(defaults.segment_bytes),
+            tombstone_retention_ms: settings
+                .tombstone_retention_ms
+                .unwrap_or(TOMBSTONE_RETENTION_MS),
+            compaction_lag_ms_min,
+            compaction_lag_ms_max: settings
+                .compaction_lag_ms_max
+                .unwrap_or(COMPACTION_LAG_MS)
+                .min(segment_ms.unwrap_or(u64::MAX))
+                .max(compaction_lag_ms_min),
+        }
+    }
+
+    /// Checks that this stream can have these settings.
+    pub(super) fn check_settings(&self, settings: &StreamSettings) -> Result<(), StoreError> {
+        let lags = settings
+            .compaction_lag_ms_min
+            .zip(settings.compaction_lag_ms_max);
+        if self.is_default() {
+            let text = "the stream default has a replica on every broker, and only its retention can be changed: use `aklight retention set`, or --retention and --retention-size of each broker";
+            Err(StoreError::Refused(text.to_owned()))
+        } else if self.is_built_in() && settings.cleanup != CleanupPolicy::Delete {
+            let text = format!(
+                "the cleanup policy of the stream {} cannot be changed",
+                self.name
+            );
+            Err(StoreError::Refused(text))
+        } else if self.is_on_all_brokers() && settings.replicas.is_some() {
+            Err(StoreError::Refused(format!(
+                "the stream {} has a replica on every broker",
+                self.name
+            )))
+        } else if settings
+            .local_retention_bytes
+            .is_some_and(|bytes| bytes > 0)
+            && (self.is_built_in() || settings.cleanup.compacts())
+        {
+            let text = "a compacted or built-in stream keeps all its records on the local disk: omit the local retention size";
+            Err(StoreError::Invalid(text.to_owned()))
+        } else if settings
+            .segment_bytes
+            .is_some_and(|bytes| bytes < SEGMENT_BYTES_MIN)
+        {
+            let text = format!("the segment size must be at least {SEGMENT_BYTES_MIN} bytes");
+            Err(StoreError::Invalid(text))
+        } else if lags.is_some_and(|(min, max)| min > max) {
+            let text = "the minimum compaction lag must not exceed the maximum compaction lag";
+            Err(StoreError::Invalid(text.to_owned()))
+        } else {
+            Ok(())
+        }
+    }
+}

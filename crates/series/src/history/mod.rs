@@ -1,0 +1,365 @@
+//! The one read path for samples: PromQL (`promql`), charts (`chart`), and rows for SQL and backtests (`rows`).
+//!
+//! A [`HistoryReader`] selects series in the stores of all partitions, and merges them. It returns only series whose
+//! topics its principal may read. It needs only the partitions that can hold the selected series.
+//!
+//! Invariant: a result is exact, or it is an error. A query that lacks a partition, a block, memory or time fails.
+
+mod chart;
+pub mod container_metrics;
+mod containers;
+mod promql;
+mod rows;
+mod topics;
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+
+use aklight_auth::{Acl, Permission};
+use aklight_common::budget::{Budget, BudgetError};
+use aklight_common::series::{OWN_JOB, OWN_PREFIX, PREFIX};
+use aklight_common::{PartitionId, Pattern};
+use aklight_partition::StoreError;
+use aklight_partition::blocking::block_on;
+use aklight_partition::partition::query::{PartitionQuery, query_all};
+use aklight_partition::partition::{Partition, PartitionProxy, Partitions};
+use aklight_partition::read::barrier::{self, ReadScope};
+use aklight_partition::timestamp::TimestampGenerator;
+use aklight_tsdb::{LabelMatcher, SelectRange, SelectedSeries, SeriesSet};
+pub use chart::{Chart, ChartLine, ChartRequest};
+pub use rows::{RowReader, RowSink};
+use tokio_util::sync::CancellationToken;
+
+use crate::TOPIC;
+use crate::queries::{DaysQuery, LabelValuesQuery, SelectQuery, select_readable};
+
+/// Reads the series stores for one query. Its methods block.
+pub struct HistoryReader {
+    partitions: Arc<Partitions>,
+    timestamps: Arc<TimestampGenerator>,
+    /// The topics that the principal may read, or `None` if it may read all.
+    readable: Option<Vec<Pattern>>,
+    /// The partitions that were brought up to date for this query, or `None` before the first.
+    confirmed: RefCell<Option<BTreeMap<PartitionId, ConfirmedPartition>>>,
+    cancelled: CancellationToken,
+    budget: Budget,
+}
+
+/// A partition, and its local replica if it had one when the query first needed it.
+#[derive(Clone)]
+struct ConfirmedPartition {
+    proxy: Arc<PartitionProxy>,
+    local: Option<Arc<Partition>>,
+}
+
+/// Returns the pattern of the topics that a matcher of [`TOPIC`] may accept.
+fn subtree(matcher: &LabelMatcher<'_>) -> Option<Pattern> {
+    let (parent, _) = matcher.prefix.rsplit_once('/')?;
+    Pattern::new(&format!("{parent}/#")).ok()
+}
+
+fn intersections(one: &[Pattern], other: &[Pattern]) -> Vec<Pattern> {
+    one.iter()
+        .flat_map(|pattern| other.iter().filter_map(|other| pattern.intersection(other)))
+        .collect()
+}
+
+impl HistoryReader {
+    /// Returns a reader that sees all records which any broker has acknowledged. Its waits end when `cancelled` is.
+    pub fn new(
+        partitions: Arc<Partitions>,
+        timestamps: Arc<TimestampGenerator>,
+        acl: &Acl,
+        budget: Budget,
+        cancelled: CancellationToken,
+    ) -> Self {
+        let reads_all = acl.has(Permission::Read, &Pattern::all());
+        let readable = (!reads_all).then(|| acl.readable(&Pattern::all()));
+        Self {
+            partitions,
+            timestamps,
+            readable,
+            confirmed: RefCell::default(),
+            cancelled,
+            budget,
+        }
+    }
+
+    /// Returns the budget of the query. A parser of the client's text must use it too.
+    #[must_use]
+    pub const fn budget(&self) -> &Budget {
+        &self.budget
+    }
+
+    /// Returns the partitions that can hold readable series of these topics, in the order of their ids, after they have
+    /// caught up with their leaders.
+    fn partitions(&self, topics: &[Pattern]) -> Result<Vec<ConfirmedPartition>, StoreError> {
+        let mut topics = intersections(topics, &crate::sample_patterns());
+        if let Some(readable) = &self.readable {
+            topics = intersections(&topics, readable);
+        }
+        if topics.is_empty() {
+            return Ok(Vec::new());
+        }
+
+        // The brokers' own series come from records of another topic.
+        let own = Vec::from_iter(Pattern::new(&format!("{PREFIX}{OWN_JOB}/+")));
+        if !intersections(&topics, &own).is_empty() {
+            topics.extend(Pattern::new(&format!("{OWN_PREFIX}#")));
+        }
+
+        let partitions = &self.partitions;
+        let wait_for = |scope: ReadScope<'_>| {
+            block_on(barrier::catch_up(
+                partitions,
+                scope,
+                partitions.read_timeout(),
+            ))
+            .map_err(|error| StoreError::Unavailable(error.to_string()))
+        };
+        let mut confirmed = self.confirmed.borrow_mut();
+        let is_first = confirmed.is_none();
+        if is_first {
+            // This also confirms the table of streams.
+            wait_for(ReadScope::Patterns(&topics))?;
+        }
+
+        let confirmed = confirmed.get_or_insert_default();
+        let needed = partitions.streams().covering(&topics);
+        let new: Vec<_> = needed
+            .iter()
+            .copied()
+            .filter(|id| !confirmed.contains_key(id))
+            .collect();
+        if !is_first && !new.is_empty() {
+            wait_for(ReadScope::Partitions(&new))?;
+        }
+
+        for proxy in partitions.select(new) {
+            let local = proxy.local();
+            if let Some(partition) = &local
+                && !crate::catch_up(partition, &|| self.budget.check().is_err())?
+            {
+                return Err(StoreError::Unavailable(format!(
+                    "the series store of partition {} is still being built from its log: try again",
+                    partition.id
+                )));
+            }
+            confirmed.insert(proxy.id, ConfirmedPartition { proxy, local });
+        }
+
+        Ok(needed
+            .iter()
+            .filter_map(|id| confirmed.get(id).cloned())
+            .collect())
+    }
+
+    /// Runs a query on those of the partitions that are on other brokers.
+    fn query_remote<Q: PartitionQuery>(
+        &self,
+        partitions: &[ConfirmedPartition],
+        query: &Q,
+    ) -> Result<BTreeMap<PartitionId, Q::Output>, StoreError> {
+        let remote = partitions
+            .iter()
+            .filter(|partition| partition.local.is_none());
+        let proxies: Vec<_> = remote.map(|partition| partition.proxy.clone()).collect();
+        if proxies.is_empty() {
+            return Ok(BTreeMap::new());
+        }
+
+        let results = block_on(
+            self.cancelled
+                .run_until_cancelled(query_all(proxies, query)),
+        );
+        let results = results.ok_or(BudgetError::Cancelled)?;
+        self.budget.check()?;
+        Ok(results?
+            .into_iter()
+            .map(|(proxy, output)| (proxy.id, output))
+            .collect())
+    }
+
+    /// Returns the query for the series on other brokers that satisfy all matchers, or `None` if there can be none.
+    fn remote_selection(
+        &self,
+        partitions: &[ConfirmedPartition],
+        matchers: &[LabelMatcher<'_>],
+        range: &SelectRange,
+    ) -> Result<Option<SelectQuery>, StoreError> {
+        let labels = matchers.iter().filter(|it| it.predicate.is_some());
+        let labels = labels
+            .map(|it| (it.name.to_owned(), it.prefix.to_owned()))
+            .collect();
+        let query = LabelValuesQuery {
+            labels,
+            readable: self.readable.clone(),
+            times: range.times.clone(),
+            bytes_max: self.budget.bytes_left(),
+        };
+        let mut found = match query.labels.is_empty() {
+            true => Vec::new(),
+            false => self
+                .query_remote(partitions, &query)?
+                .into_values()
+                .map(Vec::into_iter)
+                .collect(),
+        };
+
+        let resolve = |matcher: &LabelMatcher<'_>| {
+            let values: BTreeSet<_> = match matcher.predicate {
+                None => [matcher.prefix.to_owned()].into(),
+                Some(_) => {
+                    let values = found
+                        .iter_mut()
+                        .filter_map(Iterator::next)
+                        .flatten()
+                        .chain([String::new()]);
+                    values.filter(|value| matcher.accepts(value)).collect()
+                }
+            };
+            (!values.is_empty()).then(|| (matcher.name.to_owned(), values))
+        };
+        Ok(matchers
+            .iter()
+            .map(resolve)
+            .collect::<Option<_>>()
+            .map(|matchers| SelectQuery {
+                matchers,
+                times: range.times.clone(),
+                is_last_only: range.is_last_only,
+                bytes_max: self.budget.bytes_left(),
+                readable: self.readable.clone(),
+                after: String::new(),
+            }))
+    }
+
+    /// Returns the broker's time in Unix milliseconds.
+    #[must_use]
+    pub fn now_ms(&self) -> i64 {
+        (self.timestamps.now_us() / 1000).cast_signed()
+    }
+
+    /// Adds to the memory of the query, in bytes. Fails if it has used up its memory or its time.
+    fn charge(&self, bytes: usize) -> Result<(), StoreError> {
+        Ok(self.budget.charge(bytes)?)
+    }
+
+    /// Returns the days that may have samples, counted from the Unix epoch.
+    ///
+    /// # Errors
+    /// Those of every query.
+    pub fn days(&self) -> Result<BTreeSet<i64>, StoreError> {
+        let partitions = self.partitions(&[Pattern::all()])?;
+        let remote = self.query_remote(&partitions, &DaysQuery)?.into_values();
+        Ok(partitions
+            .iter()
+            .flat_map(|partition| &partition.local)
+            .map(|partition| partition.series().tsdb.days())
+            .chain(remote)
+            .flatten()
+            .collect())
+    }
+
+    /// Returns the number of readable samples in a range, and a checksum of them and their labels. It does not depend on
+    /// how the samples are divided into blocks, so it is the same on all brokers.
+    ///
+    /// # Errors
+    /// Those of every query.
+    pub fn digest(&self, times: RangeInclusive<i64>) -> Result<(u64, u64), StoreError> {
+        let mut count = 0;
+        let mut digest = 0_u64;
+        let mut bytes = Vec::new();
+        for series in self.select(
+            &[LabelMatcher::satisfies(TOPIC, "", &|topic| {
+                !topic.is_empty()
+            })],
+            times.clone().into(),
+        )? {
+            let chunks = series.chunks(&times)?;
+            let count_before = count;
+            let mut crc = crc32c::crc32c(series.labels.encoded().as_bytes());
+            let mut samples = aklight_tsdb::Samples::default();
+            for index in 0..chunks.infos.len() {
+                self.charge(0)?;
+                chunks.decode(index, &mut samples)?;
+                samples.retain(&times);
+                let objects: Vec<_> = samples
+                    .objects
+                    .iter()
+                    .map(|object| u64::from(crc32c::crc32c(object)))
+                    .collect();
+
+                bytes.clear();
+                for (ms, value) in samples.iter() {
+                    bytes.extend(ms.to_le_bytes());
+                    bytes.extend(
+                        objects
+                            .get(value as usize)
+                            .unwrap_or(&value.to_bits())
+                            .to_le_bytes(),
+                    );
+                }
+                crc = crc32c::crc32c_append(crc, &bytes);
+                count += samples.times.len() as u64;
+            }
+
+            if count > count_before {
+                digest = digest.wrapping_add(crc.into());
+            }
+        }
+        Ok((count, digest))
+    }
+
+    /// Like [`Self::select_in`], for the topics that begin with the prefix of the matcher for [`TOPIC`].
+    fn select(
+        &self,
+        matchers: &[LabelMatcher<'_>],
+        range: SelectRange,
+    ) -> Result<Vec<SelectedSeries>, StoreError> {
+        let topics = matchers
+            .iter()
+            .find(|matcher| matcher.name == TOPIC)
+            .and_then(subtree);
+        self.select_in(&[topics.unwrap_or_else(Pattern::all)], matchers, range)
+    }
+
+    /// Returns the readable series that satisfy all matchers, in no particular order. All of them must belong to `topics`,
+    /// because other partitions are not read.
+    fn select_in(
+        &self,
+        topics: &[Pattern],
+        matchers: &[LabelMatcher<'_>],
+        range: SelectRange,
+    ) -> Result<Vec<SelectedSeries>, StoreError> {
+        let partitions = self.partitions(topics)?;
+        let has_remote = partitions.iter().any(|partition| partition.local.is_none());
+        let query = if has_remote {
+            self.remote_selection(&partitions, matchers, &range)?
+        } else {
+            None
+        };
+        let mut pages = match &query {
+            Some(query) => self.query_remote(&partitions, query)?,
+            None => BTreeMap::new(),
+        };
+
+        let mut set = SeriesSet::new(range, self.budget.clone());
+        for partition in &partitions {
+            while let Some((page, after)) = pages.remove(&partition.proxy.id) {
+                set.import(&page.0)?;
+                if let Some((query, after)) = query.clone().zip(after) {
+                    let next = SelectQuery { after, ..query };
+                    pages.append(&mut self.query_remote(std::slice::from_ref(partition), &next)?);
+                }
+            }
+            if let Some(local) = &partition.local {
+                select_readable(local, self.readable.as_deref(), matchers, &mut set)?;
+            }
+        }
+        self.budget.check()?;
+        Ok(set.into_series())
+    }
+}

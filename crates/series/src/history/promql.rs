@@ -1,0 +1,682 @@
+//! Supplies PromQL with series, and its API with labels and metadata.
+//!
+//! | series | stored as |
+//! |---|---|
+//! | those of OTLP, remote write, scraping, StatsD, recording rules and the brokers | themselves |
+//! | `container_…` and `aklight_container_…` | the fields of `metrics/docker/…` and `info/docker/…` (`containers`) |
+//! | `aklight_value{topic="…"}` | the field `value` of the other topics below `metrics/` |
+//! | `aklight_filesystem_used_percent{instance, mountpoint}` | the field `fs_used_percent` of the hosts' disks |
+//! | `ALERTS{alertname, alertstate, …}` | the changes in `alerts/…` |
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
+
+use aklight_common::Pattern;
+use aklight_common::budget::Budget;
+use aklight_common::histogram::Histogram;
+use aklight_common::labels::{Labels, NAME};
+use aklight_common::metrics::VALUE;
+use aklight_common::sample::{ChunkInfo, STALE, Summary, Value};
+use aklight_common::series::{self, MetricMetadata, MetricType, RESERVED_PREFIX};
+use aklight_partition::StoreError;
+use aklight_promql::{
+    DecodedChunk, Error, LOOKBACK_MS, Matcher, Querier, Sample, SelectRequest, SeriesChunks,
+    SeriesVisitor,
+};
+use aklight_tsdb::{LabelMatcher, Samples, SelectRange, SelectedSeries, TsdbError};
+
+use super::HistoryReader;
+use super::container_metrics::{CONTAINER_METRICS, FieldSample, ValueSource};
+use super::containers::{ContainerView, is_container_topic};
+use super::topics::{is_sample_kind, public_labels};
+use crate::decode::AlertSample;
+use crate::queries::{LabelTextsQuery, SeriesQuery};
+use crate::{ALERT_FIELD, FIELD, FILESYSTEM_METRIC, KIND, TOPIC, kind};
+
+const CUSTOM_METRIC: &str = "aklight_value";
+const ALERTS: &str = "ALERTS";
+
+/// An alert has a sample at each multiple of this while it is pending or firing. It is the default evaluation interval of
+/// Prometheus.
+const ALERT_INTERVAL_MS: i64 = 60_000;
+
+/// The metadata of a metric is listed for this long after its last sample. It allows for a daily job.
+const METADATA_MS: i64 = 25 * 3_600_000;
+
+/// A series as PromQL sees it.
+pub(crate) struct SeriesView {
+    pub labels: Labels,
+    pub source: ViewSource,
+}
+
+pub(crate) enum ViewSource {
+    Stored(SelectedSeries, Option<Box<ContainerView>>),
+    Computed(DecodedChunk),
+}
+
+/// A decoded histogram takes up to this many times its stored size.
+const HISTOGRAM_EXPANSION: usize = 8;
+
+/// The chunks of a stored series, limited to the periods of its view.
+struct ViewChunks<'a> {
+    stored: aklight_tsdb::SeriesChunks<'a>,
+    container: Option<&'a ContainerView>,
+    infos: Vec<ChunkInfo>,
+    /// The index of each chunk in `stored`, or `None` for the staleness marker after a period.
+    indexes: Vec<Option<usize>>,
+    buffer: &'a RefCell<Samples>,
+}
+
+fn read_error(error: TsdbError) -> Error {
+    StoreError::from(error).into()
+}
+
+/// Whether the matchers allow a label to have a value.
+pub(crate) fn accepts(matchers: &[Matcher], label: &str, value: &str) -> bool {
+    matchers
+        .iter()
+        .all(|matcher| matcher.name != label || matcher.accepts(value))
+}
+
+fn divide(summary: Summary, divisor: f64) -> Summary {
+    let Summary {
+        first,
+        last,
+        min,
+        max,
+        sum,
+        reset_sum,
+        ..
+    } = summary;
+    let [first, last, min, max, sum, reset_sum] =
+        [first, last, min, max, sum, reset_sum].map(|it| it / divisor);
+    Summary {
+        first,
+        last,
+        min,
+        max,
+        sum,
+        reset_sum,
+        ..summary
+    }
+}
+
+impl<'a> ViewChunks<'a> {
+    fn new(
+        series: &'a SelectedSeries,
+        container: Option<&'a ContainerView>,
+        range: &RangeInclusive<i64>,
+        buffer: &'a RefCell<Samples>,
+    ) -> Result<Self, Error> {
+        let stored = series.chunks(range).map_err(read_error)?;
+        let mut infos = Vec::with_capacity(stored.infos.len());
+        let mut indexes = Vec::with_capacity(stored.infos.len());
+        for period in container.map_or(&[i64::MIN..=i64::MAX][..], |container| &container.periods) {
+            for (index, info) in stored.infos.iter().enumerate() {
+                let first_ms = info.first_ms.max(*period.start());
+                let last_ms = info.last_ms.min(*period.end());
+                let summary = info
+                    .summary
+                    .filter(|it| (it.first_ms, it.last_ms) == (first_ms, last_ms));
+                let summary = match container.map(|container| container.value) {
+                    None => summary,
+                    Some(ValueSource::Field(_, divisor)) => {
+                        summary.map(|summary| divide(summary, divisor))
+                    }
+                    Some(ValueSource::Computed(..)) => None,
+                };
+
+                if first_ms <= last_ms {
+                    infos.push(ChunkInfo {
+                        first_ms,
+                        last_ms,
+                        summary,
+                    });
+                    indexes.push(Some(index));
+                }
+            }
+            if let Some(ms) = period.end().checked_add(1) {
+                infos.push(ChunkInfo {
+                    first_ms: ms,
+                    last_ms: ms,
+                    summary: None,
+                });
+                indexes.push(None);
+            }
+        }
+
+        Ok(Self {
+            stored,
+            container,
+            infos,
+            indexes,
+            buffer,
+        })
+    }
+}
+
+impl SeriesChunks for ViewChunks<'_> {
+    fn infos(&self) -> &[ChunkInfo] {
+        &self.infos
+    }
+
+    fn decode(&self, index: usize, out: &mut Vec<Sample>) -> Result<(), Error> {
+        let ChunkInfo {
+            first_ms, last_ms, ..
+        } = self.infos[index];
+        let samples = &mut *self.buffer.borrow_mut();
+        let Some(index) = self.indexes[index] else {
+            out.push(Sample {
+                ms: first_ms,
+                value: STALE.into(),
+            });
+            return Ok(());
+        };
+
+        self.stored.decode(index, samples).map_err(read_error)?;
+        samples.retain(&(first_ms..=last_ms));
+        match self
+            .container
+            .map(|container| (container.value, &container.versions))
+        {
+            None if samples.objects.is_empty() => {
+                out.extend(samples.iter().map(|(ms, value)| Sample {
+                    ms,
+                    value: value.into(),
+                }))
+            }
+            None => {
+                let bytes: usize = samples
+                    .values
+                    .iter()
+                    .map(|value| samples.object(*value).len())
+                    .sum();
+                Budget::from_bytes(aklight_tsdb::DECODED_BYTES_MAX)
+                    .charge(HISTOGRAM_EXPANSION * bytes)?;
+
+                for (ms, value) in samples.iter() {
+                    let invalid =
+                        || StoreError::Internal("a stored histogram is not valid".to_owned());
+                    out.push(Sample {
+                        ms,
+                        value: Histogram::decode(samples.object(value))
+                            .ok_or_else(invalid)?
+                            .into(),
+                    });
+                }
+            }
+            Some((ValueSource::Field(_, divisor), _)) => {
+                out.extend(samples.iter().map(|(ms, value)| Sample {
+                    ms,
+                    value: (value / divisor).into(),
+                }))
+            }
+            Some((ValueSource::Computed(_, function), versions)) => {
+                out.extend(samples.iter().map(|(ms, number)| {
+                    let started_ms = versions[versions
+                        .partition_point(|version| version.0 <= ms)
+                        .saturating_sub(1)]
+                    .1
+                    .started;
+                    let value = function(&FieldSample {
+                        ms,
+                        number,
+                        json: samples.object(number),
+                        started_ms,
+                    });
+                    Sample {
+                        ms,
+                        value: value.unwrap_or(STALE).into(),
+                    }
+                }))
+            }
+        }
+        Ok(())
+    }
+
+    fn lookback_ms(&self) -> i64 {
+        self.container
+            .map_or(LOOKBACK_MS, |container| container.lookback_ms)
+    }
+}
+
+impl SeriesView {
+    fn read(
+        &self,
+        range: &RangeInclusive<i64>,
+        buffer: &RefCell<Samples>,
+        visit: &mut dyn FnMut(&dyn SeriesChunks) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        match &self.source {
+            ViewSource::Stored(series, container) => visit(&ViewChunks::new(
+                series,
+                container.as_deref(),
+                range,
+                buffer,
+            )?),
+            ViewSource::Computed(chunk) => visit(chunk),
+        }
+    }
+}
+
+impl Querier for HistoryReader {
+    fn select(&self, request: &SelectRequest<'_>, visit: SeriesVisitor<'_>) -> Result<(), Error> {
+        let mut views = self.sender_views(request)?;
+        let buffer = RefCell::default();
+        views.append(&mut self.derived_views(request)?);
+        views.sort_by(|one, other| one.labels.encoded().cmp(other.labels.encoded()));
+        for equal in views.chunk_by(|one, next| one.labels == next.labels) {
+            if let [view] = equal {
+                view.read(&request.range, &buffer, &mut |chunks| {
+                    visit(view.labels.clone(), chunks)
+                })?;
+                continue;
+            }
+
+            // For example, a series has changed from numbers to histograms, or its staleness marker is a number.
+            let mut samples = Vec::new();
+            for view in equal {
+                view.read(&request.range, &buffer, &mut |chunks| {
+                    (0..chunks.infos().len()).try_for_each(|index| {
+                        let start = samples.len();
+                        chunks.decode(index, &mut samples)?;
+                        let bytes = |sample: &Sample| {
+                            2 * size_of::<Sample>()
+                                + sample.value.histogram().map_or(0, Histogram::memory_bytes)
+                        };
+                        Querier::charge(self, samples[start..].iter().map(bytes).sum())
+                    })
+                })?;
+            }
+
+            // Where both have a sample, the result must not depend on which of them was flushed.
+            samples.sort_by_key(|sample| sample.value.float().is_some());
+            visit(equal[0].labels.clone(), &DecodedChunk::new(samples))?;
+        }
+        Ok(())
+    }
+
+    fn budget(&self) -> &Budget {
+        &self.budget
+    }
+}
+
+/// Returns the topics that can hold senders' series which satisfy all matchers.
+fn sender_topics(matchers: &[Matcher]) -> Vec<Pattern> {
+    let only_value = |name: &str| {
+        matchers
+            .iter()
+            .filter(|matcher| matcher.name == name)
+            .find_map(Matcher::only_value)
+    };
+    let job = only_value("job");
+    let instance = only_value("instance");
+
+    let topic = series::source_topic(job.unwrap_or_default(), instance.unwrap_or_default());
+    let levels = topic[series::PREFIX.len()..]
+        .split('/')
+        .zip([job, instance]);
+    let levels: Vec<_> = levels
+        .map(|(level, value)| if value.is_some() { level } else { "+" })
+        .collect();
+    let patterns = [
+        series::PREFIX.to_owned() + &levels.join("/"),
+        format!("{}+", series::RULES_PREFIX),
+    ];
+    patterns
+        .iter()
+        .map(|text| Pattern::new(text).unwrap_or_else(|_| Pattern::all()))
+        .collect()
+}
+
+/// Returns the labels of the file system that a topic of a host describes.
+fn filesystem_labels(topic: &str) -> Option<Labels> {
+    let (host, rest) = topic.strip_prefix("metrics/docker/")?.split_once('/')?;
+    let mount = if rest == "disk" {
+        b"/".to_vec()
+    } else {
+        aklight_common::topic::unescape(rest.strip_prefix("disk/fs/")?)
+    };
+    Some(Labels::new([
+        (NAME, FILESYSTEM_METRIC),
+        ("instance", host),
+        ("mountpoint", &String::from_utf8_lossy(&mount)),
+    ]))
+}
+
+impl HistoryReader {
+    fn sender_views(&self, request: &SelectRequest<'_>) -> Result<Vec<SeriesView>, StoreError> {
+        // The reserved labels are not visible, so they count as missing.
+        let (hidden, visible): (Vec<_>, Vec<_>) = request
+            .matchers
+            .iter()
+            .partition(|it| it.name.starts_with(RESERVED_PREFIX));
+        if !hidden.iter().all(|matcher| matcher.accepts("")) {
+            return Ok(Vec::new());
+        }
+
+        let predicates: Vec<_> = visible
+            .iter()
+            .map(|matcher| |value: &str| matcher.accepts(value))
+            .collect();
+        let matchers = visible.iter().zip(&predicates).map(|(matcher, predicate)| {
+            match matcher.only_value() {
+                Some(value) => LabelMatcher::equals(&matcher.name, value),
+                None => LabelMatcher::satisfies(&matcher.name, "", predicate),
+            }
+        });
+        let is_named = |name: &str| !name.is_empty();
+        let named = visible
+            .iter()
+            .all(|matcher| matcher.accepts(""))
+            .then_some(LabelMatcher::satisfies(NAME, "", &is_named));
+        let matchers: Vec<_> = matchers
+            .chain(named)
+            .chain([LabelMatcher::satisfies(KIND, "", &is_sample_kind)])
+            .collect();
+        let selected = self.select_in(
+            &sender_topics(request.matchers),
+            &matchers,
+            SelectRange {
+                times: request.range.clone(),
+                is_last_only: request.is_last_only,
+            },
+        )?;
+
+        self.charge(
+            selected
+                .iter()
+                .map(|series| size_of::<SeriesView>() + series.labels.encoded().len())
+                .sum(),
+        )?;
+
+        let view = |series: SelectedSeries| SeriesView {
+            labels: public_labels(&series.labels),
+            source: ViewSource::Stored(series, None),
+        };
+        Ok(selected.into_iter().map(view).collect())
+    }
+
+    /// Returns the series that are made from the fields of other topics.
+    fn derived_views(&self, request: &SelectRequest<'_>) -> Result<Vec<SeriesView>, StoreError> {
+        let mut views = Vec::new();
+        self.container_views(request, &mut views)?;
+        views.append(&mut self.topic_views(request)?);
+        Ok(views)
+    }
+
+    /// Returns the derived series that are not those of containers.
+    fn topic_views(&self, request: &SelectRequest<'_>) -> Result<Vec<SeriesView>, StoreError> {
+        let mut views = Vec::new();
+        let labels = |topic: &str| Labels::new([(NAME, CUSTOM_METRIC), ("topic", topic)]);
+        let is_possible = |it: &Matcher| it.name == "topic" || it.matches(&labels(""));
+        if request.matchers.iter().all(is_possible) {
+            let is_selected = |topic: &str| {
+                !is_container_topic(topic) && accepts(request.matchers, "topic", topic)
+            };
+            let matchers = [
+                LabelMatcher::equals(FIELD, VALUE),
+                LabelMatcher::equals(KIND, kind::NUMBER),
+                LabelMatcher::satisfies(TOPIC, "metrics/", &is_selected),
+            ];
+            let selected = Self::select(
+                self,
+                &matchers,
+                SelectRange {
+                    times: request.range.clone(),
+                    is_last_only: request.is_last_only,
+                },
+            )?;
+            views.extend(selected.into_iter().map(|it| SeriesView {
+                labels: labels(it.labels.get(TOPIC)),
+                source: ViewSource::Stored(it, None),
+            }));
+        }
+
+        if accepts(request.matchers, NAME, FILESYSTEM_METRIC) {
+            let matchers = [
+                LabelMatcher::equals(FIELD, "fs_used_percent"),
+                LabelMatcher::equals(KIND, kind::NUMBER),
+            ];
+            for series in self.select_in(
+                &Vec::from_iter(Pattern::new("metrics/docker/+/disk/#")),
+                &matchers,
+                SelectRange {
+                    times: request.range.clone(),
+                    is_last_only: request.is_last_only,
+                },
+            )? {
+                let labels = filesystem_labels(series.labels.get(TOPIC))
+                    .filter(|labels| request.matchers.iter().all(|it| it.matches(labels)));
+                views.extend(labels.map(|labels| SeriesView {
+                    labels,
+                    source: ViewSource::Stored(series, None),
+                }));
+            }
+        }
+
+        if accepts(request.matchers, NAME, ALERTS) {
+            self.alert_views(request, &mut views)?;
+        }
+        Ok(views)
+    }
+
+    /// Adds the series `ALERTS`. An alert has a record only when it changes, so the time before the range is read too.
+    fn alert_views(
+        &self,
+        request: &SelectRequest<'_>,
+        views: &mut Vec<SeriesView>,
+    ) -> Result<(), StoreError> {
+        let from_ms = *request.range.start();
+        let to_ms = (*request.range.end()).min(self.now_ms() + LOOKBACK_MS);
+        let matchers = [
+            LabelMatcher::equals(FIELD, ALERT_FIELD),
+            LabelMatcher::satisfies(TOPIC, "alerts/", &|_| true),
+        ];
+
+        let mut by_labels = BTreeMap::<_, Vec<_>>::new();
+        for series in Self::select(self, &matchers, (i64::MIN..=to_ms).into())? {
+            let first_ms = series
+                .last(&(i64::MIN..=from_ms.min(to_ms)))?
+                .times
+                .pop()
+                .unwrap_or(from_ms);
+            let changes = series.samples(&(first_ms..=to_ms))?;
+            let state = |(ms, value)| {
+                let alert: AlertSample =
+                    serde_json::from_slice(changes.object(value)).unwrap_or_default();
+                let labels = alert
+                    .labels()
+                    .with(NAME, ALERTS)
+                    .with("alertstate", alert.state.get(..7).unwrap_or(&alert.state));
+                (
+                    ms,
+                    Some(labels).filter(|_| ["firing", "pending"].contains(&&*alert.state)),
+                )
+            };
+
+            let mut states: Vec<_> = changes.iter().map(state).collect();
+            states.dedup_by(|next, previous| next.1 == previous.1);
+            for (index, (start_ms, labels)) in states.iter().enumerate() {
+                let Some(labels) = labels
+                    .as_ref()
+                    .filter(|it| request.matchers.iter().all(|matcher| matcher.matches(it)))
+                else {
+                    continue;
+                };
+
+                let end_ms = states.get(index + 1).map(|next| next.0);
+                let minutes = from_ms.max(*start_ms).div_euclid(ALERT_INTERVAL_MS)
+                    ..=end_ms
+                        .map_or(to_ms, |ms| ms - 1)
+                        .div_euclid(ALERT_INTERVAL_MS);
+                self.charge(
+                    labels.encoded().len() + 2 * size_of::<Sample>() * minutes.size_hint().0,
+                )?;
+
+                let times = minutes.map(|minute| (minute * ALERT_INTERVAL_MS).max(*start_ms));
+                let samples = times
+                    .map(|ms| (ms, 1.0))
+                    .chain(end_ms.map(|ms| (ms, STALE)));
+                by_labels
+                    .entry(labels.clone())
+                    .or_default()
+                    .extend(samples.map(|(ms, value)| Sample {
+                        ms,
+                        value: Value::Float(value),
+                    }));
+            }
+        }
+
+        views.extend(by_labels.into_iter().map(|(labels, samples)| SeriesView {
+            labels,
+            source: ViewSource::Computed(DecodedChunk::new(samples)),
+        }));
+        Ok(())
+    }
+
+    /// Returns the labels of the series that satisfy all matchers, and have a chunk of samples in a range.
+    ///
+    /// # Errors
+    /// Those of every query.
+    pub fn series(
+        &self,
+        matchers: &[Matcher],
+        range: RangeInclusive<i64>,
+    ) -> Result<Vec<Labels>, StoreError> {
+        let request = SelectRequest {
+            matchers,
+            range,
+            is_last_only: true,
+        };
+        Ok(self
+            .sender_views(&request)?
+            .into_iter()
+            .chain(self.derived_views(&request)?)
+            .map(|view| view.labels)
+            .collect())
+    }
+
+    /// Returns the values of a label, or the names of all labels if there is no `name`. They are those of the series that
+    /// satisfy all matchers. Without matchers, series count if their block overlaps the range.
+    ///
+    /// # Errors
+    /// Those of every query.
+    pub fn label_texts(
+        &self,
+        name: Option<&str>,
+        matchers: &[Matcher],
+        range: RangeInclusive<i64>,
+    ) -> Result<BTreeSet<String>, StoreError> {
+        let request = SelectRequest {
+            matchers,
+            range,
+            is_last_only: true,
+        };
+        let mut texts = BTreeSet::new();
+        let mut add = |text: &str| {
+            if !text.is_empty()
+                && !name.unwrap_or(text).starts_with(RESERVED_PREFIX)
+                && !texts.contains(text)
+                && self
+                    .budget
+                    .charge(2 * size_of::<String>() + text.len())
+                    .is_ok()
+            {
+                texts.insert(text.to_owned());
+            }
+        };
+
+        let mut views = if name == Some(NAME) && matchers.is_empty() {
+            self.container_metric_names(&request.range)?
+                .into_iter()
+                .for_each(&mut add);
+            self.topic_views(&request)?
+        } else {
+            self.derived_views(&request)?
+        };
+        if matchers.is_empty() && self.readable.is_none() {
+            let partitions = self.partitions(&sender_topics(&[]))?;
+            let query = LabelTextsQuery {
+                name: name.map(str::to_owned),
+                times: request.range.clone(),
+                bytes_max: self.budget.bytes_left(),
+            };
+            self.query_remote(&partitions, &query)?
+                .values()
+                .flatten()
+                .for_each(|text| add(text));
+            for local in partitions.iter().flat_map(|partition| &partition.local) {
+                query
+                    .read(local, &self.budget.child(usize::MAX))?
+                    .iter()
+                    .for_each(|text| add(text));
+            }
+        } else {
+            views.append(&mut self.sender_views(&request)?);
+        }
+
+        for SeriesView { labels, .. } in &views {
+            match name {
+                Some(name) => add(labels.get(name)),
+                None => labels.iter().for_each(|(name, _)| add(name)),
+            }
+        }
+        self.charge(0).map(|()| texts)
+    }
+
+    /// Returns the metadata of the metrics that have had samples recently, by name.
+    ///
+    /// # Errors
+    /// Those of every query.
+    pub fn metadata(&self) -> Result<BTreeMap<String, MetricMetadata>, StoreError> {
+        let from_ms = self.now_ms() - METADATA_MS;
+        let mut reader = self.metadata_reader(&|_| true, from_ms)?;
+        let mut known = BTreeMap::new();
+        for source in reader.sources() {
+            let new = reader
+                .of_source(&source)?
+                .iter()
+                .filter(|(name, _)| !known.contains_key(*name));
+            let new: Vec<_> = new.map(|(name, it)| (name.clone(), it.clone())).collect();
+            self.charge(
+                new.iter()
+                    .map(|(name, it)| name.len() + it.help.len() + it.unit.len())
+                    .sum(),
+            )?;
+            known.extend(new);
+        }
+
+        let metadata = |name: String| {
+            let container = CONTAINER_METRICS.iter().find(|metric| metric.name == name);
+            if let Some((family, metadata)) =
+                series::family_names(&name).find_map(|family| known.get_key_value(family))
+            {
+                return (family.clone(), metadata.clone());
+            }
+
+            let r#type = match container {
+                Some(_) if name.ends_with("_total") => MetricType::Counter,
+                None if ![CUSTOM_METRIC, FILESYSTEM_METRIC, ALERTS].contains(&&*name) => {
+                    MetricType::Unknown
+                }
+                _ => MetricType::Gauge,
+            };
+            (
+                name,
+                MetricMetadata {
+                    r#type,
+                    unit: String::new(),
+                    help: container.map_or("", |it| it.help).to_owned(),
+                },
+            )
+        };
+
+        Ok(self
+            .label_texts(Some(NAME), &[], from_ms..=i64::MAX)?
+            .into_iter()
+            .map(metadata)
+            .collect())
+    }
+}

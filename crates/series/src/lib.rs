@@ -1,0 +1,138 @@
+//! Derives a series store from the committed records of each partition, and maintains its blocks.
+//!
+//! ```text
+//! log ──follower──▶ decode ──▶ head ──flush──▶ blocks ──▶ compaction, retention (maintenance), repair
+//! ```
+//!
+//! [`history`] reads the series stores of all partitions.
+//!
+//! Each replica does this by itself, outside the path that applies Raft entries. The manifest of the blocks is a part of
+//! the partition's checkpoint and of its snapshot. So a backup has the blocks, and a replica that needs a snapshot
+//! fetches them first.
+//!
+//! Invariant: purged ≤ flushed ≤ committed. Retention calls [`flush_before`] before it purges the log.
+//!
+//! Invariant: the samples of a partition depend only on its log, not on when a replica flushed, restarted or read it.
+//!
+//! | records | labels of their series |
+//! |---|---|
+//! | `metrics/series/…`, `$SYS/metrics/…` | those of the sender, and [`TOPIC`] |
+//! | other `metrics/…`, `info/docker/…`, `alerts/…` | [`TOPIC`] and `FIELD` |
+//!
+//! A series that does not hold plain numbers also has the label [`KIND`].
+
+mod conflicts;
+pub mod decode;
+mod eviction;
+mod follower;
+pub mod history;
+pub mod limits;
+mod maintenance;
+pub mod queries;
+mod recent_metadata;
+mod repair;
+
+use std::time::Duration;
+
+use aklight_common::Pattern;
+use aklight_common::labels::encode;
+use aklight_common::series::PER_SOURCE_MAX;
+use aklight_partition::partition::series::SAMPLE_PREFIXES;
+pub use aklight_tsdb::TOPIC;
+pub(crate) use follower::read_records;
+pub use follower::{catch_up, flush_before, save};
+pub use maintenance::{SeriesTasks, compact};
+pub use recent_metadata::RecentMetadata;
+pub use repair::serve_blocks;
+
+/// The label with the name of a payload's field.
+pub(crate) const FIELD: &str = "__topic_field__";
+
+/// The label that says what a series holds. It is one of [`kind`].
+pub const KIND: &str = "__topic_kind__";
+
+/// The values of the label [`KIND`]. They are stored in blocks.
+pub mod kind {
+    /// Plain numbers.
+    pub const NUMBER: &str = "";
+    /// Objects that are encoded native histograms.
+    pub const HISTOGRAM: &str = "histogram";
+    /// Objects that are JSON.
+    pub const JSON: &str = "json";
+    /// For each delta that was added to the series with the other labels, a number that identifies it.
+    pub const DELTA_ID: &str = "delta";
+}
+
+/// The fields that hold a whole record's relevant parts as JSON.
+pub const METADATA_FIELD: &str = "metadata";
+pub(crate) const CONTAINER_FIELD: &str = "container";
+pub(crate) const ALERT_FIELD: &str = "alert";
+
+/// The metric that PromQL derives from the disks of hosts.
+pub(crate) const FILESYSTEM_METRIC: &str = "aklight_filesystem_used_percent";
+
+/// The settings of the series stores of a broker.
+#[derive(Debug, Clone, Copy)]
+pub struct SeriesConfig {
+    /// How long samples are kept; `None` if they are kept while there is space.
+    pub retention: Option<Duration>,
+    /// The maximum size of all blocks in bytes, if there is one besides the share of the disk.
+    pub bytes_max: Option<u64>,
+    /// The maximum number of active series. One with many or long labels counts as several.
+    pub series_max: usize,
+    /// The maximum number of active series of one topic.
+    pub source_series_max: usize,
+    /// The memory that one query may take, in bytes.
+    pub query_bytes_max: usize,
+}
+
+impl Default for SeriesConfig {
+    fn default() -> Self {
+        Self {
+            // A year can be compared with the one before it, with a month to spare.
+            retention: Some(Duration::from_hours(400 * 24)),
+            bytes_max: Some(8 << 30),
+            // The share of one account is then above a million.
+            series_max: 2_000_000,
+            source_series_max: PER_SOURCE_MAX,
+            // It is enough for an aggregation of a million series.
+            query_bytes_max: 1 << 30,
+        }
+    }
+}
+
+/// Returns patterns for all topics from which samples are derived.
+pub fn sample_patterns() -> Vec<Pattern> {
+    SAMPLE_PREFIXES
+        .iter()
+        .flat_map(|prefix| Pattern::new(&format!("{prefix}+/#")))
+        .collect()
+}
+
+/// Replaces `key` by the encoded labels of the series that holds a field of a topic.
+#[inline]
+pub fn put_field_key(key: &mut String, topic: &str, field: &str, kind: &str) {
+    key.clear();
+    [(TOPIC, topic), (FIELD, field), (KIND, kind)]
+        .into_iter()
+        .for_each(|(name, value)| encode(key, name, value));
+}
+
+/// Replaces `key` by the encoded labels under which a sender's series is stored. Its `labels` are normalized.
+pub fn put_series_key<T: AsRef<str>>(key: &mut String, labels: &[(T, T)], topic: &str, kind: &str) {
+    key.clear();
+    let (before, after) = labels.split_at(
+        labels
+            .iter()
+            .take_while(|label| label.0.as_ref() < TOPIC)
+            .count(),
+    );
+    before
+        .iter()
+        .for_each(|(name, value)| encode(key, name.as_ref(), value.as_ref()));
+    encode(key, TOPIC, topic);
+    encode(key, KIND, kind);
+    after
+        .iter()
+        .for_each(|(name, value)| encode(key, name.as_ref(), value.as_ref()));
+}
