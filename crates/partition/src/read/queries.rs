@@ -469,7 +469,7 @@ pub struct RetainedPosition {
     pub offset: u64,
     /// When the record was received, in microseconds since the Unix epoch.
     pub time_us: u64,
-    pub(crate) is_cleared: bool,
+    pub is_cleared: bool,
 }
 
 impl PartitionQuery for RetainedQuery {

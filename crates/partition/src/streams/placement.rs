@@ -406,7 +406,7 @@ mod tests {
             }
 
             assert!(incoming.values().all(|count| *count <= 2), "{incoming:?}");
-            copied = copied + incoming.values().sum::<usize>();
+            copied += incoming.values().sum::<usize>();
             *table = stored.into();
         }
         panic!("the rebalancing does not end");
