@@ -7,31 +7,52 @@
   let isBroken = false;
 
   // Storage may be disabled. Then the attempts cannot be counted, so the page is not reloaded.
-  const getAttempts = () => { try { return Number(sessionStorage.getItem(STORAGE_KEY)); } catch { return BACKOFF_MS.length; } };
-  const setAttempts = (number) => { try { sessionStorage.setItem(STORAGE_KEY, number); } catch {} };
+  const getAttempts = () => {
+    try {
+      return Number(sessionStorage.getItem(STORAGE_KEY));
+    } catch {
+      return BACKOFF_MS.length;
+    }
+  };
+  const setAttempts = (number) => {
+    try {
+      sessionStorage.setItem(STORAGE_KEY, number);
+    } catch {}
+  };
 
   async function showLoadError(element) {
     // The script itself may have been loaded, but not one that it imports.
-    const failed = performance.getEntriesByType('resource').find((entry) => entry['responseStatus'] >= 400);
+    const failed = performance
+      .getEntriesByType('resource')
+      .find((entry) => entry['responseStatus'] >= 400);
     const url = failed?.name ?? element.src ?? element.href;
     const response = await fetch(url).catch(() => null);
-    const cause = response ? `status ${response.status} ${response.headers.get('Content-Type') ?? ''}` : 'no response';
+    const cause = response
+      ? `status ${response.status} ${response.headers.get('Content-Type') ?? ''}`
+      : 'no response';
     const notice = document.getElementById('notice') ?? document.getElementById('notices');
     notice.textContent = `Failed to load ${url} (${cause}). If there is a proxy between your browser and the broker, it must forward all paths under ${new URL('.', location.href)}. Reload the page to try again.`;
     notice.hidden = false;
   }
 
-  addEventListener('error', ({ target }) => {
-    if (isBroken || !(target instanceof HTMLScriptElement || target instanceof HTMLLinkElement)) return;
-    isBroken = true;
-    const attempts = getAttempts();
-    if (attempts >= BACKOFF_MS.length) {
-      setAttempts(0);
-      addEventListener('load', () => showLoadError(target));
-      return;
-    }
-    setAttempts(attempts + 1);
-    setTimeout(() => location.reload(), BACKOFF_MS[attempts]);
-  }, true);
-  addEventListener('load', () => { if (!isBroken) setAttempts(0); });
+  addEventListener(
+    'error',
+    ({ target }) => {
+      if (isBroken || !(target instanceof HTMLScriptElement || target instanceof HTMLLinkElement))
+        return;
+      isBroken = true;
+      const attempts = getAttempts();
+      if (attempts >= BACKOFF_MS.length) {
+        setAttempts(0);
+        addEventListener('load', () => showLoadError(target));
+        return;
+      }
+      setAttempts(attempts + 1);
+      setTimeout(() => location.reload(), BACKOFF_MS[attempts]);
+    },
+    true,
+  );
+  addEventListener('load', () => {
+    if (!isBroken) setAttempts(0);
+  });
 })();

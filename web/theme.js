@@ -4,7 +4,9 @@
   const requested = new URLSearchParams(location.search).get('theme');
   let stored = null;
   // Storage may be disabled. Then there is no earlier choice.
-  try { stored = localStorage.getItem('theme'); } catch {}
+  try {
+    stored = localStorage.getItem('theme');
+  } catch {}
   const theme = [requested, stored].find((name) => name === 'light' || name === 'dark');
   if (theme) document.documentElement.dataset.theme = theme;
 })();

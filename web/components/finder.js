@@ -11,15 +11,42 @@ const MAX_RESULTS = 6;
 
 /** Returns results as [kind, name, link]. What the user may not read is left out. */
 async function find(search, views) {
-  const hasWords = (text) => search.toLowerCase().split(/\s+/).every((word) => text.toLowerCase().includes(word));
-  const ifAllowed = (request) => request.catch((error) => (error.isForbidden ? [] : [['error', error.message, location.hash]]));
-  const found = !search.trim() ? [] : await Promise.all([
-    loadOverview({ search, hosts: MAX_RESULTS, containers: MAX_RESULTS }).then(({ hosts, containers }) => (
-      [...hosts.items, ...containers.items].map((item) => [item.container ? `container on ${decodeLevel(item.host)}` : 'host', item.name, entityLink(item)]))),
-    get('messages/queues').then(({ queues }) => queues.filter(({ name }) => hasWords(name)).slice(0, MAX_RESULTS).map(({ name }) => ['queue', name, linkTo(['queues', name])])),
-    get('messages/tree', { search }).then(({ nodes }) => nodes.slice(0, MAX_RESULTS).map(({ name }) => ['topic', name, linkTo(['topics', 'messages'], { match: name })])),
-  ].map(ifAllowed));
-  return [...views.filter(([title]) => hasWords(title)).map((view) => ['view', ...view]), ...found.flat()];
+  const hasWords = (text) =>
+    search
+      .toLowerCase()
+      .split(/\s+/)
+      .every((word) => text.toLowerCase().includes(word));
+  const ifAllowed = (request) =>
+    request.catch((error) => (error.isForbidden ? [] : [['error', error.message, location.hash]]));
+  const found = !search.trim()
+    ? []
+    : await Promise.all(
+        [
+          loadOverview({ search, hosts: MAX_RESULTS, containers: MAX_RESULTS }).then(
+            ({ hosts, containers }) =>
+              [...hosts.items, ...containers.items].map((item) => [
+                item.container ? `container on ${decodeLevel(item.host)}` : 'host',
+                item.name,
+                entityLink(item),
+              ]),
+          ),
+          get('messages/queues').then(({ queues }) =>
+            queues
+              .filter(({ name }) => hasWords(name))
+              .slice(0, MAX_RESULTS)
+              .map(({ name }) => ['queue', name, linkTo(['queues', name])]),
+          ),
+          get('messages/tree', { search }).then(({ nodes }) =>
+            nodes
+              .slice(0, MAX_RESULTS)
+              .map(({ name }) => ['topic', name, linkTo(['topics', 'messages'], { match: name })]),
+          ),
+        ].map(ifAllowed),
+      );
+  return [
+    ...views.filter(([title]) => hasWords(title)).map((view) => ['view', ...view]),
+    ...found.flat(),
+  ];
 }
 
 /** `views` has pairs of a title and a link. */
@@ -32,7 +59,17 @@ export function openFinder(views) {
     const results = await find(search, views);
     isSearching = false;
     if (input.value !== search) return update();
-    render(list, results.map(([kind, name, href]) => el('li', {}, el('a', { href, onclick: closeDialog }, el('span', {}, name), el('small', {}, kind)))), results.length === 0 && el('li', { class: 'muted' }, 'Nothing was found.'));
+    render(
+      list,
+      results.map(([kind, name, href]) =>
+        el(
+          'li',
+          {},
+          el('a', { href, onclick: closeDialog }, el('span', {}, name), el('small', {}, kind)),
+        ),
+      ),
+      results.length === 0 && el('li', { class: 'muted' }, 'Nothing was found.'),
+    );
   }
   function onkeydown(event) {
     const items = [input, ...list.querySelectorAll('a')];
@@ -42,7 +79,15 @@ export function openFinder(views) {
     else return;
     event.preventDefault();
   }
-  const input = createElement(el('input', { 'aria-label': 'Name', placeholder: 'A host, container, queue, topic or view', autocomplete: 'off', spellcheck: 'false', oninput: update }));
+  const input = createElement(
+    el('input', {
+      'aria-label': 'Name',
+      placeholder: 'A host, container, queue, topic or view',
+      autocomplete: 'off',
+      spellcheck: 'false',
+      oninput: update,
+    }),
+  );
   const list = createElement(el('ul', { 'aria-label': 'Results' }));
   openDialog('Go to', el('div', { class: 'finder', onkeydown }, input, list));
   update();

@@ -19,17 +19,39 @@ export const field = (name, label, options = {}) => ({ name, label, options, isF
 
 /** @param {Record<string, any>} attributes */
 function input({ options, suggestions, rows, quantity, editor, ...attributes }, value) {
-  const text = quantity ? quantity.format(value) : value ?? '';
-  const common = { autocomplete: 'off', autocapitalize: 'none', spellcheck: 'false', ...attributes };
+  const text = quantity ? quantity.format(value) : (value ?? '');
+  const common = {
+    autocomplete: 'off',
+    autocapitalize: 'none',
+    spellcheck: 'false',
+    ...attributes,
+  };
   if (editor) return editor({ ...common, rows }, text);
   if (options) {
     // Otherwise the browser would select the first option, and saving would change the value unnoticed.
-    const all = text === '' || options.some(([option]) => option === text) ? options : [...options, [text, text]];
-    return el('select', attributes, all.map(([option, title]) => el('option', { value: option, selected: option === text }, title)));
+    const all =
+      text === '' || options.some(([option]) => option === text)
+        ? options
+        : [...options, [text, text]];
+    return el(
+      'select',
+      attributes,
+      all.map(([option, title]) =>
+        el('option', { value: option, selected: option === text }, title),
+      ),
+    );
   }
   if (rows) return el('textarea', { ...common, rows }, text);
   const list = suggestions && `${attributes.id}-list`;
-  return [el('input', { ...common, list, value: text }), list && el('datalist', { id: list }, suggestions.map((option) => el('option', { value: option })))];
+  return [
+    el('input', { ...common, list, value: text }),
+    list &&
+      el(
+        'datalist',
+        { id: list },
+        suggestions.map((option) => el('option', { value: option })),
+      ),
+  ];
 }
 
 /** Creates a form, and returns its DOM element.
@@ -39,34 +61,87 @@ function input({ options, suggestions, rows, quantity, editor, ...attributes }, 
  * pressed. If it fails, the input stays, and the error is shown at the field that it names.
  *
  * @param {{id?: string, fields: any, values?: Record<string, any>, button: string, isDestructive?: boolean, otherButtons?: any, submit: Function, initialError?: string}} options */
-export function form({ id = `form-${lastFormId += 1}`, fields, values = {}, button, isDestructive, otherButtons, submit, initialError }) {
+export function form({
+  id = `form-${(lastFormId += 1)}`,
+  fields,
+  values = {},
+  button,
+  isDestructive,
+  otherButtons,
+  submit,
+  initialError,
+}) {
   const typed = {};
   let [error, isBusy] = [initialError && fieldError('', initialError), false];
-  const visibleItems = () => (typeof fields === 'function' ? fields({ ...values, ...typed }) : fields).flat().filter(Boolean);
+  const visibleItems = () =>
+    (typeof fields === 'function' ? fields({ ...values, ...typed }) : fields)
+      .flat()
+      .filter(Boolean);
 
   function drawField({ name, label, options: { help, ...options } }) {
-    const [inputId, message] = [`${id}-${name}`, error?.field === name && `${label}: ${error.message.replace(`${name}: `, '')}`];
-    const attributes = { ...options, name, id: inputId, 'aria-invalid': message && 'true', 'aria-describedby': Boolean(help || message) && `${inputId}-note` };
+    const [inputId, message] = [
+      `${id}-${name}`,
+      error?.field === name && `${label}: ${error.message.replace(`${name}: `, '')}`,
+    ];
+    const attributes = {
+      ...options,
+      name,
+      id: inputId,
+      'aria-invalid': message && 'true',
+      'aria-describedby': Boolean(help || message) && `${inputId}-note`,
+    };
     // A field that is hidden and shown again has kept its text.
-    const control = name in typed ? input({ ...attributes, quantity: null }, typed[name]) : input(attributes, values[name]);
-    return el('div', { class: options.rows ? 'field wide' : 'field', key: name }, el('label', { for: inputId }, label), control,
-      message ? el('p', { class: 'error', id: `${inputId}-note`, role: 'alert' }, message) : help && el('small', { id: `${inputId}-note` }, help));
+    const control =
+      name in typed
+        ? input({ ...attributes, quantity: null }, typed[name])
+        : input(attributes, values[name]);
+    return el(
+      'div',
+      { class: options.rows ? 'field wide' : 'field', key: name },
+      el('label', { for: inputId }, label),
+      control,
+      message
+        ? el('p', { class: 'error', id: `${inputId}-note`, role: 'alert' }, message)
+        : help && el('small', { id: `${inputId}-note` }, help),
+    );
   }
 
   function draw() {
     const items = visibleItems();
-    render(root, items.map((item) => (item.isField ? drawField(item) : item)),
-      error && !items.some(({ name }) => name && name === error.field) && el('p', { class: 'error wide', role: 'alert', key: 'error' }, `Error: ${error.message}`),
-      el('div', { class: 'buttons wide', key: 'buttons' }, el('button', { type: 'submit', class: isDestructive ? 'destructive' : 'primary', 'aria-busy': isBusy && 'true' }, button), otherButtons));
+    render(
+      root,
+      items.map((item) => (item.isField ? drawField(item) : item)),
+      error &&
+        !items.some(({ name }) => name && name === error.field) &&
+        el('p', { class: 'error wide', role: 'alert', key: 'error' }, `Error: ${error.message}`),
+      el(
+        'div',
+        { class: 'buttons wide', key: 'buttons' },
+        el(
+          'button',
+          {
+            type: 'submit',
+            class: isDestructive ? 'destructive' : 'primary',
+            'aria-busy': isBusy && 'true',
+          },
+          button,
+        ),
+        otherButtons,
+      ),
+    );
   }
 
   function readValues() {
-    return Object.fromEntries(visibleItems().filter(({ isField }) => isField).map(({ name, options: { quantity } }) => {
-      const text = root.elements.namedItem(name).value;
-      const value = quantity ? quantity.parse(text) : text;
-      if (Number.isNaN(value)) throw fieldError(name, `write ${quantity.example}`);
-      return [name, value];
-    }));
+    return Object.fromEntries(
+      visibleItems()
+        .filter(({ isField }) => isField)
+        .map(({ name, options: { quantity } }) => {
+          const text = root.elements.namedItem(name).value;
+          const value = quantity ? quantity.parse(text) : text;
+          if (Number.isNaN(value)) throw fieldError(name, `write ${quantity.example}`);
+          return [name, value];
+        }),
+    );
   }
 
   async function onsubmit(event) {
@@ -85,8 +160,13 @@ export function form({ id = `form-${lastFormId += 1}`, fields, values = {}, butt
     root.querySelector('[aria-invalid]')?.focus();
   }
 
-  const oninput = ({ target }) => { typed[target.name] = target.value; draw(); };
-  const root = createElement(el('form', { id, class: 'fields', method: 'post', onsubmit, oninput }));
+  const oninput = ({ target }) => {
+    typed[target.name] = target.value;
+    draw();
+  };
+  const root = createElement(
+    el('form', { id, class: 'fields', method: 'post', onsubmit, oninput }),
+  );
   draw();
   return root;
 }
@@ -96,8 +176,18 @@ export function copyBox(label, text) {
   async function onclick({ target }) {
     getSelection().selectAllChildren(target.parentElement.querySelector('code'));
     // Browsers offer `navigator.clipboard` only with TLS or on localhost.
-    const isCopied = await navigator.clipboard?.writeText(text).then(() => true, () => false) || document.execCommand('copy');
+    const isCopied =
+      (await navigator.clipboard?.writeText(text).then(
+        () => true,
+        () => false,
+      )) || document.execCommand('copy');
     showStatus(isCopied ? 'Copied.' : 'The text is selected. Copy it with the keyboard.');
   }
-  return el('div', { class: 'copy-box', key: text }, el('p', {}, label), el('pre', { tabindex: 0 }, el('code', {}, text)), el('button', { type: 'button', onclick }, 'Copy'));
+  return el(
+    'div',
+    { class: 'copy-box', key: text },
+    el('p', {}, label),
+    el('pre', { tabindex: 0 }, el('code', {}, text)),
+    el('button', { type: 'button', onclick }, 'Copy'),
+  );
 }

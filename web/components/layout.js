@@ -4,7 +4,13 @@ import { el } from '../lib/dom.js';
 import { currentParameters, setParameters } from '../lib/view_state.js';
 
 /** A text with a dot before it. `level` is `critical`, `warning`, `info`, `ok` or `off`. */
-export const badge = (level, ...children) => el('span', { class: 'badge', 'data-level': level }, el('i', { class: 'dot', 'aria-hidden': 'true' }), el('span', {}, children));
+export const badge = (level, ...children) =>
+  el(
+    'span',
+    { class: 'badge', 'data-level': level },
+    el('i', { class: 'dot', 'aria-hidden': 'true' }),
+    el('span', {}, children),
+  );
 
 export const link = (href, ...children) => el('a', { href }, children);
 export const muted = (...children) => el('p', { class: 'muted' }, children);
@@ -13,49 +19,102 @@ export const code = (text) => el('pre', { tabindex: 0 }, el('code', {}, text));
 export const buttons = (...children) => el('div', { class: 'buttons' }, children);
 
 /** The first line of a view. main.js takes the title of the tab from it. */
-export const heading = (title, ...children) => el('div', { class: 'heading', key: 'heading' }, el('h1', {}, title), children);
+export const heading = (title, ...children) =>
+  el('div', { class: 'heading', key: 'heading' }, el('h1', {}, title), children);
 
 /** A section. `title` is a text, or a list of a text and the controls beside it. */
 export function card(title, ...children) {
   const [text, ...controls] = [title].flat();
-  return el('section', { class: 'card padded', key: text, 'aria-label': text }, el('div', { class: 'heading' }, el('h2', {}, text), controls), children);
+  return el(
+    'section',
+    { class: 'card padded', key: text, 'aria-label': text },
+    el('div', { class: 'heading' }, el('h2', {}, text), controls),
+    children,
+  );
 }
 
 /** What a view shows while it has nothing. */
-export const emptyState = (title, ...children) => el('section', { class: 'card empty', key: 'empty' }, el('h2', {}, title), children);
+export const emptyState = (title, ...children) =>
+  el('section', { class: 'card empty', key: 'empty' }, el('h2', {}, title), children);
 
 /** Links to the parts of a view. Each is [title, href]. */
 export function tabs(label, selected, items) {
-  return el('nav', { class: 'tabs', 'aria-label': label }, items.filter(Boolean).map(([title, href]) => el('a', { href, 'aria-current': title === selected && 'page' }, title)));
+  return el(
+    'nav',
+    { class: 'tabs', 'aria-label': label },
+    items
+      .filter(Boolean)
+      .map(([title, href]) =>
+        el('a', { href, 'aria-current': title === selected && 'page' }, title),
+      ),
+  );
 }
 
 /** Buttons of which one is pressed. Each is [value, title]. */
 export function choices(label, selected, items, select) {
-  return el('div', { class: 'choices', role: 'group', 'aria-label': label },
-    items.map(([value, title]) => el('button', { type: 'button', 'aria-pressed': String(value === selected), onclick: () => select(value) }, title)));
+  return el(
+    'div',
+    { class: 'choices', role: 'group', 'aria-label': label },
+    items.map(([value, title]) =>
+      el(
+        'button',
+        {
+          type: 'button',
+          'aria-pressed': String(value === selected),
+          onclick: () => select(value),
+        },
+        title,
+      ),
+    ),
+  );
 }
 
 /** Pairs of a name and a value. Those without a value are omitted. */
 export function properties(pairs) {
   const known = pairs.filter(([, value]) => (value ?? '') !== '' && value !== false);
-  return el('dl', { class: 'properties' }, known.map(([name, value]) => el('div', {}, el('dt', {}, name), el('dd', {}, value))));
+  return el(
+    'dl',
+    { class: 'properties' },
+    known.map(([name, value]) => el('div', {}, el('dt', {}, name), el('dd', {}, value))),
+  );
 }
 
 /** Returns the level of a use in percent of its limit, if it is high. */
-export const usageLevel = (percent) => (percent >= 90 ? 'critical' : percent >= 75 ? 'warning' : null);
+export const usageLevel = (percent) =>
+  percent >= 90 ? 'critical' : percent >= 75 ? 'warning' : null;
 
 /** A bar that is filled to a percentage, if that is known. */
 export function meter(percent, level = usageLevel(percent)) {
-  return Number.isFinite(percent) && el('span', { class: 'meter', 'data-level': level, 'aria-hidden': 'true' }, el('i', { widthPercent: Math.min(100, Math.max(0, percent)) }));
+  return (
+    Number.isFinite(percent) &&
+    el(
+      'span',
+      { class: 'meter', 'data-level': level, 'aria-hidden': 'true' },
+      el('i', { widthPercent: Math.min(100, Math.max(0, percent)) }),
+    )
+  );
 }
 
 /** An input for the parameter `search` of the URL. The key / moves the focus to it. */
 export function searchInput(label, placeholder = label) {
   const search = (text) => setParameters({ search: text }, true);
-  return el('label', { class: 'filter' }, el('input', {
-    type: 'search', id: 'filter', autocomplete: 'off', spellcheck: 'false', placeholder, 'aria-label': label, 'aria-keyshortcuts': '/',
-    currentValue: currentParameters().search ?? '', oninput: ({ target }) => search(target.value), onkeydown: ({ key }) => key === 'Escape' && search(''),
-  }), el('kbd', { 'aria-hidden': 'true' }, '/'));
+  return el(
+    'label',
+    { class: 'filter' },
+    el('input', {
+      type: 'search',
+      id: 'filter',
+      autocomplete: 'off',
+      spellcheck: 'false',
+      placeholder,
+      'aria-label': label,
+      'aria-keyshortcuts': '/',
+      currentValue: currentParameters().search ?? '',
+      oninput: ({ target }) => search(target.value),
+      onkeydown: ({ key }) => key === 'Escape' && search(''),
+    }),
+    el('kbd', { 'aria-hidden': 'true' }, '/'),
+  );
 }
 
 /** Returns the items in whose `textOf` each word of the parameter `search` occurs. */
@@ -66,7 +125,15 @@ export function filterBySearch(items, textOf) {
 
 /** Shows the result of a poller with `draw`, or that it is loading, or its error. The last result stays beside an error. */
 export function whenLoaded({ value, error }, draw) {
-  const message = error && el('p', { class: 'message error', role: 'alert', key: 'error' }, `${error.isForbidden ? 'Access denied' : 'Error'}: ${error.message}`);
+  const message =
+    error &&
+    el(
+      'p',
+      { class: 'message error', role: 'alert', key: 'error' },
+      `${error.isForbidden ? 'Access denied' : 'Error'}: ${error.message}`,
+    );
   if (value !== undefined) return [message, draw(value)];
-  return message || el('p', { class: 'message loading', role: 'status', key: 'loading' }, 'Loading …');
+  return (
+    message || el('p', { class: 'message loading', role: 'status', key: 'loading' }, 'Loading …')
+  );
 }

@@ -14,7 +14,16 @@ export function showStatus(text, isError = false) {
   const parent = document.querySelector('dialog[open]') ?? document.body;
   if (root.parentElement !== parent) parent.append(root);
   clearTimeout(timer);
-  render(root, text && el('p', { 'data-level': isError ? 'critical' : 'ok' }, el('span', {}, text), el('button', { type: 'button', onclick: () => showStatus('') }, 'Dismiss')));
+  render(
+    root,
+    text &&
+      el(
+        'p',
+        { 'data-level': isError ? 'critical' : 'ok' },
+        el('span', {}, text),
+        el('button', { type: 'button', onclick: () => showStatus('') }, 'Dismiss'),
+      ),
+  );
   if (text && !isError) timer = setTimeout(() => showStatus(''), VISIBLE_MS);
 }
 

@@ -8,7 +8,17 @@ import { POLL_INTERVAL_MS, currentParameters, poll, setParameters } from '../lib
 import { choices } from './layout.js';
 
 const MINUTE_MS = 60000;
-const RANGES = [[5, '5 min'], [15, '15 min'], [60, '1 h'], [360, '6 h'], [1440, '24 h'], [10080, '7 d'], [43200, '30 d'], [129600, '90 d'], [525600, '1 y']];
+const RANGES = [
+  [5, '5 min'],
+  [15, '15 min'],
+  [60, '1 h'],
+  [360, '6 h'],
+  [1440, '24 h'],
+  [10080, '7 d'],
+  [43200, '30 d'],
+  [129600, '90 d'],
+  [525600, '1 y'],
+];
 // A range of more minutes than this is loaded less often, because a new sample changes little.
 const MAX_LIVE_MINUTES = 15;
 const SLOW_INTERVAL_MS = 20000;
@@ -17,24 +27,41 @@ const MAX_TIME = 8.64e15;
 
 /** Returns the parameters of the URL's range: `last` in minutes, or `from` and `to`. */
 export function selectedRange(defaultMinutes = 15) {
-  const [last, from, to] = ['last', 'from', 'to'].map((name) => Math.floor(Number(currentParameters()[name])));
+  const [last, from, to] = ['last', 'from', 'to'].map((name) =>
+    Math.floor(Number(currentParameters()[name])),
+  );
   if (from > 0 && to > from && to < MAX_TIME) return { from, to };
   return { last: RANGES.some(([minutes]) => minutes === last) ? last : defaultMinutes };
 }
 
 /** Selects a range, rounded to whole seconds. */
-export function selectRange(from, to) { setParameters({ last: '', from: Math.floor(from / 1000) * 1000, to: Math.ceil(to / 1000) * 1000 }); }
+export function selectRange(from, to) {
+  setParameters({
+    last: '',
+    from: Math.floor(from / 1000) * 1000,
+    to: Math.ceil(to / 1000) * 1000,
+  });
+}
 
 /** Returns `from` and `to` of a range, by the broker's clock. */
-export const boundsOf = (range) => (range.last ? { from: now() - range.last * MINUTE_MS, to: now() } : range);
+export const boundsOf = (range) =>
+  range.last ? { from: now() - range.last * MINUTE_MS, to: now() } : range;
 
 /** Polls `load`, which is called with `from` and `to`. */
 export function pollRange(name, parameters, range, load, minIntervalMs = POLL_INTERVAL_MS) {
-  const intervalMs = range.last ? Math.max(minIntervalMs, range.last > MAX_LIVE_MINUTES ? SLOW_INTERVAL_MS : 0) : Infinity;
+  const intervalMs = range.last
+    ? Math.max(minIntervalMs, range.last > MAX_LIVE_MINUTES ? SLOW_INTERVAL_MS : 0)
+    : Infinity;
   return poll(name, [parameters, range], () => load(boundsOf(range)), intervalMs);
 }
 
 export function timeRangePicker({ last = 0, from = 0, to = 0 }) {
-  return el('div', { class: 'time-range' }, !last && el('span', { class: 'custom-range' }, `${formatTime(from)} to ${formatTime(to)}`),
-    choices('Time range', last, RANGES, (minutes) => setParameters({ last: minutes, from: '', to: '' })));
+  return el(
+    'div',
+    { class: 'time-range' },
+    !last && el('span', { class: 'custom-range' }, `${formatTime(from)} to ${formatTime(to)}`),
+    choices('Time range', last, RANGES, (minutes) =>
+      setParameters({ last: minutes, from: '', to: '' }),
+    ),
+  );
 }

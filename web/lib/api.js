@@ -29,7 +29,9 @@ let loggedOutListener = (_reason) => {};
 export const isAuthRequired = () => currentUser?.allows_anonymous === false;
 
 /** Sets the function that is called with the reason if the broker responds that this browser is not logged in. */
-export function onLoggedOut(listener) { loggedOutListener = listener; }
+export function onLoggedOut(listener) {
+  loggedOutListener = listener;
+}
 
 /** Loads the current user. The page is reloaded if the user has changed, because its data was for other permissions. */
 export async function loadCurrentUser() {
@@ -63,16 +65,27 @@ export function sessionHeaders() {
 async function request(path, options) {
   const headers = { ...options?.headers, ...sessionHeaders() };
   // @ts-ignore: TypeScript 4.8 does not know `AbortSignal.timeout`.
-  const response = await fetch(urlOf(path), { ...options, headers, signal: AbortSignal.timeout(REQUEST_TIMEOUT_MS) });
+  const response = await fetch(urlOf(path), {
+    ...options,
+    headers,
+    signal: AbortSignal.timeout(REQUEST_TIMEOUT_MS),
+  });
   const text = await response.text();
   const body = text.startsWith('{') || text.startsWith('[') ? JSON.parse(text) : null;
   if (body?.session_secret) localStorage.setItem(SESSION_SECRET_KEY, body.session_secret);
   if (response.ok && body) return body;
   const { status } = response;
   // A response that is not JSON does not come from a broker.
-  const error = new Error(body?.error ?? `a proxy responded instead of the broker, with status ${status}; if the proxy requires a login, reload the page`);
+  const error = new Error(
+    body?.error ??
+      `a proxy responded instead of the broker, with status ${status}; if the proxy requires a login, reload the page`,
+  );
   if (status === 401 && body?.error && !LOGIN_PATHS.includes(path)) loggedOutListener(body.error);
-  throw Object.assign(error, { status, field: body?.field, isForbidden: status === 403 && currentUser?.unlimited === false });
+  throw Object.assign(error, {
+    status,
+    field: body?.field,
+    isForbidden: status === 403 && currentUser?.unlimited === false,
+  });
 }
 
 /** Returns an error that a user understands, for a request that got no response. */
@@ -111,8 +124,13 @@ async function getWithRetry(path) {
 
 /** Sends a request that changes something. It is not retried. */
 export function send(method, path, body) {
-  const content = body && { headers: { 'Content-Type': 'application/json' }, body: JSON.stringify(body) };
-  return request(path, { method, ...content }).catch((error) => { throw toUserError(error); });
+  const content = body && {
+    headers: { 'Content-Type': 'application/json' },
+    body: JSON.stringify(body),
+  };
+  return request(path, { method, ...content }).catch((error) => {
+    throw toUserError(error);
+  });
 }
 
 /** Returns the settings of a kind, such as `channels`. */
@@ -122,7 +140,11 @@ export const loadSettings = async (kind) => (await get(`settings/${kind}`)).sett
  * is 0 for a new one. */
 export function changeSetting(kind, { name, revision = 0 }, fields = undefined) {
   if (/^\.{0,2}$/.test(name)) return Promise.reject(fieldError('name', 'write a name'));
-  return send(fields ? 'PUT' : 'DELETE', `settings/${kind}/${encodeURIComponent(name)}?revision=${revision}`, fields);
+  return send(
+    fields ? 'PUT' : 'DELETE',
+    `settings/${kind}/${encodeURIComponent(name)}?revision=${revision}`,
+    fields,
+  );
 }
 
 /** Returns an error about a field of a form, like those of the broker. */

@@ -24,12 +24,19 @@ const descriptions = new WeakMap();
  * - `widthPercent` is its width. The content security policy forbids the attribute `style`.
  *
  * A child is a description, a DOM node, a text, a number or a list of children. Null and booleans are skipped. */
-export function el(tag, properties, ...children) { return new ElementDescription(tag, properties, children); }
+export function el(tag, properties, ...children) {
+  return new ElementDescription(tag, properties, children);
+}
 
 /** Creates the DOM element of a description. */
 export function createElement(description, parent = null) {
   const isSvg = description.tag === 'svg' || parent?.namespaceURI === SVG_NAMESPACE;
-  return update(isSvg ? document.createElementNS(SVG_NAMESPACE, description.tag) : document.createElement(description.tag), description);
+  return update(
+    isSvg
+      ? document.createElementNS(SVG_NAMESPACE, description.tag)
+      : document.createElement(description.tag),
+    description,
+  );
 }
 
 function update(element, description) {
@@ -39,13 +46,20 @@ function update(element, description) {
     const value = properties[name];
     if (value === old[name] || name === 'key' || name === 'currentValue') continue;
     // A result of false would cancel the event.
-    if (name.startsWith('on')) element[name] = value && ((event) => { value(event); });
+    if (name.startsWith('on'))
+      element[name] =
+        value &&
+        ((event) => {
+          value(event);
+        });
     else if (name === 'widthPercent') element.style.width = `${value}%`;
-    else if (value === undefined || value === null || value === false) element.removeAttribute(name);
+    else if (value === undefined || value === null || value === false)
+      element.removeAttribute(name);
     else element.setAttribute(name, value === true ? '' : value);
   }
   render(element, description.children);
-  if (properties.currentValue !== old.currentValue && element.value !== properties.currentValue) element.value = properties.currentValue;
+  if (properties.currentValue !== old.currentValue && element.value !== properties.currentValue)
+    element.value = properties.currentValue;
   return element;
 }
 
@@ -55,18 +69,29 @@ const identityOf = ({ tag, properties }) => `${tag} ${properties.key ?? ''}`;
 export function render(parent, ...children) {
   const reusable = new Map();
   for (const node of [...parent.childNodes].reverse()) {
-    const identity = node.nodeType === Node.TEXT_NODE ? '' : descriptions.has(node) && !node.isExternal && identityOf(descriptions.get(node));
+    const identity =
+      node.nodeType === Node.TEXT_NODE
+        ? ''
+        : descriptions.has(node) && !node.isExternal && identityOf(descriptions.get(node));
     if (!reusable.has(identity)) reusable.set(identity, []);
     reusable.get(identity).push(node);
   }
-  const visible = children.flat(Infinity).filter((child) => child !== null && child !== undefined && child !== '' && typeof child !== 'boolean');
+  const visible = children
+    .flat(Infinity)
+    .filter(
+      (child) =>
+        child !== null && child !== undefined && child !== '' && typeof child !== 'boolean',
+    );
   const nodes = visible.map((child) => {
     if (child instanceof Node) return Object.assign(child, { isExternal: true });
     if (child instanceof ElementDescription) {
       const element = reusable.get(identityOf(child))?.pop();
       return element ? update(element, child) : createElement(child, parent);
     }
-    const [node, text] = [reusable.get('')?.pop() ?? new Text(), typeof child === 'object' ? JSON.stringify(child) : String(child)];
+    const [node, text] = [
+      reusable.get('')?.pop() ?? new Text(),
+      typeof child === 'object' ? JSON.stringify(child) : String(child),
+    ];
     if (node.data !== text) node.data = text;
     return node;
   });

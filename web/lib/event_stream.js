@@ -6,7 +6,8 @@ const CONTENT_TYPE = 'text/event-stream';
 // The broker sends something at least every five seconds.
 const IDLE_TIMEOUT_MS = 12000;
 const RETRY_DELAY_MS = 2000;
-const IDLE_TEXT = 'the live stream sends no data; if there is a proxy between your browser and the broker, it must not buffer api/live';
+const IDLE_TEXT =
+  'the live stream sends no data; if there is a proxy between your browser and the broker, it must not buffer api/live';
 
 export class EventStream {
   /** `onEvent` is called with the name and the data of each event. When the stream has ended, it is called with 'down'
@@ -20,7 +21,9 @@ export class EventStream {
   async run() {
     while (!this.isClosed) {
       this.controller = new AbortController();
-      const reason = await this.read().catch(() => (this.controller.signal.aborted ? IDLE_TEXT : 'cannot connect to the broker'));
+      const reason = await this.read().catch(() =>
+        this.controller.signal.aborted ? IDLE_TEXT : 'cannot connect to the broker',
+      );
       clearTimeout(this.timer);
       this.controller.abort();
       this.onEvent('down', reason);
@@ -31,13 +34,17 @@ export class EventStream {
   /** Dispatches events, and returns why the stream has ended. */
   async read() {
     this.resetIdleTimer();
-    const response = await fetch(this.url, { headers: { ...sessionHeaders(), Accept: CONTENT_TYPE }, signal: this.controller.signal, cache: 'no-store' });
+    const response = await fetch(this.url, {
+      headers: { ...sessionHeaders(), Accept: CONTENT_TYPE },
+      signal: this.controller.signal,
+      cache: 'no-store',
+    });
     if (!response.ok) {
       this.isClosed = response.status < 500 && response.status !== 429;
       return (await response.json()).error;
     }
     const [reader, decoder] = [response.body.getReader(), new TextDecoder()];
-    for (let incomplete = ''; ;) {
+    for (let incomplete = ''; ; ) {
       const { value } = await reader.read();
       if (!value) return 'the broker has closed the stream';
       this.resetIdleTimer();
@@ -45,7 +52,13 @@ export class EventStream {
       incomplete = events.pop();
       for (const event of events) {
         // The broker sends the name and the JSON on one line each.
-        const [name, data] = ['event:', 'data:'].map((prefix) => event.split('\n').find((line) => line.startsWith(prefix))?.slice(prefix.length).trim());
+        const [name, data] = ['event:', 'data:'].map((prefix) =>
+          event
+            .split('\n')
+            .find((line) => line.startsWith(prefix))
+            ?.slice(prefix.length)
+            .trim(),
+        );
         if (name === 'cut') return JSON.parse(data).error;
         if (name) this.onEvent(name, JSON.parse(data));
       }

@@ -42,7 +42,9 @@ export const pluralize = (count, noun) => `${formatCount(count)} ${noun}${count 
 export function formatCompact(value) {
   if (!isKnown(value)) return NO_VALUE;
   if (Math.abs(value) < 0.1) return String(Number(value.toPrecision(2)));
-  return Math.abs(value) >= 10000 ? formatScaled(value, 1000, ['', 'k', 'M', 'G']).trim() : String(Math.round(value * 100) / 100);
+  return Math.abs(value) >= 10000
+    ? formatScaled(value, 1000, ['', 'k', 'M', 'G']).trim()
+    : String(Math.round(value * 100) / 100);
 }
 
 // The units in AKLight's own samples that are not shown, because they stand for plain numbers.
@@ -53,17 +55,28 @@ export function formatValue(value, unit) {
   if (unit === 'percent') return formatPercent(value);
   if (unit === 'bytes/s') return formatRate(value);
   if (unit === 'bytes') return formatBytes(value);
-  return unit && !DIMENSIONLESS_UNITS.has(unit) ? `${formatCompact(value)} ${unit}` : formatCompact(value);
+  return unit && !DIMENSIONLESS_UNITS.has(unit)
+    ? `${formatCompact(value)} ${unit}`
+    : formatCompact(value);
 }
 
 /** Formats a duration in its two largest units. */
 export function formatDuration(ms) {
   if (!isKnown(ms)) return NO_VALUE;
   const seconds = Math.max(0, Math.round(ms / 1000));
-  const parts = [[Math.floor(seconds / 86400), 'd'], [Math.floor(seconds / 3600) % 24, 'h'], [Math.floor(seconds / 60) % 60, 'min'], [seconds % 60, 's']];
+  const parts = [
+    [Math.floor(seconds / 86400), 'd'],
+    [Math.floor(seconds / 3600) % 24, 'h'],
+    [Math.floor(seconds / 60) % 60, 'min'],
+    [seconds % 60, 's'],
+  ];
   const first = parts.findIndex(([n]) => n > 0);
   if (first < 0) return '0 s';
-  return parts.slice(first, first + 2).filter(([n]) => n > 0).map(([n, unit]) => `${n} ${unit}`).join(' ');
+  return parts
+    .slice(first, first + 2)
+    .filter(([n]) => n > 0)
+    .map(([n, unit]) => `${n} ${unit}`)
+    .join(' ');
 }
 
 /** Formats a time. The date is added if it is not today. */
@@ -81,12 +94,15 @@ function quantity(units, example) {
   return {
     example,
     format(value) {
-      const [unit, size] = Object.entries(units).find(([, candidate]) => value % candidate === 0) ?? [];
+      const [unit, size] =
+        Object.entries(units).find(([, candidate]) => value % candidate === 0) ?? [];
       return isKnown(value) ? (value === 0 ? '0' : `${value / size}${unit}`) : '';
     },
     parse(text) {
       const [, number, unit] = text.trim().match(/^(\d+(?:\.\d+)?) *([a-z]*)$/i) ?? [];
-      const value = Number(number) * (Number(number) === 0 ? 0 : Object.entries(units).find(([name]) => name === unit)?.[1]);
+      const value =
+        Number(number) *
+        (Number(number) === 0 ? 0 : Object.entries(units).find(([name]) => name === unit)?.[1]);
       // Rounding could turn a small limit into 0, which stands for none.
       return text.trim() ? (Number.isSafeInteger(value) ? value : NaN) : null;
     },
@@ -94,6 +110,12 @@ function quantity(units, example) {
 }
 
 /** Milliseconds, bytes, and whole numbers. */
-export const DURATION = quantity({ d: 86400000, h: 3600000, m: 60000, s: 1000, ms: 1 }, 'a duration, as in 30s, 5m, 12h or 7d');
-export const SIZE = quantity({ TiB: 2 ** 40, GiB: 2 ** 30, MiB: 2 ** 20, KiB: 2 ** 10, B: 1 }, 'a size, as in 500MiB or 20GiB');
+export const DURATION = quantity(
+  { d: 86400000, h: 3600000, m: 60000, s: 1000, ms: 1 },
+  'a duration, as in 30s, 5m, 12h or 7d',
+);
+export const SIZE = quantity(
+  { TiB: 2 ** 40, GiB: 2 ** 30, MiB: 2 ** 20, KiB: 2 ** 10, B: 1 },
+  'a size, as in 500MiB or 20GiB',
+);
 export const COUNT = quantity({ '': 1 }, 'a whole number');

@@ -11,10 +11,15 @@ class Entity {
     Object.assign(this, item);
     this.name = decodeLevel(item.container || item.host);
     this.key = `${item.host}/${item.container}`;
-    this.metrics = new Map(Object.entries(item.metrics).map(([name, payload]) => [name, validFields(payload)]));
+    this.metrics = new Map(
+      Object.entries(item.metrics).map(([name, payload]) => [name, validFields(payload)]),
+    );
     this.info = this.metrics.get('info') ?? {};
-    this.alerts = item.alerts.map((payload) => parseRecord({ topic: 'alerts', time: 0, payload })?.payload).filter(Boolean);
-    const newest = this.metrics.get(item.container ? 'state' : 'cpu') ?? this.metrics.get('memory') ?? {};
+    this.alerts = item.alerts
+      .map((payload) => parseRecord({ topic: 'alerts', time: 0, payload })?.payload)
+      .filter(Boolean);
+    const newest =
+      this.metrics.get(item.container ? 'state' : 'cpu') ?? this.metrics.get('memory') ?? {};
     // It is rounded, so that it does not change with the delay of each record.
     this.clockOffset = Math.round(clockOffsetOf(newest, newest.time) / 10000) * 10000;
     this.isStale = ['stale', 'down'].includes(item.state);
@@ -28,28 +33,50 @@ class Entity {
   }
 
   /** Returns the same, unless the entity no longer runs. */
-  current(metric, field = 'value') { return this.isRunning ? this.number(metric, field) : undefined; }
+  current(metric, field = 'value') {
+    return this.isRunning ? this.number(metric, field) : undefined;
+  }
 
   /** The number of a host's CPUs. Samples are in percent of one, and a host is shown in percent of all. */
-  get cpus() { return this.number('cpu', 'limit_cpus') || this.number('cpu', 'cpus') || 1; }
+  get cpus() {
+    return this.number('cpu', 'limit_cpus') || this.number('cpu', 'cpus') || 1;
+  }
 
   /** The file systems of a host, the fullest first. One that is no longer measured was unmounted. */
   get fileSystems() {
     const newest = this.number('cpu', 'time') ?? 0;
-    const isMounted = ({ time = 0, interval_ms: intervalMs = 5000, fs_used_percent: used = undefined }) => used !== undefined && newest - time < 60000 + 3 * intervalMs;
-    return [...this.metrics].filter(([metric, sample]) => /^disk($|\/fs\/)/.test(metric) && isMounted(sample)).map(([metric, sample]) => ({
-      metric, mount: sample.mount ?? '/', type: sample.type, usedPercent: sample.fs_used_percent, inodesPercent: sample.fs_inodes_percent,
-      isReadOnly: Boolean(sample.fs_read_only), bytes: sample.fs_bytes ?? sample.bytes, limitBytes: sample.fs_limit_bytes ?? sample.limit_bytes,
-    })).sort((a, b) => b.usedPercent - a.usedPercent);
+    const isMounted = ({
+      time = 0,
+      interval_ms: intervalMs = 5000,
+      fs_used_percent: used = undefined,
+    }) => used !== undefined && newest - time < 60000 + 3 * intervalMs;
+    return [...this.metrics]
+      .filter(([metric, sample]) => /^disk($|\/fs\/)/.test(metric) && isMounted(sample))
+      .map(([metric, sample]) => ({
+        metric,
+        mount: sample.mount ?? '/',
+        type: sample.type,
+        usedPercent: sample.fs_used_percent,
+        inodesPercent: sample.fs_inodes_percent,
+        isReadOnly: Boolean(sample.fs_read_only),
+        bytes: sample.fs_bytes ?? sample.bytes,
+        limitBytes: sample.fs_limit_bytes ?? sample.limit_bytes,
+      }))
+      .sort((a, b) => b.usedPercent - a.usedPercent);
   }
 }
 
 /** Returns the link to the view of a host, or of one of its containers. */
-export const entityLink = ({ host, container = '' }, parameters = {}) => linkTo(container ? ['c', host, container] : ['h', host], parameters);
+export const entityLink = ({ host, container = '' }, parameters = {}) =>
+  linkTo(container ? ['c', host, container] : ['h', host], parameters);
 
 /** Returns `hosts` and `containers`, each with `items`, `levels`, `total`, and the number that are `matching`. */
 export async function loadOverview(parameters) {
   const { hosts, containers } = await get('api/overview', parameters);
-  const parse = (list) => ({ ...list, items: list.items.map((item) => new Entity(item)), matching: Object.values(list.levels).reduce((sum, count) => sum + count, 0) });
+  const parse = (list) => ({
+    ...list,
+    items: list.items.map((item) => new Entity(item)),
+    matching: Object.values(list.levels).reduce((sum, count) => sum + count, 0),
+  });
   return { hosts: parse(hosts), containers: parse(containers) };
 }

@@ -1,13 +1,60 @@
 // Validates each record once, when it arrives, because a payload may contain anything. Views find only fields of the
 // types that docs/reference/monitoring.md names. A record that lacks a field that is needed to show it is dropped.
 
-const STRING_FIELDS = new Set(['unit', 'state', 'health', 'event', 'image', 'id', 'source', 'rule', 'topic', 'severity', 'text',
-  'acknowledged_by', 'consumer', 'reference', 'to', 'status', 'reason', 'action', 'match', 'by', 'instance', 'mount', 'network', 'formerly', 'renamed', 'last_output',
-  'health_output', 'engine_error', 'fire', 'for', 'breaker', 'os', 'kernel', 'version', 'type']);
-const TIMESTAMP_FIELDS = new Set(['ts', 'since', 'created', 'started', 'last_ts', 'until', 'muted_until']);
+const STRING_FIELDS = new Set([
+  'unit',
+  'state',
+  'health',
+  'event',
+  'image',
+  'id',
+  'source',
+  'rule',
+  'topic',
+  'severity',
+  'text',
+  'acknowledged_by',
+  'consumer',
+  'reference',
+  'to',
+  'status',
+  'reason',
+  'action',
+  'match',
+  'by',
+  'instance',
+  'mount',
+  'network',
+  'formerly',
+  'renamed',
+  'last_output',
+  'health_output',
+  'engine_error',
+  'fire',
+  'for',
+  'breaker',
+  'os',
+  'kernel',
+  'version',
+  'type',
+]);
+const TIMESTAMP_FIELDS = new Set([
+  'ts',
+  'since',
+  'created',
+  'started',
+  'last_ts',
+  'until',
+  'muted_until',
+]);
 const NUMBER_LIST_FIELDS = new Set(['last_cpu', 'last_memory', 'last_memory_bytes']);
 const STRING_LIST_FIELDS = new Set(['channels', 'rule_names']);
-const REQUIRED_FIELDS = new Map([['alerts', ['state', 'rule', 'topic']], ['deliveries', ['status']], ['events', ['event']], ['workers', ['breaker']]]);
+const REQUIRED_FIELDS = new Map([
+  ['alerts', ['state', 'rule', 'topic']],
+  ['deliveries', ['status']],
+  ['events', ['event']],
+  ['workers', ['breaker']],
+]);
 // The latest time that a date can represent, the largest number that a chart can show, and the maximum length of a list
 // and of a text.
 const MAX_TIMESTAMP = 8.64e15;
@@ -23,25 +70,57 @@ export const isNumber = (value) => typeof value === 'number' && Math.abs(value) 
 
 function isValidField(name, value) {
   if (TIMESTAMP_FIELDS.has(name)) return isNumber(value) && value >= 0 && value <= MAX_TIMESTAMP;
-  if (NUMBER_LIST_FIELDS.has(name)) return Array.isArray(value) && value.length > 0 && value.length <= MAX_LIST_LENGTH && value.every(isNumber);
-  if (STRING_LIST_FIELDS.has(name)) return Array.isArray(value) && value.length <= MAX_LIST_LENGTH && value.every((item) => typeof item === 'string');
-  if (name === 'mutes') return Array.isArray(value) && value.length <= MAX_LIST_LENGTH && value.every((mute) => hasValidFields(mute, 'rule', 'match', 'by', 'until', 'reason'));
-  if (name === 'top') return Array.isArray(value) && value.length <= MAX_LIST_LENGTH && value.every(Array.isArray);
-  if (name === 'rule_warnings') return Array.isArray(value) && value.length <= MAX_LIST_LENGTH && value.every((warning) => hasValidFields(warning, 'text', 'is_error'));
+  if (NUMBER_LIST_FIELDS.has(name))
+    return (
+      Array.isArray(value) &&
+      value.length > 0 &&
+      value.length <= MAX_LIST_LENGTH &&
+      value.every(isNumber)
+    );
+  if (STRING_LIST_FIELDS.has(name))
+    return (
+      Array.isArray(value) &&
+      value.length <= MAX_LIST_LENGTH &&
+      value.every((item) => typeof item === 'string')
+    );
+  if (name === 'mutes')
+    return (
+      Array.isArray(value) &&
+      value.length <= MAX_LIST_LENGTH &&
+      value.every((mute) => hasValidFields(mute, 'rule', 'match', 'by', 'until', 'reason'))
+    );
+  if (name === 'top')
+    return Array.isArray(value) && value.length <= MAX_LIST_LENGTH && value.every(Array.isArray);
+  if (name === 'rule_warnings')
+    return (
+      Array.isArray(value) &&
+      value.length <= MAX_LIST_LENGTH &&
+      value.every((warning) => hasValidFields(warning, 'text', 'is_error'))
+    );
   // Fields with a dot in their names are labels. The limit of a rule may be a word.
-  if (STRING_FIELDS.has(name) || name.includes('.') || (name === 'limit' && !isNumber(value))) return typeof value === 'string';
+  if (STRING_FIELDS.has(name) || name.includes('.') || (name === 'limit' && !isNumber(value)))
+    return typeof value === 'string';
   return isNumber(value) || typeof value === 'boolean';
 }
 
 /** Whether `object` has all of these fields, with valid values. */
 function hasValidFields(object, ...names) {
-  return object !== null && typeof object === 'object' && names.every((name) => name in object && isValidField(name, object[name]));
+  return (
+    object !== null &&
+    typeof object === 'object' &&
+    names.every((name) => name in object && isValidField(name, object[name]))
+  );
 }
 
 /** Returns the fields of an object that can be shown. @returns {Record<string, any>} */
 export function validFields(payload) {
   const fields = Object.entries(payload).filter(([name, value]) => isValidField(name, value));
-  return Object.fromEntries(fields.map(([name, value]) => [name, typeof value === 'string' ? value.slice(0, MAX_TEXT_LENGTH) : value]));
+  return Object.fromEntries(
+    fields.map(([name, value]) => [
+      name,
+      typeof value === 'string' ? value.slice(0, MAX_TEXT_LENGTH) : value,
+    ]),
+  );
 }
 
 /** Returns a record with the fields that can be shown, or null if the record cannot be shown. */
@@ -58,5 +137,7 @@ export function parseRecord({ topic, time, payload: raw }) {
  * the clocks agree, and for a record that was spooled at its producer (`late`), which says nothing about the clock. */
 export function clockOffsetOf(payload, receivedAt) {
   const { ts, late } = payload;
-  return ts === undefined || late || Math.abs(receivedAt - ts) <= CLOCK_TOLERANCE_MS ? 0 : receivedAt - ts;
+  return ts === undefined || late || Math.abs(receivedAt - ts) <= CLOCK_TOLERANCE_MS
+    ? 0
+    : receivedAt - ts;
 }

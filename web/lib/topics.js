@@ -23,8 +23,10 @@ export function parseTopic(topic) {
   if (levels[1] !== 'docker') return {};
   const [kind, , producer, ...rest] = levels;
   if (kind === 'metrics' && rest.length === 1) return { kind, producer, metric: rest[0] };
-  if (kind === 'metrics' && rest.length === 3 && rest[0] === 'disk' && rest[1] === 'fs') return { kind, producer, metric: rest.join('/') };
-  if (kind === 'metrics' && rest.length === 2) return { kind, producer, container: rest[0], metric: rest[1] };
+  if (kind === 'metrics' && rest.length === 3 && rest[0] === 'disk' && rest[1] === 'fs')
+    return { kind, producer, metric: rest.join('/') };
+  if (kind === 'metrics' && rest.length === 2)
+    return { kind, producer, container: rest[0], metric: rest[1] };
   if (kind === 'info' && rest.length === 0) return { kind, producer };
   return rest.length === 1 ? { kind, producer, container: rest[0] } : {};
 }
@@ -34,6 +36,10 @@ export function matchesTopic(pattern, topic) {
   const [patternLevels, levels] = [pattern.split('/'), topic.split('/')];
   const isOpen = patternLevels.at(-1) === '#';
   const fixedLevels = isOpen ? patternLevels.slice(0, -1) : patternLevels;
-  return (isOpen ? levels.length >= fixedLevels.length : levels.length === fixedLevels.length)
-    && fixedLevels.every((level, index) => level === levels[index] || (level === '+' && levels[index] !== '#'));
+  return (
+    (isOpen ? levels.length >= fixedLevels.length : levels.length === fixedLevels.length) &&
+    fixedLevels.every(
+      (level, index) => level === levels[index] || (level === '+' && levels[index] !== '#'),
+    )
+  );
 }

@@ -18,7 +18,9 @@ let drawPage = () => {};
 let isRedrawScheduled = false;
 
 /** Sets the function that draws the page. */
-export function onRedraw(draw) { drawPage = draw; }
+export function onRedraw(draw) {
+  drawPage = draw;
+}
 
 /** Draws the page again, soon. */
 export function redraw() {
@@ -54,7 +56,8 @@ class Poller {
   durationMs = 0;
 
   configure(parameters, load, intervalMs) {
-    if (parameters !== this.parameters) [this.isOutdated, this.isDue, this.error] = [true, true, null];
+    if (parameters !== this.parameters)
+      [this.isOutdated, this.isDue, this.error] = [true, true, null];
     this.parameters = parameters;
     this.load = load;
     this.intervalMs = intervalMs;
@@ -63,14 +66,29 @@ class Poller {
 
   async runIfDue() {
     const [start, { parameters }] = [performance.now(), this];
-    const intervalMs = this.error && !(this.error.status < 500) ? Math.min(this.intervalMs, RETRY_INTERVAL_MS) : this.intervalMs;
-    const delayMs = Math.max(intervalMs, this.error ? 0 : SLOW_REQUEST_FACTOR * this.durationMs, document.hidden ? HIDDEN_INTERVAL_MS : 0);
+    const intervalMs =
+      this.error && !(this.error.status < 500)
+        ? Math.min(this.intervalMs, RETRY_INTERVAL_MS)
+        : this.intervalMs;
+    const delayMs = Math.max(
+      intervalMs,
+      this.error ? 0 : SLOW_REQUEST_FACTOR * this.durationMs,
+      document.hidden ? HIDDEN_INTERVAL_MS : 0,
+    );
     if (this.isRunning || !(this.isDue || start - this.endedAt >= delayMs)) return;
     [this.isRunning, this.isDue] = [true, false];
-    const result = await this.load().then((value) => ({ value, error: null }), (error) => ({ error }));
-    [this.isRunning, this.endedAt, this.durationMs] = [false, performance.now(), performance.now() - start];
+    const result = await this.load().then(
+      (value) => ({ value, error: null }),
+      (error) => ({ error }),
+    );
+    [this.isRunning, this.endedAt, this.durationMs] = [
+      false,
+      performance.now(),
+      performance.now() - start,
+    ];
     // After an error, the last result stays only if it is for the same parameters.
-    if (parameters === this.parameters) Object.assign(this, this.isOutdated && { value: undefined }, result, { isOutdated: false });
+    if (parameters === this.parameters)
+      Object.assign(this, this.isOutdated && { value: undefined }, result, { isOutdated: false });
     redraw();
   }
 }
@@ -84,24 +102,34 @@ export function poll(name, parameters, load, intervalMs = POLL_INTERVAL_MS) {
 }
 
 /** Repeats all requests, because something has changed. */
-export function refresh() { entries.forEach((entry) => entry instanceof Poller && Object.assign(entry, { isDue: true })); }
+export function refresh() {
+  entries.forEach((entry) => entry instanceof Poller && Object.assign(entry, { isDue: true }));
+}
 
 setInterval(() => entries.forEach((entry) => entry instanceof Poller && entry.runIfDue()), TICK_MS);
 
 function decodeSegment(segment) {
   // The URL may have been truncated or mistyped.
-  try { return decodeURIComponent(segment); } catch { return segment; }
+  try {
+    return decodeURIComponent(segment);
+  } catch {
+    return segment;
+  }
 }
 
 /** Returns the segments of the path in the URL's fragment. */
-export const currentPath = (hash = location.hash) => hash.split('?')[0].replace(/^#\/?/, '').split('/').map(decodeSegment);
+export const currentPath = (hash = location.hash) =>
+  hash.split('?')[0].replace(/^#\/?/, '').split('/').map(decodeSegment);
 
 /** Returns the parameters in the URL's fragment. @returns {Record<string, string>} */
-export const currentParameters = () => Object.fromEntries(new URLSearchParams(location.hash.replace(/^[^?]*/, '')));
+export const currentParameters = () =>
+  Object.fromEntries(new URLSearchParams(location.hash.replace(/^[^?]*/, '')));
 
 /** Returns the link to a view. Parameters without a value are omitted. */
 export function linkTo(path, parameters = {}) {
-  const query = new URLSearchParams(Object.entries(parameters).filter(([, value]) => (value ?? '') !== '' && value !== false)).toString();
+  const query = new URLSearchParams(
+    Object.entries(parameters).filter(([, value]) => (value ?? '') !== '' && value !== false),
+  ).toString();
   return `#/${path.map((segment) => encodeURIComponent(segment.toWellFormed?.() ?? segment)).join('/')}${query && `?${query}`}`;
 }
 

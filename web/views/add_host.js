@@ -9,17 +9,29 @@ import { formatDuration } from '../lib/format.js';
 import { may, pollServer } from '../lib/session.js';
 
 const LOOPBACK = /^(localhost|127\.[\d.]+|\[::1\]):/;
-const LOOPBACK_TEXT = 'Another host cannot connect to this address. Write one by which it reaches this host.';
+const LOOPBACK_TEXT =
+  'Another host cannot connect to this address. Write one by which it reaches this host.';
 
 async function showCommands({ host, brokers }, server) {
   const { token, expires_in: seconds } = await send('POST', 'auth/join-tokens', { host, brokers });
-  infoDialog(`Start the agent on ${host}`,
-    copyBox('With Docker, in a checkout of AKLight:', `(umask 077; echo 'AKLIGHT_JOIN=${token}' >> deploy/.env) && docker compose -f deploy/agent.yml up -d --build`),
+  infoDialog(
+    `Start the agent on ${host}`,
+    copyBox(
+      'With Docker, in a checkout of AKLight:',
+      `(umask 077; echo 'AKLIGHT_JOIN=${token}' >> deploy/.env) && docker compose -f deploy/agent.yml up -d --build`,
+    ),
     copyBox('Or with the program:', `AKLIGHT_JOIN='${token}' aklight producer`),
-    muted(`The token works once, within ${formatDuration(seconds * 1000)}. It contains the cluster’s certificate, and gives the host a key with which it can report only as ${host}. The host then appears in the overview.`),
+    muted(
+      `The token works once, within ${formatDuration(seconds * 1000)}. It contains the cluster’s certificate, and gives the host a key with which it can report only as ${host}. The host then appears in the overview.`,
+    ),
     // In that installation, the address for MQTT clients is the one at which all ports are published.
-    !LOOPBACK.test(brokers) && LOOPBACK.test(server.mqtt ?? '') && copyBox('If this server runs from deploy/single.yml, only its own host can reach it so far. Run this there first, with an IP address:',
-      `echo 'AKLIGHT_ADDRESS=${brokers.split(',')[0].replace(/:\d+$/, '')}' >> deploy/.env && docker compose -f deploy/single.yml up -d`));
+    !LOOPBACK.test(brokers) &&
+      LOOPBACK.test(server.mqtt ?? '') &&
+      copyBox(
+        'If this server runs from deploy/single.yml, only its own host can reach it so far. Run this there first, with an IP address:',
+        `echo 'AKLIGHT_ADDRESS=${brokers.split(',')[0].replace(/:\d+$/, '')}' >> deploy/.env && docker compose -f deploy/single.yml up -d`,
+      ),
+  );
 }
 
 export function addHostButton() {
@@ -27,9 +39,25 @@ export function addHostButton() {
   const port = server.line.split(':').at(-1);
   const fields = ({ brokers }) => [
     field('host', 'Name of the host', { required: true, placeholder: 'web2' }),
-    field('brokers', 'Address of this server', { required: true, help: 'As the new host reaches it: host:port. Several brokers are separated by commas.' }),
-    LOOPBACK.test(brokers) && el('p', { class: 'notice wide', 'data-level': 'warning' }, LOOPBACK_TEXT),
+    field('brokers', 'Address of this server', {
+      required: true,
+      help: 'As the new host reaches it: host:port. Several brokers are separated by commas.',
+    }),
+    LOOPBACK.test(brokers) &&
+      el('p', { class: 'notice wide', 'data-level': 'warning' }, LOOPBACK_TEXT),
   ];
-  return isAuthRequired() && may('admin')
-    && formButton('Add host', () => ({ fields, values: { brokers: `${location.hostname}:${port}` }, button: 'Create command', submit: (values) => showCommands(values, server) }), { class: 'primary' });
+  return (
+    isAuthRequired() &&
+    may('admin') &&
+    formButton(
+      'Add host',
+      () => ({
+        fields,
+        values: { brokers: `${location.hostname}:${port}` },
+        button: 'Create command',
+        submit: (values) => showCommands(values, server),
+      }),
+      { class: 'primary' },
+    )
+  );
 }

@@ -24,7 +24,9 @@ export function reloadTabs() {
 }
 
 /** Opens a session with a password. */
-export function logIn(username, password) { return send('POST', 'auth/login', { username, password, session: true }); }
+export function logIn(username, password) {
+  return send('POST', 'auth/login', { username, password, session: true });
+}
 
 /** Ends the session of this browser. */
 export async function logOut() {
@@ -51,7 +53,8 @@ export async function logInWithLink(token, onRetry) {
       return '';
     } catch (error) {
       const isTransient = error.status === undefined || error.status === 429 || error.status >= 500;
-      if (!isTransient || attempt === MAX_LINK_ATTEMPTS) return `Login link failed: ${error.message}`;
+      if (!isTransient || attempt === MAX_LINK_ATTEMPTS)
+        return `Login link failed: ${error.message}`;
       onRetry(error.message);
     }
     await sleep(LINK_RETRY_DELAY_MS);
@@ -62,16 +65,23 @@ export async function logInWithLink(token, onRetry) {
 export function loginForm(reason) {
   const fields = [
     field('username', 'Username', { autocomplete: 'username', required: true }),
-    field('password', 'Password', { type: 'password', autocomplete: 'current-password', required: true }),
+    field('password', 'Password', {
+      type: 'password',
+      autocomplete: 'current-password',
+      required: true,
+    }),
   ];
   const submit = async ({ username, password }) => {
     await logIn(username, password);
     reloadTabs();
   };
-  return el('section', { class: 'card empty login' },
+  return el(
+    'section',
+    { class: 'card empty login' },
     el('h1', {}, 'Log in'),
     form({ id: 'login', fields, button: 'Log in', submit, initialError: reason }),
     el('h2', {}, 'No password?'),
     muted('Run this command on the broker’s host to get a login link:'),
-    code(`${CLI} users login-link`));
+    code(`${CLI} users login-link`),
+  );
 }
