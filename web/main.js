@@ -1,7 +1,8 @@
-// The main script. It logs the browser in, and draws the navigation and the view that the URL names.
+// The main script. It logs the browser in, and draws the navigation and the view that the URL
+// names.
 //
-// If the broker responds to any request with status 401, the page drops all its data and shows the login form. The URL
-// stays as it is, so the same view is shown after the login.
+// If the broker responds to any request with status 401, the page drops all its data and shows the
+// login form. The URL stays as it is, so the same view is shown after the login.
 
 import { closeDialog } from './components/dialog.js';
 import { openFinder } from './components/finder.js';
@@ -9,6 +10,7 @@ import { emptyState, heading, link } from './components/layout.js';
 import { actionButton, showStatus } from './components/status_message.js';
 import { clearCurrentUser, currentUser, isAuthRequired, onLoggedOut } from './lib/api.js';
 import { el, render } from './lib/dom.js';
+import { joinPresent } from './lib/format.js';
 import {
   activeConsumers,
   isSilenced,
@@ -27,58 +29,71 @@ import { containerView } from './views/container.js';
 import { exploreView } from './views/explore.js';
 import { hostView } from './views/host.js';
 import { jobsView } from './views/jobs.js';
-import { extractLinkToken, logInWithLink, logOut, loginForm } from './views/login.js';
+import { extractLinkToken, logInWithLink, loginForm, logOut } from './views/login.js';
 import { overviewView } from './views/overview.js';
 import { queuesView } from './views/queues.js';
 import { settingsView } from './views/settings.js';
 import { streamsView } from './views/streams.js';
 import { topicsView } from './views/topics.js';
 
-/** The groups of the navigation, with the first segment of each view's path, its title, and its function. That is called
- * with the other segments.
- * @type {[string, [string, string, Function][]][]} */
+/**
+ * A view.
+ *
+ * @typedef {object} Route
+ * @property {string} name The first segment of its path.
+ * @property {Function} draw Is called with the other segments.
+ * @property {string} [title] The title of its entry in the navigation.
+ * @property {string} [parent] For a view without an entry, the name of the entry that it belongs
+ *   to.
+ */
+
+/**
+ * The groups of the navigation.
+ *
+ * @type {{title: string, entries: Route[]}[]}
+ */
 const GROUPS = [
-  [
-    'Monitor',
-    [
-      ['', 'Overview', overviewView],
-      ['alerts', 'Alerts', alertsView],
-      ['explore', 'Explore', exploreView],
+  {
+    title: 'Monitor',
+    entries: [
+      { name: '', title: 'Overview', draw: overviewView },
+      { name: 'alerts', title: 'Alerts', draw: alertsView },
+      { name: 'explore', title: 'Explore', draw: exploreView },
     ],
-  ],
-  [
-    'Data',
-    [
-      ['topics', 'Topics', topicsView],
-      ['streams', 'Streams', streamsView],
-      ['consumers', 'Consumers', consumersView],
-      ['queues', 'Queues', queuesView],
-      ['jobs', 'Jobs', jobsView],
+  },
+  {
+    title: 'Data',
+    entries: [
+      { name: 'topics', title: 'Topics', draw: topicsView },
+      { name: 'streams', title: 'Streams', draw: streamsView },
+      { name: 'consumers', title: 'Consumers', draw: consumersView },
+      { name: 'queues', title: 'Queues', draw: queuesView },
+      { name: 'jobs', title: 'Jobs', draw: jobsView },
     ],
-  ],
-  [
-    'Admin',
-    [
-      ['settings', 'Settings', settingsView],
-      ['connect', 'Connect', connectView],
-      ['access', 'Access', accessView],
-      ['cluster', 'Cluster', clusterView],
+  },
+  {
+    title: 'Admin',
+    entries: [
+      { name: 'settings', title: 'Settings', draw: settingsView },
+      { name: 'connect', title: 'Connect', draw: connectView },
+      { name: 'access', title: 'Access', draw: accessView },
+      { name: 'cluster', title: 'Cluster', draw: clusterView },
     ],
-  ],
+  },
 ];
-const ENTRIES = GROUPS.flatMap(([, entries]) => entries);
-/** Views without an entry, each with the entry that they belong to.
- * @type {[string, string, Function][]} */
+const ENTRIES = GROUPS.flatMap(({ entries }) => entries);
+/** @type {Route[]} */
 const OTHER_VIEWS = [
-  ['h', '', hostView],
-  ['c', '', containerView],
+  { name: 'h', parent: '', draw: hostView },
+  { name: 'c', parent: '', draw: containerView },
 ];
 // How long the UI waits for its first response before it says so.
 const CONNECT_NOTICE_DELAY_MS = 3000;
 
-const [sidebar, notices, view] = ['sidebar', 'notices', 'view'].map((id) =>
-  document.getElementById(id),
-);
+const sidebar = document.getElementById('sidebar');
+const notices = document.getElementById('notices');
+const view = document.getElementById('view');
+
 const main = document.querySelector('main');
 // What is shown in place of all views while nobody is logged in.
 let loginPage = null;
@@ -86,7 +101,9 @@ let loginPage = null;
 let linkError = '';
 let isMenuOpen = false;
 
-const find = () => openFinder(ENTRIES.map(([name, title]) => [title, `#/${name}`]));
+function find() {
+  openFinder(ENTRIES.map(({ name, title }) => ({ title, href: `#/${name}` })));
+}
 
 function toggleTheme() {
   const { dataset } = document.documentElement;
@@ -105,82 +122,91 @@ function setMenuOpen(isOpen) {
   redraw();
 }
 
+function closeMenu() {
+  setMenuOpen(false);
+}
+
+/** @param {Route} entry */
+function navigationEntry({ name, title }, selected, firing) {
+  const attributes = {
+    href: `#/${name}`,
+    'data-view': name || 'overview',
+    'aria-current': name === selected && 'page',
+    onclick: closeMenu,
+  };
+  const hasCount = name === 'alerts' && firing.length > 0;
+  return el(
+    'a',
+    attributes,
+    title,
+    hasCount && el('span', { class: 'count', 'data-level': severityOf(firing[0]) }, firing.length),
+  );
+}
+
+function connectionStatus({ value, error }) {
+  const attributes = { id: 'connection', role: 'status', 'data-level': error ? 'warning' : 'ok' };
+  return el('span', attributes, error ? 'reconnecting' : value && 'live');
+}
+
+function navigationFooter(server) {
+  const account = isAuthRequired() && [
+    el('a', { id: 'account', href: '#/access/account', onclick: closeMenu }, currentUser.name),
+    actionButton('Log out', logOut, { id: 'logout' }),
+  ];
+  const themeButton = el('button', { type: 'button', onclick: toggleTheme }, 'Light or dark');
+  return el('div', { class: 'nav-footer' }, connectionStatus(server), account, themeButton);
+}
+
+function menuButton() {
+  const attributes = {
+    type: 'button',
+    class: 'menu-button',
+    'aria-expanded': String(isMenuOpen),
+    onclick: () => setMenuOpen(!isMenuOpen),
+  };
+  return el('button', attributes, isMenuOpen ? 'Close' : 'More');
+}
+
 function navigation(selected, server, firing) {
-  const entry = ([name, title, _view]) =>
-    el(
-      'a',
-      {
-        href: `#/${name}`,
-        'data-view': name || 'overview',
-        'aria-current': name === selected && 'page',
-        onclick: () => setMenuOpen(false),
-      },
-      title,
-      name === 'alerts' &&
-        firing.length > 0 &&
-        el('span', { class: 'count', 'data-level': severityOf(firing[0]) }, firing.length),
-    );
+  const groups = GROUPS.map(({ title, entries }) => {
+    const links = entries.map((entry) => navigationEntry(entry, selected, firing));
+    return el('div', { class: 'nav-group' }, el('p', {}, title), links);
+  });
+  const icon = el('img', { src: 'page/icon.svg', width: 22, height: 22, alt: '' });
+  const findButton = el(
+    'button',
+    { type: 'button', class: 'find', onclick: find },
+    'Go to … ',
+    el('kbd', {}, 'Ctrl K'),
+  );
+
   return [
     el(
       'button',
       { type: 'button', class: 'skip-link', onclick: () => main.focus() },
       'Skip to content',
     ),
-    el(
-      'a',
-      { class: 'brand', href: '#/' },
-      el('img', { src: 'page/icon.svg', width: 22, height: 22, alt: '' }),
-      'AKLight',
-    ),
+    el('a', { class: 'brand', href: '#/' }, icon, 'AKLight'),
     el(
       'nav',
       { 'aria-label': 'Views', 'data-open': isMenuOpen },
-      el(
-        'button',
-        { type: 'button', class: 'find', onclick: find },
-        'Go to … ',
-        el('kbd', {}, 'Ctrl K'),
-      ),
-      GROUPS.map(([title, entries]) =>
-        el('div', { class: 'nav-group' }, el('p', {}, title), entries.map(entry)),
-      ),
-      el(
-        'div',
-        { class: 'nav-footer' },
-        el(
-          'span',
-          { id: 'connection', role: 'status', 'data-level': server.error ? 'warning' : 'ok' },
-          server.error ? 'reconnecting' : server.value && 'live',
-        ),
-        isAuthRequired() && [
-          el(
-            'a',
-            { id: 'account', href: '#/access/account', onclick: () => setMenuOpen(false) },
-            currentUser.name,
-          ),
-          actionButton('Log out', logOut, { id: 'logout' }),
-        ],
-        el('button', { type: 'button', onclick: toggleTheme }, 'Light or dark'),
-      ),
+      findButton,
+      groups,
+      navigationFooter(server),
     ),
-    el(
-      'button',
-      {
-        type: 'button',
-        class: 'menu-button',
-        'aria-expanded': String(isMenuOpen),
-        onclick: () => setMenuOpen(!isMenuOpen),
-      },
-      isMenuOpen ? 'Close' : 'More',
-    ),
+    menuButton(),
   ];
 }
 
-const notice = (id, level, ...children) =>
-  el('p', { id, key: id, class: 'notice', 'data-level': level, role: 'status' }, children);
-const plaintextNotice = () =>
-  !isSecureContext &&
-  notice(
+function notice(id, level, ...children) {
+  return el('p', { id, key: id, class: 'notice', 'data-level': level, role: 'status' }, children);
+}
+
+function plaintextNotice() {
+  if (isSecureContext) {
+    return null;
+  }
+  return notice(
     'plaintext',
     'warning',
     el('b', {}, 'This connection is not encrypted.'),
@@ -188,44 +214,95 @@ const plaintextNotice = () =>
     el('code', {}, 'AKLIGHT_TLS=required'),
     ' turns on HTTPS.',
   );
+}
 
-function sessionNotices({ value, error }, selected) {
+function insecureNotice() {
+  if (!currentUser?.insecure) {
+    return null;
+  }
+  return notice(
+    'insecure',
+    'critical',
+    el('b', {}, 'This broker runs with --insecure.'),
+    ' Anyone who can reach it can read, change and delete all data without authentication.',
+  );
+}
+
+function firstUserNotice(selected) {
+  if (!needsFirstUser() || selected === 'access') {
+    return null;
+  }
+  return notice(
+    'first-user',
+    'info',
+    'You are logged in as root, and no users exist yet. ',
+    link('#/access', 'Create an admin account'),
+  );
+}
+
+function connectionNotice({ value, error }) {
+  if (error) {
+    return notice(
+      'notice',
+      'warning',
+      `Disconnected: ${error.message}. `,
+      value && 'Showing the last data received.',
+    );
+  }
   const isSlow = !value && performance.now() > CONNECT_NOTICE_DELAY_MS;
+  return isSlow && notice('notice', 'warning', 'Waiting for a response from the broker.');
+}
+
+function alertingNotice() {
+  const isInactive = currentUser && pollConsumers().value && activeConsumers().length === 0;
+  if (!isInactive) {
+    return null;
+  }
+  return notice(
+    'alerting-warning',
+    'critical',
+    'Alerting inactive: no consumer is running or making progress. Check the consumer’s log, or start one with: aklight consumer',
+  );
+}
+
+function sessionNotices(server, selected) {
   return [
-    currentUser?.insecure &&
-      notice(
-        'insecure',
-        'critical',
-        el('b', {}, 'This broker runs with --insecure.'),
-        ' Anyone who can reach it can read, change and delete all data without authentication.',
-      ),
+    insecureNotice(),
     isAuthRequired() && plaintextNotice(),
-    needsFirstUser() &&
-      selected !== 'access' &&
-      notice(
-        'first-user',
-        'info',
-        'You are logged in as root, and no users exist yet. ',
-        link('#/access', 'Create an admin account'),
-      ),
-    error
-      ? notice(
-          'notice',
-          'warning',
-          `Disconnected: ${error.message}. `,
-          value && 'Showing the last data received.',
-        )
-      : isSlow && notice('notice', 'warning', 'Waiting for a response from the broker.'),
-    !error &&
-      currentUser &&
-      pollConsumers().value &&
-      activeConsumers().length === 0 &&
-      notice(
-        'alerting-warning',
-        'critical',
-        'Alerting inactive: no consumer is running or making progress. Check the consumer’s log, or start one with: aklight consumer',
-      ),
+    firstUserNotice(selected),
+    connectionNotice(server),
+    !server.error && alertingNotice(),
   ];
+}
+
+function notFoundView() {
+  return [
+    heading('Not found'),
+    emptyState('There is no such view', link('#/', 'Go to the overview')),
+  ];
+}
+
+/** @returns {Route} */
+function routeOf(name) {
+  return (
+    [...ENTRIES, ...OTHER_VIEWS].find((route) => route.name === name) ?? {
+      name,
+      draw: notFoundView,
+    }
+  );
+}
+
+function unsilencedAlerts() {
+  if (!currentUser) {
+    return [];
+  }
+  const firing = pollAlerts().value?.firing ?? [];
+  return firing.filter((alert) => !isSilenced(alert));
+}
+
+function setTitle(alertCount) {
+  const title = joinPresent([view.querySelector('h1')?.textContent, 'AKLight'], ' · ');
+  document.title = alertCount > 0 ? `(${alertCount}) ${title}` : title;
 }
 
 function drawPage() {
@@ -237,29 +314,42 @@ function drawPage() {
     document.title = 'Log in · AKLight';
     return;
   }
+
   const [name, ...segments] = currentPath();
-  const [, selected = name, drawView = null] = OTHER_VIEWS.find(([other]) => other === name) ?? [
-    name,
-    name,
-    ENTRIES.find(([entry]) => entry === name)?.[2],
-  ];
+  const route = routeOf(name);
+  const selected = route.parent ?? name;
   const server = pollServer();
-  const firing =
-    (currentUser && pollAlerts().value?.firing.filter((alert) => !isSilenced(alert))) ?? [];
+  const firing = unsilencedAlerts();
   render(sidebar, navigation(selected, server, firing));
   render(notices, sessionNotices(server, selected));
-  // Views depend on the user's permissions and on the broker's clock. The key keeps elements from being reused.
-  const content =
-    currentUser &&
-    server.value &&
-    (drawView
-      ? drawView(...segments)
-      : [
-          heading('Not found'),
-          emptyState('There is no such view', link('#/', 'Go to the overview')),
-        ]);
+
+  // Views depend on the user's permissions and on the broker's clock. The key keeps elements from
+  // being reused.
+  const content = currentUser && server.value ? route.draw(...segments) : null;
   render(view, el('div', { class: 'stack-large', key: currentPath().join('/') }, content));
-  document.title = `${firing.length ? `(${firing.length}) ` : ''}${[view.querySelector('h1')?.textContent, 'AKLight'].filter(Boolean).join(' · ')}`;
+  setTitle(firing.length);
+}
+
+function onKeyDown(event) {
+  if (loginPage || event.altKey) {
+    return;
+  }
+
+  const hasModifier = event.ctrlKey || event.metaKey;
+  const isTyping =
+    event.target instanceof Element && event.target.closest('input, textarea, select, dialog');
+  if (event.key === 'k' && hasModifier) {
+    find();
+    event.preventDefault();
+  } else if (event.key === '/' && !isTyping && !hasModifier) {
+    const filter = document.getElementById('filter');
+    if (filter) {
+      filter.focus();
+    } else {
+      find();
+    }
+    event.preventDefault();
+  }
 }
 
 function showLoginPage(content) {
@@ -283,8 +373,9 @@ async function followLink(token) {
 
 function onNavigation(oldHash) {
   const token = extractLinkToken(oldHash);
-  if (token !== null) followLink(token);
-  else if (String(currentPath(oldHash)) !== String(currentPath())) {
+  if (token !== null) {
+    followLink(token);
+  } else if (String(currentPath(oldHash)) !== String(currentPath())) {
     closeDialog();
     scrollTo(0, 0);
     main.focus({ preventScroll: true });
@@ -293,27 +384,28 @@ function onNavigation(oldHash) {
 }
 
 addEventListener('hashchange', ({ oldURL }) => onNavigation(new URL(oldURL).hash));
-addEventListener('keydown', (event) => {
-  const isTyping =
-    event.target instanceof Element && event.target.closest('input, textarea, select, dialog');
-  const filter = document.getElementById('filter');
-  if (loginPage || event.altKey) return;
-  if (event.key === 'k' && (event.ctrlKey || event.metaKey)) find();
-  else if (event.key === '/' && !isTyping && !event.ctrlKey && !event.metaKey)
-    filter ? filter.focus() : find();
-  else return;
-  event.preventDefault();
-});
+addEventListener('keydown', onKeyDown);
+
 onLoggedOut((reason) => {
-  if (loginPage) return;
+  if (loginPage) {
+    return;
+  }
   showLoginPage(loginForm(currentUser ? `You were logged out: ${reason}` : linkError));
   setTimeout(() => view.querySelector('input')?.focus());
 });
+
 onRedraw(drawPage);
 
 // The text of index.html is for a page whose scripts have not been loaded.
-[notices, view].forEach((element) => element.replaceChildren());
+notices.replaceChildren();
+view.replaceChildren();
+
 const linkToken = extractLinkToken();
-if (linkToken === null) redraw();
-else followLink(linkToken);
+
+if (linkToken === null) {
+  redraw();
+} else {
+  followLink(linkToken);
+}
+
 setTimeout(redraw, CONNECT_NOTICE_DELAY_MS);

@@ -36,137 +36,151 @@ export async function sendAlertAction(action, confirmation) {
     : confirmation;
 }
 
-export const endSilenceButton = ({ rule, match }) =>
-  actionButton('End silence', () =>
+export function endSilenceButton({ rule, match }) {
+  return actionButton('End silence', () =>
     sendAlertAction({ action: 'unmute', rule, match }, 'The silence is ended.'),
   );
+}
 
 /** Names what an alert is about, with a link if that has a view. */
 export function subjectOf(topic = '') {
-  const { producer: host, container, metric } = parseTopic(topic);
-  // The topic of a PromQL rule's alert is `promql/{rule}/{job}/{instance}/{hash}`. That of a series has both at these levels too.
-  if (/^(promql|metrics\/series)\//.test(topic))
-    return topic
-      .split('/')
-      .slice(2, 4)
+  // The topic of a PromQL rule's alert is `promql/{rule}/{job}/{instance}/{hash}`. That of a series
+  // has both at these levels too.
+  if (/^(promql|metrics\/series)\//.test(topic)) {
+    const jobAndInstance = topic.split('/').slice(2, 4);
+    return jobAndInstance
       .filter((level) => level !== '-')
       .map(decodeLevel)
       .join(' · ');
-  if (!host) return topic;
-  return link(
-    entityLink({ host, container }),
-    [container ?? host, metric?.replace('disk/fs/', '')]
-      .filter(Boolean)
-      .map(decodeLevel)
-      .join(' · '),
+  }
+
+  const { producer: host, container, metric } = parseTopic(topic);
+  if (!host) {
+    return topic;
+  }
+  const levels = [container ?? host, metric?.replace('disk/fs/', '')].filter(Boolean);
+  return link(entityLink({ host, container }), levels.map(decodeLevel).join(' · '));
+}
+
+function acknowledgeButton({ rule, topic }) {
+  const action = { action: 'acknowledge', rule, match: topic };
+  return actionButton('Acknowledge', () =>
+    sendAlertAction(action, 'Acknowledged. No more reminders are sent.'),
+  );
+}
+
+function silenceButton({ rule, topic }, hours) {
+  function silence() {
+    const action = { action: 'mute', until: now() + hours * HOUR_MS, rule, match: topic };
+    return sendAlertAction(action, `Silenced for ${hours} h.`);
+  }
+
+  return actionButton(`${hours} h`, silence, { 'aria-label': `Silence for ${hours} h` });
+}
+
+function silenceControls(alert) {
+  const ownSilence = silences().find(
+    ({ rule, match }) => rule === alert.rule && match === alert.topic,
+  );
+  if (ownSilence) {
+    return endSilenceButton(ownSilence);
+  }
+  // A silence with a wider scope cannot be ended for one alert.
+  if (isSilenced(alert)) {
+    return link(linkTo(['alerts', 'silences']), 'Silences');
+  }
+  return el(
+    'span',
+    { class: 'choices', role: 'group', 'aria-label': 'Silence' },
+    el('span', { 'aria-hidden': 'true' }, 'Silence'),
+    SILENCE_HOURS.map((hours) => silenceButton(alert, hours)),
   );
 }
 
 function actionsOf(alert) {
-  const act = (action, confirmation) =>
-    sendAlertAction({ ...action, rule: alert.rule, match: alert.topic }, confirmation);
-  const silence = (hours) =>
-    actionButton(
-      `${hours} h`,
-      () => act({ action: 'mute', until: now() + hours * HOUR_MS }, `Silenced for ${hours} h.`),
-      { 'aria-label': `Silence for ${hours} h` },
-    );
-  // A silence with a wider scope cannot be ended for one alert.
-  const ownSilence = silences().find(
-    ({ rule, match }) => rule === alert.rule && match === alert.topic,
-  );
-  return buttons(
-    alert.state === 'firing' &&
-      !alert.acknowledged_by &&
-      actionButton('Acknowledge', () =>
-        act({ action: 'acknowledge' }, 'Acknowledged. No more reminders are sent.'),
-      ),
-    ownSilence
-      ? endSilenceButton(ownSilence)
-      : isSilenced(alert)
-        ? link(linkTo(['alerts', 'silences']), 'Silences')
-        : el(
-            'span',
-            { class: 'choices', role: 'group', 'aria-label': 'Silence' },
-            el('span', { 'aria-hidden': 'true' }, 'Silence'),
-            SILENCE_HOURS.map(silence),
-          ),
-  );
+  const isUnacknowledged = alert.state === 'firing' && !alert.acknowledged_by;
+  return buttons(isUnacknowledged && acknowledgeButton(alert), silenceControls(alert));
+}
+
+function levelOf(alert) {
+  if (alert.state === 'ok') {
+    return 'ok';
+  }
+  if (isSilenced(alert)) {
+    return 'off';
+  }
+  return alert.state === 'pending' ? 'info' : severityOf(alert);
+}
+
+function describeValue({ value, unit, limit }) {
+  if (value === undefined) {
+    return null;
+  }
+  if (limit === undefined) {
+    return formatValue(value, unit);
+  }
+  const threshold = typeof limit === 'number' ? formatValue(limit, unit) : limit;
+  return `${formatValue(value, unit)}, threshold ${threshold}`;
+}
+
+/** @returns {string[]} */
+function notesOf(alert) {
+  const { state, since, until, consumer } = alert;
+  if (state === 'ok') {
+    const end = until ? ` to ${formatTime(until)}` : '';
+    return [severityOf(alert), `from ${formatTime(since)}${end}`];
+  }
+
+  const notes = [
+    severityOf(alert),
+    `${state} for ${formatDuration(now() - since)}, since ${formatTime(since)}`,
+  ];
+  if (alert.late) {
+    notes.push('reported late');
+  }
+  if (pollConsumers().value?.some(({ id, isActive }) => id === consumer && !isActive)) {
+    notes.push(`may be stale: consumer ${consumer} has stopped`);
+  }
+  if (alert.acknowledged_by) {
+    notes.push(`acknowledged by ${alert.acknowledged_by}`);
+  }
+  if (isSilenced(alert)) {
+    notes.push(`silenced until ${formatTime(alert.muted_until)}`);
+  }
+  return notes;
 }
 
 function alertItem(alert) {
-  const {
-    rule,
-    topic,
-    state,
-    since,
-    until,
-    value,
-    unit,
-    limit,
-    acknowledged_by: by,
-    consumer,
-  } = alert;
-  const [isResolved, severity] = [state === 'ok', severityOf(alert)];
-  const threshold =
-    limit === undefined
-      ? ''
-      : `, threshold ${typeof limit === 'number' ? formatValue(limit, unit) : limit}`;
-  const notes = isResolved
-    ? [severity, `from ${formatTime(since)}${until ? ` to ${formatTime(until)}` : ''}`]
-    : [
-        severity,
-        `${state} for ${formatDuration(now() - since)}, since ${formatTime(since)}`,
-        alert.late && 'reported late',
-        pollConsumers().value?.some(({ id, isActive }) => id === consumer && !isActive) &&
-          `may be stale: consumer ${consumer} has stopped`,
-        by && `acknowledged by ${by}`,
-        isSilenced(alert) && `silenced until ${formatTime(alert.muted_until)}`,
-      ];
-  const level = isResolved
-    ? 'ok'
-    : isSilenced(alert)
-      ? 'off'
-      : state === 'pending'
-        ? 'info'
-        : severity;
+  const { rule, topic } = alert;
+  const level = levelOf(alert);
+  const body = el(
+    'div',
+    { class: 'alert-body' },
+    el('p', {}, badge(level, el('b', {}, link(alertLink(alert), rule))), ' ', subjectOf(topic)),
+    el('p', { class: 'alert-text' }, alert.text || describeValue(alert)),
+    el('p', { class: 'note' }, notesOf(alert).join(' · ')),
+  );
+  const hasActions = alert.state !== 'ok' && mayChangeAlerts();
   return el(
     'li',
     { key: alert.key ?? `${rule} ${topic}`, 'data-level': level },
-    el(
-      'div',
-      { class: 'alert-body' },
-      el('p', {}, badge(level, el('b', {}, link(alertLink(alert), rule))), ' ', subjectOf(topic)),
-      el(
-        'p',
-        { class: 'alert-text' },
-        alert.text || (value !== undefined && formatValue(value, unit) + threshold),
-      ),
-      el('p', { class: 'note' }, notes.filter(Boolean).join(' · ')),
-    ),
-    !isResolved && mayChangeAlerts() && actionsOf(alert),
+    body,
+    hasActions && actionsOf(alert),
   );
 }
 
 export const alertList = (alerts) => el('ul', { class: 'alerts' }, alerts.map(alertItem));
 
 /** The firing alerts of a host or a container, if it has any. */
-export const entityAlerts = ({ alerts }) =>
-  alerts.length > 0 && card('Firing alerts', alertList(alerts));
+export function entityAlerts({ alerts }) {
+  return alerts.length > 0 && card('Firing alerts', alertList(alerts));
+}
 
 /** Returns the marks for the times in a range at which an alert about one of these topics began. */
 export function alertMarks(patterns, range) {
   const match = patterns.map((pattern) => `alerts/+/${pattern}`).join('|');
-  const { value } = pollRange(
-    'alert marks',
-    match,
-    range,
-    ({ from }) => loadAlertHistory({ match, from, to: now() }),
-    MARKS_INTERVAL_MS,
-  );
-  return (value?.periods ?? []).map(({ since, rule }) => ({
-    time: since,
-    kind: 'alert',
-    text: rule,
-  }));
+  const load = ({ from }) => loadAlertHistory({ match, from, to: now() });
+  const history = pollRange('alert marks', match, range, load, MARKS_INTERVAL_MS);
+  const periods = history.value?.periods ?? [];
+  return periods.map(({ since, rule }) => ({ time: since, kind: 'alert', text: rule }));
 }

@@ -1,13 +1,15 @@
-// The table of containers. Those with problems come first, and the others are grouped by their Compose project.
+// The table of containers. Those with problems come first, and the others are grouped by their
+// Compose project.
 
 import { el } from '../lib/dom.js';
 import {
-  NO_VALUE,
   formatBytes,
   formatCount,
   formatDuration,
   formatPercent,
   formatRate,
+  joinPresent,
+  NO_VALUE,
   pluralize,
 } from '../lib/format.js';
 import { loadHistory } from '../lib/history.js';
@@ -38,97 +40,178 @@ export function containerParameters() {
 }
 
 /** Returns the number of rows that a parameter asks for. */
-export const limitOf = (text, pageRows) =>
-  Math.min(MAX_ROWS, Math.max(0, Math.floor(Number(text))) || pageRows);
+export function limitOf(text, pageRows) {
+  const requested = Math.floor(Number(text));
+  return Math.min(MAX_ROWS, requested > 0 ? requested : pageRows);
+}
 
 /** The button for further rows of a list of `api/overview`. */
 export function moreEntities(parameter, { items, matching }) {
-  if (items.length === MAX_ROWS && matching > MAX_ROWS)
+  if (items.length === MAX_ROWS && matching > MAX_ROWS) {
     return el(
       'p',
       { class: 'more muted' },
       `${formatCount(matching - MAX_ROWS)} more. Use the filter to find them.`,
     );
+  }
   return showMore(parameter, items.length, matching - items.length, 2 * PAGE_ROWS);
 }
 
-/** The state of a host or a container, in the color of its worst problem, with its firing alerts. */
+/**
+ * The state of a host or a container, in the color of its worst problem, with its firing alerts.
+ */
 export function stateOf({ level, state, alerts, detail }) {
   const rules = [...new Set(alerts.map(({ rule }) => rule))];
+  const firing = rules.length > 2 ? pluralize(alerts.length, 'alert') : rules.join(', ');
   return [
     badge(level, state),
     detail && small(detail),
-    rules.length > 0 &&
-      el(
-        'small',
-        { class: 'firing', 'data-level': level },
-        rules.length > 2 ? pluralize(alerts.length, 'alert') : rules.join(', '),
-      ),
+    rules.length > 0 && el('small', { class: 'firing', 'data-level': level }, firing),
   ];
 }
 
 /** Returns for how long a container has been running, in milliseconds. */
-export const uptimeOf = ({ isRunning, info, clockOffset }) =>
-  isRunning && info.started ? now() - info.started - clockOffset : undefined;
+export function uptimeOf({ isRunning, info, clockOffset }) {
+  return isRunning && info.started ? now() - info.started - clockOffset : undefined;
+}
+
+async function loadSparklines(host) {
+  const match = `metrics/docker/${host}/+/cpu|metrics/docker/${host}/+/memory`;
+  const { series, to } = await loadHistory({
+    match,
+    from: now() - SPARKLINE_MS,
+    to: now(),
+    points: 45,
+  });
+  return { to, points: new Map(series.map(({ topic, points }) => [topic, points])) };
+}
 
 function pollSparklines(host) {
-  return poll(
-    'sparklines',
-    host,
-    async () => {
-      const match = `metrics/docker/${host}/+/cpu|metrics/docker/${host}/+/memory`;
-      const { series, to } = await loadHistory({
-        match,
-        from: now() - SPARKLINE_MS,
-        to: now(),
-        points: 45,
-      });
-      return { to, points: new Map(series.map(({ topic, points }) => [topic, points])) };
-    },
-    SPARKLINE_INTERVAL_MS,
-  ).value;
+  return poll('sparklines', host, () => loadSparklines(host), SPARKLINE_INTERVAL_MS).value;
 }
 
 function groupOf({ level, info }) {
-  return ['critical', 'warning', 'info'].includes(level)
-    ? 'Need attention'
-    : (info['com.docker.compose.project'] ?? 'Without a project');
+  if (['critical', 'warning', 'info'].includes(level)) {
+    return 'Need attention';
+  }
+  return info['com.docker.compose.project'] ?? 'Without a project';
+}
+
+function nameCell(entity, showsHost) {
+  const image = entity.info.image?.replace(/^(sha256:.{12}).*/, '$1');
+  const details = joinPresent([image, showsHost && decodeLevel(entity.host)], ' · ');
+  return [link(entityLink(entity), entity.name), small(details)];
+}
+
+function sparklineOf(entity, metric, history) {
+  if (!history) {
+    return null;
+  }
+  const points = history.points.get(`metrics/docker/${entity.key}/${metric}`) ?? [];
+  return sparkline(metric, points, history.to, 5);
+}
+
+function usageCell({ trend, value, limit, percent }) {
+  const text = el('span', {}, el('b', {}, value), small(limit));
+  return [el('div', { class: 'pair' }, trend, text), meter(percent)];
+}
+
+function cpuCell(entity, history) {
+  const cpus = entity.info.limit_cpus;
+  return usageCell({
+    trend: sparklineOf(entity, 'cpu', history),
+    value: formatPercent(entity.current('cpu')),
+    limit: cpus > 0 && `of ${cpus} CPU`,
+    percent: cpus > 0 ? entity.current('cpu', 'limit_percent') : undefined,
+  });
+}
+
+function memoryCell(entity, history) {
+  const limitBytes = entity.info.limit_bytes;
+  const percent = entity.current('memory');
+  const limit = limitBytes > 0 ? `of ${formatBytes(limitBytes)}` : formatPercent(percent);
+  return usageCell({
+    trend: sparklineOf(entity, 'memory', history),
+    value: formatBytes(entity.current('memory', 'bytes')),
+    limit: entity.isRunning && limit,
+    percent,
+  });
+}
+
+function rateLine(label, rate) {
+  const text = rate === undefined ? NO_VALUE : `${label} ${formatRate(rate)}`;
+  return el('div', { class: rate ? null : 'muted' }, text);
+}
+
+function networkCell(entity) {
+  return [
+    rateLine('↓', entity.current('network', 'rx_bytes_s')),
+    rateLine('↑', entity.current('network', 'tx_bytes_s')),
+  ];
+}
+
+function diskCell(entity) {
+  return [
+    rateLine('r', entity.current('disk', 'read_bytes_s')),
+    rateLine('w', entity.current('disk', 'written_bytes_s')),
+  ];
+}
+
+function pidsCell(entity) {
+  const pids = entity.current('pids');
+  const level = usageLevel((100 * pids) / entity.current('pids', 'limit'));
+  return el('span', { 'data-level': level }, formatCount(pids));
+}
+
+function restartsCell(entity) {
+  const restarts = entity.number('restarts');
+  return el('span', { 'data-level': restarts > 0 && 'warning' }, formatCount(restarts));
 }
 
 /** `host` is the host of all containers, or + for several. */
 export function containerTable(containers, { host = '+', showsHost = false }) {
-  const history =
-    containers.total <= MAX_SPARKLINES && containers.items.length > 0 && pollSparklines(host);
-  const usageCell = (entity, metric, value, limit, percent) => [
-    el(
-      'div',
-      { class: 'pair' },
-      history &&
-        sparkline(
-          metric,
-          history.points.get(`metrics/docker/${entity.key}/${metric}`) ?? [],
-          history.to,
-          5,
-        ),
-      el('span', {}, el('b', {}, value), small(limit)),
-    ),
-    meter(percent),
-  ];
-  const ratesCell =
-    (metric, ...directions) =>
-    (entity) =>
-      directions.map(([label, field]) => {
-        const rate = entity.current(metric, field);
-        return el(
-          'div',
-          { class: rate ? null : 'muted' },
-          rate === undefined ? NO_VALUE : `${label} ${formatRate(rate)}`,
-        );
-      });
-  const levelText = (level, text) => el('span', { 'data-level': level }, text);
+  const hasSparklines = containers.total <= MAX_SPARKLINES && containers.items.length > 0;
+  const history = hasSparklines ? pollSparklines(host) : undefined;
   const hasGroups =
     !containerParameters().sort &&
     containers.items.some((entity) => groupOf(entity) !== 'Without a project');
+
+  const columns = [
+    {
+      title: 'Container',
+      cell: (entity) => nameCell(entity, showsHost),
+      className: 'name',
+      order: 'name',
+    },
+    { title: 'State', cell: stateOf, className: 'state' },
+    {
+      title: 'CPU',
+      cell: (entity) => cpuCell(entity, history),
+      className: 'num cpu',
+      order: 'cpu',
+    },
+    {
+      title: 'Memory',
+      cell: (entity) => memoryCell(entity, history),
+      className: 'num memory',
+      order: 'memory',
+    },
+    { title: 'Network', cell: networkCell, className: 'num optional network', order: 'network' },
+    { title: 'Disk I/O', cell: diskCell, className: 'num optional disk', order: 'disk' },
+    { title: 'PIDs', cell: pidsCell, className: 'num optional pids' },
+    {
+      title: 'Restarts',
+      cell: restartsCell,
+      className: 'num optional restarts',
+      order: 'restarts',
+    },
+    {
+      title: 'Uptime',
+      cell: (entity) => formatDuration(uptimeOf(entity)),
+      className: 'num optional uptime',
+      order: 'uptime',
+    },
+  ];
   return [
     table({
       name: 'containers',
@@ -138,88 +221,7 @@ export function containerTable(containers, { host = '+', showsHost = false }) {
       level: ({ level }) => level,
       group: hasGroups ? groupOf : undefined,
       empty: containers.total ? 'No matching containers.' : 'No containers.',
-      columns: [
-        [
-          'Container',
-          (entity) => [
-            link(entityLink(entity), entity.name),
-            small(
-              [
-                entity.info.image?.replace(/^(sha256:.{12}).*/, '$1'),
-                showsHost && decodeLevel(entity.host),
-              ]
-                .filter(Boolean)
-                .join(' · '),
-            ),
-          ],
-          'name',
-          'name',
-        ],
-        ['State', stateOf, 'state'],
-        [
-          'CPU',
-          (entity) => {
-            const cpus = entity.info.limit_cpus;
-            return usageCell(
-              entity,
-              'cpu',
-              formatPercent(entity.current('cpu')),
-              cpus > 0 && `of ${cpus} CPU`,
-              cpus > 0 ? entity.current('cpu', 'limit_percent') : undefined,
-            );
-          },
-          'num cpu',
-          'cpu',
-        ],
-        [
-          'Memory',
-          (entity) =>
-            usageCell(
-              entity,
-              'memory',
-              formatBytes(entity.current('memory', 'bytes')),
-              entity.isRunning &&
-                (entity.info.limit_bytes > 0
-                  ? `of ${formatBytes(entity.info.limit_bytes)}`
-                  : formatPercent(entity.current('memory'))),
-              entity.current('memory'),
-            ),
-          'num memory',
-          'memory',
-        ],
-        [
-          'Network',
-          ratesCell('network', ['↓', 'rx_bytes_s'], ['↑', 'tx_bytes_s']),
-          'num optional network',
-          'network',
-        ],
-        [
-          'Disk I/O',
-          ratesCell('disk', ['r', 'read_bytes_s'], ['w', 'written_bytes_s']),
-          'num optional disk',
-          'disk',
-        ],
-        [
-          'PIDs',
-          (entity) =>
-            levelText(
-              usageLevel((100 * entity.current('pids')) / entity.current('pids', 'limit')),
-              formatCount(entity.current('pids')),
-            ),
-          'num optional pids',
-        ],
-        [
-          'Restarts',
-          (entity) =>
-            levelText(
-              entity.number('restarts') > 0 && 'warning',
-              formatCount(entity.number('restarts')),
-            ),
-          'num optional restarts',
-          'restarts',
-        ],
-        ['Uptime', (entity) => formatDuration(uptimeOf(entity)), 'num optional uptime', 'uptime'],
-      ],
+      columns,
     }),
     moreEntities('containers', containers),
   ];

@@ -7,7 +7,9 @@ import { actionButton, showStatus } from './status_message.js';
 export function closeDialog() {
   const dialog = document.querySelector('dialog');
   dialog?.close();
-  if (dialog?.querySelector('#status')) showStatus('');
+  if (dialog?.querySelector('#status')) {
+    showStatus('');
+  }
   dialog?.remove();
 }
 
@@ -15,30 +17,42 @@ const closeButton = (title) => el('button', { type: 'button', onclick: closeDial
 
 export function openDialog(title, ...children) {
   closeDialog();
+
+  function onclose() {
+    if (dialog.isConnected) {
+      closeDialog();
+    }
+  }
+
+  const heading = el('h2', { id: 'dialog-title' }, title);
   const dialog = createElement(
-    el(
-      'dialog',
-      { 'aria-labelledby': 'dialog-title', onclose: () => dialog.isConnected && closeDialog() },
-      el('h2', { id: 'dialog-title' }, title),
-      children,
-    ),
+    el('dialog', { 'aria-labelledby': 'dialog-title', onclose }, heading, children),
   );
   document.body.append(dialog);
   dialog.showModal();
 }
 
 /** Shows something until the user closes it. */
-export const infoDialog = (title, ...children) =>
-  openDialog(title, children, el('div', { class: 'buttons' }, closeButton('Close')));
+export function infoDialog(title, ...children) {
+  return openDialog(title, children, el('div', { class: 'buttons' }, closeButton('Close')));
+}
 
-/** Shows a form with the options of `form`. It closes when `submit` has succeeded, and shows the text that that returns. */
+/**
+ * Shows a form with the options of `form`. It closes when `submit` has succeeded, and shows the
+ * text that that returns.
+ */
 export function formDialog(title, options) {
-  const submit = async (values, pressed) => {
+  async function submit(values, pressed) {
     const text = await options.submit(values, pressed);
     // `submit` may have opened another dialog.
-    if (root.isConnected) closeDialog();
-    if (typeof text === 'string') showStatus(text);
-  };
+    if (root.isConnected) {
+      closeDialog();
+    }
+    if (typeof text === 'string') {
+      showStatus(text);
+    }
+  }
+
   const root = form({
     ...options,
     submit,
@@ -48,21 +62,21 @@ export function formDialog(title, options) {
 }
 
 /** A button that opens `formDialog`. `options` returns its options, and may be async. */
-export const formButton = (title, options, attributes = {}) =>
-  actionButton(
-    title,
-    async () => {
-      const { title: dialogTitle = title, ...others } = await options();
-      formDialog(dialogTitle, others);
-    },
-    attributes,
-  );
+export function formButton(title, options, attributes = {}) {
+  async function open() {
+    const { title: dialogTitle = title, ...others } = await options();
+    formDialog(dialogTitle, others);
+  }
+
+  return actionButton(title, open, attributes);
+}
 
 /** A button for an action that cannot be undone. `prompt` says what will be lost. */
-export const confirmButton = (title, prompt, submit) =>
-  formButton(title, () => ({
+export function confirmButton(title, prompt, submit) {
+  return formButton(title, () => ({
     fields: [el('p', { class: 'wide' }, prompt)],
     button: title,
     isDestructive: true,
     submit,
   }));
+}

@@ -2,7 +2,7 @@
 
 import { el } from '../lib/dom.js';
 import { formatBytes, formatPercent, formatTime } from '../lib/format.js';
-import { badge, muted } from './layout.js';
+import { badge, muted, output } from './layout.js';
 
 const EVENT_LEVELS = new Map([
   ['oom', 'critical'],
@@ -10,34 +10,46 @@ const EVENT_LEVELS = new Map([
   ['start', 'ok'],
 ]);
 
+const EVENT_TEXTS = new Map([
+  ['oom', 'out of memory'],
+  ['destroy', 'removed'],
+  ['start', 'started'],
+  ['stop', 'stopped'],
+]);
+
 /** Describes an event in words. */
 export function describeEvent(event) {
-  const { event: type, exit_code: code, oom_killed: oom, restarts, health } = event;
-  if (type === 'die') return `exited with code ${code ?? '?'}${oom ? ', OOM-killed' : ''}`;
-  if (type === 'oom') return 'out of memory';
-  if (type === 'restart') return `restarted${restarts ? ` (restart count ${restarts})` : ''}`;
-  if (type === 'health') return `health: ${health ?? 'unknown'}`;
-  if (type === 'destroy') return 'removed';
-  return type === 'start' ? 'started' : type === 'stop' ? 'stopped' : type;
+  const { event: type, exit_code: code, oom_killed: isOomKilled, restarts, health } = event;
+  switch (type) {
+    case 'die':
+      return `exited with code ${code ?? '?'}${isOomKilled ? ', OOM-killed' : ''}`;
+    case 'restart':
+      return restarts ? `restarted (restart count ${restarts})` : 'restarted';
+    case 'health':
+      return `health: ${health ?? 'unknown'}`;
+    default:
+      return EVENT_TEXTS.get(type) ?? type;
+  }
 }
 
 function levelOf(event) {
-  if (event.event === 'health') return event.health === 'unhealthy' ? 'critical' : 'ok';
-  if (event.event === 'die') return event.failed ? 'critical' : 'off';
+  if (event.event === 'health') {
+    return event.health === 'unhealthy' ? 'critical' : 'ok';
+  }
+  if (event.event === 'die') {
+    return event.failed ? 'critical' : 'off';
+  }
   return EVENT_LEVELS.get(event.event) ?? 'off';
 }
 
-function barChart(name, values, format) {
+function barChart({ name, values, format }) {
   // The scale for percentages reaches at least 10 %, so that small values look small.
   const top = Math.max(format === formatPercent ? 10 : 1e-9, ...values);
-  const bars = values.map((value, index) =>
-    el('rect', {
-      x: index * 4,
-      width: 3,
-      y: 40 - (40 * value) / top,
-      height: Math.max(1, (40 * value) / top),
-    }),
-  );
+  const bars = values.map((value, index) => {
+    const height = (40 * value) / top;
+    return el('rect', { x: index * 4, width: 3, y: 40 - height, height: Math.max(1, height) });
+  });
+
   const caption = `${name}: max ${format(Math.max(...values))}, last ${format(values.at(-1))}`;
   const attributes = {
     viewBox: `0 0 ${values.length * 4} 40`,
@@ -54,64 +66,56 @@ function barChart(name, values, format) {
 }
 
 function lastMinute({ payload: event, timestamp }) {
-  const lists = [
-    ['CPU', event.last_cpu, formatPercent],
-    ['Memory', event.last_memory, formatPercent],
-    ['Memory', event.last_memory_bytes, formatBytes],
+  const measurements = [
+    { name: 'CPU', values: event.last_cpu, format: formatPercent },
+    { name: 'Memory', values: event.last_memory, format: formatPercent },
+    { name: 'Memory', values: event.last_memory_bytes, format: formatBytes },
   ];
-  const available = lists.filter(([, values]) => values);
-  if (available.length === 0) return null;
-  // The host's clock may be wrong. `timestamp` is the time of the event by the broker's clock, so the difference
-  // between it and the event's own time corrects it.
+  const available = measurements.filter(({ values }) => values);
+  if (available.length === 0) {
+    return null;
+  }
+
+  // The host's clock may be wrong. `timestamp` is the time of the event by the broker's clock, so
+  // the difference between it and the event's own time corrects it.
   const until =
     event.last_ts && event.ts ? ` until ${formatTime(event.last_ts + timestamp - event.ts)}` : '';
   return el(
     'details',
     {},
     el('summary', {}, `Last minute${until}`),
-    el(
-      'div',
-      { class: 'last-minute' },
-      available.map((list) => barChart(...list)),
-    ),
+    el('div', { class: 'last-minute' }, available.map(barChart)),
   );
 }
 
 /** The last log lines of a container, or the output of its failed health check. */
-function lastOutput({ payload: { last_output: logLines, health_output: check } }) {
-  const lines = logLines ?? check;
-  return lines
-    ? el(
-        'details',
-        { open: true },
-        el('summary', {}, logLines ? 'Last log lines' : 'Health check output'),
-        el('pre', { class: 'output', tabindex: 0 }, lines),
-      )
-    : null;
+function lastOutput({ last_output: logLines, health_output: healthOutput }) {
+  const text = logLines ?? healthOutput;
+  if (!text) {
+    return null;
+  }
+  const title = logLines ? 'Last log lines' : 'Health check output';
+  return el('details', { open: true }, el('summary', {}, title), output(text));
+}
+
+function eventItem(record) {
+  const { time, timestamp, payload: event } = record;
+  return el(
+    'li',
+    { key: `${time} ${event.event}` },
+    el('time', { datetime: new Date(timestamp).toISOString() }, formatTime(timestamp)),
+    badge(levelOf(event), describeEvent(event)),
+    lastMinute(record),
+    lastOutput(event),
+  );
 }
 
 /** A list of event records, newest first. */
 export function eventList(records) {
-  if (records.length === 0)
+  if (records.length === 0) {
     return muted(
       'No events in this time. Events from before AKLight monitored this host are not available.',
     );
-  return el(
-    'ol',
-    { class: 'events' },
-    records.map((record) =>
-      el(
-        'li',
-        { key: `${record.time} ${record.payload.event}` },
-        el(
-          'time',
-          { datetime: new Date(record.timestamp).toISOString() },
-          formatTime(record.timestamp),
-        ),
-        badge(levelOf(record.payload), describeEvent(record.payload)),
-        lastMinute(record),
-        lastOutput(record),
-      ),
-    ),
-  );
+  }
+  return el('ol', { class: 'events' }, records.map(eventItem));
 }

@@ -9,76 +9,114 @@ import { closeDialog, openDialog } from './dialog.js';
 
 const MAX_RESULTS = 6;
 
-/** Returns results as [kind, name, link]. What the user may not read is left out. */
-async function find(search, views) {
-  const hasWords = (text) =>
-    search
-      .toLowerCase()
-      .split(/\s+/)
-      .every((word) => text.toLowerCase().includes(word));
-  const ifAllowed = (request) =>
-    request.catch((error) => (error.isForbidden ? [] : [['error', error.message, location.hash]]));
-  const found = !search.trim()
-    ? []
-    : await Promise.all(
-        [
-          loadOverview({ search, hosts: MAX_RESULTS, containers: MAX_RESULTS }).then(
-            ({ hosts, containers }) =>
-              [...hosts.items, ...containers.items].map((item) => [
-                item.container ? `container on ${decodeLevel(item.host)}` : 'host',
-                item.name,
-                entityLink(item),
-              ]),
-          ),
-          get('messages/queues').then(({ queues }) =>
-            queues
-              .filter(({ name }) => hasWords(name))
-              .slice(0, MAX_RESULTS)
-              .map(({ name }) => ['queue', name, linkTo(['queues', name])]),
-          ),
-          get('messages/tree', { search }).then(({ nodes }) =>
-            nodes
-              .slice(0, MAX_RESULTS)
-              .map(({ name }) => ['topic', name, linkTo(['topics', 'messages'], { match: name })]),
-          ),
-        ].map(ifAllowed),
-      );
-  return [
-    ...views.filter(([title]) => hasWords(title)).map((view) => ['view', ...view]),
-    ...found.flat(),
-  ];
+/** @typedef {{kind: string, name: string, href: string}} Result */
+
+function hasWords(text, search) {
+  const words = search.toLowerCase().split(/\s+/);
+  return words.every((word) => text.toLowerCase().includes(word));
 }
 
-/** `views` has pairs of a title and a link. */
+/** @returns {Promise<Result[]>} */
+async function findEntities(search) {
+  const { hosts, containers } = await loadOverview({
+    search,
+    hosts: MAX_RESULTS,
+    containers: MAX_RESULTS,
+  });
+  return [...hosts.items, ...containers.items].map((entity) => ({
+    kind: entity.container ? `container on ${decodeLevel(entity.host)}` : 'host',
+    name: entity.name,
+    href: entityLink(entity),
+  }));
+}
+
+/** @returns {Promise<Result[]>} */
+async function findQueues(search) {
+  const { queues } = await get('messages/queues');
+  return queues
+    .filter(({ name }) => hasWords(name, search))
+    .slice(0, MAX_RESULTS)
+    .map(({ name }) => ({ kind: 'queue', name, href: linkTo(['queues', name]) }));
+}
+
+/** @returns {Promise<Result[]>} */
+async function findTopics(search) {
+  const { nodes } = await get('messages/tree', { search });
+  return nodes.slice(0, MAX_RESULTS).map(({ name }) => ({
+    kind: 'topic',
+    name,
+    href: linkTo(['topics', 'messages'], { match: name }),
+  }));
+}
+
+/** @returns {Result[]} */
+function errorResults(error) {
+  return error.isForbidden ? [] : [{ kind: 'error', name: error.message, href: location.hash }];
+}
+
+/**
+ * Returns the results of a search. What the user may not read is left out.
+ *
+ * @returns {Promise<Result[]>}
+ */
+async function find(search, views) {
+  const viewResults = views
+    .filter(({ title }) => hasWords(title, search))
+    .map(({ title, href }) => ({ kind: 'view', name: title, href }));
+  if (!search.trim()) {
+    return viewResults;
+  }
+
+  const requests = [findEntities(search), findQueues(search), findTopics(search)];
+  const found = await Promise.all(requests.map((request) => request.catch(errorResults)));
+  return [...viewResults, ...found.flat()];
+}
+
+/** @param {Result} result */
+function resultItem({ kind, name, href }) {
+  return el(
+    'li',
+    {},
+    el('a', { href, onclick: closeDialog }, el('span', {}, name), el('small', {}, kind)),
+  );
+}
+
+/** @param {{title: string, href: string}[]} views */
 export function openFinder(views) {
   let isSearching = false;
+
   async function update() {
-    if (isSearching) return;
+    if (isSearching) {
+      return;
+    }
     const search = input.value;
     isSearching = true;
     const results = await find(search, views);
     isSearching = false;
-    if (input.value !== search) return update();
+
+    if (input.value !== search) {
+      return update();
+    }
     render(
       list,
-      results.map(([kind, name, href]) =>
-        el(
-          'li',
-          {},
-          el('a', { href, onclick: closeDialog }, el('span', {}, name), el('small', {}, kind)),
-        ),
-      ),
+      results.map(resultItem),
       results.length === 0 && el('li', { class: 'muted' }, 'Nothing was found.'),
     );
   }
+
   function onkeydown(event) {
-    const items = [input, ...list.querySelectorAll('a')];
-    const step = { ArrowDown: 1, ArrowUp: -1 }[event.key];
-    if (step) items[items.indexOf(event.target) + step]?.focus();
-    else if (event.key === 'Enter' && event.target === input && !isSearching) items[1]?.click();
-    else return;
-    event.preventDefault();
+    const links = list.querySelectorAll('a');
+    if (event.key === 'ArrowDown' || event.key === 'ArrowUp') {
+      const items = [input, ...links];
+      const step = event.key === 'ArrowDown' ? 1 : -1;
+      items[items.indexOf(event.target) + step]?.focus();
+      event.preventDefault();
+    } else if (event.key === 'Enter' && event.target === input && !isSearching) {
+      links[0]?.click();
+      event.preventDefault();
+    }
   }
+
   const input = createElement(
     el('input', {
       'aria-label': 'Name',

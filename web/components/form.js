@@ -1,21 +1,44 @@
-// Forms. A script sends their values, because the content security policy does not let a browser submit a form.
+// Forms. A script sends their values, because the content security policy does not let a browser
+// submit a form.
 
 import { fieldError } from '../lib/api.js';
 import { createElement, el, render } from '../lib/dom.js';
 import { refresh } from '../lib/view_state.js';
+import { code } from './layout.js';
 import { showStatus } from './status_message.js';
 
 let lastFormId = 0;
 
-/** Describes a field. Options other than these are attributes of its input:
+/**
+ * Describes a field. Options other than these are attributes of its input:
  *
  * - `help`: a text below it
  * - `options`: pairs of a value and a title, for a drop-down list
  * - `suggestions`: values that a browser offers
  * - `rows`: the height of a text of several lines
  * - `quantity`: `DURATION`, `SIZE` or `COUNT`, for a value that is a number or null
- * - `editor`: a function that returns the input for its attributes */
+ * - `editor`: a function that returns the input for its attributes
+ */
 export const field = (name, label, options = {}) => ({ name, label, options, isField: true });
+
+function nextFormId() {
+  lastFormId += 1;
+  return `form-${lastFormId}`;
+}
+
+function dropDownList(attributes, options, selected) {
+  const all = [...options];
+  // Otherwise the browser would select the first option, and saving would change the value
+  // unnoticed.
+  if (selected !== '' && !options.some(([value]) => value === selected)) {
+    all.push([selected, selected]);
+  }
+  return el(
+    'select',
+    attributes,
+    all.map(([value, title]) => el('option', { value, selected: value === selected }, title)),
+  );
+}
 
 /** @param {Record<string, any>} attributes */
 function input({ options, suggestions, rows, quantity, editor, ...attributes }, value) {
@@ -26,43 +49,50 @@ function input({ options, suggestions, rows, quantity, editor, ...attributes }, 
     spellcheck: 'false',
     ...attributes,
   };
-  if (editor) return editor({ ...common, rows }, text);
-  if (options) {
-    // Otherwise the browser would select the first option, and saving would change the value unnoticed.
-    const all =
-      text === '' || options.some(([option]) => option === text)
-        ? options
-        : [...options, [text, text]];
-    return el(
-      'select',
-      attributes,
-      all.map(([option, title]) =>
-        el('option', { value: option, selected: option === text }, title),
-      ),
-    );
+  if (editor) {
+    return editor({ ...common, rows }, text);
   }
-  if (rows) return el('textarea', { ...common, rows }, text);
-  const list = suggestions && `${attributes.id}-list`;
-  return [
-    el('input', { ...common, list, value: text }),
-    list &&
-      el(
-        'datalist',
-        { id: list },
-        suggestions.map((option) => el('option', { value: option })),
-      ),
-  ];
+  if (options) {
+    return dropDownList(attributes, options, text);
+  }
+  if (rows) {
+    return el('textarea', { ...common, rows }, text);
+  }
+  if (!suggestions) {
+    return el('input', { ...common, value: text });
+  }
+
+  const list = `${attributes.id}-list`;
+  const suggested = suggestions.map((suggestion) => el('option', { value: suggestion }));
+  return [el('input', { ...common, list, value: text }), el('datalist', { id: list }, suggested)];
 }
 
-/** Creates a form, and returns its DOM element.
+/** The text below a field: its error if it has one, and otherwise its help. */
+function fieldNote(id, errorText, help) {
+  if (errorText) {
+    return el('p', { class: 'error', id, role: 'alert' }, errorText);
+  }
+  return help ? el('small', { id }, help) : null;
+}
+
+/**
+ * Creates a form, and returns its DOM element.
  *
- * `fields` is a list of fields and other elements, or a function that returns one for the values so far. `values` has the
- * initial ones. `submit` is called with the values of the visible fields, and the `value` of the button that was
- * pressed. If it fails, the input stays, and the error is shown at the field that it names.
- *
- * @param {{id?: string, fields: any, values?: Record<string, any>, button: string, isDestructive?: boolean, otherButtons?: any, submit: Function, initialError?: string}} options */
+ * @param {object} options
+ * @param {string} [options.id]
+ * @param {any} options.fields A list of fields and other elements, or a function that returns one
+ *   for the values so far.
+ * @param {Record<string, any>} [options.values] The initial values.
+ * @param {string} options.button The title of the button that submits the form.
+ * @param {boolean} [options.isDestructive]
+ * @param {any} [options.otherButtons]
+ * @param {Function} options.submit Is called with the values of the visible fields, and the `value`
+ *   of the button that was pressed. If it fails, the input stays, and the error is shown at the
+ *   field that it names.
+ * @param {string} [options.initialError]
+ */
 export function form({
-  id = `form-${(lastFormId += 1)}`,
+  id = nextFormId(),
   fields,
   values = {},
   button,
@@ -72,23 +102,26 @@ export function form({
   initialError,
 }) {
   const typed = {};
-  let [error, isBusy] = [initialError && fieldError('', initialError), false];
-  const visibleItems = () =>
-    (typeof fields === 'function' ? fields({ ...values, ...typed }) : fields)
-      .flat()
-      .filter(Boolean);
+  let error = initialError ? fieldError('', initialError) : null;
+  let isBusy = false;
+
+  function visibleItems() {
+    const items = typeof fields === 'function' ? fields({ ...values, ...typed }) : fields;
+    return items.flat().filter(Boolean);
+  }
 
   function drawField({ name, label, options: { help, ...options } }) {
-    const [inputId, message] = [
-      `${id}-${name}`,
-      error?.field === name && `${label}: ${error.message.replace(`${name}: `, '')}`,
-    ];
+    const inputId = `${id}-${name}`;
+    const isInvalid = error?.field === name;
+    const errorText = isInvalid ? `${label}: ${error.message.replace(`${name}: `, '')}` : null;
+    const note = fieldNote(`${inputId}-note`, errorText, help);
+
     const attributes = {
       ...options,
       name,
       id: inputId,
-      'aria-invalid': message && 'true',
-      'aria-describedby': Boolean(help || message) && `${inputId}-note`,
+      'aria-invalid': isInvalid && 'true',
+      'aria-describedby': note && `${inputId}-note`,
     };
     // A field that is hidden and shown again has kept its text.
     const control =
@@ -100,70 +133,71 @@ export function form({
       { class: options.rows ? 'field wide' : 'field', key: name },
       el('label', { for: inputId }, label),
       control,
-      message
-        ? el('p', { class: 'error', id: `${inputId}-note`, role: 'alert' }, message)
-        : help && el('small', { id: `${inputId}-note` }, help),
+      note,
     );
   }
 
   function draw() {
     const items = visibleItems();
+    const isGeneralError = error && !items.some(({ name }) => name && name === error.field);
+    const submitButton = el(
+      'button',
+      {
+        type: 'submit',
+        class: isDestructive ? 'destructive' : 'primary',
+        'aria-busy': isBusy && 'true',
+      },
+      button,
+    );
     render(
       root,
       items.map((item) => (item.isField ? drawField(item) : item)),
-      error &&
-        !items.some(({ name }) => name && name === error.field) &&
+      isGeneralError &&
         el('p', { class: 'error wide', role: 'alert', key: 'error' }, `Error: ${error.message}`),
-      el(
-        'div',
-        { class: 'buttons wide', key: 'buttons' },
-        el(
-          'button',
-          {
-            type: 'submit',
-            class: isDestructive ? 'destructive' : 'primary',
-            'aria-busy': isBusy && 'true',
-          },
-          button,
-        ),
-        otherButtons,
-      ),
+      el('div', { class: 'buttons wide', key: 'buttons' }, submitButton, otherButtons),
     );
   }
 
+  function readValue({ name, options: { quantity } }) {
+    const text = root.elements.namedItem(name).value;
+    const value = quantity ? quantity.parse(text) : text;
+    if (Number.isNaN(value)) {
+      throw fieldError(name, `write ${quantity.example}`);
+    }
+    return value;
+  }
+
   function readValues() {
-    return Object.fromEntries(
-      visibleItems()
-        .filter(({ isField }) => isField)
-        .map(({ name, options: { quantity } }) => {
-          const text = root.elements.namedItem(name).value;
-          const value = quantity ? quantity.parse(text) : text;
-          if (Number.isNaN(value)) throw fieldError(name, `write ${quantity.example}`);
-          return [name, value];
-        }),
-    );
+    const visibleFields = visibleItems().filter(({ isField }) => isField);
+    return Object.fromEntries(visibleFields.map((field) => [field.name, readValue(field)]));
   }
 
   async function onsubmit(event) {
     event.preventDefault();
-    if (isBusy) return;
-    [error, isBusy] = [null, true];
+    if (isBusy) {
+      return;
+    }
+    error = null;
+    isBusy = true;
     draw();
+
     try {
       await submit(readValues(), event.submitter?.value);
       refresh();
     } catch (failure) {
       error = failure;
     }
+
     isBusy = false;
     draw();
     root.querySelector('[aria-invalid]')?.focus();
   }
 
-  const oninput = ({ target }) => {
+  function oninput({ target }) {
     typed[target.name] = target.value;
     draw();
-  };
+  }
+
   const root = createElement(
     el('form', { id, class: 'fields', method: 'post', onsubmit, oninput }),
   );
@@ -171,23 +205,30 @@ export function form({
   return root;
 }
 
+/** Copies a text that is also selected in the page, and returns whether that has succeeded. */
+async function copyToClipboard(text) {
+  try {
+    await navigator.clipboard.writeText(text);
+    return true;
+  } catch {
+    // Browsers offer `navigator.clipboard` only with TLS or on localhost.
+    return document.execCommand('copy');
+  }
+}
+
 /** A text with a button that copies it: a key, a link or commands. */
 export function copyBox(label, text) {
   async function onclick({ target }) {
     getSelection().selectAllChildren(target.parentElement.querySelector('code'));
-    // Browsers offer `navigator.clipboard` only with TLS or on localhost.
-    const isCopied =
-      (await navigator.clipboard?.writeText(text).then(
-        () => true,
-        () => false,
-      )) || document.execCommand('copy');
+    const isCopied = await copyToClipboard(text);
     showStatus(isCopied ? 'Copied.' : 'The text is selected. Copy it with the keyboard.');
   }
+
   return el(
     'div',
     { class: 'copy-box', key: text },
     el('p', {}, label),
-    el('pre', { tabindex: 0 }, el('code', {}, text)),
+    code(text),
     el('button', { type: 'button', onclick }, 'Copy'),
   );
 }

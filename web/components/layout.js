@@ -1,26 +1,31 @@
 // The parts that views are made of.
 
 import { el } from '../lib/dom.js';
-import { currentParameters, setParameters } from '../lib/view_state.js';
+import { currentParameters, linkWith, setParameters } from '../lib/view_state.js';
 
 /** A text with a dot before it. `level` is `critical`, `warning`, `info`, `ok` or `off`. */
-export const badge = (level, ...children) =>
-  el(
+export function badge(level, ...children) {
+  return el(
     'span',
     { class: 'badge', 'data-level': level },
     el('i', { class: 'dot', 'aria-hidden': 'true' }),
     el('span', {}, children),
   );
+}
 
 export const link = (href, ...children) => el('a', { href }, children);
 export const muted = (...children) => el('p', { class: 'muted' }, children);
 export const small = (...children) => el('small', {}, children);
 export const code = (text) => el('pre', { tabindex: 0 }, el('code', {}, text));
+export const output = (text) => el('pre', { class: 'output', tabindex: 0 }, text);
+export const dimmed = (text) => el('span', { class: 'muted' }, text);
+export const warningNotice = (text) => el('p', { class: 'notice', 'data-level': 'warning' }, text);
 export const buttons = (...children) => el('div', { class: 'buttons' }, children);
 
 /** The first line of a view. main.js takes the title of the tab from it. */
-export const heading = (title, ...children) =>
-  el('div', { class: 'heading', key: 'heading' }, el('h1', {}, title), children);
+export function heading(title, ...children) {
+  return el('div', { class: 'heading', key: 'heading' }, el('h1', {}, title), children);
+}
 
 /** A section. `title` is a text, or a list of a text and the controls beside it. */
 export function card(title, ...children) {
@@ -34,39 +39,46 @@ export function card(title, ...children) {
 }
 
 /** What a view shows while it has nothing. */
-export const emptyState = (title, ...children) =>
-  el('section', { class: 'card empty', key: 'empty' }, el('h2', {}, title), children);
+export function emptyState(title, ...children) {
+  return el('section', { class: 'card empty', key: 'empty' }, el('h2', {}, title), children);
+}
 
-/** Links to the parts of a view. Each is [title, href]. */
+/**
+ * Links to the parts of a view.
+ *
+ * @param {string} label
+ * @param {string} selected The title of the current part.
+ * @param {{title: string, href: string}[]} items
+ */
 export function tabs(label, selected, items) {
-  return el(
-    'nav',
-    { class: 'tabs', 'aria-label': label },
-    items
-      .filter(Boolean)
-      .map(([title, href]) =>
-        el('a', { href, 'aria-current': title === selected && 'page' }, title),
-      ),
+  const links = items.map(({ title, href }) =>
+    el('a', { href, 'aria-current': title === selected && 'page' }, title),
+  );
+  return el('nav', { class: 'tabs', 'aria-label': label }, links);
+}
+
+/**
+ * Links to the newest page of records, unless that is shown, and to the page that begins at `next`.
+ */
+export function pageLinks(next) {
+  return buttons(
+    currentParameters().before && link(linkWith({ before: '' }), 'Newest'),
+    next && link(linkWith({ before: next }), 'Older'),
   );
 }
 
 /** Buttons of which one is pressed. Each is [value, title]. */
 export function choices(label, selected, items, select) {
-  return el(
-    'div',
-    { class: 'choices', role: 'group', 'aria-label': label },
-    items.map(([value, title]) =>
-      el(
-        'button',
-        {
-          type: 'button',
-          'aria-pressed': String(value === selected),
-          onclick: () => select(value),
-        },
-        title,
-      ),
-    ),
-  );
+  function choice([value, title]) {
+    const isPressed = value === selected;
+    return el(
+      'button',
+      { type: 'button', 'aria-pressed': String(isPressed), onclick: () => select(value) },
+      title,
+    );
+  }
+
+  return el('div', { class: 'choices', role: 'group', 'aria-label': label }, items.map(choice));
 }
 
 /** Pairs of a name and a value. Those without a value are omitted. */
@@ -80,41 +92,42 @@ export function properties(pairs) {
 }
 
 /** Returns the level of a use in percent of its limit, if it is high. */
-export const usageLevel = (percent) =>
-  percent >= 90 ? 'critical' : percent >= 75 ? 'warning' : null;
+export function usageLevel(percent) {
+  if (percent >= 90) {
+    return 'critical';
+  }
+  return percent >= 75 ? 'warning' : null;
+}
 
 /** A bar that is filled to a percentage, if that is known. */
 export function meter(percent, level = usageLevel(percent)) {
-  return (
-    Number.isFinite(percent) &&
-    el(
-      'span',
-      { class: 'meter', 'data-level': level, 'aria-hidden': 'true' },
-      el('i', { widthPercent: Math.min(100, Math.max(0, percent)) }),
-    )
-  );
+  if (!Number.isFinite(percent)) {
+    return null;
+  }
+  const bar = el('i', { widthPercent: Math.min(100, Math.max(0, percent)) });
+  return el('span', { class: 'meter', 'data-level': level, 'aria-hidden': 'true' }, bar);
 }
 
 /** An input for the parameter `search` of the URL. The key / moves the focus to it. */
 export function searchInput(label, placeholder = label) {
   const search = (text) => setParameters({ search: text }, true);
-  return el(
-    'label',
-    { class: 'filter' },
-    el('input', {
-      type: 'search',
-      id: 'filter',
-      autocomplete: 'off',
-      spellcheck: 'false',
-      placeholder,
-      'aria-label': label,
-      'aria-keyshortcuts': '/',
-      currentValue: currentParameters().search ?? '',
-      oninput: ({ target }) => search(target.value),
-      onkeydown: ({ key }) => key === 'Escape' && search(''),
-    }),
-    el('kbd', { 'aria-hidden': 'true' }, '/'),
-  );
+  const input = el('input', {
+    type: 'search',
+    id: 'filter',
+    autocomplete: 'off',
+    spellcheck: 'false',
+    placeholder,
+    'aria-label': label,
+    'aria-keyshortcuts': '/',
+    currentValue: currentParameters().search ?? '',
+    oninput: ({ target }) => search(target.value),
+    onkeydown: ({ key }) => {
+      if (key === 'Escape') {
+        search('');
+      }
+    },
+  });
+  return el('label', { class: 'filter' }, input, el('kbd', { 'aria-hidden': 'true' }, '/'));
 }
 
 /** Returns the items in whose `textOf` each word of the parameter `search` occurs. */
@@ -123,17 +136,21 @@ export function filterBySearch(items, textOf) {
   return items.filter((item) => words.every((word) => textOf(item).toLowerCase().includes(word)));
 }
 
-/** Shows the result of a poller with `draw`, or that it is loading, or its error. The last result stays beside an error. */
+function errorMessage(error) {
+  const text = `${error.isForbidden ? 'Access denied' : 'Error'}: ${error.message}`;
+  return el('p', { class: 'message error', role: 'alert', key: 'error' }, text);
+}
+
+/**
+ * Shows the result of a poller with `draw`, or that it is loading, or its error. The last result
+ * stays beside an error.
+ */
 export function whenLoaded({ value, error }, draw) {
-  const message =
-    error &&
-    el(
-      'p',
-      { class: 'message error', role: 'alert', key: 'error' },
-      `${error.isForbidden ? 'Access denied' : 'Error'}: ${error.message}`,
-    );
-  if (value !== undefined) return [message, draw(value)];
-  return (
-    message || el('p', { class: 'message loading', role: 'status', key: 'loading' }, 'Loading …')
-  );
+  if (value !== undefined) {
+    return [error && errorMessage(error), draw(value)];
+  }
+  if (error) {
+    return errorMessage(error);
+  }
+  return el('p', { class: 'message loading', role: 'status', key: 'loading' }, 'Loading …');
 }

@@ -7,39 +7,45 @@ const VISIBLE_MS = 6000;
 
 let timer = 0;
 
+function statusMessage(text, isError) {
+  const dismiss = el('button', { type: 'button', onclick: () => showStatus('') }, 'Dismiss');
+  return el('p', { 'data-level': isError ? 'critical' : 'ok' }, el('span', {}, text), dismiss);
+}
+
 /** Shows a text. An error stays until the user closes it. */
 export function showStatus(text, isError = false) {
   const root = document.getElementById('status');
   // A dialog covers everything outside of it.
   const parent = document.querySelector('dialog[open]') ?? document.body;
-  if (root.parentElement !== parent) parent.append(root);
+  if (root.parentElement !== parent) {
+    parent.append(root);
+  }
+
   clearTimeout(timer);
-  render(
-    root,
-    text &&
-      el(
-        'p',
-        { 'data-level': isError ? 'critical' : 'ok' },
-        el('span', {}, text),
-        el('button', { type: 'button', onclick: () => showStatus('') }, 'Dismiss'),
-      ),
-  );
-  if (text && !isError) timer = setTimeout(() => showStatus(''), VISIBLE_MS);
+  render(root, text && statusMessage(text, isError));
+  if (text && !isError) {
+    timer = setTimeout(() => showStatus(''), VISIBLE_MS);
+  }
 }
 
 /** A button that runs an async function, and shows the text that it returns, or its error. */
 export function actionButton(title, action, attributes = {}) {
   async function onclick({ currentTarget: button }) {
-    if (button.hasAttribute('aria-busy')) return;
+    if (button.hasAttribute('aria-busy')) {
+      return;
+    }
     button.setAttribute('aria-busy', 'true');
     try {
       const text = await action();
-      if (typeof text === 'string') showStatus(text);
+      if (typeof text === 'string') {
+        showStatus(text);
+      }
     } catch (error) {
       showStatus(`Error: ${error.message}`, true);
     }
     button.removeAttribute('aria-busy');
     refresh();
   }
+
   return el('button', { type: 'button', key: title, onclick, ...attributes }, title);
 }

@@ -1,4 +1,5 @@
-// Tables. On a narrow screen each row becomes a block, in which the values have the titles of their columns.
+// Tables. On a narrow screen each row becomes a block, in which the values have the titles of their
+// columns.
 
 import { el } from '../lib/dom.js';
 import { formatCount } from '../lib/format.js';
@@ -8,29 +9,70 @@ import { muted } from './layout.js';
 // A browser draws many more rows than this too slowly.
 const PAGE_ROWS = 100;
 
-function header([title, , className = '', order = '']) {
+/**
+ * A column. The first one names the row, and one without a title has the row's buttons.
+ *
+ * @typedef {object} Column
+ * @property {string} title
+ * @property {(row: any) => any} cell Returns the content for a row.
+ * @property {string} [className]
+ * @property {string} [order] The value of the parameter `sort` that orders the rows by this column.
+ */
+
+/** @param {Column} column */
+function header({ title, className = '', order = '' }) {
+  if (!order) {
+    const content = title || el('span', { class: 'visually-hidden' }, 'Actions');
+    return el('th', { scope: 'col', class: className, 'aria-sort': '' }, content);
+  }
+
   const { sort, reverse } = currentParameters();
-  const isSorted = order && sort === order;
+  const isSorted = sort === order;
   // The first click sorts names in ascending order, and numbers in descending order.
-  const direction = (order === 'name') === !reverse ? 'ascending' : 'descending';
-  const onclick = () =>
-    setParameters(
-      { sort: isSorted && reverse ? '' : order, reverse: Boolean(isSorted && !reverse) },
-      true,
-    );
-  const content = order
-    ? el('button', { type: 'button', onclick }, title)
-    : title || el('span', { class: 'visually-hidden' }, 'Actions');
-  return el('th', { scope: 'col', class: className, 'aria-sort': isSorted && direction }, content);
+  const isAscending = order === 'name' ? !reverse : Boolean(reverse);
+  const direction = isAscending ? 'ascending' : 'descending';
+  const next = { sort: isSorted && reverse ? '' : order, reverse: isSorted && !reverse };
+  const button = el('button', { type: 'button', onclick: () => setParameters(next, true) }, title);
+  return el('th', { scope: 'col', class: className, 'aria-sort': isSorted && direction }, button);
 }
 
-/** Returns a table of `rows`, or the text `empty`.
+/**
+ * @param {any} row
+ * @param {Column[]} columns
+ */
+function cellsOf(row, columns) {
+  return columns.map(({ title, cell, className = '' }, index) => {
+    if (index === 0) {
+      return el('th', { scope: 'row', class: className }, cell(row));
+    }
+    return el('td', { class: title ? className : 'actions', 'data-label': title }, cell(row));
+  });
+}
+
+function rowGroup(title, rowElements, columnCount) {
+  const heading = el('th', { scope: 'rowgroup', colspan: columnCount }, title);
+  return el(
+    'tbody',
+    { key: title },
+    title && el('tr', { class: 'group', key: 'group' }, heading),
+    rowElements,
+  );
+}
+
+/**
+ * Returns a table of `rows`, or the text `empty`.
  *
- * A column is [title, function that returns the cell of a row, class, value of the parameter `sort`]. The first column
- * names the row, and one without a title has its buttons. `group` returns the heading under which a row is shown.
- * `name` is the table's class, and the parameter of the URL that shows more rows.
- *
- * @param {{name: string, rows: any[], columns: any[], empty?: any, key?: Function, level?: Function, group?: Function, pageRows?: number}} options */
+ * @param {object} options
+ * @param {string} options.name The table's class, and the parameter of the URL that shows more
+ *   rows.
+ * @param {any[]} options.rows
+ * @param {Column[]} options.columns A column that is false is omitted.
+ * @param {any} [options.empty]
+ * @param {(row: any) => any} [options.key]
+ * @param {(row: any) => any} [options.level]
+ * @param {(row: any) => string} [options.group] Returns the heading under which a row is shown.
+ * @param {number} [options.pageRows]
+ */
 export function table({
   name,
   rows,
@@ -41,43 +83,31 @@ export function table({
   group,
   pageRows = PAGE_ROWS,
 }) {
-  if (rows.length === 0) return muted(empty);
+  if (rows.length === 0) {
+    return muted(empty);
+  }
   const columns = allColumns.filter(Boolean);
   const limit = Number(currentParameters()[`${name}-rows`]) || pageRows;
+
   const groups = new Map();
   for (const row of rows.slice(0, limit)) {
     const title = group?.(row) ?? '';
-    if (!groups.has(title)) groups.set(title, []);
-    groups.get(title).push(
-      el(
-        'tr',
-        { key: key?.(row), 'data-level': level?.(row) },
-        columns.map(([label, cell, className = ''], index) =>
-          index === 0
-            ? el('th', { scope: 'row', class: className }, cell(row))
-            : el('td', { class: label ? className : 'actions', 'data-label': label }, cell(row)),
-        ),
-      ),
-    );
+    if (!groups.has(title)) {
+      groups.set(title, []);
+    }
+    const attributes = { key: key?.(row), 'data-level': level?.(row) };
+    groups.get(title).push(el('tr', attributes, cellsOf(row, columns)));
   }
-  const bodies = [...groups].map(([title, items]) =>
-    el(
-      'tbody',
-      { key: title },
-      title &&
-        el(
-          'tr',
-          { class: 'group', key: 'group' },
-          el('th', { scope: 'rowgroup', colspan: columns.length }, title),
-        ),
-      items,
-    ),
+
+  const head = el('thead', {}, el('tr', {}, columns.map(header)));
+  const bodies = [...groups].map(([title, rowElements]) =>
+    rowGroup(title, rowElements, columns.length),
   );
   return [
     el(
       'div',
       { class: 'scroll', key: name, tabindex: 0 },
-      el('table', { class: name }, el('thead', {}, el('tr', {}, columns.map(header))), bodies),
+      el('table', { class: name }, head, bodies),
     ),
     showMore(`${name}-rows`, limit, rows.length - limit, pageRows),
   ];
@@ -86,17 +116,11 @@ export function table({
 /** A button that raises a parameter of the URL by `step`, if anything is `omitted`. */
 export function showMore(parameter, limit, omitted, step) {
   const onclick = () => setParameters({ [parameter]: limit + step }, true);
-  return (
-    omitted > 0 &&
-    el(
-      'p',
-      { class: 'more muted' },
-      `${formatCount(omitted)} more `,
-      el('button', { type: 'button', onclick }, 'Show more'),
-    )
-  );
+  const button = el('button', { type: 'button', onclick }, 'Show more');
+  return omitted > 0 && el('p', { class: 'more muted' }, `${formatCount(omitted)} more `, button);
 }
 
 /** A cell with a number, which is dimmed if it is 0. */
-export const countCell = (value) =>
-  el('span', { class: value ? null : 'muted' }, formatCount(value));
+export function countCell(value) {
+  return el('span', { class: value ? null : 'muted' }, formatCount(value));
+}

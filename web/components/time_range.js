@@ -1,10 +1,11 @@
-// The time range that charts show: the last minutes or days, or a range that was selected in a chart. It is stored in
-// the URL, so that a link shows the same range, and the browser's Back button returns to the previous one.
+// The time range that charts show: the last minutes or days, or a range that was selected in a
+// chart. It is stored in the URL, so that a link shows the same range, and the browser's Back
+// button returns to the previous one.
 
 import { el } from '../lib/dom.js';
 import { formatTime } from '../lib/format.js';
 import { now } from '../lib/session.js';
-import { POLL_INTERVAL_MS, currentParameters, poll, setParameters } from '../lib/view_state.js';
+import { currentParameters, POLL_INTERVAL_MS, poll, setParameters } from '../lib/view_state.js';
 import { choices } from './layout.js';
 
 const MINUTE_MS = 60000;
@@ -27,10 +28,14 @@ const MAX_TIME = 8.64e15;
 
 /** Returns the parameters of the URL's range: `last` in minutes, or `from` and `to`. */
 export function selectedRange(defaultMinutes = 15) {
-  const [last, from, to] = ['last', 'from', 'to'].map((name) =>
-    Math.floor(Number(currentParameters()[name])),
-  );
-  if (from > 0 && to > from && to < MAX_TIME) return { from, to };
+  const parameters = currentParameters();
+  const from = Math.floor(Number(parameters.from));
+  const to = Math.floor(Number(parameters.to));
+  if (from > 0 && to > from && to < MAX_TIME) {
+    return { from, to };
+  }
+
+  const last = Math.floor(Number(parameters.last));
   return { last: RANGES.some(([minutes]) => minutes === last) ? last : defaultMinutes };
 }
 
@@ -44,14 +49,20 @@ export function selectRange(from, to) {
 }
 
 /** Returns `from` and `to` of a range, by the broker's clock. */
-export const boundsOf = (range) =>
-  range.last ? { from: now() - range.last * MINUTE_MS, to: now() } : range;
+export function boundsOf(range) {
+  return range.last ? { from: now() - range.last * MINUTE_MS, to: now() } : range;
+}
+
+function pollIntervalOf(range, minIntervalMs) {
+  if (!range.last) {
+    return Infinity;
+  }
+  return range.last > MAX_LIVE_MINUTES ? Math.max(minIntervalMs, SLOW_INTERVAL_MS) : minIntervalMs;
+}
 
 /** Polls `load`, which is called with `from` and `to`. */
 export function pollRange(name, parameters, range, load, minIntervalMs = POLL_INTERVAL_MS) {
-  const intervalMs = range.last
-    ? Math.max(minIntervalMs, range.last > MAX_LIVE_MINUTES ? SLOW_INTERVAL_MS : 0)
-    : Infinity;
+  const intervalMs = pollIntervalOf(range, minIntervalMs);
   return poll(name, [parameters, range], () => load(boundsOf(range)), intervalMs);
 }
 

@@ -1,4 +1,5 @@
-// A live stream of records. It is read with `fetch`, because an `EventSource` cannot send the session's header.
+// A live stream of records. It is read with `fetch`, because an `EventSource` cannot send the
+// session's header.
 
 import { sessionHeaders, sleep, urlOf } from './api.js';
 
@@ -9,9 +10,21 @@ const RETRY_DELAY_MS = 2000;
 const IDLE_TEXT =
   'the live stream sends no data; if there is a proxy between your browser and the broker, it must not buffer api/live';
 
+/**
+ * Returns the value of a field of an event. The broker sends the name and the JSON on one line
+ * each.
+ */
+function fieldOf(event, name) {
+  const prefix = `${name}:`;
+  const line = event.split('\n').find((line) => line.startsWith(prefix));
+  return line?.slice(prefix.length).trim();
+}
+
 export class EventStream {
-  /** `onEvent` is called with the name and the data of each event. When the stream has ended, it is called with 'down'
-   * and the reason, and the stream is opened again. */
+  /**
+   * `onEvent` is called with the name and the data of each event. When the stream has ended, it is
+   * called with 'down' and the reason, and the stream is opened again.
+   */
   constructor(match, onEvent) {
     this.url = urlOf(`api/live?payload=text&match=${encodeURIComponent(match)}`);
     this.onEvent = onEvent;
@@ -43,24 +56,28 @@ export class EventStream {
       this.isClosed = response.status < 500 && response.status !== 429;
       return (await response.json()).error;
     }
-    const [reader, decoder] = [response.body.getReader(), new TextDecoder()];
-    for (let incomplete = ''; ; ) {
+
+    const reader = response.body.getReader();
+    const decoder = new TextDecoder();
+    let incomplete = '';
+    while (true) {
       const { value } = await reader.read();
-      if (!value) return 'the broker has closed the stream';
+      if (!value) {
+        return 'the broker has closed the stream';
+      }
       this.resetIdleTimer();
+
       const events = (incomplete + decoder.decode(value, { stream: true })).split('\n\n');
       incomplete = events.pop();
       for (const event of events) {
-        // The broker sends the name and the JSON on one line each.
-        const [name, data] = ['event:', 'data:'].map((prefix) =>
-          event
-            .split('\n')
-            .find((line) => line.startsWith(prefix))
-            ?.slice(prefix.length)
-            .trim(),
-        );
-        if (name === 'cut') return JSON.parse(data).error;
-        if (name) this.onEvent(name, JSON.parse(data));
+        const name = fieldOf(event, 'event');
+        const data = fieldOf(event, 'data');
+        if (name === 'cut') {
+          return JSON.parse(data).error;
+        }
+        if (name) {
+          this.onEvent(name, JSON.parse(data));
+        }
       }
     }
   }

@@ -6,18 +6,39 @@ const isKnown = (value) => typeof value === 'number' && Number.isFinite(value);
 
 /** Formats a percentage, with one decimal place if it is below 100. */
 export function formatPercent(value) {
-  if (!isKnown(value)) return NO_VALUE;
+  if (!isKnown(value)) {
+    return NO_VALUE;
+  }
   return `${value >= 100 ? Math.round(value) : value.toFixed(1)}%`;
 }
 
+/**
+ * Joins the parts that are present. A part that is absent may be null, undefined, false or empty.
+ *
+ * @param {any[]} parts
+ * @param {string} separator
+ */
+export function joinPresent(parts, separator) {
+  return parts.filter(Boolean).join(separator);
+}
+
+/** Returns the number of decimal places with which a number has three digits. */
+function decimalPlaces(value) {
+  if (Math.abs(value) >= 100) {
+    return 0;
+  }
+  return Math.abs(value) >= 10 ? 1 : 2;
+}
+
 function formatScaled(value, step, units) {
+  let scaled = value;
   let index = 0;
-  while (Math.abs(value) >= step * 0.9995 && index < units.length - 1) {
-    value /= step;
+  while (Math.abs(scaled) >= step * 0.9995 && index < units.length - 1) {
+    scaled /= step;
     index += 1;
   }
-  const digits = index === 0 || Math.abs(value) >= 100 ? 0 : Math.abs(value) >= 10 ? 1 : 2;
-  return `${value.toFixed(digits)} ${units[index]}`;
+  const digits = index === 0 ? 0 : decimalPlaces(scaled);
+  return `${scaled.toFixed(digits)} ${units[index]}`;
 }
 
 /** Formats a size in memory or on disk: 128 MiB. */
@@ -38,10 +59,17 @@ export function formatCount(value) {
 /** Formats a number with a noun: 1 rule, 2 rules. */
 export const pluralize = (count, noun) => `${formatCount(count)} ${noun}${count === 1 ? '' : 's'}`;
 
-/** Formats a number briefly: large numbers with k, M or G, others with two decimal places or two digits. */
+/**
+ * Formats a number briefly: large numbers with k, M or G, others with two decimal places or two
+ * digits.
+ */
 export function formatCompact(value) {
-  if (!isKnown(value)) return NO_VALUE;
-  if (Math.abs(value) < 0.1) return String(Number(value.toPrecision(2)));
+  if (!isKnown(value)) {
+    return NO_VALUE;
+  }
+  if (Math.abs(value) < 0.1) {
+    return String(Number(value.toPrecision(2)));
+  }
   return Math.abs(value) >= 10000
     ? formatScaled(value, 1000, ['', 'k', 'M', 'G']).trim()
     : String(Math.round(value * 100) / 100);
@@ -52,9 +80,15 @@ const DIMENSIONLESS_UNITS = new Set(['count', 'state', 'present', 'consumer']);
 
 /** Formats a value in its own unit. */
 export function formatValue(value, unit) {
-  if (unit === 'percent') return formatPercent(value);
-  if (unit === 'bytes/s') return formatRate(value);
-  if (unit === 'bytes') return formatBytes(value);
+  if (unit === 'percent') {
+    return formatPercent(value);
+  }
+  if (unit === 'bytes/s') {
+    return formatRate(value);
+  }
+  if (unit === 'bytes') {
+    return formatBytes(value);
+  }
   return unit && !DIMENSIONLESS_UNITS.has(unit)
     ? `${formatCompact(value)} ${unit}`
     : formatCompact(value);
@@ -62,49 +96,74 @@ export function formatValue(value, unit) {
 
 /** Formats a duration in its two largest units. */
 export function formatDuration(ms) {
-  if (!isKnown(ms)) return NO_VALUE;
+  if (!isKnown(ms)) {
+    return NO_VALUE;
+  }
   const seconds = Math.max(0, Math.round(ms / 1000));
   const parts = [
-    [Math.floor(seconds / 86400), 'd'],
-    [Math.floor(seconds / 3600) % 24, 'h'],
-    [Math.floor(seconds / 60) % 60, 'min'],
-    [seconds % 60, 's'],
+    { count: Math.floor(seconds / 86400), unit: 'd' },
+    { count: Math.floor(seconds / 3600) % 24, unit: 'h' },
+    { count: Math.floor(seconds / 60) % 60, unit: 'min' },
+    { count: seconds % 60, unit: 's' },
   ];
-  const first = parts.findIndex(([n]) => n > 0);
-  if (first < 0) return '0 s';
+
+  const first = parts.findIndex(({ count }) => count > 0);
+  if (first < 0) {
+    return '0 s';
+  }
   return parts
     .slice(first, first + 2)
-    .filter(([n]) => n > 0)
-    .map(([n, unit]) => `${n} ${unit}`)
+    .filter(({ count }) => count > 0)
+    .map(({ count, unit }) => `${count} ${unit}`)
     .join(' ');
 }
 
 /** Formats a time. The date is added if it is not today. */
 export function formatTime(ms) {
-  if (!isKnown(ms)) return NO_VALUE;
+  if (!isKnown(ms)) {
+    return NO_VALUE;
+  }
   const date = new Date(ms);
   const time = date.toLocaleTimeString('en-GB');
-  if (date.toDateString() === new Date().toDateString()) return time;
+  if (date.toDateString() === new Date().toDateString()) {
+    return time;
+  }
   return `${date.toLocaleDateString('en-GB', { day: 'numeric', month: 'short' })} ${time}`;
 }
 
-/** Converts between a number and the text that a user writes for it in a form. `format` is exact, so that saving a form
- * does not change what the user has left alone. An empty text stands for null, and `parse` returns NaN for a wrong one. */
+/**
+ * Converts between a number and the text that a user writes for it in a form. `format` is exact, so
+ * that saving a form does not change what the user has left alone. An empty text stands for null,
+ * and `parse` returns NaN for a wrong one.
+ */
 function quantity(units, example) {
+  const sizes = new Map(Object.entries(units));
   return {
     example,
+
     format(value) {
-      const [unit, size] =
-        Object.entries(units).find(([, candidate]) => value % candidate === 0) ?? [];
-      return isKnown(value) ? (value === 0 ? '0' : `${value / size}${unit}`) : '';
+      if (!isKnown(value)) {
+        return '';
+      }
+      if (value === 0) {
+        return '0';
+      }
+      const [unit, size] = [...sizes].find(([, size]) => value % size === 0) ?? [];
+      return `${value / size}${unit}`;
     },
+
     parse(text) {
-      const [, number, unit] = text.trim().match(/^(\d+(?:\.\d+)?) *([a-z]*)$/i) ?? [];
-      const value =
-        Number(number) *
-        (Number(number) === 0 ? 0 : Object.entries(units).find(([name]) => name === unit)?.[1]);
+      if (!text.trim()) {
+        return null;
+      }
+      const [, digits, unit] = text.trim().match(/^(\d+(?:\.\d+)?) *([a-z]*)$/i) ?? [];
+      const number = Number(digits);
+      if (number === 0) {
+        return 0;
+      }
+      const value = number * sizes.get(unit);
       // Rounding could turn a small limit into 0, which stands for none.
-      return text.trim() ? (Number.isSafeInteger(value) ? value : NaN) : null;
+      return Number.isSafeInteger(value) ? value : NaN;
     },
   };
 }

@@ -1,11 +1,13 @@
 // The hosts and the containers of `api/overview`.
 
 import { get } from './api.js';
-import { clockOffsetOf, parseRecord, validFields } from './records.js';
+import { clockOffsetOf, parseRecords, validFields } from './records.js';
 import { decodeLevel } from './topics.js';
 import { linkTo } from './view_state.js';
 
-/** A host or a container. It also has the fields that `MonitoredEntity` in crates/http describes. */
+/**
+ * A host or a container. It also has the fields that `MonitoredEntity` in crates/http describes.
+ */
 class Entity {
   constructor(item) {
     Object.assign(this, item);
@@ -15,9 +17,9 @@ class Entity {
       Object.entries(item.metrics).map(([name, payload]) => [name, validFields(payload)]),
     );
     this.info = this.metrics.get('info') ?? {};
-    this.alerts = item.alerts
-      .map((payload) => parseRecord({ topic: 'alerts', time: 0, payload })?.payload)
-      .filter(Boolean);
+    const alertRecords = item.alerts.map((payload) => ({ topic: 'alerts', time: 0, payload }));
+    this.alerts = parseRecords(alertRecords).map(({ payload }) => payload);
+
     const newest =
       this.metrics.get(item.container ? 'state' : 'cpu') ?? this.metrics.get('memory') ?? {};
     // It is rounded, so that it does not change with the delay of each record.
@@ -37,46 +39,63 @@ class Entity {
     return this.isRunning ? this.number(metric, field) : undefined;
   }
 
-  /** The number of a host's CPUs. Samples are in percent of one, and a host is shown in percent of all. */
+  /**
+   * The number of a host's CPUs. Samples are in percent of one, and a host is shown in percent of
+   * all.
+   */
   get cpus() {
     return this.number('cpu', 'limit_cpus') || this.number('cpu', 'cpus') || 1;
   }
 
-  /** The file systems of a host, the fullest first. One that is no longer measured was unmounted. */
+  /**
+   * The file systems of a host, the fullest first. One that is no longer measured was unmounted.
+   */
   get fileSystems() {
     const newest = this.number('cpu', 'time') ?? 0;
-    const isMounted = ({
-      time = 0,
-      interval_ms: intervalMs = 5000,
-      fs_used_percent: used = undefined,
-    }) => used !== undefined && newest - time < 60000 + 3 * intervalMs;
-    return [...this.metrics]
-      .filter(([metric, sample]) => /^disk($|\/fs\/)/.test(metric) && isMounted(sample))
-      .map(([metric, sample]) => ({
-        metric,
-        mount: sample.mount ?? '/',
-        type: sample.type,
-        usedPercent: sample.fs_used_percent,
-        inodesPercent: sample.fs_inodes_percent,
-        isReadOnly: Boolean(sample.fs_read_only),
-        bytes: sample.fs_bytes ?? sample.bytes,
-        limitBytes: sample.fs_limit_bytes ?? sample.limit_bytes,
-      }))
-      .sort((a, b) => b.usedPercent - a.usedPercent);
+    const fileSystems = [];
+    for (const [metric, sample] of this.metrics) {
+      const { time = 0, interval_ms: intervalMs = 5000 } = sample;
+      const isMounted =
+        sample.fs_used_percent !== undefined && newest - time < 60000 + 3 * intervalMs;
+      if (/^disk($|\/fs\/)/.test(metric) && isMounted) {
+        fileSystems.push(toFileSystem(metric, sample));
+      }
+    }
+    return fileSystems.sort((a, b) => b.usedPercent - a.usedPercent);
   }
 }
 
-/** Returns the link to the view of a host, or of one of its containers. */
-export const entityLink = ({ host, container = '' }, parameters = {}) =>
-  linkTo(container ? ['c', host, container] : ['h', host], parameters);
+function toFileSystem(metric, sample) {
+  return {
+    metric,
+    mount: sample.mount ?? '/',
+    type: sample.type,
+    usedPercent: sample.fs_used_percent,
+    inodesPercent: sample.fs_inodes_percent,
+    isReadOnly: Boolean(sample.fs_read_only),
+    bytes: sample.fs_bytes ?? sample.bytes,
+    limitBytes: sample.fs_limit_bytes ?? sample.limit_bytes,
+  };
+}
 
-/** Returns `hosts` and `containers`, each with `items`, `levels`, `total`, and the number that are `matching`. */
-export async function loadOverview(parameters) {
-  const { hosts, containers } = await get('api/overview', parameters);
-  const parse = (list) => ({
+/** Returns the link to the view of a host, or of one of its containers. */
+export function entityLink({ host, container = '' }, parameters = {}) {
+  return linkTo(container ? ['c', host, container] : ['h', host], parameters);
+}
+
+function parseEntityList(list) {
+  return {
     ...list,
     items: list.items.map((item) => new Entity(item)),
     matching: Object.values(list.levels).reduce((sum, count) => sum + count, 0),
-  });
-  return { hosts: parse(hosts), containers: parse(containers) };
+  };
+}
+
+/**
+ * Returns `hosts` and `containers`, each with `items`, `levels`, `total`, and the number that are
+ * `matching`.
+ */
+export async function loadOverview(parameters) {
+  const { hosts, containers } = await get('api/overview', parameters);
+  return { hosts: parseEntityList(hosts), containers: parseEntityList(containers) };
 }

@@ -1,5 +1,6 @@
-// Validates each record once, when it arrives, because a payload may contain anything. Views find only fields of the
-// types that docs/reference/monitoring.md names. A record that lacks a field that is needed to show it is dropped.
+// Validates each record once, when it arrives, because a payload may contain anything. Views find
+// only fields of the types that docs/reference/monitoring.md names. A record that lacks a field
+// that is needed to show it is dropped.
 
 const STRING_FIELDS = new Set([
   'unit',
@@ -55,51 +56,46 @@ const REQUIRED_FIELDS = new Map([
   ['events', ['event']],
   ['workers', ['breaker']],
 ]);
-// The latest time that a date can represent, the largest number that a chart can show, and the maximum length of a list
-// and of a text.
+// The latest time that a date can represent, the largest number that a chart can show, and the
+// maximum length of a list and of a text.
 const MAX_TIMESTAMP = 8.64e15;
 const MAX_NUMBER = 1e30;
 const MAX_LIST_LENGTH = 600;
 const MAX_TEXT_LENGTH = 4000;
-// A larger difference between a record's own time and its arrival counts as clock skew. It allows for the delay of the
-// record and for small differences between clocks.
+// A larger difference between a record's own time and its arrival counts as clock skew. It allows
+// for the delay of the record and for small differences between clocks.
 const CLOCK_TOLERANCE_MS = 10000;
 
 /** Whether the value is a number that can be shown. */
 export const isNumber = (value) => typeof value === 'number' && Math.abs(value) <= MAX_NUMBER;
 
+function isList(value, isValidItem) {
+  return Array.isArray(value) && value.length <= MAX_LIST_LENGTH && value.every(isValidItem);
+}
+
 function isValidField(name, value) {
-  if (TIMESTAMP_FIELDS.has(name)) return isNumber(value) && value >= 0 && value <= MAX_TIMESTAMP;
-  if (NUMBER_LIST_FIELDS.has(name))
-    return (
-      Array.isArray(value) &&
-      value.length > 0 &&
-      value.length <= MAX_LIST_LENGTH &&
-      value.every(isNumber)
-    );
-  if (STRING_LIST_FIELDS.has(name))
-    return (
-      Array.isArray(value) &&
-      value.length <= MAX_LIST_LENGTH &&
-      value.every((item) => typeof item === 'string')
-    );
-  if (name === 'mutes')
-    return (
-      Array.isArray(value) &&
-      value.length <= MAX_LIST_LENGTH &&
-      value.every((mute) => hasValidFields(mute, 'rule', 'match', 'by', 'until', 'reason'))
-    );
-  if (name === 'top')
-    return Array.isArray(value) && value.length <= MAX_LIST_LENGTH && value.every(Array.isArray);
-  if (name === 'rule_warnings')
-    return (
-      Array.isArray(value) &&
-      value.length <= MAX_LIST_LENGTH &&
-      value.every((warning) => hasValidFields(warning, 'text', 'is_error'))
-    );
+  if (TIMESTAMP_FIELDS.has(name)) {
+    return isNumber(value) && value >= 0 && value <= MAX_TIMESTAMP;
+  }
+  if (NUMBER_LIST_FIELDS.has(name)) {
+    return isList(value, isNumber) && value.length > 0;
+  }
+  if (STRING_LIST_FIELDS.has(name)) {
+    return isList(value, (item) => typeof item === 'string');
+  }
+  if (name === 'mutes') {
+    return isList(value, (mute) => hasValidFields(mute, 'rule', 'match', 'by', 'until', 'reason'));
+  }
+  if (name === 'top') {
+    return isList(value, Array.isArray);
+  }
+  if (name === 'rule_warnings') {
+    return isList(value, (warning) => hasValidFields(warning, 'text', 'is_error'));
+  }
   // Fields with a dot in their names are labels. The limit of a rule may be a word.
-  if (STRING_FIELDS.has(name) || name.includes('.') || (name === 'limit' && !isNumber(value)))
+  if (STRING_FIELDS.has(name) || name.includes('.') || (name === 'limit' && !isNumber(value))) {
     return typeof value === 'string';
+  }
   return isNumber(value) || typeof value === 'boolean';
 }
 
@@ -112,7 +108,11 @@ function hasValidFields(object, ...names) {
   );
 }
 
-/** Returns the fields of an object that can be shown. @returns {Record<string, any>} */
+/**
+ * Returns the fields of an object that can be shown.
+ *
+ * @returns {Record<string, any>}
+ */
 export function validFields(payload) {
   const fields = Object.entries(payload).filter(([name, value]) => isValidField(name, value));
   return Object.fromEntries(
@@ -127,17 +127,33 @@ export function validFields(payload) {
 export function parseRecord({ topic, time, payload: raw }) {
   // The payload may be just a number.
   const payload = typeof raw === 'number' ? { value: raw } : raw;
-  if (payload === null || typeof payload !== 'object') return null;
+  if (payload === null || typeof payload !== 'object') {
+    return null;
+  }
   const valid = validFields(payload);
   const required = REQUIRED_FIELDS.get(topic.split('/')[0]) ?? [];
   return required.every((name) => name in valid) ? { topic, time, payload: valid } : null;
 }
 
-/** Returns how far the clock of the host that sent a record is behind the broker's, in milliseconds. The result is 0 if
- * the clocks agree, and for a record that was spooled at its producer (`late`), which says nothing about the clock. */
+/**
+ * Returns the records that can be shown, as `parseRecord` does.
+ *
+ * @param {any[]} records
+ */
+export function parseRecords(records) {
+  return records.map(parseRecord).filter(Boolean);
+}
+
+/**
+ * Returns how far the clock of the host that sent a record is behind the broker's, in milliseconds.
+ * The result is 0 if the clocks agree, and for a record that was spooled at its producer (`late`),
+ * which says nothing about the clock.
+ */
 export function clockOffsetOf(payload, receivedAt) {
   const { ts, late } = payload;
-  return ts === undefined || late || Math.abs(receivedAt - ts) <= CLOCK_TOLERANCE_MS
-    ? 0
-    : receivedAt - ts;
+  if (ts === undefined || late) {
+    return 0;
+  }
+  const offset = receivedAt - ts;
+  return Math.abs(offset) <= CLOCK_TOLERANCE_MS ? 0 : offset;
 }

@@ -1,7 +1,8 @@
-// What all views share: the broker's clock and addresses, the user's permissions, the alerts, and the consumers.
+// What all views share: the broker's clock and addresses, the user's permissions, the alerts, and
+// the consumers.
 
 import { currentUser, get, loadCurrentUser } from './api.js';
-import { parseRecord } from './records.js';
+import { parseRecords } from './records.js';
 import { decodeLevel, matchesTopic } from './topics.js';
 import { POLL_INTERVAL_MS, poll } from './view_state.js';
 
@@ -11,13 +12,31 @@ const CONSUMER_TIMEOUT_MS = 20000;
 const MAX_ALERTS = 1000;
 const SEVERITIES = ['critical', 'warning', 'info'];
 
+const ROLE_GRANTS = new Map([
+  ['viewer', 'read #'],
+  ['producer', 'write metrics/#'],
+]);
+
 let clockOffsetMs = 0;
 let pageVersion = null;
 
 /** Returns the broker's time, in Unix milliseconds. */
 export const now = () => Math.floor(Date.now() + clockOffsetMs);
 
-/** Polls `api/server`. The page is reloaded if the broker has another version of it, or the user's permissions change. */
+async function loadServer() {
+  const server = await get('api/server');
+  clockOffsetMs = server.now - Date.now();
+  pageVersion ??= server.page;
+  if (pageVersion !== server.page) {
+    location.reload();
+  }
+  return server;
+}
+
+/**
+ * Polls `api/server`. The page is reloaded if the broker has another version of it, or the user's
+ * permissions change.
+ */
 export function pollServer() {
   const user = poll(
     '/user',
@@ -26,60 +45,64 @@ export function pollServer() {
     currentUser ? USER_INTERVAL_MS : POLL_INTERVAL_MS,
   );
   // Each request without a login would be an entry in the audit log.
-  if (!currentUser) return user;
-  return poll('/server', null, async () => {
-    const server = await get('api/server');
-    clockOffsetMs = server.now - Date.now();
-    if ((pageVersion ??= server.page) !== server.page) location.reload();
-    return server;
-  });
+  if (!currentUser) {
+    return user;
+  }
+  return poll('/server', null, loadServer);
 }
 
-/** Whether the user has a permission for a topic. The broker decides; views only omit what it would refuse. */
+function grantAllows(grant, verb, topic) {
+  if (!grant.startsWith(`${verb} `)) {
+    return false;
+  }
+  const pattern = grant.slice(verb.length + 1);
+  const isReserved = verb !== 'work' && topic.startsWith('$');
+  return matchesTopic(pattern, topic) && (!isReserved || pattern.startsWith('$'));
+}
+
+/**
+ * Whether the user has a permission for a topic. The broker decides; views only omit what it would
+ * refuse.
+ */
 export function may(verb, topic = '#') {
-  const grants = (currentUser?.permissions ?? []).map(
-    (grant) => ({ viewer: 'read #', producer: 'write metrics/#' })[grant] ?? grant,
-  );
-  const covers = (pattern) =>
-    matchesTopic(pattern, topic) &&
-    (verb === 'work' || !topic.startsWith('$') || pattern.startsWith('$'));
-  return (
-    Boolean(currentUser?.unlimited) ||
-    grants.includes('admin') ||
-    grants.some((grant) => grant.startsWith(`${verb} `) && covers(grant.slice(verb.length + 1)))
-  );
+  const grants = (currentUser?.permissions ?? []).map((grant) => ROLE_GRANTS.get(grant) ?? grant);
+  if (currentUser?.unlimited || grants.includes('admin')) {
+    return true;
+  }
+  return grants.some((grant) => grantAllows(grant, verb, topic));
 }
 
 export const mayChangeAlerts = () => may('write', 'actions/alerts');
 export const mayChangeRules = () => mayChangeAlerts() && may('read');
 
-/** Polls the consumers that evaluate rules. Each has the fields of its status, `id` and `isActive`. */
-export function pollConsumers() {
-  return poll('/consumers', null, async () => {
-    const response = await get('api/last', { match: 'consumers/+' });
-    return response.records
-      .map(parseRecord)
-      .filter(Boolean)
-      .map(({ topic, time, payload }) => ({
-        ...payload,
-        id: decodeLevel(topic.split('/')[1]),
-        time,
-        isActive: payload.state === 'working' && response.now - time < CONSUMER_TIMEOUT_MS,
-      }));
-  });
+async function loadConsumers() {
+  const response = await get('api/last', { match: 'consumers/+' });
+  return parseRecords(response.records).map(({ topic, time, payload }) => ({
+    ...payload,
+    id: decodeLevel(topic.split('/')[1]),
+    time,
+    isActive: payload.state === 'working' && response.now - time < CONSUMER_TIMEOUT_MS,
+  }));
 }
 
-export const activeConsumers = () =>
-  (pollConsumers().value ?? []).filter(({ isActive }) => isActive);
+/**
+ * Polls the consumers that evaluate rules. Each has the fields of its status, `id` and `isActive`.
+ */
+export function pollConsumers() {
+  return poll('/consumers', null, loadConsumers);
+}
+
+export function activeConsumers() {
+  return (pollConsumers().value ?? []).filter(({ isActive }) => isActive);
+}
 
 /** Returns the silences that have not ended. Those that end first come first. */
 export function silences() {
   const all = activeConsumers()
     .flatMap(({ mutes = [] }) => mutes)
     .filter(({ until }) => until > now());
-  return [...new Map(all.map((mute) => [`${mute.rule} ${mute.match}`, mute])).values()].sort(
-    (a, b) => a.until - b.until,
-  );
+  const distinct = new Map(all.map((mute) => [`${mute.rule} ${mute.match}`, mute]));
+  return [...distinct.values()].sort((a, b) => a.until - b.until);
 }
 
 export const isSilenced = (alert) => alert.muted_until > now();
@@ -87,33 +110,39 @@ export const isSilenced = (alert) => alert.muted_until > now();
 /** Returns `critical`, `warning` or `info`. */
 export const severityOf = ({ severity }) => (SEVERITIES.includes(severity) ? severity : 'critical');
 
-/** Polls the firing and the pending alerts, the most urgent first. `omitted` counts further ones. */
+/** Returns a number that is lower for a more urgent alert. */
+function rankOf(alert) {
+  return SEVERITIES.indexOf(severityOf(alert)) + (isSilenced(alert) ? SEVERITIES.length : 0);
+}
+
+/** @param {string[]} forgotten The consumers whose alerts are omitted. */
+async function loadAlerts(forgotten) {
+  // With one request for both states, pending alerts could displace firing ones.
+  const loadState = (state) =>
+    get('api/last', { match: 'alerts/#', where: `state=${state}`, limit: MAX_ALERTS });
+  const [firing, pending] = await Promise.all([loadState('firing'), loadState('pending')]);
+
+  /** @type {any[]} */
+  const alerts = parseRecords([...firing.records, ...pending.records]).map(({ time, payload }) => ({
+    since: time,
+    ...payload,
+  }));
+  alerts.sort((a, b) => rankOf(a) - rankOf(b) || b.since - a.since);
+
+  const inState = (state) =>
+    alerts.filter((alert) => alert.state === state && !forgotten.includes(alert.consumer));
+  return {
+    firing: inState('firing'),
+    pending: inState('pending'),
+    omitted: firing.omitted + pending.omitted,
+  };
+}
+
+/**
+ * Polls the firing and the pending alerts, the most urgent first. `omitted` counts further ones.
+ */
 export function pollAlerts() {
-  const forgotten = (pollConsumers().value ?? [])
-    .filter(({ state }) => state === 'forgotten')
-    .map(({ id }) => id);
-  return poll('/alerts', forgotten, async () => {
-    // With one request for both states, pending alerts could displace firing ones.
-    const responses = await Promise.all(
-      ['firing', 'pending'].map((state) =>
-        get('api/last', { match: 'alerts/#', where: `state=${state}`, limit: MAX_ALERTS }),
-      ),
-    );
-    /** @type {any[]} */
-    const alerts = responses
-      .flatMap(({ records }) => records)
-      .map(parseRecord)
-      .filter(Boolean)
-      .map(({ time, payload }) => ({ since: time, ...payload }));
-    const rank = (alert) =>
-      SEVERITIES.indexOf(severityOf(alert)) + (isSilenced(alert) ? SEVERITIES.length : 0);
-    alerts.sort((a, b) => rank(a) - rank(b) || b.since - a.since);
-    const inState = (state) =>
-      alerts.filter((alert) => alert.state === state && !forgotten.includes(alert.consumer));
-    return {
-      firing: inState('firing'),
-      pending: inState('pending'),
-      omitted: responses[0].omitted + responses[1].omitted,
-    };
-  });
+  const consumers = pollConsumers().value ?? [];
+  const forgotten = consumers.filter(({ state }) => state === 'forgotten').map(({ id }) => id);
+  return poll('/alerts', forgotten, () => loadAlerts(forgotten));
 }

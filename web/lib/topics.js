@@ -2,7 +2,9 @@
 
 /** Decodes the escapes in a level of a topic: % and two hexadecimal digits stand for a byte. */
 export function decodeLevel(name) {
-  if (!name.includes('%')) return name;
+  if (!name.includes('%')) {
+    return name;
+  }
   const bytes = [];
   const source = new TextEncoder().encode(name);
   for (let index = 0; index < source.length; index += 1) {
@@ -20,26 +22,39 @@ export function decodeLevel(name) {
 /** Splits a topic into its kind, producer, container and metric, as far as it has them. */
 export function parseTopic(topic) {
   const levels = topic.split('/');
-  if (levels[1] !== 'docker') return {};
+  if (levels[1] !== 'docker') {
+    return {};
+  }
   const [kind, , producer, ...rest] = levels;
-  if (kind === 'metrics' && rest.length === 1) return { kind, producer, metric: rest[0] };
-  if (kind === 'metrics' && rest.length === 3 && rest[0] === 'disk' && rest[1] === 'fs')
+  if (kind === 'metrics' && rest.length === 1) {
+    return { kind, producer, metric: rest[0] };
+  }
+  if (kind === 'metrics' && rest.length === 3 && rest[0] === 'disk' && rest[1] === 'fs') {
     return { kind, producer, metric: rest.join('/') };
-  if (kind === 'metrics' && rest.length === 2)
+  }
+  if (kind === 'metrics' && rest.length === 2) {
     return { kind, producer, container: rest[0], metric: rest[1] };
-  if (kind === 'info' && rest.length === 0) return { kind, producer };
+  }
+  if (kind === 'info' && rest.length === 0) {
+    return { kind, producer };
+  }
   return rest.length === 1 ? { kind, producer, container: rest[0] } : {};
 }
 
-/** Whether a pattern covers a topic or another pattern: + stands for one level, and a last # for all further levels. */
+/**
+ * Whether a pattern covers a topic or another pattern: + stands for one level, and a last # for all
+ * further levels.
+ */
 export function matchesTopic(pattern, topic) {
-  const [patternLevels, levels] = [pattern.split('/'), topic.split('/')];
+  const patternLevels = pattern.split('/');
+  const levels = topic.split('/');
   const isOpen = patternLevels.at(-1) === '#';
   const fixedLevels = isOpen ? patternLevels.slice(0, -1) : patternLevels;
-  return (
-    (isOpen ? levels.length >= fixedLevels.length : levels.length === fixedLevels.length) &&
-    fixedLevels.every(
-      (level, index) => level === levels[index] || (level === '+' && levels[index] !== '#'),
-    )
-  );
+
+  const hasMatchingLength = isOpen
+    ? levels.length >= fixedLevels.length
+    : levels.length === fixedLevels.length;
+  const matchesLevel = (level, index) =>
+    level === levels[index] || (level === '+' && levels[index] !== '#');
+  return hasMatchingLength && fixedLevels.every(matchesLevel);
 }

@@ -1,7 +1,7 @@
 // The state from which a view is drawn: the URL, and the responses that the view has asked for.
 //
-// A view is a function that returns elements. It is called again whenever a response arrives or the URL changes. What it
-// no longer asks for is dropped, so the memory of a tab does not grow.
+// A view is a function that returns elements. It is called again whenever a response arrives or the
+// URL changes. What it no longer asks for is dropped, so the memory of a tab does not grow.
 
 const TICK_MS = 100;
 export const POLL_INTERVAL_MS = 2000;
@@ -24,29 +24,53 @@ export function onRedraw(draw) {
 
 /** Draws the page again, soon. */
 export function redraw() {
-  if (isRedrawScheduled) return;
+  if (isRedrawScheduled) {
+    return;
+  }
   isRedrawScheduled = true;
-  setTimeout(() => {
-    isRedrawScheduled = false;
-    [previousEntries, entries] = [entries, new Map()];
-    drawPage();
-    previousEntries.forEach((entry, name) => entries.has(name) || entry.dispose?.());
-    previousEntries = new Map();
-  });
+  setTimeout(drawAndDispose);
 }
 
-/** Returns the object that `create` has returned when the current view first used this name. Its method `dispose` is
- * called when it is dropped. A name that begins with a slash belongs to all views. */
+/** Draws the page, and disposes of the entries that it no longer uses. */
+function drawAndDispose() {
+  isRedrawScheduled = false;
+  previousEntries = entries;
+  entries = new Map();
+  drawPage();
+
+  for (const [name, entry] of previousEntries) {
+    if (!entries.has(name)) {
+      entry.dispose?.();
+    }
+  }
+  previousEntries = new Map();
+}
+
+/**
+ * Returns the object that `create` has returned when the current view first used this name. Its
+ * method `dispose` is called when it is dropped. A name that begins with a slash belongs to all
+ * views.
+ */
 export function retain(name, create) {
   const key = name.startsWith('/') ? name : `${currentPath().join('/')} ${name}`;
-  if (!entries.has(key)) entries.set(key, previousEntries.get(key) ?? create());
+  if (!entries.has(key)) {
+    entries.set(key, previousEntries.get(key) ?? create());
+  }
   return entries.get(key);
 }
 
 class Poller {
-  /** The last result, or undefined before the first. @type {any} */
+  /**
+   * The last result, or undefined before the first.
+   *
+   * @type {any}
+   */
   value;
-  /** The error of the last request, or null. @type {any} */
+  /**
+   * The error of the last request, or null.
+   *
+   * @type {any}
+   */
   error = null;
   /** Whether `value` belongs to earlier parameters. */
   isOutdated = false;
@@ -56,57 +80,89 @@ class Poller {
   durationMs = 0;
 
   configure(parameters, load, intervalMs) {
-    if (parameters !== this.parameters)
-      [this.isOutdated, this.isDue, this.error] = [true, true, null];
+    if (parameters !== this.parameters) {
+      this.isOutdated = true;
+      this.isDue = true;
+      this.error = null;
+    }
     this.parameters = parameters;
     this.load = load;
     this.intervalMs = intervalMs;
     this.runIfDue();
   }
 
+  /** Returns the time between the end of a request and the start of the next. */
+  delayMs() {
+    const minDelayMs = document.hidden ? HIDDEN_INTERVAL_MS : 0;
+    if (!this.error) {
+      return Math.max(this.intervalMs, SLOW_REQUEST_FACTOR * this.durationMs, minDelayMs);
+    }
+
+    const isRejected = this.error.status < 500;
+    const intervalMs = isRejected ? this.intervalMs : Math.min(this.intervalMs, RETRY_INTERVAL_MS);
+    return Math.max(intervalMs, minDelayMs);
+  }
+
   async runIfDue() {
-    const [start, { parameters }] = [performance.now(), this];
-    const intervalMs =
-      this.error && !(this.error.status < 500)
-        ? Math.min(this.intervalMs, RETRY_INTERVAL_MS)
-        : this.intervalMs;
-    const delayMs = Math.max(
-      intervalMs,
-      this.error ? 0 : SLOW_REQUEST_FACTOR * this.durationMs,
-      document.hidden ? HIDDEN_INTERVAL_MS : 0,
-    );
-    if (this.isRunning || !(this.isDue || start - this.endedAt >= delayMs)) return;
-    [this.isRunning, this.isDue] = [true, false];
+    const start = performance.now();
+    const isDue = this.isDue || start - this.endedAt >= this.delayMs();
+    if (this.isRunning || !isDue) {
+      return;
+    }
+
+    const { parameters } = this;
+    this.isRunning = true;
+    this.isDue = false;
     const result = await this.load().then(
       (value) => ({ value, error: null }),
       (error) => ({ error }),
     );
-    [this.isRunning, this.endedAt, this.durationMs] = [
-      false,
-      performance.now(),
-      performance.now() - start,
-    ];
-    // After an error, the last result stays only if it is for the same parameters.
-    if (parameters === this.parameters)
-      Object.assign(this, this.isOutdated && { value: undefined }, result, { isOutdated: false });
+    this.isRunning = false;
+    this.endedAt = performance.now();
+    this.durationMs = this.endedAt - start;
+
+    if (parameters === this.parameters) {
+      // After an error, the last result stays only if it is for the same parameters.
+      if (this.isOutdated) {
+        this.value = undefined;
+      }
+      Object.assign(this, result);
+      this.isOutdated = false;
+    }
     redraw();
   }
 }
 
-/** Calls the async function `load` at an interval, and at once when `parameters` change. `Infinity` loads once.
- * @returns {Poller} */
+/**
+ * Calls the async function `load` at an interval, and at once when `parameters` change. `Infinity`
+ * loads once.
+ *
+ * @returns {Poller}
+ */
 export function poll(name, parameters, load, intervalMs = POLL_INTERVAL_MS) {
   const poller = retain(name, () => new Poller());
   poller.configure(JSON.stringify(parameters ?? null), load, intervalMs);
   return poller;
 }
 
-/** Repeats all requests, because something has changed. */
-export function refresh() {
-  entries.forEach((entry) => entry instanceof Poller && Object.assign(entry, { isDue: true }));
+function activePollers() {
+  return [...entries.values()].filter((entry) => entry instanceof Poller);
 }
 
-setInterval(() => entries.forEach((entry) => entry instanceof Poller && entry.runIfDue()), TICK_MS);
+/** Repeats all requests, because something has changed. */
+export function refresh() {
+  for (const poller of activePollers()) {
+    poller.isDue = true;
+  }
+}
+
+function runDuePollers() {
+  for (const poller of activePollers()) {
+    poller.runIfDue();
+  }
+}
+
+setInterval(runDuePollers, TICK_MS);
 
 function decodeSegment(segment) {
   // The URL may have been truncated or mistyped.
@@ -118,19 +174,28 @@ function decodeSegment(segment) {
 }
 
 /** Returns the segments of the path in the URL's fragment. */
-export const currentPath = (hash = location.hash) =>
-  hash.split('?')[0].replace(/^#\/?/, '').split('/').map(decodeSegment);
+export function currentPath(hash = location.hash) {
+  return hash.split('?')[0].replace(/^#\/?/, '').split('/').map(decodeSegment);
+}
 
-/** Returns the parameters in the URL's fragment. @returns {Record<string, string>} */
-export const currentParameters = () =>
-  Object.fromEntries(new URLSearchParams(location.hash.replace(/^[^?]*/, '')));
+/**
+ * Returns the parameters in the URL's fragment.
+ *
+ * @returns {Record<string, string>}
+ */
+export function currentParameters() {
+  return Object.fromEntries(new URLSearchParams(location.hash.replace(/^[^?]*/, '')));
+}
 
 /** Returns the link to a view. Parameters without a value are omitted. */
 export function linkTo(path, parameters = {}) {
-  const query = new URLSearchParams(
-    Object.entries(parameters).filter(([, value]) => (value ?? '') !== '' && value !== false),
-  ).toString();
-  return `#/${path.map((segment) => encodeURIComponent(segment.toWellFormed?.() ?? segment)).join('/')}${query && `?${query}`}`;
+  const segments = path.map((segment) => encodeURIComponent(segment.toWellFormed?.() ?? segment));
+  const defined = Object.entries(parameters).filter(
+    ([, value]) => (value ?? '') !== '' && value !== false,
+  );
+  const query = new URLSearchParams(defined).toString();
+  const hash = `#/${segments.join('/')}`;
+  return query ? `${hash}?${query}` : hash;
 }
 
 /** Returns the link to the current view with some other parameters. */
@@ -138,6 +203,10 @@ export const linkWith = (changes) => linkTo(currentPath(), { ...currentParameter
 
 /** Changes parameters. The browser's Back button undoes that, unless `replace` is set. */
 export function setParameters(changes, replace = false) {
-  history[replace ? 'replaceState' : 'pushState'](null, '', linkWith(changes));
+  if (replace) {
+    history.replaceState(null, '', linkWith(changes));
+  } else {
+    history.pushState(null, '', linkWith(changes));
+  }
   redraw();
 }

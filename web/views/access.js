@@ -1,4 +1,5 @@
-// The view of access control: the current account, the sessions, and for administrators the users, keys and audit log.
+// The view of access control: the current account, the sessions, and for administrators the users,
+// keys and audit log.
 //
 // The broker decides what an account may see and change. This view only omits what would be denied.
 
@@ -11,8 +12,8 @@ import {
   emptyState,
   filterBySearch,
   heading,
-  link,
   muted,
+  pageLinks,
   properties,
   searchInput,
   small,
@@ -24,52 +25,67 @@ import { table } from '../components/table.js';
 import { pollRange, selectedRange, timeRangePicker } from '../components/time_range.js';
 import { currentUser, fieldError, get, isAuthRequired, send } from '../lib/api.js';
 import { el } from '../lib/dom.js';
-import { COUNT, SIZE, formatTime } from '../lib/format.js';
+import { COUNT, formatTime, SIZE } from '../lib/format.js';
 import { may } from '../lib/session.js';
-import { currentParameters, linkWith, poll, retain } from '../lib/view_state.js';
+import { currentParameters, poll, retain } from '../lib/view_state.js';
 import { logIn, logOut, reloadTabs } from './login.js';
 
 const LIST_INTERVAL_MS = 10000;
 const MAX_AUDIT_RECORDS = 1000;
 const ROOT = 'root';
-/** The choices of the list of roles: a value, a title, and the permissions.
- * @type {[string, string, string[]][]} */
+// The choices of the list of roles.
 const ROLES = [
-  ['viewer', 'Viewer: sees metrics, alerts and topics', ['viewer']],
-  ['operator', 'Operator: also handles alerts and rules', ['viewer', 'write actions/alerts']],
-  ['admin', 'Admin: may do everything', ['admin']],
-  ['producer', 'Producer: sends metrics', ['producer']],
-  ['consumer', 'Consumer: evaluates rules', ['consumer']],
-  ['custom', 'Custom permissions', []],
+  { name: 'viewer', title: 'Viewer: sees metrics, alerts and topics', permissions: ['viewer'] },
+  {
+    name: 'operator',
+    title: 'Operator: also handles alerts and rules',
+    permissions: ['viewer', 'write actions/alerts'],
+  },
+  { name: 'admin', title: 'Admin: may do everything', permissions: ['admin'] },
+  { name: 'producer', title: 'Producer: sends metrics', permissions: ['producer'] },
+  { name: 'consumer', title: 'Consumer: evaluates rules', permissions: ['consumer'] },
+  { name: 'custom', title: 'Custom permissions', permissions: [] },
 ];
 
-const isAdministrator = () =>
-  currentUser.unlimited ||
-  currentUser.permissions.some((permission) => /^admin( |$)/.test(permission));
-const pollList = (kind) => poll(`/${kind}`, null, () => get(`auth/${kind}`), LIST_INTERVAL_MS);
-const permissionList = (permissions) =>
-  el(
-    'span',
-    { class: 'permissions' },
-    permissions.length
-      ? permissions.map((permission) => el('code', {}, permission))
-      : 'no permissions',
+function isAdministrator() {
+  return (
+    currentUser.unlimited ||
+    currentUser.permissions.some((permission) => /^admin( |$)/.test(permission))
   );
-const newPasswordField = (name, label, options) =>
-  field(name, label, { type: 'password', autocomplete: 'new-password', minlength: 8, ...options });
+}
+
+const pollList = (kind) => poll(`/${kind}`, null, () => get(`auth/${kind}`), LIST_INTERVAL_MS);
+
+function permissionList(permissions) {
+  const items = permissions.map((permission) => el('code', {}, permission));
+  return el('span', { class: 'permissions' }, items.length > 0 ? items : 'no permissions');
+}
+
+function newPasswordField(name, label, options) {
+  return field(name, label, {
+    type: 'password',
+    autocomplete: 'new-password',
+    minlength: 8,
+    ...options,
+  });
+}
 
 /** Whether somebody is logged in as root, and the cluster has no user yet. */
-export const needsFirstUser = () =>
-  isAuthRequired() && currentUser.name === ROOT && pollList('users').value?.length === 0;
+export function needsFirstUser() {
+  return isAuthRequired() && currentUser.name === ROOT && pollList('users').value?.length === 0;
+}
 
-const grantFields = ({ role }) => [
-  field('role', 'Role', { options: ROLES }),
-  role === 'custom' &&
-    field('permissions', 'Permissions', {
-      rows: 4,
-      help: 'One on each line: read, write, work or admin and a pattern, as in “write metrics/shop/#”; a role; or “machine NAME” for the agent of a host',
-    }),
-];
+function grantFields({ role }) {
+  return [
+    field('role', 'Role', { options: ROLES.map(({ name, title }) => [name, title]) }),
+    role === 'custom' &&
+      field('permissions', 'Permissions', {
+        rows: 4,
+        help: 'One on each line: read, write, work or admin and a pattern, as in “write metrics/shop/#”; a role; or “machine NAME” for the agent of a host',
+      }),
+  ];
+}
+
 const LIMIT_FIELDS = [
   field('requests_per_second', 'Requests a second', {
     quantity: COUNT,
@@ -79,20 +95,24 @@ const LIMIT_FIELDS = [
   field('connections', 'Connections', { quantity: COUNT }),
 ];
 
+/** Returns the permissions that the values of `grantFields` stand for. */
 function permissionsOf({ role = '', permissions: text = '' }) {
-  const list =
-    role === 'custom'
-      ? text
-          .split('\n')
-          .map((line) => line.trim())
-          .filter(Boolean)
-      : ROLES.find(([name]) => name === role)[2];
-  if (list.length === 0) throw fieldError('permissions', 'write at least one permission');
-  return list;
+  if (role !== 'custom') {
+    return ROLES.find(({ name }) => name === role).permissions;
+  }
+  const permissions = text
+    .split('\n')
+    .map((line) => line.trim())
+    .filter(Boolean);
+  if (permissions.length === 0) {
+    throw fieldError('permissions', 'write at least one permission');
+  }
+  return permissions;
 }
 
-const showKey = ({ name, key }) =>
-  infoDialog(`Key ${name}`, copyBox('Treat it like a password.', key));
+function showKey({ name, key }) {
+  return infoDialog(`Key ${name}`, copyBox('Treat it like a password.', key));
+}
 
 async function showLoginLink(username) {
   const created = await send('POST', 'auth/links', { username });
@@ -102,86 +122,98 @@ async function showLoginLink(username) {
   );
 }
 
-function accountButtons(kind, { name, permissions, limits, built_in: isBuiltIn }) {
-  const path = `auth/${kind}/${encodeURIComponent(name)}`;
-  const role =
-    ROLES.find(([, , granted]) => String(granted) === String(permissions))?.[0] ?? 'custom';
-  const fields = (values) => [
-    ...grantFields(values),
-    LIMIT_FIELDS,
-    kind === 'users' &&
-      newPasswordField('password', 'New password', {
-        help: 'Empty to keep it. A new one ends the user’s sessions',
-      }),
-  ];
-  async function submit({ role: newRole, permissions: text, password, ...newLimits }) {
+function roleOf(permissions) {
+  const role = ROLES.find((candidate) => String(candidate.permissions) === String(permissions));
+  return role?.name ?? 'custom';
+}
+
+function editAccountButton(kind, account, path) {
+  async function submit({ role, permissions, password, ...limits }) {
     await send('PATCH', path, {
-      permissions: permissionsOf({ role: newRole, permissions: text }),
-      limits: newLimits,
+      permissions: permissionsOf({ role, permissions }),
+      limits,
       password: password || undefined,
     });
-    return `${name} is changed.`;
+    return `${account.name} is changed.`;
   }
+
+  const passwordField = newPasswordField('password', 'New password', {
+    help: 'Empty to keep it. A new one ends the user’s sessions',
+  });
+  return formButton('Edit', () => ({
+    title: `Edit ${account.name}`,
+    fields: (values) => [...grantFields(values), LIMIT_FIELDS, kind === 'users' && passwordField],
+    values: {
+      ...account.limits,
+      role: roleOf(account.permissions),
+      permissions: account.permissions.join('\n'),
+    },
+    button: 'Save',
+    submit,
+  }));
+}
+
+function keyButtons(name, path) {
+  const show = async () => showKey(await get(path));
+  const renew = async () => showKey(await send('PATCH', path, { renew: true }));
+  const prompt = `Give ${name} a new secret? Clients with the old one are refused at once.`;
+  return [actionButton('Show', show), confirmButton('Renew', prompt, renew)];
+}
+
+function accountButtons(kind, account) {
+  const { name } = account;
+  const path = `auth/${kind}/${encodeURIComponent(name)}`;
+  const prompt = `Delete ${name}? Its access is revoked immediately.`;
   return buttons(
-    formButton('Edit', () => ({
-      title: `Edit ${name}`,
-      fields,
-      values: { ...limits, role, permissions: permissions.join('\n') },
-      button: 'Save',
-      submit,
-    })),
+    editAccountButton(kind, account, path),
     kind === 'users'
       ? actionButton('Login link', () => showLoginLink(name))
-      : [
-          actionButton('Show', async () => showKey(await get(path))),
-          confirmButton(
-            'Renew',
-            `Give ${name} a new secret? Clients with the old one are refused at once.`,
-            async () => showKey(await send('PATCH', path, { renew: true })),
-          ),
-        ],
-    !isBuiltIn &&
-      confirmButton('Delete', `Delete ${name}? Its access is revoked immediately.`, () =>
-        send('DELETE', path),
-      ),
+      : keyButtons(name, path),
+    !account.built_in && confirmButton('Delete', prompt, () => send('DELETE', path)),
   );
 }
 
+function accountNote(kind, account) {
+  if (account.built_in) {
+    return `built-in: used by AKLight’s ${account.name}`;
+  }
+  return kind === 'users' && !account.has_password ? 'no password' : null;
+}
+
+function permissionsCell({ permissions, limits }) {
+  const limitNotes = Object.entries(limits).map(([name, limit]) =>
+    small(`${limit} ${name.replaceAll('_', ' ')}`),
+  );
+  return [permissionList(permissions), limitNotes];
+}
+
+function accountTable(kind, accounts) {
+  return table({
+    name: kind,
+    rows: filterBySearch(accounts, ({ name, permissions }) => `${name} ${permissions}`),
+    key: ({ name }) => name,
+    empty: accounts.length ? 'Nothing matches.' : 'None yet.',
+    columns: [
+      {
+        title: 'Name',
+        cell: (account) => [account.name, small(accountNote(kind, account))],
+        className: 'name',
+      },
+      { title: 'Permissions', cell: permissionsCell, className: 'text' },
+      { title: '', cell: (account) => accountButtons(kind, account) },
+    ],
+  });
+}
+
+/** @param {'users' | 'keys'} kind */
 function accountsCard(kind, title, addButton) {
-  const noteOf = (account) =>
-    account.built_in
-      ? `built-in: used by AKLight’s ${account.name}`
-      : kind === 'users' && !account.has_password && 'no password';
-  const limitsOf = ({ limits }) =>
-    Object.entries(limits).map(([name, limit]) => small(`${limit} ${name.replaceAll('_', ' ')}`));
   return card(
     [title, addButton],
-    whenLoaded(pollList(kind), (accounts) =>
-      table({
-        name: kind,
-        rows: filterBySearch(accounts, ({ name, permissions }) => `${name} ${permissions}`),
-        key: ({ name }) => name,
-        empty: accounts.length ? 'Nothing matches.' : 'None yet.',
-        columns: [
-          ['Name', (account) => [account.name, small(noteOf(account))], 'name'],
-          [
-            'Permissions',
-            (account) => [permissionList(account.permissions), limitsOf(account)],
-            'text',
-          ],
-          ['', (account) => accountButtons(kind, account)],
-        ],
-      }),
-    ),
+    whenLoaded(pollList(kind), (accounts) => accountTable(kind, accounts)),
   );
 }
 
 function usersView() {
-  const fields = (values) => [
-    field('username', 'Username', { required: true }),
-    newPasswordField('password', 'Password', { help: 'Empty for a login link' }),
-    ...grantFields(values),
-  ];
   async function submit({ username, password, ...values }) {
     const { name } = await send('POST', 'auth/register', {
       username,
@@ -190,41 +222,39 @@ function usersView() {
     });
     return password ? `${name} is added.` : showLoginLink(name);
   }
-  return accountsCard(
-    'users',
-    'Users',
-    formButton('Add user', () => ({ fields, button: 'Add', submit }), { class: 'primary' }),
-  );
+
+  const fields = (values) => [
+    field('username', 'Username', { required: true }),
+    newPasswordField('password', 'Password', { help: 'Empty for a login link' }),
+    ...grantFields(values),
+  ];
+  const options = { fields, button: 'Add', submit };
+  const addButton = formButton('Add user', () => options, { class: 'primary' });
+  return accountsCard('users', 'Users', addButton);
 }
 
 function keysView() {
-  const submit = async ({ id, ...values }) =>
+  async function submit({ id, ...values }) {
     showKey(await send('POST', 'auth/keys', { id, permissions: permissionsOf(values) }));
-  return accountsCard(
-    'keys',
-    'Keys',
-    formButton(
-      'Add key',
-      () => ({
-        fields: (values) => [field('id', 'Name', { required: true }), ...grantFields(values)],
-        button: 'Add',
-        submit,
-      }),
-      { class: 'primary' },
-    ),
-  );
+  }
+
+  const fields = (values) => [field('id', 'Name', { required: true }), ...grantFields(values)];
+  const options = { fields, button: 'Add', submit };
+  const addButton = formButton('Add key', () => options, { class: 'primary' });
+  return accountsCard('keys', 'Keys', addButton);
 }
 
 /** Prompts root to create an administrator, and then continues as that user. */
 function firstUserCard() {
-  const submit = async ({ username, password }) => {
+  async function submit({ username, password }) {
     const { session } = currentUser;
     await send('POST', 'auth/register', { username, password, permissions: ['admin'] });
     await logIn(username, password);
     // If this fails, root's session stays in the list, where it can be ended.
     await send('DELETE', `auth/sessions/${encodeURIComponent(session)}`).catch(() => {});
     reloadTabs();
-  };
+  }
+
   const fields = [
     field('username', 'Username', { autocomplete: 'username', required: true }),
     newPasswordField('password', 'Password', { required: true, help: 'At least 8 characters' }),
@@ -239,12 +269,13 @@ function firstUserCard() {
 }
 
 function passwordButton(username) {
-  const submit = async (passwords) => {
+  async function submit(passwords) {
     await send('POST', 'auth/password', { username, ...passwords });
     // A new password ends all sessions of the user, and this one too.
     await logIn(username, passwords.new_password);
     reloadTabs();
-  };
+  }
+
   const fields = [
     el(
       'p',
@@ -266,10 +297,33 @@ function passwordButton(username) {
   return formButton('Change password', () => ({ fields, button: 'Change', submit }));
 }
 
+function revokeSession(id) {
+  if (id === currentUser.session) {
+    return logOut();
+  }
+  return send('DELETE', `auth/sessions/${encodeURIComponent(id)}`);
+}
+
+function sessionTable(sessions) {
+  return table({
+    name: 'sessions',
+    rows: sessions,
+    key: ({ id }) => id,
+    columns: [
+      {
+        title: 'User',
+        cell: ({ id, name }) => [name, id === currentUser.session && small('this browser')],
+        className: 'name',
+      },
+      { title: 'Since', cell: ({ since }) => formatTime(since * 1000), className: 'num' },
+      { title: 'From', cell: ({ from }) => from },
+      { title: '', cell: ({ id }) => actionButton('Revoke', () => revokeSession(id)) },
+    ],
+  });
+}
+
 function accountView() {
-  const { name, unlimited, permissions, session } = currentUser;
-  const revoke = (id) =>
-    id === session ? logOut() : send('DELETE', `auth/sessions/${encodeURIComponent(id)}`);
+  const { name, unlimited, permissions } = currentUser;
   return [
     card(
       ['Your account', name !== ROOT && passwordButton(name)],
@@ -278,72 +332,75 @@ function accountView() {
         ['Permissions', unlimited ? 'all' : permissionList(permissions)],
       ]),
     ),
-    card(
-      'Sessions',
-      whenLoaded(pollList('sessions'), (rows) =>
-        table({
-          name: 'sessions',
-          rows,
-          key: ({ id }) => id,
-          columns: [
-            ['User', (row) => [row.name, row.id === session && small('this browser')], 'name'],
-            ['Since', ({ since }) => formatTime(since * 1000), 'num'],
-            ['From', ({ from }) => from],
-            ['', ({ id }) => actionButton('Revoke', () => revoke(id))],
-          ],
-        }),
-      ),
-    ),
+    card('Sessions', whenLoaded(pollList('sessions'), sessionTable)),
   ];
 }
 
+function auditResultCell({ allowed, reason, omitted }) {
+  return [
+    allowed ? badge('ok', 'allowed') : badge('warning', 'refused'),
+    small(reason),
+    omitted > 0 && small(`${omitted} earlier entries were omitted`),
+  ];
+}
+
+function auditTable(records) {
+  const entries = records.map(({ payload }) => payload);
+  const textOf = ({ account, from, action, reason, allowed }) =>
+    `${account} ${from} ${action} ${reason ?? ''} ${allowed ? 'allowed' : 'refused'}`;
+  return table({
+    name: 'audit',
+    rows: filterBySearch(entries, textOf),
+    empty: 'No matching entries in this time.',
+    columns: [
+      { title: 'Time', cell: ({ ts }) => formatTime(ts), className: 'num' },
+      {
+        title: 'Account',
+        cell: ({ account, from }) => [account ?? 'not logged in', small(from)],
+        className: 'num',
+      },
+      { title: 'Action', cell: ({ action }) => action, className: 'text' },
+      { title: 'Result', cell: auditResultCell, className: 'text' },
+    ],
+  });
+}
+
 function auditView() {
-  const [range, { before }] = [selectedRange(1440), currentParameters()];
-  const log = pollRange('audit', before, range, ({ from, to }) =>
+  const range = selectedRange(1440);
+  const { before } = currentParameters();
+  const load = ({ from, to }) =>
     get('api/records', {
       match: '$SYS/audit',
       from,
       to: range.last ? undefined : to,
       before,
       limit: MAX_AUDIT_RECORDS,
-    }),
-  );
+    });
+  const log = pollRange('audit', before, range, load);
   return card(
     ['Audit log', timeRangePicker(range)],
-    whenLoaded(log, ({ records, next }) => [
-      table({
-        name: 'audit',
-        rows: filterBySearch(
-          records.map(({ payload }) => payload),
-          ({ account, from, action, reason, allowed }) =>
-            `${account} ${from} ${action} ${reason ?? ''} ${allowed ? 'allowed' : 'refused'}`,
-        ),
-        empty: 'No matching entries in this time.',
-        columns: [
-          ['Time', ({ ts }) => formatTime(ts), 'num'],
-          ['Account', ({ account, from }) => [account ?? 'not logged in', small(from)], 'num'],
-          ['Action', ({ action }) => action, 'text'],
-          [
-            'Result',
-            ({ allowed, reason, omitted }) => [
-              badge(allowed ? 'ok' : 'warning', allowed ? 'allowed' : 'refused'),
-              small(reason),
-              omitted > 0 && small(`${omitted} earlier entries were omitted`),
-            ],
-            'text',
-          ],
-        ],
-      }),
-      buttons(
-        before && link(linkWith({ before: '' }), 'Newest'),
-        next && link(linkWith({ before: next }), 'Older'),
-      ),
-    ]),
+    whenLoaded(log, ({ records, next }) => [auditTable(records), pageLinks(next)]),
   );
 }
 
+/** Returns the parts that the user may see. The first one is the default. */
+function visibleParts() {
+  const parts = [];
+  if (isAdministrator()) {
+    parts.push(
+      { name: 'users', title: 'Users', view: usersView },
+      { name: 'keys', title: 'Keys', view: keysView },
+    );
+  }
+  parts.push({ name: 'account', title: 'Your account', view: accountView });
+  if (may('read', '$SYS/audit')) {
+    parts.push({ name: 'audit', title: 'Audit log', view: auditView });
+  }
+  return parts;
+}
+
 export function accessView(part) {
-  if (!isAuthRequired())
+  if (!isAuthRequired()) {
     return [
       heading('Access'),
       emptyState(
@@ -353,22 +410,17 @@ export function accessView(part) {
         ),
       ),
     ];
-  /** @type {any[]} */
-  const parts = [
-    isAdministrator() && ['users', 'Users', usersView],
-    isAdministrator() && ['keys', 'Keys', keysView],
-    ['account', 'Your account', accountView],
-    may('read', '$SYS/audit') && ['audit', 'Audit log', auditView],
-  ].filter(Boolean);
-  const [name, selected, view] = parts.find(([candidate]) => candidate === part) ?? parts[0];
+  }
+
+  const parts = visibleParts();
+  const selected = parts.find(({ name }) => name === part) ?? parts[0];
+  const links = parts.map(({ name, title }) => ({ title, href: `#/access/${name}` }));
+  const filter =
+    selected.name !== 'account' && searchInput(`Filter ${selected.title.toLowerCase()}`);
   return [
-    heading('Access', name !== 'account' && searchInput(`Filter ${selected.toLowerCase()}`)),
+    heading('Access', filter),
     needsFirstUser() && firstUserCard(),
-    tabs(
-      'Parts of access',
-      selected,
-      parts.map(([path, title]) => [title, `#/access/${path}`]),
-    ),
-    view(),
+    tabs('Parts of access', selected.title, links),
+    selected.view(),
   ];
 }

@@ -12,8 +12,20 @@ const LOOPBACK = /^(localhost|127\.[\d.]+|\[::1\]):/;
 const LOOPBACK_TEXT =
   'Another host cannot connect to this address. Write one by which it reaches this host.';
 
+/** The command that lets other hosts reach an installation of deploy/single.yml. */
+function publishPortsBox(brokers) {
+  const address = brokers.split(',')[0].replace(/:\d+$/, '');
+  return copyBox(
+    'If this server runs from deploy/single.yml, only its own host can reach it so far. Run this there first, with an IP address:',
+    `echo 'AKLIGHT_ADDRESS=${address}' >> deploy/.env && docker compose -f deploy/single.yml up -d`,
+  );
+}
+
 async function showCommands({ host, brokers }, server) {
   const { token, expires_in: seconds } = await send('POST', 'auth/join-tokens', { host, brokers });
+  // With deploy/single.yml, the address for MQTT clients is the one at which all ports are
+  // published.
+  const isUnreachable = !LOOPBACK.test(brokers) && LOOPBACK.test(server.mqtt ?? '');
   infoDialog(
     `Start the agent on ${host}`,
     copyBox(
@@ -24,20 +36,12 @@ async function showCommands({ host, brokers }, server) {
     muted(
       `The token works once, within ${formatDuration(seconds * 1000)}. It contains the cluster’s certificate, and gives the host a key with which it can report only as ${host}. The host then appears in the overview.`,
     ),
-    // In that installation, the address for MQTT clients is the one at which all ports are published.
-    !LOOPBACK.test(brokers) &&
-      LOOPBACK.test(server.mqtt ?? '') &&
-      copyBox(
-        'If this server runs from deploy/single.yml, only its own host can reach it so far. Run this there first, with an IP address:',
-        `echo 'AKLIGHT_ADDRESS=${brokers.split(',')[0].replace(/:\d+$/, '')}' >> deploy/.env && docker compose -f deploy/single.yml up -d`,
-      ),
+    isUnreachable && publishPortsBox(brokers),
   );
 }
 
-export function addHostButton() {
-  const server = pollServer().value;
-  const port = server.line.split(':').at(-1);
-  const fields = ({ brokers }) => [
+function hostFields({ brokers }) {
+  return [
     field('host', 'Name of the host', { required: true, placeholder: 'web2' }),
     field('brokers', 'Address of this server', {
       required: true,
@@ -46,18 +50,20 @@ export function addHostButton() {
     LOOPBACK.test(brokers) &&
       el('p', { class: 'notice wide', 'data-level': 'warning' }, LOOPBACK_TEXT),
   ];
-  return (
-    isAuthRequired() &&
-    may('admin') &&
-    formButton(
-      'Add host',
-      () => ({
-        fields,
-        values: { brokers: `${location.hostname}:${port}` },
-        button: 'Create command',
-        submit: (values) => showCommands(values, server),
-      }),
-      { class: 'primary' },
-    )
-  );
+}
+
+export function addHostButton() {
+  const server = pollServer().value;
+  if (!isAuthRequired() || !may('admin')) {
+    return null;
+  }
+
+  const port = server.line.split(':').at(-1);
+  const options = {
+    fields: hostFields,
+    values: { brokers: `${location.hostname}:${port}` },
+    button: 'Create command',
+    submit: (values) => showCommands(values, server),
+  };
+  return formButton('Add host', () => options, { class: 'primary' });
 }

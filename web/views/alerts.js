@@ -1,4 +1,5 @@
-// The view of alerts: those that are active, their history, the silences, and the delivery of notifications.
+// The view of alerts: those that are active, their history, the silences, and the delivery of
+// notifications.
 
 import {
   alertList,
@@ -10,13 +11,14 @@ import { confirmButton, formButton } from '../components/dialog.js';
 import { field } from '../components/form.js';
 import {
   badge,
-  buttons,
   card,
   emptyState,
   filterBySearch,
   heading,
   link,
   muted,
+  output,
+  pageLinks,
   searchInput,
   small,
   tabs,
@@ -24,12 +26,12 @@ import {
 } from '../components/layout.js';
 import { actionButton } from '../components/status_message.js';
 import { showMore, table } from '../components/table.js';
-import { pollRange, selectedRange, timeRangePicker } from '../components/time_range.js';
+import { boundsOf, pollRange, selectedRange, timeRangePicker } from '../components/time_range.js';
 import { fieldError, get, send } from '../lib/api.js';
 import { el } from '../lib/dom.js';
-import { DURATION, formatCount, formatTime, pluralize } from '../lib/format.js';
-import { loadAlertHistory } from '../lib/history.js';
-import { parseRecord } from '../lib/records.js';
+import { DURATION, formatCount, formatTime, joinPresent, pluralize } from '../lib/format.js';
+import { loadAlertHistory, loadLastRecord } from '../lib/history.js';
+import { parseRecords } from '../lib/records.js';
 import {
   activeConsumers,
   may,
@@ -40,7 +42,7 @@ import {
   silences,
 } from '../lib/session.js';
 import { decodeLevel } from '../lib/topics.js';
-import { currentParameters, linkTo, linkWith, poll } from '../lib/view_state.js';
+import { currentParameters, linkTo, poll } from '../lib/view_state.js';
 import { ruleEditorView, rulesView } from './rules.js';
 
 const PAGE_ALERTS = 50;
@@ -54,112 +56,122 @@ const DELIVERY_LEVELS = new Map([
   ['failed', 'critical'],
 ]);
 
+const STATE_TITLES = new Map([
+  ['ok', 'Resolved'],
+  ['pending', 'Pending'],
+]);
+
 /** A list of the alerts that match the search, a page at a time. */
 function pagedAlerts(name, all, empty) {
   const alerts = filterBySearch(
     all,
     ({ rule, topic, text, severity }) => `${rule} ${decodeLevel(topic)} ${text} ${severity}`,
   );
+  if (alerts.length === 0) {
+    return muted(all.length ? 'No matching alerts.' : empty);
+  }
   const limit = Number(currentParameters()[name]) || PAGE_ALERTS;
-  return alerts.length
-    ? [alertList(alerts.slice(0, limit)), showMore(name, limit, alerts.length - limit, PAGE_ALERTS)]
-    : muted(all.length ? 'No matching alerts.' : empty);
+  return [
+    alertList(alerts.slice(0, limit)),
+    showMore(name, limit, alerts.length - limit, PAGE_ALERTS),
+  ];
 }
 
-function consumerStatus({
-  id,
-  isActive,
-  state,
-  time,
-  containers = 0,
-  hosts = 0,
-  rules = 0,
-  channels = [],
-  rule_warnings: warnings = [],
-}) {
-  if (!isActive) {
-    const remove =
-      may('write', `consumers/${id}`) &&
-      confirmButton(
-        'Remove',
-        `Remove the consumer ${id}, and hide its alerts? It is shown again if it starts again.`,
-        () => send('POST', 'api/forget', { consumer: id }),
-      );
-    return el(
-      'li',
-      { key: id },
-      badge(
-        'critical',
-        `Alerting inactive: ${id} ${state === 'ended' ? 'stopped at' : 'last reported at'} ${formatTime(time)}`,
-      ),
-      remove,
-    );
+function removeConsumerButton(id) {
+  const prompt = `Remove the consumer ${id}, and hide its alerts? It is shown again if it starts again.`;
+  return confirmButton('Remove', prompt, () => send('POST', 'api/forget', { consumer: id }));
+}
+
+function inactiveConsumerStatus({ id, state, time }) {
+  const event = state === 'ended' ? 'stopped' : 'last reported';
+  return el(
+    'li',
+    { key: id },
+    badge('critical', `Alerting inactive: ${id} ${event} at ${formatTime(time)}`),
+    may('write', `consumers/${id}`) && removeConsumerButton(id),
+  );
+}
+
+function consumerStatus(consumer) {
+  if (!consumer.isActive) {
+    return inactiveConsumerStatus(consumer);
   }
+
+  const {
+    id,
+    containers = 0,
+    hosts = 0,
+    rules = 0,
+    channels = [],
+    rule_warnings: warnings = [],
+  } = consumer;
+  const scope = `${pluralize(containers, 'container')} on ${pluralize(hosts, 'host')}`;
+  const summary = `${id}, ${scope}, ${pluralize(rules, 'rule')}; channels: ${channels.join(', ')}`;
   return [
-    el(
-      'li',
-      { key: id },
-      badge(
-        'ok',
-        `Alerting active: ${id}, ${pluralize(containers, 'container')} on ${pluralize(hosts, 'host')}, ${pluralize(rules, 'rule')}; channels: ${channels.join(', ')}`,
-      ),
-    ),
+    el('li', { key: id }, badge('ok', `Alerting active: ${summary}`)),
     warnings.map(({ text, is_error: isError }) =>
       el('li', {}, badge(isError ? 'critical' : 'warning', `${id}: ${text}`)),
     ),
   ];
 }
 
-function activeView() {
-  const consumers = (pollConsumers().value ?? []).filter(({ state }) => state !== 'forgotten');
+function activeAlertCards({ firing, pending, omitted }) {
   return [
-    whenLoaded(pollAlerts(), ({ firing, pending, omitted }) => [
-      card(
-        ['Firing', muted(formatCount(firing.length))],
-        pagedAlerts('firing', firing, 'No firing alerts.'),
-      ),
-      pending.length > 0 &&
-        card(['Pending', muted(formatCount(pending.length))], pagedAlerts('pending', pending, '')),
-      omitted > 0 &&
-        muted(
-          `${formatCount(omitted)} older alerts are not shown. “aklight alerts list” prints all.`,
-        ),
-    ]),
-    consumers.length > 0 &&
-      card(
-        'Evaluation',
-        el('ul', { class: 'status-list consumers' }, consumers.map(consumerStatus)),
+    card(
+      ['Firing', muted(formatCount(firing.length))],
+      pagedAlerts('firing', firing, 'No firing alerts.'),
+    ),
+    pending.length > 0 &&
+      card(['Pending', muted(formatCount(pending.length))], pagedAlerts('pending', pending, '')),
+    omitted > 0 &&
+      muted(
+        `${formatCount(omitted)} older alerts are not shown. “aklight alerts list” prints all.`,
       ),
   ];
 }
 
-const pageLinks = (next) =>
-  buttons(
-    currentParameters().before && link(linkWith({ before: '' }), 'Newest'),
-    next && link(linkWith({ before: next }), 'Older'),
+function activeView() {
+  const consumers = (pollConsumers().value ?? []).filter(({ state }) => state !== 'forgotten');
+  const statusList = el('ul', { class: 'status-list consumers' }, consumers.map(consumerStatus));
+  return [
+    whenLoaded(pollAlerts(), activeAlertCards),
+    consumers.length > 0 && card('Evaluation', statusList),
+  ];
+}
+
+/**
+ * Marks a period as resolved unless its alert still fires. The state at the end of an earlier range
+ * is not the present one.
+ */
+function withPresentState(period) {
+  const isFiring = pollAlerts().value?.firing.some(
+    ({ rule, topic, since }) =>
+      rule === period.rule && topic === period.topic && since === period.since,
   );
+  return isFiring ? period : { ...period, state: 'ok' };
+}
 
 function historyView() {
-  const [range, { before }] = [selectedRange(1440), currentParameters()];
+  const range = selectedRange(1440);
+  const { before } = currentParameters();
   const history = pollRange('history', before, range, (bounds) =>
     loadAlertHistory({ match: 'alerts/#', ...bounds, before }),
   );
-  // The state of an alert at the end of an earlier range is not its present one.
-  const isActive = ({ rule, topic, since }) =>
-    pollAlerts().value?.firing.some(
-      (alert) => alert.rule === rule && alert.topic === topic && alert.since === since,
-    );
   return card(
     ['Alerts that have fired', timeRangePicker(range)],
     whenLoaded(history, ({ periods, next }) => [
-      pagedAlerts(
-        'periods',
-        periods.map((alert) => (isActive(alert) ? alert : { ...alert, state: 'ok' })),
-        'No alert has fired in this time.',
-      ),
+      pagedAlerts('periods', periods.map(withPresentState), 'No alert has fired in this time.'),
       pageLinks(next),
     ]),
   );
+}
+
+function storeSilence({ duration, ...scope }) {
+  if (!duration) {
+    throw fieldError('duration', `write ${DURATION.example}`);
+  }
+  const action = { ...scope, action: 'mute', until: now() + duration };
+  return sendAlertAction(action, 'The silence is stored.');
 }
 
 function newSilenceButton() {
@@ -173,182 +185,170 @@ function newSilenceButton() {
     field('duration', 'Duration', { required: true, quantity: DURATION }),
     field('reason', 'Reason'),
   ];
-  const submit = ({ duration, ...action }) => {
-    if (!duration) throw fieldError('duration', `write ${DURATION.example}`);
-    return sendAlertAction(
-      { ...action, action: 'mute', until: now() + duration },
-      'The silence is stored.',
-    );
+  const options = {
+    fields,
+    values: { match: '#', duration: 7200000 },
+    button: 'Silence',
+    submit: storeSilence,
   };
-  return formButton(
-    'New silence',
-    () => ({ fields, values: { match: '#', duration: 7200000 }, button: 'Silence', submit }),
-    { class: 'primary' },
-  );
+  return formButton('New silence', () => options, { class: 'primary' });
+}
+
+function silenceTable() {
+  return table({
+    name: 'silences',
+    rows: silences(),
+    key: ({ rule, match }) => `${rule} ${match}`,
+    empty:
+      'Nothing is silenced. A silence suppresses notifications for some time, for example during maintenance.',
+    columns: [
+      { title: 'Rule', cell: ({ rule }) => (rule === '+' ? 'All rules' : rule) },
+      { title: 'Topics', cell: ({ match }) => match, className: 'text' },
+      { title: 'Until', cell: ({ until }) => formatTime(until), className: 'num' },
+      { title: 'By', cell: ({ by }) => by },
+      { title: 'Reason', cell: ({ reason }) => reason, className: 'text' },
+      mayChangeAlerts() && { title: '', cell: endSilenceButton },
+    ],
+  });
 }
 
 function silencesView() {
   return card(
     ['Silences', mayChangeAlerts() && newSilenceButton()],
-    whenLoaded(pollConsumers(), () =>
-      table({
-        name: 'silences',
-        rows: silences(),
-        key: ({ rule, match }) => `${rule} ${match}`,
-        empty:
-          'Nothing is silenced. A silence suppresses notifications for some time, for example during maintenance.',
-        columns: [
-          ['Rule', ({ rule }) => (rule === '+' ? 'All rules' : rule)],
-          ['Topics', ({ match }) => match, 'text'],
-          ['Until', ({ until }) => formatTime(until), 'num'],
-          ['By', ({ by }) => by],
-          ['Reason', ({ reason }) => reason, 'text'],
-          mayChangeAlerts() && ['', endSilenceButton],
-        ],
-      }),
-    ),
+    whenLoaded(pollConsumers(), silenceTable),
   );
 }
 
-function deliveriesView() {
-  const [range, { before }] = [selectedRange(1440), currentParameters()];
-  const deliveries = poll('deliveries', [range, before], async () => {
-    const { records, next } = await get('api/records', {
-      match: 'deliveries/#',
-      ...(range.last ? { from: now() - range.last * 60000 } : range),
-      before,
-      limit: MAX_DELIVERY_RECORDS,
-    });
-    // Only the newest state of each notification is shown.
-    const rows = records
-      .map(parseRecord)
-      .filter(Boolean)
-      .reverse()
-      .map(({ topic, time, payload }) => ({
-        ts: time,
-        ...payload,
-        levels: topic.split('/'),
-        key: `${topic} ${payload.id ?? time} ${payload.recipient}`,
-      }));
-    return { rows: [...new Map(rows.map((row) => [row.key, row])).values()].reverse(), next };
+async function loadDeliveries(range, before) {
+  const bounds = range.last ? { from: boundsOf(range).from } : range;
+  const { records, next } = await get('api/records', {
+    match: 'deliveries/#',
+    ...bounds,
+    before,
+    limit: MAX_DELIVERY_RECORDS,
   });
-  const test = () =>
-    sendAlertAction(
-      { action: 'test', rule: '+', match: '#' },
-      'Test notification requested for all channels.',
-    );
-  return card(
-    [
-      'Notifications',
-      mayChangeAlerts() && actionButton('Send test notification', test),
-      timeRangePicker(range),
+
+  // Only the newest state of each notification is shown.
+  const deliveries = new Map();
+  for (const { topic, time, payload } of parseRecords(records).reverse()) {
+    const [, consumer = '', channel = ''] = topic.split('/');
+    const key = `${topic} ${payload.id ?? time} ${payload.recipient}`;
+    deliveries.set(key, { ts: time, ...payload, consumer, channel, key });
+  }
+  return { rows: [...deliveries.values()].reverse(), next };
+}
+
+function alertCell({ rule, state, topic, alerts }) {
+  const title = joinPresent([rule, state, alerts > 1 && `and ${alerts - 1} more`], ' ');
+  return [title, small(subjectOf(topic))];
+}
+
+function channelCell({ consumer, channel, to }) {
+  return [joinPresent([decodeLevel(channel), to], ' '), small(decodeLevel(consumer))];
+}
+
+function deliveryStatusCell({ status, reason }) {
+  return [badge(DELIVERY_LEVELS.get(status) ?? 'off', status), small(reason)];
+}
+
+function deliveryTable(rows) {
+  return table({
+    name: 'deliveries',
+    rows,
+    key: ({ key }) => key,
+    empty: 'No notifications in this time.',
+    columns: [
+      { title: 'Alert', cell: alertCell, className: 'name' },
+      { title: 'Time', cell: ({ ts }) => formatTime(ts), className: 'num' },
+      { title: 'Channel', cell: channelCell },
+      { title: 'Status', cell: deliveryStatusCell, className: 'text' },
     ],
-    whenLoaded(deliveries, ({ rows, next }) => [
-      table({
-        name: 'deliveries',
-        rows,
-        key: ({ key }) => key,
-        empty: 'No notifications in this time.',
-        columns: [
-          [
-            'Alert',
-            ({ rule, state, topic, alerts }) => [
-              [rule, state, alerts > 1 && `and ${alerts - 1} more`].filter(Boolean).join(' '),
-              small(subjectOf(topic)),
-            ],
-            'name',
-          ],
-          ['Time', ({ ts }) => formatTime(ts), 'num'],
-          [
-            'Channel',
-            ({ levels: [, consumer = '', channel = ''], to }) => [
-              [decodeLevel(channel), to].filter(Boolean).join(' '),
-              small(decodeLevel(consumer)),
-            ],
-          ],
-          [
-            'Status',
-            ({ status, reason }) => [
-              badge(DELIVERY_LEVELS.get(status) ?? 'off', status),
-              small(reason),
-            ],
-            'text',
-          ],
-        ],
-      }),
-      pageLinks(next),
-    ]),
+  });
+}
+
+function testAllChannels() {
+  const action = { action: 'test', rule: '+', match: '#' };
+  return sendAlertAction(action, 'Test notification requested for all channels.');
+}
+
+function deliveriesView() {
+  const range = selectedRange(1440);
+  const { before } = currentParameters();
+  const deliveries = poll('deliveries', [range, before], () => loadDeliveries(range, before));
+  const testButton = mayChangeAlerts() && actionButton('Send test notification', testAllChannels);
+  return card(
+    ['Notifications', testButton, timeRangePicker(range)],
+    whenLoaded(deliveries, ({ rows, next }) => [deliveryTable(rows), pageLinks(next)]),
   );
+}
+
+async function loadAlert(topic) {
+  const record = await loadLastRecord(topic);
+  return record && { since: record.time, ...record.payload, until: record.payload.ts };
+}
+
+function singleAlertCards(alert, history) {
+  if (!alert) {
+    return emptyState('This alert is not known', muted('Its records may have been deleted.'));
+  }
+
+  const isEarlier = ({ state, since }) => state === 'ok' && since !== alert.since;
+  return [
+    card(
+      STATE_TITLES.get(alert.state) ?? 'Firing',
+      el('div', { class: 'single-alert' }, alertList([alert])),
+      alert.last_output && output(alert.last_output),
+    ),
+    card(
+      'Earlier in the last week',
+      whenLoaded(history, ({ periods }) =>
+        pagedAlerts('periods', periods.filter(isEarlier), 'It has not fired before.'),
+      ),
+    ),
+  ];
 }
 
 /** The view that a notification links to. Opening it changes nothing. */
 function singleAlertView(rule, topic) {
   const match = `alerts/${rule}/${topic}`;
-  const latest = poll('alert', null, async () => {
-    const record = parseRecord((await get('api/last', { match })).records[0] ?? { payload: null });
-    return record && { since: record.time, ...record.payload, until: record.payload.ts };
-  });
-  const history = poll(
-    'history',
-    latest.value?.state,
-    () => loadAlertHistory({ match, from: now() - WEEK_MS, to: now() }),
-    Infinity,
-  );
+  const latest = poll('alert', null, () => loadAlert(match));
+  const loadWeek = () => loadAlertHistory({ match, from: now() - WEEK_MS, to: now() });
+  const history = poll('history', latest.value?.state, loadWeek, Infinity);
   return [
     heading(
       rule,
       link('#/alerts', 'All alerts'),
       link(linkTo(['alerts', 'rules', 'edit', rule]), 'Rule'),
     ),
-    whenLoaded(latest, (alert) =>
-      !alert
-        ? emptyState('This alert is not known', muted('Its records may have been deleted.'))
-        : [
-            card(
-              alert.state === 'ok' ? 'Resolved' : alert.state === 'pending' ? 'Pending' : 'Firing',
-              el('div', { class: 'single-alert' }, alertList([alert])),
-              alert.last_output && el('pre', { class: 'output', tabindex: 0 }, alert.last_output),
-            ),
-            card(
-              'Earlier in the last week',
-              whenLoaded(history, ({ periods }) =>
-                pagedAlerts(
-                  'periods',
-                  periods.filter(({ state, since }) => state === 'ok' && since !== alert.since),
-                  'It has not fired before.',
-                ),
-              ),
-            ),
-          ],
-    ),
+    whenLoaded(latest, (alert) => singleAlertCards(alert, history)),
   ];
 }
 
-/** @type {[string, string, Function][]} */
+// `filter` is the label of the search input, for a part that has one.
 const PARTS = [
-  ['', 'Active', activeView],
-  ['history', 'History', historyView],
-  ['silences', 'Silences', silencesView],
-  ['deliveries', 'Deliveries', deliveriesView],
-  ['rules', 'Rules', rulesView],
+  { name: '', title: 'Active', view: activeView, filter: 'Filter alerts' },
+  { name: 'history', title: 'History', view: historyView, filter: 'Filter alerts' },
+  { name: 'silences', title: 'Silences', view: silencesView },
+  { name: 'deliveries', title: 'Deliveries', view: deliveriesView },
+  { name: 'rules', title: 'Rules', view: rulesView, filter: 'Filter rules' },
 ];
 
 export function alertsView(part = '', ...segments) {
-  if (part === 'of' && segments.length > 1)
-    return singleAlertView(segments[0], segments.slice(1).join('/'));
-  if (part === 'rules' && segments.length > 0) return ruleEditorView(segments[1]);
-  const [name, selected, view] = PARTS.find(([candidate]) => candidate === part) ?? PARTS[0];
+  if (part === 'of' && segments.length > 1) {
+    const [rule, ...topicLevels] = segments;
+    return singleAlertView(rule, topicLevels.join('/'));
+  }
+  if (part === 'rules' && segments.length > 0) {
+    // The path ends with `new`, or with `edit` and a name.
+    const [, ruleName] = segments;
+    return ruleEditorView(ruleName);
+  }
+
+  const selected = PARTS.find(({ name }) => name === part) ?? PARTS[0];
+  const links = PARTS.map(({ name, title }) => ({ title, href: `#/alerts/${name}` }));
   return [
-    heading(
-      'Alerts',
-      ['', 'history', 'rules'].includes(name) &&
-        searchInput(name === 'rules' ? 'Filter rules' : 'Filter alerts'),
-    ),
-    tabs(
-      'Parts of alerts',
-      selected,
-      PARTS.map(([path, title]) => [title, `#/alerts/${path}`]),
-    ),
-    view(),
+    heading('Alerts', selected.filter && searchInput(selected.filter)),
+    tabs('Parts of alerts', selected.title, links),
+    selected.view(),
   ];
 }

@@ -1,4 +1,5 @@
-// Native consumers, Kafka groups and MQTT sessions: their lag, their offsets, and the transactions that they wait for.
+// Native consumers, Kafka groups and MQTT sessions: their lag, their offsets, and the transactions
+// that they wait for.
 
 import { pollQuery, queryChart } from '../components/chart.js';
 import { confirmButton, formButton } from '../components/dialog.js';
@@ -21,7 +22,7 @@ import { el } from '../lib/dom.js';
 import { COUNT, formatCount, formatDuration } from '../lib/format.js';
 import { may } from '../lib/session.js';
 import { currentParameters, linkTo, poll } from '../lib/view_state.js';
-import { messagesLink } from './topics.js';
+import { messagesLink, offsetLink } from './topics.js';
 
 const KIND_NAMES = {
   native: 'Native',
@@ -32,213 +33,242 @@ const KIND_NAMES = {
 // Counting the lag reads the log.
 const LAG_INTERVAL_MS = 4000;
 
-const stateOf = ({ connected, lag }) =>
-  connected === null
-    ? badge('off', 'unknown')
-    : connected
-      ? badge('ok', 'connected')
-      : badge(lag > 0 ? 'warning' : 'off', 'not connected');
-const lagOf = ({ lag, lag_unknown_reason: reason }) =>
-  lag === null ? ['unknown', small(reason)] : countCell(lag);
+const RESET_TARGETS = [
+  ['earliest', 'The oldest message'],
+  ['latest', 'The end: skip all messages'],
+  ['time', 'A time'],
+  ['offset', 'An offset'],
+];
+const MAX_LISTED_TOPICS = 3;
 
-function consumerButtons({ id, kind, subscriptions }, pathOf) {
-  const targets = [
-    ['earliest', 'The oldest message'],
-    ['latest', 'The end: skip all messages'],
-    ['time', 'A time'],
-    ['offset', 'An offset'],
-  ];
-  const partitions = [
-    ...new Set(
-      subscriptions.flatMap((item) => item.partitions ?? []).map((item) => String(item.id)),
-    ),
-  ];
-  const fields = ({ target }) => [
-    field('target', 'Continue at', { options: targets }),
+function stateOf({ connected, lag }) {
+  if (connected === null) {
+    return badge('off', 'unknown');
+  }
+  if (connected) {
+    return badge('ok', 'connected');
+  }
+  return badge(lag > 0 ? 'warning' : 'off', 'not connected');
+}
+
+function lagOf({ lag, lag_unknown_reason: reason }) {
+  return lag === null ? ['unknown', small(reason)] : countCell(lag);
+}
+
+const patternsOf = ({ subscriptions }) => subscriptions.map(({ pattern }) => pattern);
+
+/** Returns the partitions of all subscriptions, each with its `pattern`. */
+function partitionsOf({ subscriptions }) {
+  return subscriptions.flatMap(({ pattern, partitions = [] }) =>
+    partitions.map((partition) => ({ ...partition, pattern })),
+  );
+}
+
+function resetFields(consumer, target) {
+  const partitionIds = new Set(partitionsOf(consumer).map(({ id }) => String(id)));
+  const topics = [['', 'All topics'], ...patternsOf(consumer).map((pattern) => [pattern, pattern])];
+  return [
+    field('target', 'Continue at', { options: RESET_TARGETS }),
     target === 'time' &&
       field('to', 'Time', {
         required: true,
         help: 'How long ago, as in 2h, or 2026-12-24T18:00:00Z',
       }),
     target === 'offset' && [
-      field('partition', 'Partition', { options: partitions.map((item) => [item, item]) }),
+      field('partition', 'Partition', { options: [...partitionIds].map((id) => [id, id]) }),
       field('offset', 'Offset', { quantity: COUNT, required: true }),
     ],
-    kind === 'kafka' &&
-      field('pattern', 'Topic', {
-        options: [['', 'All topics'], ...subscriptions.map(({ pattern }) => [pattern, pattern])],
-      }),
+    consumer.kind === 'kafka' && field('pattern', 'Topic', { options: topics }),
     el(
       'p',
       { class: 'muted wide' },
       'The consumer must be stopped. It then receives messages again, or never receives those that are skipped.',
     ),
   ];
-  async function submit({ target, to = target, partition, offset, pattern }) {
+}
+
+function consumerButtons(consumer, pathOf) {
+  async function reset({ target, to = target, partition, offset, pattern }) {
+    const position = target === 'offset' ? { offsets: { [partition]: offset } } : { to };
     const { lag } = await send('POST', pathOf('/reset'), {
-      ...(target === 'offset' ? { offsets: { [partition]: offset } } : { to }),
+      ...position,
       pattern: pattern || undefined,
     });
     return `The offsets are reset. The lag is now ${formatCount(lag)}.`;
   }
+
+  async function deleteConsumer() {
+    await send('DELETE', pathOf(''));
+    location.hash = '#/consumers';
+  }
+
   return [
-    formButton('Reset offsets', () => ({ fields, button: 'Reset', isDestructive: true, submit })),
-    confirmButton('Delete', `Delete the consumer ${id} with its offsets?`, async () => {
-      await send('DELETE', pathOf(''));
-      location.hash = '#/consumers';
-    }),
+    formButton('Reset offsets', () => ({
+      fields: ({ target }) => resetFields(consumer, target),
+      button: 'Reset',
+      isDestructive: true,
+      submit: reset,
+    })),
+    confirmButton('Delete', `Delete the consumer ${consumer.id} with its offsets?`, deleteConsumer),
   ];
 }
 
-function consumerView(kind, id) {
-  const [{ account }, range] = [currentParameters(), selectedRange(60)];
-  const pathOf = (action) =>
-    `messages/consumers/${encodeURIComponent(id)}${action}?${new URLSearchParams({ kind, ...(account && { account }) })}`;
-  const labels = Object.entries({ kind, consumer: id, ...(account && { account }) }).map(
-    ([name, value]) => `${name}=${JSON.stringify(value)}`,
+function consumerCard(consumer, kind, pathOf) {
+  const mayChange = may('admin') || consumer.account === currentUser.name;
+  return card(
+    ['Consumer', mayChange && consumerButtons(consumer, pathOf)],
+    properties([
+      ['Kind', KIND_NAMES[kind]],
+      ['State', stateOf(consumer)],
+      ['Lag', lagOf(consumer)],
+      ['In flight', consumer.in_flight > 0 && consumer.in_flight],
+      ['Account', consumer.account],
+    ]),
   );
+}
+
+function lagChart(kind, id, account, range) {
+  const matchers = [`kind=${JSON.stringify(kind)}`, `consumer=${JSON.stringify(id)}`];
+  if (account) {
+    matchers.push(`account=${JSON.stringify(account)}`);
+  }
+  const query = pollQuery('lag', `max(aklight_consumer_lag{${matchers.join(',')}})`, range);
+  return queryChart('Lag in messages', query, { minScale: 4 });
+}
+
+function offsetTable(consumer) {
+  const offsetCell = ({ pattern, id, offset }) =>
+    link(offsetLink(pattern, id, offset), formatCount(offset));
+  return table({
+    name: 'offsets',
+    rows: partitionsOf(consumer),
+    empty: 'The topics of this consumer are not known.',
+    columns: [
+      {
+        title: 'Topic',
+        cell: ({ pattern }) => link(messagesLink(pattern), pattern),
+        className: 'name',
+      },
+      { title: 'Partition', cell: ({ id }) => id, className: 'num' },
+      { title: 'Offset', cell: offsetCell, className: 'num' },
+      { title: 'Lag', cell: lagOf, className: 'num' },
+    ],
+  });
+}
+
+function consumerView(kind, id) {
+  const { account } = currentParameters();
+  const range = selectedRange(60);
+  const query = new URLSearchParams(account ? { kind, account } : { kind });
+  const pathOf = (action) => `messages/consumers/${encodeURIComponent(id)}${action}?${query}`;
   const poller = poll('consumer', account, () => get(pathOf('')), LAG_INTERVAL_MS);
+
   return [
     heading(id, link('#/consumers', 'All consumers'), timeRangePicker(range)),
     whenLoaded(poller, (consumer) => [
-      card(
-        [
-          'Consumer',
-          (may('admin') || consumer.account === currentUser.name) &&
-            consumerButtons(consumer, pathOf),
-        ],
-        properties([
-          ['Kind', KIND_NAMES[kind]],
-          ['State', stateOf(consumer)],
-          ['Lag', lagOf(consumer)],
-          ['In flight', consumer.in_flight > 0 && consumer.in_flight],
-          ['Account', consumer.account],
-        ]),
-      ),
-      queryChart(
-        'Lag in messages',
-        pollQuery('lag', `max(aklight_consumer_lag{${labels}})`, range),
-        { minScale: 4 },
-      ),
-      card(
-        'Offsets',
-        table({
-          name: 'offsets',
-          rows: consumer.subscriptions.flatMap(({ pattern, partitions = [] }) =>
-            partitions.map((item) => ({ ...item, pattern })),
-          ),
-          empty: 'The topics of this consumer are not known.',
-          columns: [
-            ['Topic', ({ pattern }) => link(messagesLink(pattern), pattern), 'name'],
-            ['Partition', (row) => row.id, 'num'],
-            [
-              'Offset',
-              (row) =>
-                link(
-                  linkTo(['topics', 'messages'], {
-                    mode: 'offset',
-                    match: row.pattern,
-                    partition: row.id,
-                    offset: row.offset,
-                  }),
-                  formatCount(row.offset),
-                ),
-              'num',
-            ],
-            ['Lag', lagOf, 'num'],
-          ],
-        }),
-      ),
+      consumerCard(consumer, kind, pathOf),
+      lagChart(kind, id, account, range),
+      card('Offsets', offsetTable(consumer)),
     ]),
   ];
+}
+
+function abortButton({ id, account, status }) {
+  if (status !== 'open') {
+    return null;
+  }
+  return confirmButton(
+    'Abort',
+    `Abort the open transaction of ${id}, and fence its producer?`,
+    async () => {
+      await send('POST', 'messages/transactions/abort', { id, account });
+      return `The transaction of ${id} is aborted.`;
+    },
+  );
+}
+
+function transactionTable({ transactions }) {
+  const rows = filterBySearch(
+    transactions,
+    ({ id, topics, groups }) => `${id} ${topics} ${groups}`,
+  );
+  rows.sort((a, b) => b.age_ms - a.age_ms);
+
+  return table({
+    name: 'transactions',
+    rows,
+    key: ({ id, account }) => `${account}/${id}`,
+    empty: 'No matching transactions.',
+    columns: [
+      {
+        title: 'Transactional id',
+        cell: ({ id, account }) => [id, small(account)],
+        className: 'name',
+      },
+      { title: 'State', cell: ({ status }) => badge(status === 'open' ? 'ok' : 'warning', status) },
+      { title: 'Age', cell: ({ age_ms: ms }) => formatDuration(ms), className: 'num' },
+      { title: 'Timeout', cell: ({ timeout_ms: ms }) => formatDuration(ms), className: 'num' },
+      { title: 'Topics', cell: ({ topics }) => topics.join(', '), className: 'text' },
+      { title: 'Groups', cell: ({ groups }) => groups.join(', '), className: 'text' },
+      may('admin') && { title: 'Actions', cell: abortButton },
+    ],
+  });
 }
 
 /** A card with the transactions that are not complete, if there are any. */
 function transactionsCard() {
   const poller = poll('transactions', null, () => get('messages/transactions'), LAG_INTERVAL_MS);
-  const abortButton = ({ id, account }) =>
-    confirmButton(
-      'Abort',
-      `Abort the open transaction of ${id}, and fence its producer?`,
-      async () => {
-        await send('POST', 'messages/transactions/abort', { id, account });
-        return `The transaction of ${id} is aborted.`;
-      },
-    );
-  return (
-    (poller.error || poller.value?.transactions.length > 0) &&
-    card(
-      'Open transactions',
-      whenLoaded(poller, ({ transactions }) =>
-        table({
-          name: 'transactions',
-          rows: filterBySearch(
-            transactions,
-            (item) => `${item.id} ${item.topics} ${item.groups}`,
-          ).sort((a, b) => b.age_ms - a.age_ms),
-          key: ({ id, account }) => `${account}/${id}`,
-          empty: 'No matching transactions.',
-          columns: [
-            ['Transactional id', (item) => [item.id, small(item.account)], 'name'],
-            ['State', ({ status }) => badge(status === 'open' ? 'ok' : 'warning', status)],
-            ['Age', (item) => formatDuration(item.age_ms), 'num'],
-            ['Timeout', (item) => formatDuration(item.timeout_ms), 'num'],
-            ['Topics', ({ topics }) => topics.join(', '), 'text'],
-            ['Groups', ({ groups }) => groups.join(', '), 'text'],
-            may('admin') && ['Actions', (item) => item.status === 'open' && abortButton(item)],
-          ],
-        }),
-      ),
-    )
+  const isShown = poller.error || poller.value?.transactions.length > 0;
+  return isShown && card('Open transactions', whenLoaded(poller, transactionTable));
+}
+
+function consumerLink({ kind, id, account }) {
+  return linkTo(['consumers', kind, id], kind.startsWith('mqtt') ? { account } : {});
+}
+
+function nameCell(consumer) {
+  return [link(consumerLink(consumer), consumer.id), small(KIND_NAMES[consumer.kind])];
+}
+
+function topicsCell(consumer) {
+  const patterns = patternsOf(consumer);
+  const listed = patterns.slice(0, MAX_LISTED_TOPICS).join(', ');
+  const omitted = patterns.length - MAX_LISTED_TOPICS;
+  return omitted > 0 ? `${listed} and ${omitted} more` : listed;
+}
+
+function consumerTable({ consumers }) {
+  const rows = filterBySearch(
+    consumers,
+    (consumer) => `${consumer.id} ${consumer.kind} ${patternsOf(consumer)}`,
   );
+  rows.sort((a, b) => b.lag - a.lag);
+
+  return table({
+    name: 'consumer-list',
+    rows,
+    key: consumerLink,
+    empty: consumers.length
+      ? 'No matching consumers.'
+      : 'No consumers that you may see. Kafka groups, persistent MQTT sessions and persistent native consumers appear here.',
+    columns: [
+      { title: 'Consumer', cell: nameCell, className: 'name' },
+      { title: 'Lag', cell: lagOf, className: 'num' },
+      { title: 'State', cell: stateOf },
+      { title: 'Topics', cell: topicsCell, className: 'text' },
+      { title: 'Account', cell: ({ account }) => account },
+    ],
+  });
 }
 
 export function consumersView(kind, id) {
-  if (id) return consumerView(kind, id);
-  const linkOf = (consumer) =>
-    linkTo(['consumers', consumer.kind, consumer.id], {
-      account: consumer.kind.startsWith('mqtt') && consumer.account,
-    });
-  const patternsOf = ({ subscriptions }) => subscriptions.map(({ pattern }) => pattern);
+  if (id) {
+    return consumerView(kind, id);
+  }
+  const consumers = poll('consumers', null, () => get('messages/consumers'), LAG_INTERVAL_MS);
   return [
     heading('Consumers', searchInput('Filter consumers')),
-    card(
-      'By lag',
-      whenLoaded(
-        poll('consumers', null, () => get('messages/consumers'), LAG_INTERVAL_MS),
-        ({ consumers }) =>
-          table({
-            name: 'consumer-list',
-            rows: filterBySearch(
-              consumers,
-              (item) => `${item.id} ${item.kind} ${patternsOf(item)}`,
-            ).sort((a, b) => b.lag - a.lag),
-            key: linkOf,
-            empty: consumers.length
-              ? 'No matching consumers.'
-              : 'No consumers that you may see. Kafka groups, persistent MQTT sessions and persistent native consumers appear here.',
-            columns: [
-              [
-                'Consumer',
-                (item) => [link(linkOf(item), item.id), small(KIND_NAMES[item.kind])],
-                'name',
-              ],
-              ['Lag', lagOf, 'num'],
-              ['State', stateOf],
-              [
-                'Topics',
-                (item) =>
-                  patternsOf(item).slice(0, 3).join(', ') +
-                  (item.subscriptions.length > 3
-                    ? ` and ${item.subscriptions.length - 3} more`
-                    : ''),
-                'text',
-              ],
-              ['Account', ({ account }) => account],
-            ],
-          }),
-      ),
-    ),
+    card('By lag', whenLoaded(consumers, consumerTable)),
     transactionsCard(),
   ];
 }

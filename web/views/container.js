@@ -8,29 +8,28 @@ import { badge, card, heading, link, muted, properties, whenLoaded } from '../co
 import { boundsOf, pollRange, selectedRange, timeRangePicker } from '../components/time_range.js';
 import { METRICS } from '../generated/metrics.js';
 import { get } from '../lib/api.js';
-import { el } from '../lib/dom.js';
 import {
   formatBytes,
   formatCount,
   formatDuration,
   formatPercent,
-  formatRate,
   formatTime,
   formatValue,
 } from '../lib/format.js';
 import { loadHistory } from '../lib/history.js';
 import { entityLink, loadOverview } from '../lib/overview.js';
-import { parseRecord } from '../lib/records.js';
+import { parseRecords } from '../lib/records.js';
 import { now } from '../lib/session.js';
 import { decodeLevel } from '../lib/topics.js';
 import { poll } from '../lib/view_state.js';
-import { formatSkew } from './host.js';
+import { chartGrid, diskChart, formatSkew, networkChart, stateBadge } from './host.js';
 
 const DAY_MS = 86400000;
 const MAX_EVENTS = 100;
 const EVENTS_INTERVAL_MS = 4000;
 const FIELDS = ['value', 'bytes', ...METRICS.flatMap(({ directions }) => directions)];
-// The metrics that have a special chart or none. Every other metric has a generic chart, if it is measured.
+// The metrics that have a special chart or none. Every other metric has a generic chart, if it is
+// measured.
 const SPECIAL_METRICS = new Set([
   'cpu',
   'memory',
@@ -49,7 +48,10 @@ const LABEL_TITLES = {
   'com.docker.compose.service': 'Service',
 };
 
-/** Returns the events of the range and of the last day. `timestamp` is the time of each by the broker's clock. */
+/**
+ * Returns the events of the range and of the last day. `timestamp` is the time of each by the
+ * broker's clock.
+ */
 async function loadEvents(key, range, clockOffset) {
   const bounds = range.last ? { from: Math.min(boundsOf(range).from, now() - DAY_MS) } : range;
   const { records, next } = await get('api/records', {
@@ -57,76 +59,71 @@ async function loadEvents(key, range, clockOffset) {
     ...bounds,
     limit: MAX_EVENTS,
   });
-  const timestampOf = ({ time, payload: { ts = time - clockOffset } }) =>
-    Math.max(0, Math.min(time, ts + clockOffset));
+
+  const events = parseRecords(records).map((record) => {
+    const { ts } = record.payload;
+    const corrected = ts === undefined ? record.time : ts + clockOffset;
+    return { ...record, timestamp: Math.max(0, Math.min(record.time, corrected)) };
+  });
+  return { events, hasMore: Boolean(next) };
+}
+
+/** Returns the options of `chart` for a metric that has no special chart. */
+function genericChart({ name, title, short, unit }, line, entity) {
+  const limit = entity?.number(name, 'limit');
   return {
-    events: records
-      .map(parseRecord)
-      .filter(Boolean)
-      .map((record) => ({ ...record, timestamp: timestampOf(record) })),
-    hasMore: Boolean(next),
+    title,
+    lines: [{ name: short, points: line(name) }],
+    format: (value) => formatValue(value, unit),
+    minScale: MIN_SCALE[unit],
+    binary: unit === 'bytes',
+    limits: [{ value: limit, name: `limit ${limit}` }],
   };
 }
 
 function containerCharts({ from, to, step, line }, entity, marks) {
   const { limit_cpus: cpus, limit_bytes: bytes } = entity?.info ?? {};
-  const draw = (title, lines, options) =>
-    chart({
-      title,
-      from,
-      to,
-      step,
-      marks,
-      lines: lines.map(([name, points]) => ({ name, points })),
-      ...options,
-    });
-  const rates = (metric, ...directions) =>
-    directions.map(([name, field]) => [name, line(metric, field)]);
-  return [
-    draw('CPU', [['CPU', line('cpu')]], {
+  const shareOfLimit = (value) =>
+    bytes > 0 ? ` · ${formatPercent((100 * value) / bytes)} of ${formatBytes(bytes)}` : '';
+
+  const special = [
+    {
+      title: 'CPU',
+      lines: [{ name: 'CPU', points: line('cpu') }],
       format: formatPercent,
       minScale: 2,
-      limits: [[cpus * 100, `limit ${cpus} CPU`]],
-    }),
-    draw('Memory', [['Memory', line('memory', 'bytes')]], {
+      limits: [{ value: cpus * 100, name: `limit ${cpus} CPU` }],
+    },
+    {
+      title: 'Memory',
+      lines: [{ name: 'Memory', points: line('memory', 'bytes') }],
       format: formatBytes,
       minScale: 4096,
       binary: true,
-      limits: [[bytes, `limit ${formatBytes(bytes)}`]],
-      detail: (value) =>
-        bytes > 0 ? ` · ${formatPercent((100 * value) / bytes)} of ${formatBytes(bytes)}` : '',
-    }),
-    draw('Network', rates('network', ['received', 'rx_bytes_s'], ['sent', 'tx_bytes_s']), {
-      format: formatRate,
-      minScale: 1000,
-    }),
-    draw('Disk I/O', rates('disk', ['read', 'read_bytes_s'], ['written', 'written_bytes_s']), {
-      format: formatRate,
-      minScale: 1000,
-    }),
-    draw(
-      'CPU throttling and pressure',
-      [
-        ['throttled', line('throttling')],
-        ['pressure', line('pressure')],
+      limits: [{ value: bytes, name: `limit ${formatBytes(bytes)}` }],
+      detail: shareOfLimit,
+    },
+    networkChart(line),
+    diskChart(line),
+    {
+      title: 'CPU throttling and pressure',
+      lines: [
+        { name: 'throttled', points: line('throttling') },
+        { name: 'pressure', points: line('pressure') },
       ],
-      { format: formatPercent, minScale: 10 },
-    ),
-    GENERIC_METRICS.filter(({ name }) => line(name).length > 0).map(
-      ({ name, title, short, unit }) =>
-        draw(title, [[short, line(name)]], {
-          format: (value) => formatValue(value, unit),
-          minScale: MIN_SCALE[unit],
-          binary: unit === 'bytes',
-          limits: [[entity?.number(name, 'limit'), `limit ${entity?.number(name, 'limit')}`]],
-        }),
-    ),
+      format: formatPercent,
+      minScale: 10,
+    },
   ];
+  const measured = GENERIC_METRICS.filter(({ name }) => line(name).length > 0);
+  const generic = measured.map((metric) => genericChart(metric, line, entity));
+  return [...special, ...generic].map((options) => chart({ from, to, step, marks, ...options }));
 }
 
 function containerProperties(entity) {
   const { info, host } = entity;
   const uptime = uptimeOf(entity);
+  const labels = Object.entries(info).filter(([name]) => name.includes('.'));
   return properties([
     ['Image', info.image],
     ['Host', link(entityLink({ host }), decodeLevel(host))],
@@ -149,74 +146,63 @@ function containerProperties(entity) {
       info.formerly &&
         link(entityLink({ host, container: info.formerly }), decodeLevel(info.formerly)),
     ],
-    ...Object.entries(info)
-      .filter(([name]) => name.includes('.'))
-      .map(([name, value]) => [LABEL_TITLES[name] ?? name, value]),
+    ...labels.map(([name, value]) => [LABEL_TITLES[name] ?? name, value]),
   ]);
 }
 
+function startMarks(events) {
+  return events
+    .filter(({ payload }) => ['start', 'restart'].includes(payload.event))
+    .map(({ timestamp, payload }) => ({
+      time: timestamp,
+      kind: 'start',
+      text: describeEvent(payload),
+    }));
+}
+
+function eventsCard(poller) {
+  const drawEvents = ({ events, hasMore }) => [
+    eventList(events),
+    hasMore && muted('There may be older events. Select an earlier time in a chart to see them.'),
+  ];
+  return card('Events', whenLoaded(poller, drawEvents));
+}
+
+/** `entity` is undefined for a container that has been removed. */
+function containerDetails(key, entity, range, clockOffset) {
+  const match = `metrics/docker/${key}/+`;
+  const history = pollRange('history', clockOffset, range, (bounds) =>
+    loadHistory({ match, ...bounds, fields: FIELDS, clockOffset }),
+  );
+  const events = poll(
+    'events',
+    [range, clockOffset],
+    () => loadEvents(key, range, clockOffset),
+    EVENTS_INTERVAL_MS,
+  );
+  const marks = [...alertMarks([match], range), ...startMarks(events.value?.events ?? [])];
+
+  const summary = entity && [containerProperties(entity), entityAlerts(entity)];
+  const charts = whenLoaded(history, (loaded) =>
+    chartGrid(range, history.isOutdated, containerCharts(loaded, entity, marks)),
+  );
+  // The events say why a container does not run.
+  return entity?.isRunning
+    ? [summary, charts, eventsCard(events)]
+    : [summary, eventsCard(events), charts];
+}
+
 export function containerView(host = '', container = '') {
-  const [key, range] = [`${host}/${container}`, selectedRange()];
+  const range = selectedRange();
   const overview = poll('overview', null, () => loadOverview({ host, container }));
-  const [entity] = overview.value?.containers.items ?? [];
+  const entity = overview.value?.containers.items[0];
+  const state = entity ? stateBadge(entity) : badge('off', 'removed or unknown');
+
   return [
-    heading(
-      decodeLevel(container),
-      overview.value &&
-        badge(
-          entity?.level ?? 'off',
-          entity ? [entity.state, entity.detail].filter(Boolean).join(' · ') : 'removed or unknown',
-        ),
-      timeRangePicker(range),
-    ),
+    heading(decodeLevel(container), overview.value && state, timeRangePicker(range)),
     whenLoaded(overview, ({ hosts }) => {
       const clockOffset = (entity ?? hosts.items[0])?.clockOffset ?? 0;
-      const history = pollRange('history', clockOffset, range, (bounds) =>
-        loadHistory({ match: `metrics/docker/${key}/+`, ...bounds, fields: FIELDS, clockOffset }),
-      );
-      const events = poll(
-        'events',
-        [range, clockOffset],
-        () => loadEvents(key, range, clockOffset),
-        EVENTS_INTERVAL_MS,
-      );
-      const starts = (events.value?.events ?? []).filter(({ payload }) =>
-        ['start', 'restart'].includes(payload.event),
-      );
-      const marks = [
-        ...alertMarks([`metrics/docker/${key}/+`], range),
-        ...starts.map(({ timestamp, payload }) => ({
-          time: timestamp,
-          kind: 'start',
-          text: describeEvent(payload),
-        })),
-      ];
-      const eventCard = card(
-        'Events',
-        whenLoaded(events, (value) => [
-          eventList(value.events),
-          value.hasMore &&
-            muted('There may be older events. Select an earlier time in a chart to see them.'),
-        ]),
-      );
-      // The events say why a container does not run.
-      const isDown = !entity?.isRunning;
-      return [
-        entity && [containerProperties(entity), entityAlerts(entity)],
-        isDown && eventCard,
-        whenLoaded(history, (value) =>
-          el(
-            'div',
-            {
-              class: 'charts',
-              'data-minutes': range.last,
-              'aria-busy': history.isOutdated && 'true',
-            },
-            containerCharts(value, entity, marks),
-          ),
-        ),
-        !isDown && eventCard,
-      ];
+      return containerDetails(`${host}/${container}`, entity, range, clockOffset);
     }),
   ];
 }

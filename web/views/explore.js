@@ -28,8 +28,8 @@ import {
   formatDuration,
   formatValue,
 } from '../lib/format.js';
-import { loadHistory } from '../lib/history.js';
-import { isNumber, parseRecord } from '../lib/records.js';
+import { loadHistory, loadLastRecord } from '../lib/history.js';
+import { isNumber, parseRecords } from '../lib/records.js';
 import { mayChangeRules, now } from '../lib/session.js';
 import {
   currentParameters,
@@ -45,39 +45,56 @@ const NAMES_INTERVAL_MS = 10000;
 const NAMES_RANGE_MS = 7 * 86400000;
 const MAX_CUSTOM_METRICS = 1000;
 const QUANTILE = /^histogram_quantile\(([\d.]+),/;
-// The ratio of a suggested threshold to the highest value in the chart. Such a threshold does not fire immediately.
+// The ratio of a suggested threshold to the highest value in the chart. Such a threshold does not
+// fire immediately.
 const SUGGESTED_RATIO = 1.5;
 
-/** Returns one entry for each metric, with the query that suits its type. The parts of a classic histogram are one entry.
- * Remote write has no metadata, so the name then decides, by the conventions of Prometheus. */
+/**
+ * Returns the type of a metric. Remote write has no metadata, so the name then decides, by the
+ * conventions of Prometheus.
+ */
+function metricType(series, declaredType) {
+  if (series.endsWith('_bucket')) {
+    return 'histogram';
+  }
+  if (/_(total|count|sum)$/.test(series) && declaredType !== 'gauge') {
+    return 'counter';
+  }
+  return declaredType || 'gauge';
+}
+
+/** Returns the query that suits the type of a metric. */
+function suggestedQuery(series, type) {
+  const selector = /^[a-z_:][\w:]*$/i.test(series) ? series : `{${JSON.stringify(series)}}`;
+  const rate = `rate(${selector}[5m])`;
+  if (type === 'histogram') {
+    const grouping = series.endsWith('_bucket') ? ' by (le) ' : '';
+    return `histogram_quantile(0.95, sum${grouping}(${rate}))`;
+  }
+  return type === 'counter' ? rate : selector;
+}
+
+function describeMetric(series, metadata) {
+  const name = series.replace(/_bucket$/, '');
+  const declarations = metadata.get(name) ?? metadata.get(name.replace(/_total$/, ''));
+  const { type: declaredType = '', help = '' } = declarations?.[0] ?? {};
+  const type = metricType(series, declaredType);
+  return { name, type, help, expr: suggestedQuery(series, type) };
+}
+
+/** Returns one entry for each metric. The parts of a classic histogram are one entry. */
 async function loadMetrics() {
-  const [{ data: names }, { data: metadata }] = await Promise.all([
+  const [names, metadata] = await Promise.all([
     get('api/v1/label/__name__/values', { start: (now() - NAMES_RANGE_MS) / 1000 }),
     get('api/v1/metadata'),
   ]);
-  const [known, descriptions] = [new Set(names), new Map(Object.entries(metadata))];
-  return names
-    .filter((name) => !(/_(sum|count)$/.test(name) && known.has(name.replace(/[a-z]+$/, 'bucket'))))
-    .map((series) => {
-      const name = series.replace(/_bucket$/, '');
-      const { type: declared = '', help = '' } =
-        (descriptions.get(name) ?? descriptions.get(name.replace(/_total$/, '')))?.[0] ?? {};
-      const type =
-        name !== series
-          ? 'histogram'
-          : /_(total|count|sum)$/.test(name) && declared !== 'gauge'
-            ? 'counter'
-            : declared || 'gauge';
-      const selector = /^[a-z_:][\w:]*$/i.test(series) ? series : `{${JSON.stringify(series)}}`;
-      const rate = `rate(${selector}[5m])`;
-      const quantile = `histogram_quantile(0.95, sum${name === series ? '' : ' by (le) '}(${rate}))`;
-      return {
-        name,
-        type,
-        help,
-        expr: type === 'histogram' ? quantile : type === 'counter' ? rate : selector,
-      };
-    });
+  const known = new Set(names.data);
+  const metadataByName = new Map(Object.entries(metadata.data));
+  const isHistogramPart = (series) =>
+    /_(sum|count)$/.test(series) && known.has(series.replace(/[a-z]+$/, 'bucket'));
+  return names.data
+    .filter((series) => !isHistogramPart(series))
+    .map((series) => describeMetric(series, metadataByName));
 }
 
 async function loadCustomMetrics(search) {
@@ -87,79 +104,88 @@ async function loadCustomMetrics(search) {
     search,
     limit: MAX_CUSTOM_METRICS,
   });
-  return {
-    records: records
-      .map(parseRecord)
-      .filter((record) => isNumber(record?.payload.value))
-      .sort((a, b) => a.topic.localeCompare(b.topic)),
-    omitted,
-  };
+  const samples = parseRecords(records).filter(({ payload }) => isNumber(payload.value));
+  return { records: samples.sort((a, b) => a.topic.localeCompare(b.topic)), omitted };
 }
 
+function pinButton(title, expr) {
+  async function submit(values) {
+    await changeSetting('charts', { name: `chart-${now()}` }, { title: values.title, expr });
+    return 'The chart is pinned to the overview.';
+  }
+
+  return formButton('Pin to overview', () => ({
+    fields: [field('title', 'Title', { required: true })],
+    values: { title },
+    button: 'Pin',
+    submit,
+  }));
+}
+
+function suggestedThreshold(lines) {
+  const points = lines.flatMap((line) => line.points);
+  const highest = points.reduce((max, point) => Math.max(max, point.max), 0);
+  return Number((highest * SUGGESTED_RATIO).toPrecision(2)) || 1;
+}
+
+/** `ruleOf` returns the fields of a new rule for a threshold. */
 function chartButtons(title, expr, lines, ruleOf) {
-  const highest = lines
-    .flatMap(({ points }) => points)
-    .reduce((max, point) => Math.max(max, point[3]), 0);
-  const pin = ({ title: text }) =>
-    changeSetting('charts', { name: `chart-${now()}` }, { title: text, expr }).then(
-      () => 'The chart is pinned to the overview.',
-    );
-  return (
-    mayChangeRules() && [
-      formButton('Pin to overview', () => ({
-        fields: [field('title', 'Title', { required: true })],
-        values: { title },
-        button: 'Pin',
-        submit: pin,
-      })),
-      el(
-        'a',
-        {
-          class: 'button',
-          href: linkTo(
-            ['alerts', 'rules', 'new'],
-            ruleOf(Number((highest * SUGGESTED_RATIO).toPrecision(2)) || 1),
-          ),
-        },
-        'Create rule',
-      ),
-    ]
-  );
+  if (!mayChangeRules()) {
+    return null;
+  }
+  const href = linkTo(['alerts', 'rules', 'new'], ruleOf(suggestedThreshold(lines)));
+  return [pinButton(title, expr), el('a', { class: 'button', href }, 'Create rule')];
 }
 
 function topicChart(topic, range) {
   const history = pollRange('history', topic, range, (bounds) =>
     loadHistory({ match: topic, ...bounds }),
   );
-  const latest = poll('latest', topic, async () =>
-    parseRecord((await get('api/last', { match: topic })).records[0] ?? { payload: null }),
-  ).value;
+  const latest = poll('latest', topic, () => loadLastRecord(topic)).value;
+  const format = (value) => formatValue(value, latest?.payload.unit);
+
   return whenLoaded(history, ({ series, from, to, step }) => {
-    const [lines, format] = [
-      series.map(({ topic: name, points }) => ({ name, points })),
-      (value) => formatValue(value, latest?.payload.unit),
-    ];
-    const actions = chartButtons(
-      topic,
-      `aklight_value{topic=${JSON.stringify(topic)}}`,
-      lines,
-      (limit) => ({ match: topic, fire: `> ${limit}` }),
-    );
-    return chart({
-      title: topic,
-      from,
-      to,
-      step,
-      lines,
-      format,
-      footer: [
-        latest &&
-          muted(
-            `Last value: ${format(latest.payload.value)}, ${formatDuration(now() - latest.time)} ago`,
-          ),
-        buttons(actions),
-      ],
-    });
+    const lines = series.map(({ topic: name, points }) => ({ name, points }));
+    const expr = `aklight_value{topic=${JSON.stringify(topic)}}`;
+    const ruleOf = (threshold) => ({ match: topic, fire: `> ${threshold}` });
+    const lastValue =
+      latest &&
+      muted(
+        `Last value: ${format(latest.payload.value)}, ${formatDuration(now() - latest.time)} ago`,
+      );
+    const footer = [lastValue, buttons(chartButtons(topic, expr, lines, ruleOf))];
+    return chart({ title: topic, from, to, step, lines, format, footer });
+  });
+}
+
+/** Buttons that change the quantile of an expression, if it has one. */
+function quantilePicker(expr) {
+  const quantile = expr.match(QUANTILE)?.[1];
+  if (!quantile) {
+    return null;
+  }
+  const quantiles = [
+    ['0.5', 'p50'],
+    ['0.9', 'p90'],
+    ['0.95', 'p95'],
+    ['0.99', 'p99'],
+  ];
+  const select = (value) =>
+    setParameters({ expr: expr.replace(QUANTILE, `histogram_quantile(${value},`) });
+  return choices('Quantile', quantile, quantiles, select);
+}
+
+function seriesTable(lines) {
+  const lastValue = ({ points }) =>
+    points.length > 0 && Number(points.at(-1).value.toPrecision(12));
+  return table({
+    name: 'series',
+    rows: lines,
+    key: ({ series }) => series,
+    columns: [
+      { title: 'Labels', cell: ({ series }) => el('code', {}, series), className: 'name' },
+      { title: 'Last value', cell: lastValue, className: 'num' },
+    ],
   });
 }
 
@@ -167,120 +193,102 @@ function exprChart(expr, range) {
   const query = pollQuery('explore', expr, range);
   const lines = query.value?.lines ?? [];
   const isBytes = /^\w+_bytes(\{[^}]*\})?$/.test(expr);
-  const quantile = expr.match(QUANTILE)?.[1];
-  const quantiles =
-    quantile &&
-    choices(
-      'Quantile',
-      quantile,
-      ['0.5', '0.9', '0.95', '0.99'].map((value) => [value, `p${value.slice(2).padEnd(2, '0')}`]),
-      (value) => setParameters({ expr: expr.replace(QUANTILE, `histogram_quantile(${value},`) }),
-    );
+  const format = isBytes ? formatBytes : formatCompact;
+
+  // A comment at the end of the expression must not include the parenthesis.
+  const operand = expr.includes('#') ? `(${expr}\n)` : `(${expr})`;
+  const ruleOf = (threshold) => ({ expr: `${operand} > ${threshold}` });
   const footer =
     query.value &&
-    buttons(
-      quantiles,
-      chartButtons(expr.slice(0, 60), expr, lines, (limit) => ({
-        expr: `(${expr}${expr.includes('#') ? '\n' : ''}) > ${limit}`,
-      })),
-    );
-  const format = isBytes ? formatBytes : formatCompact;
+    buttons(quantilePicker(expr), chartButtons(expr.slice(0, 60), expr, lines, ruleOf));
   return [
     queryChart('Result', query, { format, binary: isBytes, footer }),
-    lines.length > 0 &&
-      card(
-        'Series',
-        table({
-          name: 'series',
-          rows: lines,
-          key: ({ series }) => series,
-          columns: [
-            ['Labels', ({ series }) => el('code', {}, series), 'name'],
-            [
-              'Last value',
-              ({ points }) => points.length > 0 && Number(points.at(-1)[1].toPrecision(12)),
-              'num',
-            ],
-          ],
-        }),
-      ),
+    lines.length > 0 && card('Series', seriesTable(lines)),
   ];
+}
+
+/** A link that shows the chart of an `expr` or a `topic`. */
+function chartLink(title, selection) {
+  const href = linkWith({ expr: '', topic: '', ...selection });
+  return el('a', { href, onclick: () => scrollTo(0, 0) }, title);
+}
+
+function customMetricTable({ records, omitted }) {
+  if (records.length === 0) {
+    return null;
+  }
+  const columns = [
+    { title: 'Custom metric', cell: ({ topic }) => chartLink(topic, { topic }), className: 'name' },
+    {
+      title: 'Last value',
+      cell: ({ payload }) => formatValue(payload.value, payload.unit),
+      className: 'num',
+    },
+    { title: 'Age', cell: ({ time }) => formatDuration(now() - time), className: 'num' },
+  ];
+  return [
+    table({
+      name: 'custom-metrics',
+      rows: records,
+      pageRows: 20,
+      key: ({ topic }) => topic,
+      columns,
+    }),
+    omitted > 0 && muted(`${formatCount(omitted)} more. Use the search to find them.`),
+  ];
+}
+
+function metricTable(metrics) {
+  // The metrics of AKLight and of containers would hide those of applications.
+  const isBuiltIn = ({ name }) =>
+    /^(aklight_|container_|scrape_|up$|target_info$|ALERTS)/.test(name);
+  const rows = filterBySearch(metrics, ({ name, help }) => `${name} ${help}`);
+  rows.sort((a, b) => Number(isBuiltIn(a)) - Number(isBuiltIn(b)));
+
+  return table({
+    name: 'metrics',
+    rows,
+    pageRows: 30,
+    key: ({ name }) => name,
+    empty: metrics.length ? 'No matching metrics.' : 'No metrics have been received yet.',
+    columns: [
+      {
+        title: 'Metric',
+        cell: ({ name, help, expr }) => [chartLink(name, { expr }), small(help)],
+        className: 'name',
+      },
+      { title: 'Type', cell: ({ type }) => type },
+    ],
+  });
 }
 
 function metricLists() {
   const { search = '' } = currentParameters();
-  const [metrics, custom] = [
-    poll('metrics', null, loadMetrics, NAMES_INTERVAL_MS),
-    poll('custom', search, () => loadCustomMetrics(search)),
-  ];
-  const select = (title, changes) =>
-    el(
-      'a',
-      { href: linkWith({ expr: '', topic: '', ...changes }), onclick: () => scrollTo(0, 0) },
-      title,
-    );
-  // The metrics of AKLight and of containers would hide those of applications.
-  const isBuiltIn = ({ name }) =>
-    /^(aklight_|container_|scrape_|up$|target_info$|ALERTS)/.test(name);
+  const metrics = poll('metrics', null, loadMetrics, NAMES_INTERVAL_MS);
+  const custom = poll('custom', search, () => loadCustomMetrics(search));
   return card(
     ['Metrics', searchInput('Search metrics'), link('#/connect', 'Send metrics')],
-    whenLoaded(
-      custom,
-      ({ records, omitted }) =>
-        records.length > 0 && [
-          table({
-            name: 'custom-metrics',
-            rows: records,
-            pageRows: 20,
-            key: ({ topic }) => topic,
-            columns: [
-              ['Custom metric', ({ topic }) => select(topic, { topic }), 'name'],
-              ['Last value', ({ payload }) => formatValue(payload.value, payload.unit), 'num'],
-              ['Age', ({ time }) => formatDuration(now() - time), 'num'],
-            ],
-          }),
-          omitted > 0 && muted(`${formatCount(omitted)} more. Use the search to find them.`),
-        ],
-    ),
-    whenLoaded(metrics, (all) =>
-      table({
-        name: 'metrics',
-        rows: filterBySearch(all, ({ name, help }) => `${name} ${help}`).sort(
-          (a, b) => Number(isBuiltIn(a)) - Number(isBuiltIn(b)),
-        ),
-        pageRows: 30,
-        key: ({ name }) => name,
-        empty: all.length ? 'No matching metrics.' : 'No metrics have been received yet.',
-        columns: [
-          ['Metric', ({ name, help, expr }) => [select(name, { expr }), small(help)], 'name'],
-          ['Type', ({ type }) => type],
-        ],
-      }),
-    ),
+    whenLoaded(custom, customMetricTable),
+    whenLoaded(metrics, metricTable),
   );
 }
 
+function createQueryForm(expr, editor) {
+  function submit(values) {
+    setParameters({ expr: values.expr.trim(), topic: '' });
+    setTimeout(() => document.getElementById('query-expr')?.focus({ preventScroll: true }));
+  }
+
+  const placeholder = 'Type the name of a metric, or select one below';
+  const fields = [field('expr', 'PromQL expression', { rows: 2, editor, placeholder })];
+  return form({ id: 'query', fields, values: { expr }, button: 'Run', submit });
+}
+
 function promqlView() {
-  const [{ expr = '', topic }, range] = [currentParameters(), selectedRange(60)];
+  const { expr = '', topic } = currentParameters();
+  const range = selectedRange(60);
   const editor = retain('editor', promqlEditor);
-  const queryForm = retain(`form ${expr}`, () =>
-    form({
-      id: 'query',
-      fields: [
-        field('expr', 'PromQL expression', {
-          rows: 2,
-          editor,
-          placeholder: 'Type the name of a metric, or select one below',
-        }),
-      ],
-      values: { expr },
-      button: 'Run',
-      submit: (values) => {
-        setParameters({ expr: values.expr.trim(), topic: '' });
-        setTimeout(() => document.getElementById('query-expr')?.focus({ preventScroll: true }));
-      },
-    }),
-  );
+  const queryForm = retain(`form ${expr}`, () => createQueryForm(expr, editor));
   return [
     card(['Query', timeRangePicker(range)], queryForm),
     topic ? topicChart(topic, range) : expr && exprChart(expr, range),
@@ -289,12 +297,14 @@ function promqlView() {
 }
 
 export function exploreView(part) {
+  const isSql = part === 'sql';
+  const languages = [
+    { title: 'Metrics', href: '#/explore' },
+    { title: 'SQL', href: '#/explore/sql' },
+  ];
   return [
     heading('Explore'),
-    tabs('Query languages', part === 'sql' ? 'SQL' : 'Metrics', [
-      ['Metrics', '#/explore'],
-      ['SQL', '#/explore/sql'],
-    ]),
-    part === 'sql' ? sqlView() : promqlView(),
+    tabs('Query languages', isSql ? 'SQL' : 'Metrics', languages),
+    isSql ? sqlView() : promqlView(),
   ];
 }

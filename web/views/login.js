@@ -1,7 +1,7 @@
 // Logs a browser in, with a link or with a password, and logs it out.
 //
-// The session is a cookie that scripts cannot read, and a secret that `api.js` stores. All tabs of a browser share
-// them, so they are all reloaded when one of them logs in or out.
+// The session is a cookie that scripts cannot read, and a secret that `api.js` stores. All tabs of
+// a browser share them, so they are all reloaded when one of them logs in or out.
 
 import { field, form } from '../components/form.js';
 import { code, muted } from '../components/layout.js';
@@ -10,7 +10,8 @@ import { send, sleep } from '../lib/api.js';
 import { el } from '../lib/dom.js';
 
 const LINK_PREFIX = '#login=';
-// A link is tried once a second for five minutes, because it may be printed before the cluster has a leader.
+// A link is tried once a second for five minutes, because it may be printed before the cluster has
+// a leader.
 const MAX_LINK_ATTEMPTS = 300;
 const LINK_RETRY_DELAY_MS = 1000;
 
@@ -34,17 +35,23 @@ export async function logOut() {
   reloadTabs();
 }
 
-/** Returns the token of a login link, or null if the URL is not such a link. The token is removed from the URL and from
- * the tab's history, and the view `hash` takes its place. */
+/**
+ * Returns the token of a login link, or null if the URL is not such a link. The token is removed
+ * from the URL and from the tab's history, and the view `hash` takes its place.
+ */
 export function extractLinkToken(hash = '') {
-  if (!location.hash.startsWith(LINK_PREFIX)) return null;
+  if (!location.hash.startsWith(LINK_PREFIX)) {
+    return null;
+  }
   const token = location.hash.slice(LINK_PREFIX.length);
   history.replaceState(null, '', `${location.pathname}${location.search}${hash}`);
   return token;
 }
 
-/** Opens a session with the token of a link. Returns why that failed, or an empty text. `onRetry` is called with the
- * reason each time that the broker is not ready. */
+/**
+ * Opens a session with the token of a link. Returns why that failed, or an empty text. `onRetry` is
+ * called with the reason each time that the broker is not ready.
+ */
 export async function logInWithLink(token, onRetry) {
   for (let attempt = 1; ; attempt += 1) {
     try {
@@ -53,8 +60,9 @@ export async function logInWithLink(token, onRetry) {
       return '';
     } catch (error) {
       const isTransient = error.status === undefined || error.status === 429 || error.status >= 500;
-      if (!isTransient || attempt === MAX_LINK_ATTEMPTS)
+      if (!isTransient || attempt === MAX_LINK_ATTEMPTS) {
         return `Login link failed: ${error.message}`;
+      }
       onRetry(error.message);
     }
     await sleep(LINK_RETRY_DELAY_MS);
@@ -71,10 +79,12 @@ export function loginForm(reason) {
       required: true,
     }),
   ];
-  const submit = async ({ username, password }) => {
+
+  async function submit({ username, password }) {
     await logIn(username, password);
     reloadTabs();
-  };
+  }
+
   return el(
     'section',
     { class: 'card empty login' },

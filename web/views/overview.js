@@ -15,6 +15,7 @@ import {
   buttons,
   card,
   code,
+  dimmed,
   emptyState,
   heading,
   link,
@@ -54,54 +55,108 @@ const OVERVIEW_INTERVAL_MS = 1000;
 const CHARTS_INTERVAL_MS = 30000;
 const HOST_ROWS = 10;
 const MAX_ALERTS = 3;
-const LEVEL_NAMES = [
-  ['critical', 'critical'],
-  ['warning', 'with warnings'],
-  ['info', 'starting or with notices'],
-  ['ok', 'running'],
-  ['off', 'not running'],
-];
+const LEVEL_NAMES = {
+  critical: 'critical',
+  warning: 'with warnings',
+  info: 'starting or with notices',
+  ok: 'running',
+  off: 'not running',
+};
 
-function alertsSummary() {
-  const [alerts, consumers] = [pollAlerts().value, activeConsumers()];
-  const firing = alerts?.firing.filter((alert) => !isSilenced(alert)) ?? [];
-  if (firing.length > 0) {
-    return card(
-      [
-        pluralize(firing.length, 'firing alert'),
-        firing.length > MAX_ALERTS && link('#/alerts', 'Show all'),
-      ],
-      alertList(firing.slice(0, MAX_ALERTS)),
-    );
-  }
+function noAlertsSummary(consumers) {
   const maxOf = (name) => Math.max(0, ...consumers.map((consumer) => consumer[name] ?? 0));
+  const rules = pluralize(maxOf('rules'), 'rule');
+  const containers = pluralize(maxOf('containers'), 'container');
   const hasChannel = consumers.some(({ channels = [] }) =>
     channels.some((channel) => channel !== 'console'),
   );
-  return (
-    alerts &&
-    consumers.length > 0 &&
-    el(
-      'p',
-      { class: 'summary', key: 'summary' },
-      badge(
-        'ok',
-        `No firing alerts. Alerting active: ${pluralize(maxOf('rules'), 'rule')}, ${pluralize(maxOf('containers'), 'container')}.`,
-      ),
-      !hasChannel && [
-        ' Nobody is notified yet. ',
-        may('admin') && link('#/settings/channels', 'Add a notification channel'),
-      ],
-    )
+  const addChannel = may('admin') && link('#/settings/channels', 'Add a notification channel');
+  return el(
+    'p',
+    { class: 'summary', key: 'summary' },
+    badge('ok', `No firing alerts. Alerting active: ${rules}, ${containers}.`),
+    !hasChannel && [' Nobody is notified yet. ', addChannel],
   );
 }
 
-function hostTable(hosts) {
-  const usageCell = (percent, detail) => [
+function alertsSummary() {
+  const alerts = pollAlerts().value;
+  const consumers = activeConsumers();
+  if (!alerts) {
+    return null;
+  }
+
+  const firing = alerts.firing.filter((alert) => !isSilenced(alert));
+  if (firing.length === 0) {
+    return consumers.length > 0 && noAlertsSummary(consumers);
+  }
+  const showAll = firing.length > MAX_ALERTS && link('#/alerts', 'Show all');
+  return card(
+    [pluralize(firing.length, 'firing alert'), showAll],
+    alertList(firing.slice(0, MAX_ALERTS)),
+  );
+}
+
+function nameCell(host) {
+  return [
+    link(entityLink(host), host.name),
+    small(host.metrics.get('system')?.os),
+    el('small', { 'data-level': 'warning' }, formatSkew(host.clockOffset)),
+  ];
+}
+
+function usageCell(percent, detail) {
+  return [
     el('b', { 'data-level': usageLevel(percent) }, formatPercent(percent)),
     ' ',
-    el('span', { class: 'muted' }, detail),
+    dimmed(detail),
     meter(percent),
+  ];
+}
+
+function memoryCell(host) {
+  const total = formatBytes(host.number('memory', 'limit_bytes'));
+  return usageCell(host.current('memory'), `of ${total}`);
+}
+
+function containersCell({ running, problems }) {
+  return [
+    `${formatCount(running)} running`,
+    problems > 0 &&
+      el('small', { 'data-level': 'warning' }, `${formatCount(problems)} with problems`),
+  ];
+}
+
+function hostTable(hosts) {
+  const columns = [
+    { title: 'Host', cell: nameCell, className: 'name' },
+    {
+      title: 'State',
+      cell: (host) => [stateOf(host), host.isStale && removeHostButton(host)],
+      className: 'state',
+    },
+    {
+      title: 'CPU',
+      cell: (host) => usageCell(host.current('cpu') / host.cpus, `of ${host.cpus} CPU`),
+      className: 'num usage cpu',
+    },
+    { title: 'Memory', cell: memoryCell, className: 'num usage' },
+    {
+      title: 'Fullest disk',
+      cell: ({ fileSystems: [fullest] }) => usageCell(fullest?.usedPercent, fullest?.mount),
+      className: 'usage',
+    },
+    {
+      title: 'Load',
+      cell: (host) => formatCompact(host.current('system')),
+      className: 'num optional',
+    },
+    {
+      title: 'Network',
+      cell: (host) => formatRate(host.current('network')),
+      className: 'num optional',
+    },
+    { title: 'Containers', cell: containersCell, className: 'num' },
   ];
   return [
     table({
@@ -111,112 +166,79 @@ function hostTable(hosts) {
       key: ({ key }) => key,
       level: ({ level }) => level,
       empty: 'No matching hosts.',
-      columns: [
-        [
-          'Host',
-          (host) => [
-            link(entityLink(host), host.name),
-            small(host.metrics.get('system')?.os),
-            el('small', { 'data-level': 'warning' }, formatSkew(host.clockOffset)),
-          ],
-          'name',
-        ],
-        ['State', (host) => [stateOf(host), host.isStale && removeHostButton(host)], 'state'],
-        [
-          'CPU',
-          (host) => usageCell(host.current('cpu') / host.cpus, `of ${host.cpus} CPU`),
-          'num usage cpu',
-        ],
-        [
-          'Memory',
-          (host) =>
-            usageCell(
-              host.current('memory'),
-              `of ${formatBytes(host.number('memory', 'limit_bytes'))}`,
-            ),
-          'num usage',
-        ],
-        [
-          'Fullest disk',
-          ({ fileSystems: [fullest] }) => usageCell(fullest?.usedPercent, fullest?.mount),
-          'usage',
-        ],
-        ['Load', (host) => formatCompact(host.current('system')), 'num optional'],
-        ['Network', (host) => formatRate(host.current('network')), 'num optional'],
-        [
-          'Containers',
-          ({ running, problems }) => [
-            `${formatCount(running)} running`,
-            problems > 0 &&
-              el('small', { 'data-level': 'warning' }, `${formatCount(problems)} with problems`),
-          ],
-          'num',
-        ],
-      ],
+      columns,
     }),
     moreEntities('hosts', hosts),
   ];
 }
 
-function pinnedCharts() {
-  const { value: charts = [] } = may('read')
-    ? poll('charts', null, () => loadSettings('charts'), CHARTS_INTERVAL_MS)
-    : { value: [] };
-  const isUnique = (title) => charts.filter(({ value }) => value.title === title).length === 1;
-  return (
-    charts.length > 0 &&
-    el(
-      'div',
-      { class: 'charts', key: 'charts' },
-      charts.map((setting) => {
-        const { title, expr } = setting.value;
-        const footer = buttons(
-          link(linkTo(['explore'], { expr }), 'Explore'),
-          mayChangeRules() &&
-            confirmButton('Unpin', `Remove “${title}” from the overview of all users?`, () =>
-              changeSetting('charts', setting),
-            ),
-        );
-        return queryChart(
-          isUnique(title) ? title : `${title} (${setting.name})`,
-          pollQuery(setting.name, expr, { last: 60 }),
-          { footer },
-        );
-      }),
-    )
+function unpinButton(setting) {
+  const prompt = `Remove “${setting.value.title}” from the overview of all users?`;
+  return confirmButton('Unpin', prompt, () => changeSetting('charts', setting));
+}
+
+function pinnedChart(setting, allSettings) {
+  const { title, expr } = setting.value;
+  const isUnique = allSettings.filter(({ value }) => value.title === title).length === 1;
+  const footer = buttons(
+    link(linkTo(['explore'], { expr }), 'Explore'),
+    mayChangeRules() && unpinButton(setting),
   );
+  const query = pollQuery(setting.name, expr, { last: 60 });
+  return queryChart(isUnique ? title : `${title} (${setting.name})`, query, { footer });
+}
+
+function pinnedCharts() {
+  if (!may('read')) {
+    return null;
+  }
+  const settings =
+    poll('charts', null, () => loadSettings('charts'), CHARTS_INTERVAL_MS).value ?? [];
+  const charts = settings.map((setting) => pinnedChart(setting, settings));
+  return charts.length > 0 && el('div', { class: 'charts', key: 'charts' }, charts);
 }
 
 function noHosts() {
+  if (isAuthRequired()) {
+    return emptyState(
+      'No hosts yet',
+      muted('No producer has sent samples. An administrator can add a host.'),
+    );
+  }
   return emptyState(
     'No hosts yet',
-    isAuthRequired()
-      ? muted('No producer has sent samples. An administrator can add a host.')
-      : [
-          muted('No producer has sent samples. Start one on the host that you want to monitor:'),
-          code(`aklight producer --brokers ${pollServer().value.line}`),
-        ],
+    muted('No producer has sent samples. Start one on the host that you want to monitor:'),
+    code(`aklight producer --brokers ${pollServer().value.line}`),
   );
+}
+
+function describeTotals({ total, matching, levels }) {
+  const all = pluralize(total, 'container');
+  const parts = [matching === total ? all : `${formatCount(matching)} of ${all}`];
+  for (const [level, name] of Object.entries(LEVEL_NAMES)) {
+    if (levels[level]) {
+      parts.push(`${formatCount(levels[level])} ${name}`);
+    }
+  }
+  return parts.join(' · ');
+}
+
+function overviewCards({ hosts, containers }, search) {
+  if (hosts.total + containers.total === 0) {
+    return [noHosts(), pinnedCharts()];
+  }
+  const totals = el('p', { class: 'muted totals' }, describeTotals(containers));
+  return [
+    hosts.matching > 0 && card('Hosts', hostTable(hosts)),
+    !search && pinnedCharts(),
+    card(['Containers', totals], containerTable(containers, { showsHost: hosts.total > 1 })),
+  ];
 }
 
 export function overviewView() {
   const { search, hosts: hostRows } = currentParameters();
   const parameters = { ...containerParameters(), search, hosts: limitOf(hostRows, HOST_ROWS) };
-  const overview = poll(
-    'overview',
-    parameters,
-    () => loadOverview(parameters),
-    OVERVIEW_INTERVAL_MS,
-  );
-  const totals = ({ total, matching, levels }) =>
-    [
-      matching === total
-        ? pluralize(total, 'container')
-        : `${formatCount(matching)} of ${pluralize(total, 'container')}`,
-      ...LEVEL_NAMES.filter(([level]) => levels[level]).map(
-        ([level, name]) => `${formatCount(levels[level])} ${name}`,
-      ),
-    ].join(' · ');
+  const poller = poll('overview', parameters, () => loadOverview(parameters), OVERVIEW_INTERVAL_MS);
   return [
     heading(
       'Overview',
@@ -224,17 +246,6 @@ export function overviewView() {
       addHostButton(),
     ),
     !search && alertsSummary(),
-    whenLoaded(overview, ({ hosts, containers }) =>
-      hosts.total + containers.total === 0
-        ? [noHosts(), pinnedCharts()]
-        : [
-            hosts.matching > 0 && card('Hosts', hostTable(hosts)),
-            !search && pinnedCharts(),
-            card(
-              ['Containers', el('p', { class: 'muted totals' }, totals(containers))],
-              containerTable(containers, { showsHost: hosts.total > 1 }),
-            ),
-          ],
-    ),
+    whenLoaded(poller, (overview) => overviewCards(overview, search)),
   ];
 }

@@ -16,6 +16,7 @@ import {
   properties,
   searchInput,
   small,
+  warningNotice,
   whenLoaded,
 } from '../components/layout.js';
 import { actionButton } from '../components/status_message.js';
@@ -27,14 +28,14 @@ import { el } from '../lib/dom.js';
 import {
   COUNT,
   DURATION,
-  NO_VALUE,
   formatBytes,
   formatCount,
   formatDuration,
   formatTime,
+  NO_VALUE,
   pluralize,
 } from '../lib/format.js';
-import { parseRecord } from '../lib/records.js';
+import { parseRecords } from '../lib/records.js';
 import { may, now } from '../lib/session.js';
 import { currentParameters, linkTo, linkWith, poll } from '../lib/view_state.js';
 import { messageBody } from './topics.js';
@@ -42,18 +43,18 @@ import { messageBody } from './topics.js';
 // How long a worker's report is shown. See `crates/protocol/src/worker_report.rs`.
 const WORKER_TIMEOUT_MS = 20000;
 const BREAKERS = new Map([
-  ['closed', ['ok', '']],
-  ['half-open', ['warning', 'probing with one message at a time']],
-  ['open', ['critical', 'paused after repeated failures']],
+  ['closed', { level: 'ok', note: '' }],
+  ['half-open', { level: 'warning', note: 'probing with one message at a time' }],
+  ['open', { level: 'critical', note: 'paused after repeated failures' }],
 ]);
-/** @type {[string, Function][]} */
+// `select` returns a number from the `counts` of a queue.
 const COUNTS = [
-  ['Ready', ({ ready }) => ready],
-  ['In flight', (counts) => counts.in_flight + counts.moving],
-  ['Delayed', ({ delayed }) => delayed],
-  ['Done', (counts) => counts.done - counts.dead_lettered],
-  ['Dead-lettered', (counts) => counts.dead_lettered],
-  ['Sent', ({ sent }) => sent],
+  { title: 'Ready', select: (counts) => counts.ready },
+  { title: 'In flight', select: (counts) => counts.in_flight + counts.moving },
+  { title: 'Delayed', select: (counts) => counts.delayed },
+  { title: 'Done', select: (counts) => counts.done - counts.dead_lettered },
+  { title: 'Dead-lettered', select: (counts) => counts.dead_lettered },
+  { title: 'Sent', select: (counts) => counts.sent },
 ];
 const SETTING_FIELDS = [
   field('visibility_timeout_ms', 'Visibility timeout', { quantity: DURATION, required: true }),
@@ -68,305 +69,318 @@ const SETTING_FIELDS = [
 
 const queueLink = (name) => linkTo(['queues', name]);
 const sizeOf = ({ counts }) => counts.sent - counts.done;
-const deadLetterQueueOf = ({ name, settings }) =>
-  settings.max_attempts !== null &&
-  (settings.dead_letter_queue ?? (!name.endsWith('.dead') && `${name}.dead`));
-const isDeadLetterQueue = (name, queues) =>
-  name.endsWith('.dead') || queues.some((queue) => deadLetterQueueOf(queue) === name);
+
+/** Returns the name of the queue that receives the dead letters of a queue, or null. */
+function deadLetterQueueOf({ name, settings }) {
+  if (settings.max_attempts === null) {
+    return null;
+  }
+  return settings.dead_letter_queue ?? (name.endsWith('.dead') ? null : `${name}.dead`);
+}
+
+function isDeadLetterQueue(name, queues) {
+  return name.endsWith('.dead') || queues.some((queue) => deadLetterQueueOf(queue) === name);
+}
+
 const pollQueues = () => poll('queues', null, async () => (await get('messages/queues')).queues);
 const toSettings = (values) => ({ ...values, dead_letter_queue: values.dead_letter_queue || null });
 
-function workersCard(queue = '+') {
-  const reports = poll('workers', null, async () => {
-    const { records } = await get('api/last', {
-      match: `workers/${queue}/+`,
-      from: now() - WORKER_TIMEOUT_MS,
-    });
-    return records
-      .map(parseRecord)
-      .filter((record) => BREAKERS.has(record?.payload.breaker) && !record.payload.ended)
-      .map(({ topic, payload }) => ({ ...payload, levels: topic.split('/') }));
+async function loadWorkers(queuePattern) {
+  const { records } = await get('api/last', {
+    match: `workers/${queuePattern}/+`,
+    from: now() - WORKER_TIMEOUT_MS,
   });
-  return card(
-    'Workers',
-    whenLoaded(reports, (rows) =>
-      table({
-        name: 'workers',
-        rows,
-        empty: `No worker of “aklight work” is running. Other clients that receive messages are not listed.`,
-        columns: [
-          ['Worker', ({ levels }) => levels[2]],
-          ['Queue', ({ levels }) => levels[1]],
-          [
-            'Circuit breaker',
-            ({ breaker }) => [
-              badge(BREAKERS.get(breaker)[0], breaker),
-              small(BREAKERS.get(breaker)[1]),
-            ],
-          ],
-          [
-            'Running',
-            ({ running, jobs }) => `${formatCount(running)} of ${formatCount(jobs)}`,
-            'num',
-          ],
-          ['Done', ({ done }) => countCell(done), 'num'],
-          ['Failed', ({ failed }) => countCell(failed), 'num'],
-          ['Last failure', ({ reason }) => reason ?? NO_VALUE, 'text'],
-        ],
+  return parseRecords(records)
+    .filter(({ payload }) => BREAKERS.has(payload.breaker) && !payload.ended)
+    .map(({ topic, payload }) => {
+      const [, queue, worker] = topic.split('/');
+      return { ...payload, queue, worker };
+    });
+}
+
+function breakerCell({ breaker }) {
+  const { level, note } = BREAKERS.get(breaker);
+  return [badge(level, breaker), small(note)];
+}
+
+function workerTable(workers) {
+  return table({
+    name: 'workers',
+    rows: workers,
+    empty:
+      'No worker of “aklight work” is running. Other clients that receive messages are not listed.',
+    columns: [
+      { title: 'Worker', cell: ({ worker }) => worker },
+      { title: 'Queue', cell: ({ queue }) => queue },
+      { title: 'Circuit breaker', cell: breakerCell },
+      {
+        title: 'Running',
+        cell: ({ running, jobs }) => `${formatCount(running)} of ${formatCount(jobs)}`,
+        className: 'num',
+      },
+      { title: 'Done', cell: ({ done }) => countCell(done), className: 'num' },
+      { title: 'Failed', cell: ({ failed }) => countCell(failed), className: 'num' },
+      { title: 'Last failure', cell: ({ reason }) => reason ?? NO_VALUE, className: 'text' },
+    ],
+  });
+}
+
+function workersCard(queue = '+') {
+  const workers = poll('workers', null, () => loadWorkers(queue));
+  return card('Workers', whenLoaded(workers, workerTable));
+}
+
+async function redrive(path, request) {
+  const { moved } = await send('POST', `${path}/redrive`, request);
+  return `${pluralize(moved, 'message')} returned.`;
+}
+
+function redriveAllButton(queue, path) {
+  const options = {
+    fields: [
+      el('p', { class: 'wide' }, `Return ${pluralize(sizeOf(queue), 'message')} for new attempts?`),
+      field('to', 'To the queue', {
+        help: 'By default, each returns to the queue that it came from',
       }),
-    ),
-  );
+    ],
+    button: 'Redrive',
+    submit: ({ to }) => redrive(path, { to: to || undefined }),
+  };
+  return formButton('Redrive all', () => options, { class: 'primary' });
+}
+
+/**
+ * Formats a line of the attribute `$history`, which begins with the number and the time of an
+ * attempt.
+ */
+function formatAttempt(line) {
+  return line.replace(/^(\d+) (\d+)/, (_, number, ms) => `${number}. ${formatTime(Number(ms))}`);
+}
+
+function attemptList(history) {
+  const attempts = history.split('\n').map((line) => small(formatAttempt(line)));
+  return el('details', {}, el('summary', {}, 'Attempts'), attempts);
+}
+
+function reasonCell({ attributes }) {
+  const { $reason: reason, $from: source, $attempts: attempts, $history: history } = attributes;
+  return [
+    reason,
+    source && small(`from ${source}, attempts: ${attempts}`),
+    history && attemptList(history),
+  ];
+}
+
+function stateCell({ in_flight: isInFlight, attempts }) {
+  return [isInFlight ? 'in flight' : 'queued', small(pluralize(attempts, 'attempt'))];
+}
+
+function messageCell({ data, encoding, group, attributes }) {
+  const ownAttributes = Object.entries(attributes).filter(([key]) => !key.startsWith('$'));
+  return [
+    messageBody(data, encoding === 'base64'),
+    group && small(`group: ${group}`),
+    ownAttributes.map(([key, value]) => small(`${key}: ${value}`)),
+  ];
 }
 
 function messagesCard(queue, path, isDead) {
-  const [{ from_id: from }, { name }] = [currentParameters(), queue];
-  const redrive = async (request) =>
-    `${pluralize((await send('POST', `${path}/redrive`, request)).moved, 'message')} returned.`;
-  const mayRedrive = isDead && may('work', name);
-  const redriveAll =
-    mayRedrive &&
-    sizeOf(queue) > 0 &&
-    formButton(
-      'Redrive all',
-      () => ({
-        fields: [
-          el(
-            'p',
-            { class: 'wide' },
-            `Return ${pluralize(sizeOf(queue), 'message')} for new attempts?`,
-          ),
-          field('to', 'To the queue', {
-            help: 'By default, each returns to the queue that it came from',
-          }),
-        ],
-        button: 'Redrive',
-        submit: ({ to }) => redrive({ to: to || undefined }),
-      }),
-      { class: 'primary' },
-    );
-  const attributesOf = ({ group, attributes }) => [
-    group && small(`group: ${group}`),
-    Object.entries(attributes)
-      .filter(([key]) => !key.startsWith('$'))
-      .map(([key, value]) => small(`${key}: ${value}`)),
+  const { from_id: from } = currentParameters();
+  const page = poll('messages', from, () => get(`${path}/messages`, { from }));
+  const mayRedrive = isDead && may('work', queue.name);
+
+  const columns = [
+    { title: 'ID', cell: ({ id, sent_ms: ms }) => [id, small(formatTime(ms))], className: 'num' },
+    isDead
+      ? { title: 'Reason', cell: reasonCell, className: 'text' }
+      : { title: 'State', cell: stateCell },
+    { title: 'Message', cell: messageCell, className: 'text' },
+    mayRedrive && {
+      title: '',
+      cell: ({ id }) => actionButton('Redrive', () => redrive(path, { id })),
+    },
   ];
-  const reasonOf = ({
-    attributes: { $reason: reason, $from: source, $attempts: attempts, $history: history },
-  }) => [
-    reason,
-    source && small(`from ${source}, attempts: ${attempts}`),
-    history &&
-      el(
-        'details',
-        {},
-        el('summary', {}, 'Attempts'),
-        history
-          .split('\n')
-          .map((line) =>
-            small(
-              line.replace(
-                /^(\d+) (\d+)/,
-                (_, number, ms) => `${number}. ${formatTime(Number(ms))}`,
-              ),
-            ),
-          ),
-      ),
-  ];
-  return card(
-    [isDead ? 'Dead letters' : 'Messages', redriveAll],
-    whenLoaded(
-      poll('messages', from, () => get(`${path}/messages`, { from })),
-      ({ messages, next }) => [
-        table({
-          name: 'messages',
-          rows: messages,
-          key: ({ id }) => id,
-          empty: 'The queue is empty.',
-          columns: [
-            ['ID', ({ id, sent_ms: ms }) => [id, small(formatTime(ms))], 'num'],
-            isDead
-              ? ['Reason', reasonOf, 'text']
-              : [
-                  'State',
-                  (message) => [
-                    message.in_flight ? 'in flight' : 'queued',
-                    small(pluralize(message.attempts, 'attempt')),
-                  ],
-                ],
-            [
-              'Message',
-              (message) => [
-                messageBody(message.data, message.encoding === 'base64'),
-                attributesOf(message),
-              ],
-              'text',
-            ],
-            mayRedrive && ['', ({ id }) => actionButton('Redrive', () => redrive({ id }))],
-          ],
-        }),
-        buttons(
-          from && link(linkWith({ from_id: '' }), 'Oldest'),
-          next && link(linkWith({ from_id: next }), 'Next'),
-        ),
-      ],
+  const drawPage = ({ messages, next }) => [
+    table({
+      name: 'messages',
+      rows: messages,
+      key: ({ id }) => id,
+      empty: 'The queue is empty.',
+      columns,
+    }),
+    buttons(
+      from && link(linkWith({ from_id: '' }), 'Oldest'),
+      next && link(linkWith({ from_id: next }), 'Next'),
     ),
-  );
+  ];
+
+  const redriveAll = mayRedrive && sizeOf(queue) > 0 && redriveAllButton(queue, path);
+  return card([isDead ? 'Dead letters' : 'Messages', redriveAll], whenLoaded(page, drawPage));
+}
+
+function sendMessageButton(name) {
+  async function submit({ data }) {
+    await send('POST', `messages/messages/queue/${encodeURIComponent(name)}`, { data });
+    return 'The message is sent.';
+  }
+
+  const fields = [field('data', 'Message', { rows: 5, required: true })];
+  return formButton('Send message', () => ({ fields, button: 'Send', submit }));
+}
+
+function managementButtons(queue, path) {
+  async function purge() {
+    const { deleted } = await send('POST', `${path}/purge`, {});
+    return `${pluralize(deleted, 'message')} deleted.`;
+  }
+
+  async function deleteQueue() {
+    await send('DELETE', path);
+    location.hash = '#/queues';
+  }
+
+  const { name, settings } = queue;
+  const contents = pluralize(sizeOf(queue), 'message');
+  return [
+    formButton('Edit settings', () => ({
+      fields: SETTING_FIELDS,
+      values: settings,
+      button: 'Save',
+      submit: (values) => send('PATCH', path, toSettings(values)),
+    })),
+    confirmButton('Purge', `Delete all messages of ${name}? It has ${contents}.`, purge),
+    confirmButton(
+      'Delete',
+      `Delete the queue ${name} with its settings and ${contents}?`,
+      deleteQueue,
+    ),
+  ];
 }
 
 function queueButtons(queue, path) {
-  const { name, settings } = queue;
-  const contents = pluralize(sizeOf(queue), 'message');
-  const sendMessage = ({ data }) =>
-    send('POST', `messages/messages/queue/${encodeURIComponent(name)}`, { data }).then(
-      () => 'The message is sent.',
-    );
   return [
-    may('write', `$queue/${name}`) &&
-      formButton('Send message', () => ({
-        fields: [field('data', 'Message', { rows: 5, required: true })],
-        button: 'Send',
-        submit: sendMessage,
-      })),
-    may('work', name) && [
-      formButton('Edit settings', () => ({
-        fields: SETTING_FIELDS,
-        values: settings,
-        button: 'Save',
-        submit: (values) => send('PATCH', path, toSettings(values)),
-      })),
-      confirmButton(
-        'Purge',
-        `Delete all messages of ${name}? It has ${contents}.`,
-        async () =>
-          `${pluralize((await send('POST', `${path}/purge`, {})).deleted, 'message')} deleted.`,
-      ),
-      confirmButton(
-        'Delete',
-        `Delete the queue ${name} with its settings and ${contents}?`,
-        async () => {
-          await send('DELETE', path);
-          location.hash = '#/queues';
-        },
-      ),
-    ],
+    may('write', `$queue/${queue.name}`) && sendMessageButton(queue.name),
+    may('work', queue.name) && managementButtons(queue, path),
+  ];
+}
+
+function queueProperties(queue, isDead) {
+  const counts = COUNTS.filter(({ title }) => !isDead || title !== 'Dead-lettered');
+  return properties([
+    ...counts.map(({ title, select }) => [title, formatCount(select(queue.counts))]),
+    ['Size', formatBytes(queue.bytes)],
+    ['Visibility timeout', formatDuration(queue.settings.visibility_timeout_ms)],
+    ['Attempts', deadLetterQueueOf(queue) ? queue.settings.max_attempts : 'unlimited'],
+  ]);
+}
+
+function deadLettersNotice(queue, queues) {
+  const deadLetters = queues.find(({ name }) => name === deadLetterQueueOf(queue));
+  const count = deadLetters ? sizeOf(deadLetters) : 0;
+  if (count <= 0) {
+    return null;
+  }
+  const text = `${pluralize(count, 'dead letter')} in ${deadLetters.name}`;
+  return warningNotice(link(queueLink(deadLetters.name), text));
+}
+
+function queueCards(name, queues, range) {
+  const queue = queues.find((candidate) => candidate.name === name);
+  if (!queue) {
+    return emptyState(
+      'There is no such queue',
+      muted('It may have been deleted, or you may not see it.'),
+    );
+  }
+
+  const path = `messages/queues/${encodeURIComponent(name)}`;
+  const isDead = isDeadLetterQueue(name, queues);
+  const expr = `max by (state) (aklight_queue_messages{queue=${JSON.stringify(name)}, state!="moving"})`;
+  return [
+    deadLettersNotice(queue, queues),
+    card(['Queue', queueButtons(queue, path)], queueProperties(queue, isDead)),
+    messagesCard(queue, path, isDead),
+    queryChart('Depth', pollQuery('depth', expr, range), { minScale: 4 }),
+    !isDead && workersCard(name),
   ];
 }
 
 function queueView(name) {
-  const [path, range] = [`messages/queues/${encodeURIComponent(name)}`, selectedRange(60)];
+  const range = selectedRange(60);
   return [
     heading(name, link('#/queues', 'All queues'), timeRangePicker(range)),
-    whenLoaded(pollQueues(), (queues) => {
-      const queue = queues.find((item) => item.name === name);
-      if (!queue)
-        return emptyState(
-          'There is no such queue',
-          muted('It may have been deleted, or you may not see it.'),
-        );
-      const [deadLetters, isDead] = [
-        queues.find((item) => item.name === deadLetterQueueOf(queue)),
-        isDeadLetterQueue(name, queues),
-      ];
-      const expr = `max by (state) (aklight_queue_messages{queue=${JSON.stringify(name)}, state!="moving"})`;
-      return [
-        deadLetters &&
-          sizeOf(deadLetters) > 0 &&
-          el(
-            'p',
-            { class: 'notice', 'data-level': 'warning' },
-            link(
-              queueLink(deadLetters.name),
-              `${pluralize(sizeOf(deadLetters), 'dead letter')} in ${deadLetters.name}`,
-            ),
-          ),
-        card(
-          ['Queue', queueButtons(queue, path)],
-          properties([
-            ...COUNTS.filter(([title]) => !isDead || title !== 'Dead-lettered').map(
-              ([title, of]) => [title, formatCount(of(queue.counts))],
-            ),
-            ['Size', formatBytes(queue.bytes)],
-            ['Visibility timeout', formatDuration(queue.settings.visibility_timeout_ms)],
-            ['Attempts', deadLetterQueueOf(queue) ? queue.settings.max_attempts : 'unlimited'],
-          ]),
-        ),
-        messagesCard(queue, path, isDead),
-        queryChart('Depth', pollQuery('depth', expr, range), { minScale: 4 }),
-        !isDead && workersCard(name),
-      ];
-    }),
+    whenLoaded(pollQueues(), (queues) => queueCards(name, queues, range)),
   ];
 }
 
 function newQueueButton() {
-  const submit = async (values) => {
+  async function submit(values) {
     await send('POST', 'messages/queues', toSettings(values));
     location.hash = queueLink(values.name);
+  }
+
+  const options = {
+    fields: [field('name', 'Name', { required: true }), ...SETTING_FIELDS],
+    values: { visibility_timeout_ms: 30000, delay_ms: 0, max_attempts: 5 },
+    button: 'Create',
+    submit,
   };
-  return formButton(
-    'New queue',
-    () => ({
-      fields: [field('name', 'Name', { required: true }), ...SETTING_FIELDS],
-      values: { visibility_timeout_ms: 30000, delay_ms: 0, max_attempts: 5 },
-      button: 'Create',
-      submit,
-    }),
-    { class: 'primary' },
-  );
+  return formButton('New queue', () => options, { class: 'primary' });
+}
+
+function oldestCell({ oldest_ms: time }) {
+  return time === null ? NO_VALUE : formatDuration(now() - time);
+}
+
+function queueTable(queues) {
+  const hasDeadLetters = (queue) => sizeOf(queue) > 0 && isDeadLetterQueue(queue.name, queues);
+  const rows = filterBySearch(queues, ({ name }) => name);
+  rows.sort((a, b) => Number(hasDeadLetters(b)) - Number(hasDeadLetters(a)));
+
+  const nameCell = (queue) => [
+    link(queueLink(queue.name), queue.name),
+    hasDeadLetters(queue) &&
+      el('small', { 'data-level': 'warning' }, pluralize(sizeOf(queue), 'dead letter')),
+  ];
+  const countColumns = COUNTS.map(({ title, select }) => ({
+    title,
+    cell: ({ counts }) => countCell(select(counts)),
+    className: 'num',
+  }));
+  return table({
+    name: 'queues',
+    rows,
+    key: ({ name }) => name,
+    level: (queue) => hasDeadLetters(queue) && 'warning',
+    empty: 'No matching queues.',
+    columns: [
+      { title: 'Queue', cell: nameCell, className: 'name' },
+      ...countColumns,
+      { title: 'Oldest', cell: oldestCell, className: 'num' },
+      { title: 'Size', cell: ({ bytes }) => formatBytes(bytes), className: 'num' },
+    ],
+  });
+}
+
+function allQueues(queues) {
+  if (queues.length === 0) {
+    return emptyState(
+      may('work') ? 'No queues yet' : 'No queues that you may see',
+      muted(
+        'A queue delivers each message to one worker, and keeps it until it is acknowledged. The first message creates the queue:',
+      ),
+      code(`${CLI} queue send jobs 'resize 17.png'`),
+    );
+  }
+  return [card('All queues', queueTable(queues)), workersCard()];
 }
 
 export function queuesView(name) {
-  if (name) return queueView(name);
+  if (name) {
+    return queueView(name);
+  }
   return [
     heading('Queues', searchInput('Filter queues'), may('work') && newQueueButton()),
-    whenLoaded(pollQueues(), (queues) => {
-      if (queues.length === 0) {
-        return emptyState(
-          may('work') ? 'No queues yet' : 'No queues that you may see',
-          muted(
-            'A queue delivers each message to one worker, and keeps it until it is acknowledged. The first message creates the queue:',
-          ),
-          code(`${CLI} queue send jobs 'resize 17.png'`),
-        );
-      }
-      const hasDeadLetters = (queue) => sizeOf(queue) > 0 && isDeadLetterQueue(queue.name, queues);
-      return [
-        card(
-          'All queues',
-          table({
-            name: 'queues',
-            rows: filterBySearch(queues, (queue) => queue.name).sort(
-              (a, b) => Number(hasDeadLetters(b)) - Number(hasDeadLetters(a)),
-            ),
-            key: (queue) => queue.name,
-            level: (queue) => hasDeadLetters(queue) && 'warning',
-            empty: 'No matching queues.',
-            columns: [
-              [
-                'Queue',
-                (queue) => [
-                  link(queueLink(queue.name), queue.name),
-                  hasDeadLetters(queue) &&
-                    el(
-                      'small',
-                      { 'data-level': 'warning' },
-                      pluralize(sizeOf(queue), 'dead letter'),
-                    ),
-                ],
-                'name',
-              ],
-              ...COUNTS.map(([title, of]) => [title, ({ counts }) => countCell(of(counts)), 'num']),
-              [
-                'Oldest',
-                ({ oldest_ms: ms }) => (ms === null ? NO_VALUE : formatDuration(now() - ms)),
-                'num',
-              ],
-              ['Size', ({ bytes }) => formatBytes(bytes), 'num'],
-            ],
-          }),
-        ),
-        workersCard(),
-      ];
-    }),
+    whenLoaded(pollQueues(), allQueues),
   ];
 }

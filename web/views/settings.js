@@ -18,7 +18,14 @@ import { actionButton, showStatus } from '../components/status_message.js';
 import { table } from '../components/table.js';
 import { changeSetting, get, loadSettings, send } from '../lib/api.js';
 import { el } from '../lib/dom.js';
-import { DURATION, SIZE, formatBytes, formatCount, formatDuration } from '../lib/format.js';
+import {
+  DURATION,
+  formatBytes,
+  formatCount,
+  formatDuration,
+  joinPresent,
+  SIZE,
+} from '../lib/format.js';
 import { loadOverview } from '../lib/overview.js';
 import { may, now } from '../lib/session.js';
 import { decodeLevel } from '../lib/topics.js';
@@ -48,144 +55,155 @@ const pollSettings = (kind) => poll(kind, null, () => loadSettings(kind));
 
 /** A field whose stored value the broker never returns. */
 function secretField(setting, name, label, options = {}) {
-  const isStored = setting?.secrets.includes(name);
-  return field(name, label, {
-    type: 'password',
-    autocomplete: 'new-password',
-    ...options,
-    ...(isStored && {
-      required: false,
-      placeholder: '',
-      help: 'Stored, and not shown. Leave it empty to keep it',
-    }),
-  });
+  const attributes = { type: 'password', autocomplete: 'new-password', ...options };
+  if (!setting?.secrets.includes(name)) {
+    return field(name, label, attributes);
+  }
+  const help = 'Stored, and not shown. Leave it empty to keep it';
+  return field(name, label, { ...attributes, required: false, placeholder: '', help });
 }
 
-/** The button that adds a setting, or edits `setting`. */
+/** Trims the values of a form, except for a password. */
+function trimValues(values) {
+  const entries = Object.entries(values).map(([key, text]) => [
+    key,
+    key === 'password' ? text : text.trim(),
+  ]);
+  return Object.fromEntries(entries);
+}
+
+/**
+ * The button that adds a setting, or edits `setting`. `options` returns the form's `fields`, and
+ * the `defaults` of a new setting. It may be async.
+ */
 function settingButton(kind, title, setting, options) {
-  const submit = async ({ name, ...values }) => {
-    await changeSetting(
-      kind,
-      setting ?? { name: name.trim() },
-      Object.fromEntries(
-        Object.entries(values).map(([key, text]) => [key, key === 'password' ? text : text.trim()]),
-      ),
-    );
+  async function submit({ name, ...values }) {
+    await changeSetting(kind, setting ?? { name: name.trim() }, trimValues(values));
     return `${name} is saved.`;
-  };
-  return formButton(
-    setting ? 'Edit' : title,
-    async () => {
-      const { fields, defaults } = await options();
-      const nameField = field('name', 'Name', { required: true, readonly: Boolean(setting) });
-      return {
-        title: setting && `Edit ${setting.name}`,
-        fields: (values) => [nameField, ...fields(values)],
-        values: setting ? { ...setting.value, name: setting.name } : defaults,
-        button: 'Save',
-        submit,
-      };
-    },
-    { class: !setting && 'primary' },
-  );
+  }
+
+  async function formOptions() {
+    const { fields, defaults } = await options();
+    const nameField = field('name', 'Name', { required: true, readonly: Boolean(setting) });
+    return {
+      title: setting && `Edit ${setting.name}`,
+      fields: (values) => [nameField, ...fields(values)],
+      values: setting ? { ...setting.value, name: setting.name } : defaults,
+      button: 'Save',
+      submit,
+    };
+  }
+
+  return setting
+    ? formButton('Edit', formOptions)
+    : formButton(title, formOptions, { class: 'primary' });
+}
+
+function webhookFields(setting) {
+  const services = [['', 'Detect from the URL'], ...SERVICES.map((name) => [name, name])];
+  return [
+    secretField(setting, 'url', 'URL', {
+      type: 'text',
+      autocomplete: 'off',
+      required: true,
+      placeholder: 'https://ntfy.sh/YOUR-SECRET-TOPIC',
+    }),
+    field('service', 'Service', { options: services }),
+  ];
+}
+
+function emailFields(setting) {
+  return [
+    field('server', 'Mail server', {
+      required: true,
+      placeholder: 'smtps://mail.example.org',
+      help: 'Or smtp://HOST:587 for STARTTLS',
+    }),
+    field('username', 'User'),
+    secretField(setting, 'password', 'Password'),
+    field('from', 'From', { required: true }),
+    field('to', 'To', { required: true, help: 'Separated by commas' }),
+  ];
+}
+
+function whatsappFields(setting) {
+  return [
+    field('account_sid', 'Account SID', { required: true }),
+    secretField(setting, 'auth_token', 'Auth token', { required: true }),
+    field('from', 'From', { required: true, placeholder: '+14155238886' }),
+    field('to', 'To', {
+      required: true,
+      help: 'Separated by commas. These numbers may reply ack, mute 2h and status',
+    }),
+    field('content_sid', 'Template SID', { help: 'For messages outside the 24-hour window' }),
+  ];
 }
 
 function channelButton(setting = undefined) {
   const fields = ({ type }) => [
     field('type', 'Type', { options: [...CHANNEL_TYPES] }),
-    type === 'webhook' && [
-      secretField(setting, 'url', 'URL', {
-        type: 'text',
-        autocomplete: 'off',
-        required: true,
-        placeholder: 'https://ntfy.sh/YOUR-SECRET-TOPIC',
-      }),
-      field('service', 'Service', {
-        options: [['', 'Detect from the URL'], ...SERVICES.map((name) => [name, name])],
-      }),
-    ],
-    type === 'email' && [
-      field('server', 'Mail server', {
-        required: true,
-        placeholder: 'smtps://mail.example.org',
-        help: 'Or smtp://HOST:587 for STARTTLS',
-      }),
-      field('username', 'User'),
-      secretField(setting, 'password', 'Password'),
-      field('from', 'From', { required: true }),
-      field('to', 'To', { required: true, help: 'Separated by commas' }),
-    ],
-    type === 'whatsapp' && [
-      field('account_sid', 'Account SID', { required: true }),
-      secretField(setting, 'auth_token', 'Auth token', { required: true }),
-      field('from', 'From', { required: true, placeholder: '+14155238886' }),
-      field('to', 'To', {
-        required: true,
-        help: 'Separated by commas. These numbers may reply ack, mute 2h and status',
-      }),
-      field('content_sid', 'Template SID', { help: 'For messages outside the 24-hour window' }),
-    ],
+    type === 'webhook' && webhookFields(setting),
+    type === 'email' && emailFields(setting),
+    type === 'whatsapp' && whatsappFields(setting),
     field('link_url', 'Address in links', { help: 'How a phone reaches this web UI' }),
   ];
+
   // A link to localhost is of no use on a phone, so the consumer's own setting then applies.
-  const linkUrl = /^(localhost|127\.|\[::1\])/.test(location.hostname)
-    ? ''
-    : location.origin + location.pathname;
-  return settingButton('channels', 'Add channel', setting, () => ({
-    fields,
-    defaults: { type: 'webhook', link_url: linkUrl },
-  }));
+  const isLoopback = /^(localhost|127\.|\[::1\])/.test(location.hostname);
+  const defaults = {
+    type: 'webhook',
+    link_url: isLoopback ? '' : location.origin + location.pathname,
+  };
+  return settingButton('channels', 'Add channel', setting, () => ({ fields, defaults }));
 }
 
 async function testChannel(channel) {
   showStatus(`Sending a test notification through ${channel} …`);
   const { is_success: isSuccess, deliveries } = await send('POST', 'api/alerts/test', { channel });
   const results = deliveries
-    .map(({ to, status, reason }) =>
-      [to !== channel && to, status, reason].filter(Boolean).join(': '),
-    )
+    .map(({ to, status, reason }) => joinPresent([to !== channel && to, status, reason], ': '))
     .join('; ');
-  if (!isSuccess) throw new Error(`the test notification of ${channel} did not arrive. ${results}`);
+  if (!isSuccess) {
+    throw new Error(`the test notification of ${channel} did not arrive. ${results}`);
+  }
   return `Test notification through ${channel}: ${results}.`;
 }
 
+function channelButtons(setting) {
+  const test = actionButton('Test', () => testChannel(setting.name));
+  if (setting.source !== 'stored') {
+    return buttons(test);
+  }
+  const prompt = `Delete the channel ${setting.name}? It receives no more notifications.`;
+  const remove = confirmButton('Delete', prompt, () => changeSetting('channels', setting));
+  return buttons(test, channelButton(setting), remove);
+}
+
+function channelTable(channels) {
+  const nameCell = ({ name, source }) => [name, source !== 'stored' && small(`from the ${source}`)];
+  return table({
+    name: 'channels',
+    rows: channels,
+    key: ({ name }) => name,
+    empty:
+      'No channel yet. Alerts are shown here and in the consumer’s log, but nobody is notified.',
+    columns: [
+      { title: 'Channel', cell: nameCell, className: 'name' },
+      { title: 'Type', cell: ({ value }) => [value.type, small(value.service)] },
+      { title: 'To', cell: ({ value }) => value.to, className: 'text' },
+      { title: 'Status', cell: settingStatus },
+      { title: '', cell: channelButtons },
+    ],
+  });
+}
+
 function channelsView() {
-  if (!may('admin'))
+  if (!may('admin')) {
     return card('Notification channels', muted('Only an administrator may see the channels.'));
-  const buttonsOf = (setting) =>
-    buttons(
-      actionButton('Test', () => testChannel(setting.name)),
-      setting.source === 'stored' && [
-        channelButton(setting),
-        confirmButton(
-          'Delete',
-          `Delete the channel ${setting.name}? It receives no more notifications.`,
-          () => changeSetting('channels', setting),
-        ),
-      ],
-    );
+  }
   return card(
     ['Notification channels', channelButton()],
-    whenLoaded(pollSettings('channels'), (rows) =>
-      table({
-        name: 'channels',
-        rows,
-        key: ({ name }) => name,
-        empty:
-          'No channel yet. Alerts are shown here and in the consumer’s log, but nobody is notified.',
-        columns: [
-          [
-            'Channel',
-            ({ name, source }) => [name, source !== 'stored' && small(`from the ${source}`)],
-            'name',
-          ],
-          ['Type', ({ value }) => [value.type, small(value.service)]],
-          ['To', ({ value }) => value.to, 'text'],
-          ['Status', settingStatus],
-          ['', buttonsOf],
-        ],
-      }),
-    ),
+    whenLoaded(pollSettings('channels'), channelTable),
   );
 }
 
@@ -210,193 +228,203 @@ function targetButton(setting = undefined) {
   });
 }
 
-/** Returns all targets that were scraped recently, also those of flags, files and labels. Failed ones come first. */
+const scrapeKey = (job, instance) => JSON.stringify([job, instance]);
+
+/** Returns the errors of failed scrapes by their `scrapeKey`. */
+function scrapeErrors(records) {
+  const errors = new Map();
+  for (const { topic, payload } of records) {
+    if (typeof payload?.error === 'string') {
+      // A record has these two labels only if its topic truncates them.
+      const [job, instance] = topic.split('/').slice(2).map(decodeLevel);
+      errors.set(scrapeKey(payload.job ?? job, payload.instance ?? instance), payload.error);
+    }
+  }
+  return errors;
+}
+
+/**
+ * Returns all targets that were scraped recently, also those of flags, files and labels. Failed
+ * ones come first.
+ */
 async function loadScrapes() {
   const [{ data }, { records }] = await Promise.all([
     get('api/v1/query', { query: 'up' }),
     get('api/last', { match: 'metrics/series/+/+', search: '"error":', limit: MAX_FAILED_TARGETS }),
   ]);
-  const errors = new Map(
-    records
-      .filter(({ payload }) => typeof payload?.error === 'string')
-      .map(({ topic, payload }) => {
-        // A record has these two labels only if its topic truncates them.
-        const [job, instance] = topic.split('/').slice(2).map(decodeLevel);
-        return [JSON.stringify([payload.job ?? job, payload.instance ?? instance]), payload.error];
-      }),
-  );
+
+  const errors = scrapeErrors(records);
   const scrapes = data.result.map(({ metric: { job = '', instance = '' }, value: [, up] }) => ({
     job,
     instance,
     isUp: up === '1',
-    error: errors.get(JSON.stringify([job, instance])),
+    error: errors.get(scrapeKey(job, instance)),
   }));
   return scrapes.sort((a, b) => Number(a.isUp) - Number(b.isUp));
 }
 
+function scrapeStatus({ isUp, error }) {
+  return isUp ? badge('ok', 'up') : [badge('critical', 'down'), small(error)];
+}
+
+/** Returns the scrape of a stored target, if there is one. */
+function findScrape(target, scrapes) {
+  const { job = target.name, host, url } = target.value;
+  const [, scheme, address, explicitPort] =
+    url.toLowerCase().match(/^(\w+):\/\/([^/?]*?)(?::(\d+))?(?:[/?]|$)/) ?? [];
+  const port = explicitPort ?? (scheme === 'https' ? 443 : 80);
+  const find = (instance) =>
+    scrapes.find((scrape) => scrape.job === job && scrape.instance === instance);
+  return find(`${address}@${host}:${port}`) ?? find(`${host}:${port}`);
+}
+
+function targetStatus(target, scrapes) {
+  if (target.error) {
+    return scrapeStatus({ isUp: false, error: target.error });
+  }
+  const scrape = findScrape(target, scrapes);
+  if (scrape) {
+    return scrapeStatus(scrape);
+  }
+  const ageMs = now() - target.revision / 1000;
+  return badge('warning', `not scraped in ${formatDuration(Math.min(300000, ageMs))}`);
+}
+
+function targetButtons(setting) {
+  const prompt = `Stop scraping ${setting.name}? Its history is kept.`;
+  const remove = confirmButton('Delete', prompt, () => changeSetting('targets', setting));
+  return buttons(targetButton(setting), remove);
+}
+
+function targetTable(targets, scrapes) {
+  return table({
+    name: 'targets',
+    rows: targets,
+    key: ({ name }) => name,
+    empty: 'No target yet. A target is a Prometheus exporter that the producer of a host scrapes.',
+    columns: [
+      { title: 'Target', cell: ({ name, value }) => [name, small(value.url)], className: 'name' },
+      { title: 'Scraped by', cell: ({ value }) => decodeLevel(value.host) },
+      { title: 'Status', cell: (target) => targetStatus(target, scrapes), className: 'text' },
+      may('admin') && { title: '', cell: targetButtons },
+    ],
+  });
+}
+
+function jobCell({ job, instance }) {
+  const expr = `up{job=${JSON.stringify(job)}, instance=${JSON.stringify(instance)}}`;
+  return link(linkTo(['explore'], { expr }), job);
+}
+
+function scrapeTable(scrapes) {
+  return table({
+    name: 'scrapes',
+    rows: scrapes,
+    empty: 'Nothing was scraped in the last five minutes.',
+    level: ({ isUp }) => !isUp && 'critical',
+    columns: [
+      { title: 'Job', cell: jobCell, className: 'name' },
+      { title: 'Instance', cell: ({ instance }) => instance },
+      { title: 'Status', cell: scrapeStatus, className: 'text' },
+    ],
+  });
+}
+
 function targetsView() {
   const scrapes = poll('scrapes', null, loadScrapes, TARGETS_INTERVAL_MS);
-  const statusOf = ({ isUp, error }) => [
-    badge(isUp ? 'ok' : 'critical', isUp ? 'up' : 'down'),
-    !isUp && small(error),
-  ];
-  function storedStatus({ name, error, revision, value: { job = name, host, url } }) {
-    const [, scheme, address, port = scheme === 'https' ? 443 : 80] =
-      url.toLowerCase().match(/^(\w+):\/\/([^/?]*?)(?::(\d+))?(?:[/?]|$)/) ?? [];
-    const find = (instance) =>
-      scrapes.value?.find((item) => item.job === job && item.instance === `${instance}:${port}`);
-    const scrape = find(`${address}@${host}`) ?? find(host);
-    return error
-      ? statusOf({ isUp: false, error })
-      : scrape
-        ? statusOf(scrape)
-        : badge(
-            'warning',
-            `not scraped in ${formatDuration(Math.min(300000, now() - revision / 1000))}`,
-          );
-  }
-  const buttonsOf = (setting) =>
-    buttons(
-      targetButton(setting),
-      confirmButton('Delete', `Stop scraping ${setting.name}? Its history is kept.`, () =>
-        changeSetting('targets', setting),
-      ),
-    );
   return [
     card(
       ['Stored targets', may('admin') && targetButton()],
-      whenLoaded(pollSettings('targets'), (rows) =>
-        table({
-          name: 'targets',
-          rows,
-          key: ({ name }) => name,
-          empty:
-            'No target yet. A target is a Prometheus exporter that the producer of a host scrapes.',
-          columns: [
-            ['Target', ({ name, value }) => [name, small(value.url)], 'name'],
-            ['Scraped by', ({ value }) => decodeLevel(value.host)],
-            ['Status', storedStatus, 'text'],
-            may('admin') && ['', buttonsOf],
-          ],
-        }),
-      ),
+      whenLoaded(pollSettings('targets'), (targets) => targetTable(targets, scrapes.value ?? [])),
     ),
     card(
       ['All scrapes', muted('With those of container labels, flags and files')],
-      whenLoaded(scrapes, (rows) =>
-        table({
-          name: 'scrapes',
-          rows,
-          empty: 'Nothing was scraped in the last five minutes.',
-          level: ({ isUp }) => !isUp && 'critical',
-          columns: [
-            [
-              'Job',
-              ({ job, instance }) =>
-                link(
-                  linkTo(['explore'], {
-                    expr: `up{job=${JSON.stringify(job)}, instance=${JSON.stringify(instance)}}`,
-                  }),
-                  job,
-                ),
-              'name',
-            ],
-            ['Instance', ({ instance }) => instance],
-            ['Status', statusOf, 'text'],
-          ],
-        }),
-      ),
+      whenLoaded(scrapes, scrapeTable),
     ),
   ];
 }
 
 function retentionButton(retention) {
-  const limit = (name, label, quantity) =>
-    field(name, label, {
-      quantity,
-      help: `Now ${quantity.format(retention[name]) || 'unlimited'}. Empty for the broker’s flag`,
-    });
+  function limitField(name, label, quantity) {
+    const current = quantity.format(retention[name]) || 'unlimited';
+    return field(name, label, { quantity, help: `Now ${current}. Empty for the broker’s flag` });
+  }
+
   const fields = [
-    limit('series_ms', 'Keep metrics for', DURATION),
-    limit('series_bytes', 'Space for metrics', SIZE),
-    limit('log_ms', 'Keep messages for', DURATION),
-    limit('log_bytes', 'Space for each partition', SIZE),
+    limitField('series_ms', 'Keep metrics for', DURATION),
+    limitField('series_bytes', 'Space for metrics', SIZE),
+    limitField('log_ms', 'Keep messages for', DURATION),
+    limitField('log_bytes', 'Space for each partition', SIZE),
     el(
       'p',
       { class: 'notice wide' },
       'All brokers delete the data beyond a lower limit within minutes. A stream may have its own limits for messages.',
     ),
   ];
-  return formButton(
-    'Change limits',
-    async () => {
-      const [setting = { name: 'default', value: {} }] = await loadSettings('retention');
-      return {
-        fields,
-        values: setting.value,
-        button: 'Save',
-        isDestructive: true,
-        submit: (values) =>
-          changeSetting('retention', setting, values).then(() => 'The limits are saved.'),
-      };
-    },
-    { class: 'primary' },
+
+  async function formOptions() {
+    const [setting = { name: 'default', value: {} }] = await loadSettings('retention');
+
+    async function submit(values) {
+      await changeSetting('retention', setting, values);
+      return 'The limits are saved.';
+    }
+
+    return { fields, values: setting.value, button: 'Save', isDestructive: true, submit };
+  }
+
+  return formButton('Change limits', formOptions, { class: 'primary' });
+}
+
+function describeLimit(ms, bytes, scope = '') {
+  const limits = [ms && formatDuration(ms), bytes && formatBytes(bytes) + scope];
+  return joinPresent(limits, ' or ') || 'unlimited';
+}
+
+function limitsCard({ retention, series_bytes_max: maxSeriesBytes }) {
+  return card(
+    ['Limits', may('admin') && retentionButton(retention)],
+    properties([
+      ['Metrics are kept for', describeLimit(retention.series_ms, maxSeriesBytes)],
+      [
+        'Messages are kept for',
+        describeLimit(retention.log_ms, retention.log_bytes, ' a partition'),
+      ],
+    ]),
+  );
+}
+
+function diskUseCard(storage) {
+  const { series_bytes_per_day: bytesPerDay, days_that_fit: days } = storage;
+  return card(
+    'Disk use of this broker',
+    properties([
+      ['History of metrics', formatBytes(storage.series_bytes)],
+      ['Messages and recent metrics', formatBytes(storage.log_bytes)],
+      ['Free space', formatBytes(storage.free_bytes)],
+      ['Growth of the history', bytesPerDay !== null && `${formatBytes(bytesPerDay)} a day`],
+      [
+        'Days of metrics that fit',
+        days === null ? 'known after the first hours' : formatCount(days),
+      ],
+    ]),
   );
 }
 
 function retentionView() {
-  const limit = (ms, bytes, scope = '') =>
-    [ms && formatDuration(ms), bytes && formatBytes(bytes) + scope].filter(Boolean).join(' or ') ||
-    'unlimited';
-  return whenLoaded(
-    poll('storage', null, () => get('api/storage'), TARGETS_INTERVAL_MS),
-    ({ retention, ...storage }) => [
-      card(
-        ['Limits', may('admin') && retentionButton(retention)],
-        properties([
-          ['Metrics are kept for', limit(retention.series_ms, storage.series_bytes_max)],
-          ['Messages are kept for', limit(retention.log_ms, retention.log_bytes, ' a partition')],
-        ]),
-      ),
-      card(
-        'Disk use of this broker',
-        properties([
-          ['History of metrics', formatBytes(storage.series_bytes)],
-          ['Messages and recent metrics', formatBytes(storage.log_bytes)],
-          ['Free space', formatBytes(storage.free_bytes)],
-          [
-            'Growth of the history',
-            storage.series_bytes_per_day !== null &&
-              `${formatBytes(storage.series_bytes_per_day)} a day`,
-          ],
-          [
-            'Days of metrics that fit',
-            storage.days_that_fit === null
-              ? 'known after the first hours'
-              : formatCount(storage.days_that_fit),
-          ],
-        ]),
-      ),
-    ],
-  );
+  const poller = poll('storage', null, () => get('api/storage'), TARGETS_INTERVAL_MS);
+  return whenLoaded(poller, (storage) => [limitsCard(storage), diskUseCard(storage)]);
 }
 
-/** @type {[string, string, Function][]} */
+// The first part is the default.
 const PARTS = [
-  ['channels', 'Channels', channelsView],
-  ['targets', 'Scrape targets', targetsView],
-  ['retention', 'Retention', retentionView],
+  { name: 'channels', title: 'Channels', view: channelsView },
+  { name: 'targets', title: 'Scrape targets', view: targetsView },
+  { name: 'retention', title: 'Retention', view: retentionView },
 ];
 
 export function settingsView(part) {
-  const [, selected, view] = PARTS.find(([name]) => name === part) ?? PARTS[0];
-  return [
-    heading('Settings'),
-    tabs(
-      'Kinds of settings',
-      selected,
-      PARTS.map(([name, title]) => [title, `#/settings/${name}`]),
-    ),
-    view(),
-  ];
+  const selected = PARTS.find(({ name }) => name === part) ?? PARTS[0];
+  const links = PARTS.map(({ name, title }) => ({ title, href: `#/settings/${name}` }));
+  return [heading('Settings'), tabs('Kinds of settings', selected.title, links), selected.view()];
 }

@@ -1,7 +1,7 @@
 // SQL queries, which a jobs server runs.
 
 import { field, form } from '../components/form.js';
-import { card, emptyState, muted, whenLoaded } from '../components/layout.js';
+import { card, emptyState, muted, warningNotice, whenLoaded } from '../components/layout.js';
 import { actionButton } from '../components/status_message.js';
 import { table } from '../components/table.js';
 import { get, send } from '../lib/api.js';
@@ -22,89 +22,78 @@ function parseCsv(text) {
     /(?:"([^"]*(?:""[^"]*)*)"|([^",\n]*))(,|\n)/gy,
   )) {
     rows.at(-1).push(quoted?.replaceAll('""', '"') ?? plain);
-    if (end === '\n') rows.push([]);
+    if (end === '\n') {
+      rows.push([]);
+    }
   }
   return rows.slice(0, -1);
+}
+
+function resultTable({ is_truncated: isTruncated, rows: [titles = [], ...rows] }) {
+  const count = pluralize(rows.length, 'row');
+  const summary = isTruncated
+    ? warningNotice(`Only the first ${count} of the result fit here. “aklight sql” prints all.`)
+    : muted(count);
+  const columns = titles.map((title, index) => ({
+    title: title || `column ${index + 1}`,
+    cell: (row) => row[index],
+  }));
+  return [summary, table({ name: 'sql-result', rows, empty: '', columns })];
 }
 
 function result(id) {
   const path = `sql/${encodeURIComponent(id)}`;
   const progress = retain(`progress ${id}`, () => ({ isFinished: false }));
-  const status = poll(
-    'status',
-    id,
-    async () => {
-      const response = await get(path);
-      progress.isFinished = response.state !== 'running';
-      return { ...response, rows: parseCsv(response.csv ?? '') };
-    },
-    progress.isFinished ? Infinity : STATUS_INTERVAL_MS,
-  );
-  return card(
-    'Result',
-    whenLoaded(
-      status,
-      ({ state, error, is_truncated: isTruncated, rows: [titles = [], ...rows] }) => {
-        if (state === 'running' || status.isOutdated)
-          return el(
-            'p',
-            { role: 'status' },
-            'The query is running. ',
-            actionButton('Stop', () => send('DELETE', path)),
-          );
-        if (state !== 'done')
-          return el(
-            'pre',
-            { class: 'output error', role: 'alert', tabindex: 0 },
-            error ?? 'The query was stopped.',
-          );
-        return [
-          isTruncated
-            ? el(
-                'p',
-                { class: 'notice', 'data-level': 'warning' },
-                `Only the first ${pluralize(rows.length, 'row')} of the result fit here. “aklight sql” prints all.`,
-              )
-            : muted(pluralize(rows.length, 'row')),
-          table({
-            name: 'sql-result',
-            rows,
-            empty: '',
-            columns: titles.map((title, index) => [
-              title || `column ${index + 1}`,
-              (row) => row[index],
-            ]),
-          }),
-        ];
-      },
-    ),
-  );
+
+  async function load() {
+    const response = await get(path);
+    progress.isFinished = response.state !== 'running';
+    return { ...response, rows: parseCsv(response.csv ?? '') };
+  }
+
+  const status = poll('status', id, load, progress.isFinished ? Infinity : STATUS_INTERVAL_MS);
+
+  function drawStatus(query) {
+    if (query.state === 'running' || status.isOutdated) {
+      const stop = actionButton('Stop', () => send('DELETE', path));
+      return el('p', { role: 'status' }, 'The query is running. ', stop);
+    }
+    if (query.state !== 'done') {
+      const reason = query.error ?? 'The query was stopped.';
+      return el('pre', { class: 'output error', role: 'alert', tabindex: 0 }, reason);
+    }
+    return resultTable(query);
+  }
+
+  return card('Result', whenLoaded(status, drawStatus));
+}
+
+function createSqlForm(sql) {
+  // A statement can write data, so a link shows it, and only the button runs it.
+  async function submit(values) {
+    const { id } = await send('POST', 'sql', values);
+    setParameters({ sql: values.sql, id });
+  }
+
+  const help = '“show tables” lists the tables.';
+  const fields = [field('sql', 'SQL', { rows: 5, required: true, help })];
+  return form({ id: 'sql', fields, values: { sql: sql || EXAMPLE }, button: 'Run', submit });
 }
 
 export function sqlView() {
-  const { sql = '', id } = currentParameters();
-  if (!may('write', JOB_COMMANDS))
+  if (!may('write', JOB_COMMANDS)) {
     return emptyState(
       'You may not run SQL',
       muted(`That needs the permission “write ${JOB_COMMANDS}”.`),
     );
-  // A statement can write data, so a link shows it, and only the button runs it.
-  const submit = async (values) =>
-    setParameters({ sql: values.sql, id: (await send('POST', 'sql', values)).id });
-  const editor = retain(`form ${sql}`, () =>
-    form({
-      id: 'sql',
-      fields: [
-        field('sql', 'SQL', { rows: 5, required: true, help: '“show tables” lists the tables.' }),
-      ],
-      values: { sql: sql || EXAMPLE },
-      button: 'Run',
-      submit,
-    }),
-  );
-  return whenLoaded(pollJobsServer(), (lease) =>
-    lease || id
-      ? [card('Query', editor), id && result(id)]
-      : emptyState('SQL needs a jobs server', noJobsServer()),
-  );
+  }
+
+  const { sql = '', id } = currentParameters();
+  const editor = retain(`form ${sql}`, () => createSqlForm(sql));
+  return whenLoaded(pollJobsServer(), (lease) => {
+    if (!lease && !id) {
+      return emptyState('SQL needs a jobs server', noJobsServer());
+    }
+    return [card('Query', editor), id && result(id)];
+  });
 }

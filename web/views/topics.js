@@ -10,6 +10,7 @@ import {
   heading,
   link,
   muted,
+  output,
   searchInput,
   small,
   whenLoaded,
@@ -40,129 +41,167 @@ const INTERNAL =
 
 export const messagesLink = (match) => linkTo(['topics', 'messages'], { match });
 
+/** Returns the link to the messages of a partition, from an offset on. */
+export function offsetLink(match, partition, offset) {
+  return linkTo(['topics', 'messages'], { mode: 'offset', match, partition, offset });
+}
+
+const isPattern = (match) => /[+#]/.test(match);
+
 /** Shows the beginning of a message, and all of it on demand. */
 export function messageBody(text, isBase64 = false) {
   const note = isBase64 && small('binary, shown as Base64');
-  if (text.length <= MAX_PREVIEW_CHARS) return [el('code', { class: 'payload' }, text), note];
-  return [
-    el(
-      'details',
-      {},
-      el('summary', {}, el('code', {}, `${text.slice(0, MAX_PREVIEW_CHARS)}…`)),
-      el('pre', { class: 'output', tabindex: 0 }, text),
-    ),
-    note,
-  ];
+  if (text.length <= MAX_PREVIEW_CHARS) {
+    return [el('code', { class: 'payload' }, text), note];
+  }
+  const preview = el('code', {}, `${text.slice(0, MAX_PREVIEW_CHARS)}…`);
+  return [el('details', {}, el('summary', {}, preview), output(text)), note];
+}
+
+/** Returns pairs of a name and a value. */
+function parseHeaders(text) {
+  return text
+    .split('\n')
+    .filter(Boolean)
+    .map((line) => {
+      const [, name, value] = line.match(/^([^=]+)=(.*)$/) ?? [];
+      if (!name) {
+        throw fieldError('headers', 'write NAME=VALUE on each line');
+      }
+      return [name, value];
+    });
+}
+
+/** Publishes a message, and returns its `partition` and `offset`. */
+async function publish({ topic, key, data, headers }) {
+  // A browser removes such levels from the path of a URL.
+  if (/[+#]|(^|\/)\.{1,2}(\/|$)/.test(topic)) {
+    throw fieldError('topic', 'write a topic without + and #, and without the levels . and ..');
+  }
+
+  const message = { data, key: key || undefined, headers: parseHeaders(headers) };
+  const path = topic.split('/').map(encodeURIComponent).join('/');
+  const { records } = await send('POST', `messages/messages/topic/${path}`, message);
+  return records[0];
 }
 
 function publishButton(topic = '') {
+  if (!may('write', topic || '#')) {
+    return null;
+  }
+
+  async function submit(values) {
+    const { partition, offset } = await publish(values);
+    if (values.topic !== topic) {
+      location.hash = messagesLink(values.topic);
+    }
+    return `The message is stored in partition ${partition} at offset ${offset}.`;
+  }
+
   const fields = [
     field('topic', 'Topic', { required: true, placeholder: 'shop/orders' }),
     field('key', 'Key', { help: 'Messages with the same key keep their order' }),
     field('data', 'Message', { rows: 5 }),
     field('headers', 'Headers', { rows: 2, help: 'One NAME=VALUE on each line' }),
   ];
-  async function submit({ topic: name, key, data, headers }) {
-    // A browser removes such levels from the path of a URL.
-    if (/[+#]|(^|\/)\.{1,2}(\/|$)/.test(name))
-      throw fieldError('topic', 'write a topic without + and #, and without the levels . and ..');
-    const pairs = headers
-      .split('\n')
-      .filter(Boolean)
-      .map((line) => line.match(/^([^=]+)=(.*)$/)?.slice(1));
-    if (pairs.includes(undefined)) throw fieldError('headers', 'write NAME=VALUE on each line');
-    const {
-      records: [{ partition, offset }],
-    } = await send(
-      'POST',
-      `messages/messages/topic/${name.split('/').map(encodeURIComponent).join('/')}`,
-      { data, key: key || undefined, headers: pairs },
-    );
-    if (name !== topic) location.hash = messagesLink(name);
-    return `The message is stored in partition ${partition} at offset ${offset}.`;
-  }
-  return (
-    may('write', topic || '#') &&
-    formButton('Publish', () => ({ fields, values: { topic }, button: 'Publish', submit }), {
-      class: 'primary',
-    })
+  const options = { fields, values: { topic }, button: 'Publish', submit };
+  return formButton('Publish', () => options, { class: 'primary' });
+}
+
+const childrenLink = (parent) => linkWith({ parent, search: '', 'topics-rows': '' });
+
+function breadcrumbs(parent) {
+  const levels = parent ? parent.split('/') : [];
+  const links = levels.map((level, index) => {
+    const ancestor = levels.slice(0, index + 1).join('/');
+    return [' / ', link(childrenLink(ancestor), level)];
+  });
+  return el(
+    'nav',
+    { class: 'breadcrumbs', 'aria-label': 'Levels' },
+    link(childrenLink(''), 'All topics'),
+    links,
   );
+}
+
+function internalCheckbox(isChecked) {
+  const checkbox = el('input', {
+    type: 'checkbox',
+    key: String(isChecked),
+    checked: isChecked,
+    onchange: () => setParameters({ internal: !isChecked }, true),
+  });
+  return el('label', { class: 'checkbox' }, checkbox, 'Show AKLight’s own topics');
+}
+
+function messagesButton({ name, descendants }) {
+  const href = messagesLink(descendants ? `${name}/#` : name);
+  return el('a', { class: 'button', href }, 'Messages');
+}
+
+function topicTable({ nodes, omitted }, { parent, search, showsInternal }) {
+  function nameCell({ name, descendants }) {
+    const href = descendants ? childrenLink(name) : messagesLink(name);
+    const title = search || !parent ? name : name.slice(parent.length + 1);
+    return link(href, title, descendants > 0 && '/');
+  }
+
+  const isInternal = ({ name }) => INTERNAL.test(name) || name === 'info' || name === 'events';
+  return [
+    table({
+      name: 'topics',
+      rows: nodes.filter((node) => showsInternal || !isInternal(node)),
+      key: ({ name }) => name,
+      empty: search
+        ? 'No matching topics.'
+        : 'No topics of applications here yet. The first message creates its topic.',
+      columns: [
+        { title: 'Topic', cell: nameCell, className: 'name' },
+        {
+          title: 'Topics below',
+          cell: ({ descendants }) => countCell(descendants),
+          className: 'num',
+        },
+        { title: 'Messages', cell: ({ records }) => countCell(records), className: 'num' },
+        { title: '', cell: messagesButton },
+      ],
+    }),
+    omitted > 0 && muted(`${formatCount(omitted)} more. Use the search to find them.`),
+  ];
 }
 
 function treeView() {
   const { parent = '', search = '', internal } = currentParameters();
-  const tree = poll(
+  const showsInternal = Boolean(internal) || INTERNAL.test(parent);
+  const poller = poll(
     'tree',
     [parent, search],
     () => get('messages/tree', { parent, search }),
     TREE_INTERVAL_MS,
   );
-  const levels = parent ? parent.split('/') : [];
-  const childrenLink = (name) => linkWith({ parent: name, search: '', 'topics-rows': '' });
-  const path = el(
-    'nav',
-    { class: 'breadcrumbs', 'aria-label': 'Levels' },
-    link(childrenLink(''), 'All topics'),
-    levels.map((level, index) => [
-      ' / ',
-      link(childrenLink(levels.slice(0, index + 1).join('/')), level),
-    ]),
-  );
-  const showsInternal = Boolean(internal) || INTERNAL.test(parent);
-  const toggle = el(
-    'label',
-    { class: 'checkbox' },
-    el('input', {
-      type: 'checkbox',
-      key: String(Boolean(internal)),
-      checked: Boolean(internal),
-      onchange: () => setParameters({ internal: !internal }, true),
-    }),
-    'Show AKLight’s own topics',
-  );
   return [
     heading('Topics', searchInput('Search topics'), publishButton()),
     card(
-      ['Topic tree', toggle],
-      path,
-      whenLoaded(tree, ({ nodes, omitted }) => [
-        table({
-          name: 'topics',
-          rows: nodes.filter(
-            ({ name }) => showsInternal || !(INTERNAL.test(name) || /^(info|events)$/.test(name)),
-          ),
-          key: ({ name }) => name,
-          empty: search
-            ? 'No matching topics.'
-            : 'No topics of applications here yet. The first message creates its topic.',
-          columns: [
-            [
-              'Topic',
-              ({ name, descendants }) =>
-                link(
-                  descendants ? childrenLink(name) : messagesLink(name),
-                  search || !parent ? name : name.slice(parent.length + 1),
-                  descendants > 0 && '/',
-                ),
-              'name',
-            ],
-            ['Topics below', ({ descendants }) => countCell(descendants), 'num'],
-            ['Messages', ({ records }) => countCell(records), 'num'],
-            [
-              '',
-              ({ name, descendants }) =>
-                el(
-                  'a',
-                  { class: 'button', href: messagesLink(descendants ? `${name}/#` : name) },
-                  'Messages',
-                ),
-            ],
-          ],
-        }),
-        omitted > 0 && muted(`${formatCount(omitted)} more. Use the search to find them.`),
-      ]),
+      ['Topic tree', internalCheckbox(Boolean(internal))],
+      breadcrumbs(parent),
+      whenLoaded(poller, (tree) => topicTable(tree, { parent, search, showsInternal })),
     ),
   ];
+}
+
+function timeCell({ time, partition, offset }) {
+  return [formatTime(time), small(`partition ${partition}, offset ${offset}`)];
+}
+
+function keyCell({ key, headers = [] }) {
+  return [key, headers.map(([name, value]) => small(`${name}: ${value}`))];
+}
+
+function payloadCell({ payload, payload_base64: base64 }) {
+  if (payload === null) {
+    return small('no payload (null)');
+  }
+  return messageBody(base64 ?? payload, Boolean(base64));
 }
 
 function recordTable(records, match, empty) {
@@ -172,82 +211,90 @@ function recordTable(records, match, empty) {
     key: ({ partition, offset }) => `${partition} ${offset}`,
     empty,
     columns: [
-      [
-        'Time',
-        ({ time, partition, offset }) => [
-          formatTime(time),
-          small(`partition ${partition}, offset ${offset}`),
-        ],
-        'num',
-      ],
-      /[+#]/.test(match) && ['Topic', ({ topic }) => link(messagesLink(topic), topic), 'text'],
-      [
-        'Key',
-        ({ key, headers = [] }) => [
-          key,
-          headers.map(([name, value]) => small(`${name}: ${value}`)),
-        ],
-        'text',
-      ],
-      [
-        'Message',
-        ({ payload, payload_base64: base64 }) =>
-          payload === null
-            ? small('no payload (null)')
-            : messageBody(base64 ?? payload, Boolean(base64)),
-        'text',
-      ],
+      { title: 'Time', cell: timeCell, className: 'num' },
+      isPattern(match) && {
+        title: 'Topic',
+        cell: ({ topic }) => link(messagesLink(topic), topic),
+        className: 'text',
+      },
+      { title: 'Key', cell: keyCell, className: 'text' },
+      { title: 'Message', cell: payloadCell, className: 'text' },
     ],
   });
 }
 
+/** The newest records of a live stream, and the state of its connection. */
+class LiveRecords {
+  records = [];
+  error = '';
+  isOpen = false;
+  hasGap = false;
+
+  constructor(match) {
+    this.stream = new EventStream(match, (name, data) => this.onEvent(name, data));
+  }
+
+  onEvent(name, data) {
+    this.isOpen = name !== 'down';
+    this.error = name === 'down' ? data : '';
+    if (name === 'down' || name === 'gap') {
+      this.hasGap = true;
+    }
+    if (name === 'records') {
+      const newest = data.slice(-MAX_LIVE_RECORDS).reverse();
+      this.records = [...newest, ...this.records].slice(0, MAX_LIVE_RECORDS);
+    }
+    redraw();
+  }
+
+  dispose() {
+    this.stream.close();
+  }
+}
+
+function liveStatus({ isOpen, error, hasGap }) {
+  if (!isOpen) {
+    return badge('warning', error ? `Disconnected: ${error}` : 'Connecting …');
+  }
+  return badge(
+    'ok',
+    `Live: the newest ${MAX_LIVE_RECORDS} messages. `,
+    hasGap && 'Messages may be missing here, because the stream was interrupted.',
+  );
+}
+
 function liveMessages(match) {
-  const live = retain(`live ${match}`, () => {
-    const state = { records: [], error: '', gap: '', isOpen: false, dispose: () => stream.close() };
-    const stream = new EventStream(match, (name, data) => {
-      [state.isOpen, state.error] = [name !== 'down', name === 'down' ? data : ''];
-      if (name === 'down' || name === 'gap')
-        state.gap = 'Messages may be missing here, because the stream was interrupted.';
-      if (name === 'records')
-        state.records = [...data.slice(-MAX_LIVE_RECORDS).reverse(), ...state.records].slice(
-          0,
-          MAX_LIVE_RECORDS,
-        );
-      redraw();
-    });
-    return state;
-  });
+  const live = retain(`live ${match}`, () => new LiveRecords(match));
   return [
-    el(
-      'p',
-      { role: 'status' },
-      live.isOpen
-        ? badge('ok', `Live: the newest ${MAX_LIVE_RECORDS} messages. `, live.gap)
-        : badge('warning', live.error ? `Disconnected: ${live.error}` : 'Connecting …'),
-    ),
+    el('p', { role: 'status' }, liveStatus(live)),
     recordTable(live.records, match, 'Waiting for messages.'),
   ];
 }
 
+/** Returns the time just after the newest record, or null if there is none. */
+async function loadEndTime(match) {
+  const { records } = await get('api/last', { match, limit: 1 });
+  return records.length > 0 ? records[0].time + 1 : null;
+}
+
 /** Loads a page. The search for the newest records begins at the last one, however old that is. */
 async function loadRecords({ mode, match, to, before, partition, offset }) {
-  if (mode === 'offset')
-    return get('api/records', {
-      match,
-      partition: partition || 0,
-      offset: offset || 0,
-      limit: PAGE_RECORDS,
-      payload: 'text',
-    });
-  const end = to || (await get('api/last', { match, limit: 1 })).records[0]?.time + 1;
-  return end
-    ? get('api/records', { match, from: 0, to: end, before, limit: PAGE_RECORDS, payload: 'text' })
-    : { records: [] };
+  const page = { limit: PAGE_RECORDS, payload: 'text' };
+  if (mode === 'offset') {
+    return get('api/records', { match, partition: partition || 0, offset: offset || 0, ...page });
+  }
+
+  const end = to || (await loadEndTime(match));
+  return end ? get('api/records', { match, from: 0, to: end, before, ...page }) : { records: [] };
+}
+
+/** Formats a time as the value of an input of the type `datetime-local`. */
+function toLocalTime(ms) {
+  const zoneOffsetMs = new Date(ms).getTimezoneOffset() * 60000;
+  return new Date(ms - zoneOffsetMs).toJSON()?.slice(0, 19);
 }
 
 function positionForm({ mode, match, to, partition = '0', offset = '0' }) {
-  const localTime = (ms) =>
-    new Date(ms - new Date(ms).getTimezoneOffset() * 60000).toJSON()?.slice(0, 19);
   const fields = [
     field('match', 'Topic or pattern', { required: true }),
     mode === 'time' && field('to', 'Up to', { type: 'datetime-local', step: 1 }),
@@ -256,60 +303,60 @@ function positionForm({ mode, match, to, partition = '0', offset = '0' }) {
       field('offset', 'From offset', { quantity: COUNT, required: true }),
     ],
   ];
-  const submit = (values) =>
-    setParameters({ ...values, to: values.to && new Date(values.to).getTime() + 999, before: '' });
   const values = {
     match,
-    to: to && localTime(Number(to)),
+    to: to && toLocalTime(Number(to)),
     partition: Number(partition),
     offset: Number(offset),
   };
+
+  function submit(position) {
+    // The input has whole seconds, and the last one is included.
+    const end = position.to && new Date(position.to).getTime() + 999;
+    setParameters({ ...position, to: end, before: '' });
+  }
+
   return retain(`form ${JSON.stringify([mode, values])}`, () =>
     form({ id: 'position', fields, values, button: 'Show', submit }),
   );
 }
 
+function nextPageLink(mode, next) {
+  return mode === 'offset'
+    ? link(linkWith({ offset: next }), 'Next')
+    : link(linkWith({ before: next }), 'Older');
+}
+
+function storedMessages(position) {
+  const { mode, match, before } = position;
+  const page = poll('records', position, () => loadRecords(position), Infinity);
+  return whenLoaded(page, ({ records, next, whole }) => [
+    recordTable(records, match, next ? 'No messages in the part that was read.' : 'No messages.'),
+    whole === false &&
+      muted(
+        'The broker has read as much as one request may. Some messages may be missing on this page; reading by offset shows all.',
+      ),
+    buttons(before && link(linkWith({ before: '' }), 'Newest'), next && nextPageLink(mode, next)),
+  ]);
+}
+
 function messagesView() {
   const { mode = 'time', match = '#', to, before, partition, offset } = currentParameters();
   const position = { mode, match, to, before, partition, offset };
-  const modes = choices(
-    'Position',
-    mode,
-    [
-      ['time', 'By time'],
-      ['offset', 'By offset'],
-      ['live', 'Live'],
-    ],
-    (value) => setParameters({ mode: value, before: '' }),
+  const modes = [
+    ['time', 'By time'],
+    ['offset', 'By offset'],
+    ['live', 'Live'],
+  ];
+  const modePicker = choices('Position', mode, modes, (value) =>
+    setParameters({ mode: value, before: '' }),
   );
-  const page = () =>
-    whenLoaded(
-      poll('records', position, () => loadRecords(position), Infinity),
-      ({ records, next, whole }) => [
-        recordTable(
-          records,
-          match,
-          next ? 'No messages in the part that was read.' : 'No messages.',
-        ),
-        whole === false &&
-          muted(
-            'The broker has read as much as one request may. Some messages may be missing on this page; reading by offset shows all.',
-          ),
-        buttons(
-          before && link(linkWith({ before: '' }), 'Newest'),
-          next &&
-            (mode === 'offset'
-              ? link(linkWith({ offset: next }), 'Next')
-              : link(linkWith({ before: next }), 'Older')),
-        ),
-      ],
-    );
   return [
-    heading(match, link('#/topics', 'All topics'), publishButton(/[+#]/.test(match) ? '' : match)),
+    heading(match, link('#/topics', 'All topics'), publishButton(isPattern(match) ? '' : match)),
     card(
-      ['Messages', modes],
+      ['Messages', modePicker],
       positionForm(position),
-      mode === 'live' ? liveMessages(match) : page(),
+      mode === 'live' ? liveMessages(match) : storedMessages(position),
     ),
   ];
 }
