@@ -17,7 +17,8 @@ use crate::types::{Membership, Vote, log_id};
 use crate::{Peer, RaftGroup, codec};
 
 impl RaftGroup {
-    /// Returns the snapshot that precedes the log, if any entry is purged, and the entry up to which the log must be copied.
+    /// Returns the snapshot that precedes the log, if any entry is purged, and the entry up to which the log must be
+    /// copied.
     pub fn backup_snapshot(&self) -> io::Result<(Option<Bytes>, Option<RaftIndex>)> {
         self.state.backup_snapshot()
     }
@@ -48,10 +49,10 @@ impl LogRestorer {
         members: &[Peer],
         clock: SharedClock,
     ) -> io::Result<Self> {
-        let voters: BTreeSet<_> = members.iter().map(|it| it.id.0).collect();
+        let voters: BTreeSet<_> = members.iter().map(|peer| peer.id.0).collect();
         let nodes: BTreeMap<_, _> = members
             .iter()
-            .map(|it| (it.id.0, BasicNode::new(&it.address)))
+            .map(|peer| (peer.id.0, BasicNode::new(&peer.address)))
             .collect();
         let membership = Membership::new(vec![voters], nodes).map_err(io::Error::other)?;
         let (log, _) =
@@ -62,10 +63,8 @@ impl LogRestorer {
     /// Makes the log begin after the entry of a checkpoint or snapshot, with this state of the state machine.
     pub fn install(&self, checkpoint: &[u8], state: &[u8]) -> io::Result<()> {
         let end = end_of_snapshot(checkpoint)?;
-        self.log.save_checkpoint(
-            end.index,
-            rewrite_checkpoint(checkpoint, self.membership.clone(), state)?,
-        )?;
+        let checkpoint = rewrite_checkpoint(checkpoint, self.membership.clone(), state)?;
+        self.log.save_checkpoint(end.index, checkpoint)?;
         wait_for(|done| {
             self.log
                 .purge_to(end.term, end.index, Some(end.end_offset), done);
@@ -82,7 +81,7 @@ impl LogRestorer {
     pub fn append(&self, mut batches: Vec<Batch>) -> io::Result<()> {
         for batch in batches
             .iter_mut()
-            .filter(|it| it.header.kind == BatchKind::Membership)
+            .filter(|batch| batch.header.kind == BatchKind::Membership)
         {
             let body = RecordBatch::opaque(codec::encode_membership(&self.membership)?);
             *batch = Batch::new(
@@ -99,15 +98,12 @@ impl LogRestorer {
     pub fn finish(self) -> io::Result<()> {
         let bounds = self.log.bounds();
         let last = bounds.last.or(bounds.purged);
-        let (term, index) = last.map_or((Term(0), RaftIndex(0)), |(term, index)| {
-            (Term(term.0 + 1), index.next())
-        });
-        self.append(vec![Batch::new(
-            index,
-            term,
-            BatchKind::Membership,
-            RecordBatch::default(),
-        )])?;
+        let (term, index) = match last {
+            Some((term, index)) => (Term(term.0 + 1), index.next()),
+            None => (Term(0), RaftIndex(0)),
+        };
+        let membership = Batch::new(index, term, BatchKind::Membership, RecordBatch::default());
+        self.append(vec![membership])?;
 
         let vote = Vote::new(
             term.0,
@@ -117,6 +113,7 @@ impl LogRestorer {
             self.log.save_vote(codec::encode_vote(&vote), done);
             Ok(())
         })?;
+
         self.log
             .save_committed(codec::encode_log_id(Some(&log_id(term.0, index.0))));
         self.log.close();

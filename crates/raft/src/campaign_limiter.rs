@@ -32,8 +32,9 @@ impl CampaignLimiter {
         if is_free {
             self.held[quorum as usize] += 1;
             self.keep(quorum);
+        } else if quorum == QuorumStatus::Reachable {
+            self.has_waiters = true;
         }
-        self.has_waiters |= !is_free && quorum == QuorumStatus::Reachable;
         is_free
     }
 
@@ -47,14 +48,12 @@ impl CampaignLimiter {
 
     /// Returns whether a replica that could win an election is waiting for a permit.
     pub fn end_round(&mut self) -> bool {
-        std::mem::replace(
-            self,
-            Self {
-                held: self.confirmed,
-                ..Self::default()
-            },
-        )
-        .has_waiters
+        let has_waiters = self.has_waiters;
+        *self = Self {
+            held: self.confirmed,
+            ..Self::default()
+        };
+        has_waiters
     }
 }
 
@@ -66,7 +65,13 @@ mod tests {
     #[test]
     fn a_permit_is_free_once_it_is_released_or_not_kept_for_a_round() {
         let acquire_all = |limiter: &mut CampaignLimiter, quorum| {
-            (0..1000).filter(|_| limiter.try_acquire(quorum)).count()
+            let mut acquired = 0_usize;
+            for _ in 0..1000 {
+                if limiter.try_acquire(quorum) {
+                    acquired += 1;
+                }
+            }
+            acquired
         };
         let limiter = &mut CampaignLimiter::default();
         assert_eq!(acquire_all(limiter, Unreachable), PERMITS_MAX);

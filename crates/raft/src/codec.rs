@@ -101,9 +101,10 @@ pub(crate) fn decode_vote(bytes: &[u8]) -> io::Result<Vote> {
 
 /// Writes a log id. If there is none, the result is empty.
 pub(crate) fn encode_log_id(id: Option<&LogId>) -> Vec<u8> {
-    id.map_or_else(Vec::new, |id| {
-        [id.leader_id.term.to_le_bytes(), id.index.to_le_bytes()].concat()
-    })
+    match id {
+        Some(id) => [id.leader_id.term.to_le_bytes(), id.index.to_le_bytes()].concat(),
+        None => Vec::new(),
+    }
 }
 
 pub(crate) fn decode_log_id(bytes: &[u8]) -> io::Result<Option<LogId>> {

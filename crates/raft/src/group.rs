@@ -116,9 +116,9 @@ pub struct RaftGroup {
     is_only_replica: bool,
     /// The term and the index of a committed entry, after which this broker has deleted no replica of the group.
     ///
-    /// Raft assumes that a member never forgets. A new replica on a broker that has had one before could form a majority
-    /// with another lagging replica, in a membership that has long been replaced. So a replica neither votes for a log that
-    /// ends before the floor, nor campaigns with one, nor follows a leader of an earlier term.
+    /// Raft assumes that a member never forgets. A new replica on a broker that has had one before could form a
+    /// majority with another lagging replica, in a membership that has long been replaced. So a replica neither votes
+    /// for a log that ends before the floor, nor campaigns with one, nor follows a leader of an earlier term.
     pub(crate) floor: Option<(u64, u64)>,
     /// If the replica is throttled: the leader's commit index in its first message. Later entries are not throttled, so
     /// that the replica catches up however fast the partition is written.
@@ -126,14 +126,12 @@ pub struct RaftGroup {
 }
 
 fn is_below(log: &Log, floor: Option<(u64, u64)>) -> bool {
-    floor.is_some() && {
-        let bounds = log.bounds();
-        bounds
-            .last
-            .max(bounds.purged)
-            .map(|(term, index)| (term.0, index.0))
-            < floor
+    if floor.is_none() {
+        return false;
     }
+    let bounds = log.bounds();
+    let last = bounds.last.max(bounds.purged);
+    last.map(|(term, index)| (term.0, index.0)) < floor
 }
 
 impl RaftGroup {
@@ -169,7 +167,7 @@ impl RaftGroup {
         } = config;
         let failed = |what, cause| GroupError { id, what, cause };
         let state = StateMachineAdapter::open(state_machine, log.clone())
-            .map_err(|e| failed("cannot be opened", e))?;
+            .map_err(|cause| failed("cannot be opened", cause))?;
         let terms = Arc::new(TermValidator::default());
         let mut store = LogStore::new(
             peers.me(),
@@ -182,15 +180,15 @@ impl RaftGroup {
         store
             .finish_install()
             .await
-            .map_err(|e| failed("cannot be recovered", e))?;
+            .map_err(|cause| failed("cannot be recovered", cause))?;
         let is_initial_leader = match bootstrap {
             BootstrapMode::Members(members) => {
                 let is_first = members.first().is_some_and(|first| first.id == peers.me());
-                store
+                let is_created = store
                     .bootstrap(members)
                     .await
-                    .map_err(|e| failed("cannot be created", e))?
-                    && is_first
+                    .map_err(|cause| failed("cannot be created", cause))?;
+                is_created && is_first
             }
             BootstrapMode::Join => false,
         };
@@ -199,7 +197,7 @@ impl RaftGroup {
         // lead by itself: its data directory may be an old copy, and another broker may be the leader by now.
         let single = if is_only_replica {
             let single = SingleReplica::start(peers.me(), &log, &state, &mut store).await;
-            single.map_err(|e| failed("cannot be recovered", e))?
+            single.map_err(|cause| failed("cannot be recovered", cause))?
         } else {
             None
         };
@@ -209,26 +207,22 @@ impl RaftGroup {
             None => {
                 let raft =
                     start_raft(id, &peers, store, &state, &terms, !is_below(&log, floor)).await;
-                Consensus::Raft(raft.map_err(|e| failed("cannot be recovered", e))?)
+                Consensus::Raft(raft.map_err(|cause| failed("cannot be recovered", cause))?)
             }
         };
 
-        let roles = Arc::new(watch::channel(Role::NoLeader).0);
-        let consensus = Arc::new(RwLock::new(consensus));
-        let switch_lock = Arc::default();
-        let read_index_requests = Arc::default();
         let group = Self {
             id,
-            consensus,
-            switch_lock,
+            consensus: Arc::new(RwLock::new(consensus)),
+            switch_lock: Arc::default(),
             state,
             peers,
             log,
             terms,
-            read_index_requests,
+            read_index_requests: Arc::default(),
             files: Arc::default(),
             quiescence: Arc::new(QuiescenceState::Active(None, Instant::now()).into()),
-            roles,
+            roles: Arc::new(watch::channel(Role::NoLeader).0),
             is_only_replica,
             floor,
             throttled_until: is_throttled.then(Arc::default),
@@ -239,14 +233,16 @@ impl RaftGroup {
             group.checkpoint_membership(is_initial_leader);
         } else {
             let started = group.campaign(is_initial_leader).await;
-            started.map_err(|e| failed("does not become the leader", e))?;
+            started.map_err(|cause| failed("does not become the leader", cause))?;
         }
         Ok(group)
     }
 
     fn follow_roles(&self) {
         match self.consensus() {
-            Consensus::Single(single) => drop(self.roles.send_replace(Role::Leader(single.term()))),
+            Consensus::Single(single) => {
+                self.roles.send_replace(Role::Leader(single.term()));
+            }
             Consensus::Raft(raft) => role::follow(&raft, self.peers.me(), self.roles.clone()),
         }
     }
@@ -551,7 +547,7 @@ impl RaftGroup {
         raft.trigger().snapshot().await.map_err(io::Error::other)?;
         raft.wait(Some(PURGE_TIMEOUT))
             .metrics(
-                |m| m.purged.as_ref().is_some_and(|id| id.index >= upto.0),
+                |metrics| metrics.purged.as_ref().is_some_and(|id| id.index >= upto.0),
                 "purged",
             )
             .await

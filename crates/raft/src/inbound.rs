@@ -32,7 +32,9 @@ impl RaftGroup {
             RpcKind::PreVote if self.refuses_pre_vote() => {
                 return Err(PeerError::refused("the leader of this idle group is alive"));
             }
-            RpcKind::TransferLeader => drop(self.activate()),
+            RpcKind::TransferLeader => {
+                self.activate();
+            }
             _ => {}
         }
 
@@ -78,13 +80,13 @@ impl RaftGroup {
         body: Bytes,
     ) -> Result<AppendEntriesRequest<RaftTypes>, PeerError> {
         let request = wire::decode_append(body).map_err(PeerError::refused)?;
-        self.check_leader(&request.vote).map(|()| request)
+        self.check_leader(&request.vote)?;
+        Ok(request)
     }
 
     fn check_leader(&self, vote: &Vote) -> Result<(), PeerError> {
-        if self
-            .floor
-            .is_some_and(|(term, _)| vote.leader_id.term < term)
+        if let Some((floor_term, _)) = self.floor
+            && vote.leader_id.term < floor_term
         {
             return Err(PeerError::refused(
                 "the partition was reassigned in a later term",
@@ -96,7 +98,8 @@ impl RaftGroup {
     /// Waits until the rate limit of reassignments allows these entries.
     async fn throttle(&self, request: &AppendEntriesRequest<RaftTypes>, bytes: u64) {
         let committed = || request.leader_commit.map_or(0, |id| id.index);
-        if let Some((until, first)) = self.throttled_until.as_ref().zip(request.entries.first())
+        if let Some(until) = &self.throttled_until
+            && let Some(first) = request.entries.first()
             && first.log_id.index < *until.get_or_init(committed)
         {
             self.peers.throttle_transfer(bytes).await;
@@ -157,15 +160,13 @@ impl RaftGroup {
                 return ready(None);
             }
 
-            let request = group.decode_append_request(body);
-            let warn =
-                |error: &_| tracing::warn!(%error, "a leader sent entries that are not valid");
-            ready(
-                request
-                    .inspect_err(warn)
-                    .ok()
-                    .map(|request| (request, bytes)),
-            )
+            match group.decode_append_request(body) {
+                Ok(request) => ready(Some((request, bytes))),
+                Err(error) => {
+                    tracing::warn!(%error, "a leader sent entries that are not valid");
+                    ready(None)
+                }
+            }
         });
 
         let requests: BoxStream<'static, AppendEntriesRequest<RaftTypes>> =
@@ -198,19 +199,16 @@ impl RaftGroup {
             async move {
                 let (mut bodies, incoming) = state?;
                 let body = bodies.next().await?;
-                let received = match incoming.push(body) {
+                match incoming.push(body) {
                     Ok(IncomingSnapshot::Complete(vote, snapshot)) => {
                         if let Err(error) = group.check_leader(&vote) {
                             return Some((Err(error), None));
                         }
-                        return Some((group.install_snapshot(vote, snapshot).await, None));
+                        Some((group.install_snapshot(vote, snapshot).await, None))
                     }
-                    received => received,
-                };
-                Some(match received {
-                    Ok(incoming) => (Ok(Bytes::new()), Some((bodies, incoming))),
-                    Err(error) => (Err(error), None),
-                })
+                    Ok(incoming) => Some((Ok(Bytes::new()), Some((bodies, incoming)))),
+                    Err(error) => Some((Err(error), None)),
+                }
             }
         })
         .boxed()
@@ -225,10 +223,10 @@ impl RaftGroup {
             .map_err(PeerError::refused)?;
         let guard = self.lock_files().await;
         let sender = (BrokerId(vote.leader_id.voted_for), self.id);
-        fetch_snapshot_files(&self.peers, sender, &self.log, &files).await.map_err(|error| {
+        if let Err(error) = fetch_snapshot_files(&self.peers, sender, &self.log, &files).await {
             tracing::warn!(group = %self.id, %error, "the files of a snapshot are not complete yet");
-            PeerError::refused(error)
-        })?;
+            return Err(PeerError::refused(error));
+        }
 
         // The installation continues if the leader cancels its request, so the lock must be held until it ends.
         let installed = tokio::spawn(async move {
@@ -302,8 +300,14 @@ const ENTRIES_BYTES_MAX: usize = 4 << 20;
 
 enum IncomingSnapshot {
     Empty,
-    Partial(Box<(wire::SnapshotHeader, BytesMut)>),
+    Partial(Box<PartialSnapshot>),
     Complete(Vote, Snapshot),
+}
+
+/// The header of a snapshot, and the bytes that have arrived so far.
+struct PartialSnapshot {
+    header: wire::SnapshotHeader,
+    bytes: BytesMut,
 }
 
 impl IncomingSnapshot {
@@ -315,22 +319,25 @@ impl IncomingSnapshot {
                 if header.bytes > MESSAGE_BYTES_MAX * 16 {
                     return refuse(&format!("a snapshot of {} bytes is too long", header.bytes));
                 }
-                Box::new((header, BytesMut::new()))
+                Box::new(PartialSnapshot {
+                    header,
+                    bytes: BytesMut::new(),
+                })
             }
             Self::Partial(mut received) => {
-                if received.1.len() + body.len() > received.0.bytes {
+                if received.bytes.len() + body.len() > received.header.bytes {
                     return refuse("a snapshot is longer than its header states");
                 }
-                received.1.extend_from_slice(&body);
+                received.bytes.extend_from_slice(&body);
                 received
             }
             Self::Complete(..) => return refuse("the snapshot is already complete"),
         };
 
-        if received.1.len() < received.0.bytes {
+        if received.bytes.len() < received.header.bytes {
             return Ok(Self::Partial(received));
         }
-        let (header, bytes) = *received;
+        let PartialSnapshot { header, bytes } = *received;
         if !header.matches(&bytes) {
             return refuse("a snapshot was corrupted in transit");
         }

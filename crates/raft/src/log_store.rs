@@ -139,10 +139,12 @@ impl LogStore {
         let bounds = self.log.bounds();
         match (index.checked_sub(1), bounds.purged) {
             (Some(before), Some((term, purged))) if before <= purged.0 => Ok(term.0),
-            (Some(before), _) => Ok(self
-                .read(before, index, 1)?
-                .first()
-                .map_or(0, |entry| entry.log_id.leader_id.term)),
+            (Some(before), _) => {
+                let entries = self.read(before, index, 1)?;
+                Ok(entries
+                    .first()
+                    .map_or(0, |entry| entry.log_id.leader_id.term))
+            }
             (None, _) => Ok(0),
         }
     }
@@ -182,14 +184,13 @@ impl RaftLogReader<RaftTypes> for LogStore {
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
-        let vote = self.log.read_vote();
-        let Some(bytes) = vote else { return Ok(None) };
+        let Some(bytes) = self.log.read_vote() else {
+            return Ok(None);
+        };
         let last = self.get_log_state().await?.last_log_id;
         let last_log_term = last.map_or(0, |id| id.leader_id.term);
-        Ok(Some(self.terms.sanitize_stored(
-            codec::decode_vote(&bytes)?,
-            last_log_term,
-        )))
+        let stored = codec::decode_vote(&bytes)?;
+        Ok(Some(self.terms.sanitize_stored(stored, last_log_term)))
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
@@ -255,9 +256,10 @@ impl RaftLogStorage<RaftTypes> for LogStore {
             .collect::<io::Result<Vec<_>>>()?;
         let done: aklight_log::DoneCallback = Box::new(move |result| callback.io_completed(result));
         // A leader sends the entries only after this call, so it must not wait for its disk here.
-        let appended = match self.is_follower {
-            true => self.log.append_inline(batches, done),
-            false => self.log.append(batches, done),
+        let appended = if self.is_follower {
+            self.log.append_inline(batches, done)
+        } else {
+            self.log.append(batches, done)
         };
         appended.map_err(io::Error::other)
     }

@@ -12,6 +12,7 @@ use tokio::time::timeout;
 use crate::group::RaftGroup;
 use crate::role::{Role, role_of};
 use crate::transport::Peer;
+use crate::types::LogId;
 
 /// How long a change of a group's members may take. A change needs up to two log entries, and a majority
 /// must store each of them.
@@ -64,24 +65,21 @@ impl RaftGroup {
         let metrics = metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
         let configs = membership.get_joint_config();
-        let index = |id: &crate::types::LogId| RaftIndex(id.index);
-        let brokers = |ids: &mut dyn Iterator<Item = u64>| ids.map(BrokerId).collect();
+        let index = |id: &LogId| RaftIndex(id.index);
+        let committed = metrics.local_committed.as_ref().map(index);
+        let membership_index = metrics.membership_config.log_id().as_ref().map(index);
         let replicas = metrics.replication.iter().flatten();
+
         RaftGroupState {
             term: Term(metrics.current_term),
             role: role_of(&metrics, self.peers.me()),
             last: metrics.last_log_index.map(RaftIndex),
-            committed: metrics.local_committed.as_ref().map(index),
+            committed,
             members: GroupMembers {
-                voters: brokers(&mut membership.voter_ids()),
-                learners: brokers(&mut membership.non_write_voter_ids()),
+                voters: membership.voter_ids().map(BrokerId).collect(),
+                learners: membership.non_write_voter_ids().map(BrokerId).collect(),
                 changing: configs.len() > 1,
-                committed: metrics
-                    .membership_config
-                    .log_id()
-                    .as_ref()
-                    .map(|id| id.index)
-                    <= metrics.local_committed.as_ref().map(|id| id.index),
+                committed: membership_index <= committed,
             },
             replicas: replicas
                 .map(|(id, matched)| (BrokerId(*id), matched.as_ref().map(index)))
@@ -139,10 +137,9 @@ impl RaftGroup {
     /// When the change is not complete in time.
     #[boxed]
     pub async fn set_voters(&self, voters: &BTreeSet<BrokerId>) -> io::Result<()> {
-        self.change_membership(ChangeMembers::ReplaceAllVoters(
-            voters.iter().map(|id| id.0).collect(),
-        ))
-        .await
+        let ids = voters.iter().map(|id| id.0).collect();
+        self.change_membership(ChangeMembers::ReplaceAllVoters(ids))
+            .await
     }
 
     /// Removes these learners from the group. Only the leader can do this.
@@ -151,10 +148,9 @@ impl RaftGroup {
     /// When the change is not complete in time.
     #[boxed]
     pub async fn remove_learners(&self, learners: &BTreeSet<BrokerId>) -> io::Result<()> {
-        self.change_membership(ChangeMembers::RemoveNodes(
-            learners.iter().map(|id| id.0).collect(),
-        ))
-        .await
+        let ids = learners.iter().map(|id| id.0).collect();
+        self.change_membership(ChangeMembers::RemoveNodes(ids))
+            .await
     }
 
     async fn change_membership(&self, change: ChangeMembers<u64, BasicNode>) -> io::Result<()> {

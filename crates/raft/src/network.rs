@@ -58,14 +58,11 @@ pub(crate) struct RaftClient {
 
 impl RaftClientFactory {
     fn client(&self, target: u64, append_kind: RpcKind) -> RaftClient {
-        let peers = self.peers.clone();
-        let group = self.group;
-        let terms = self.terms.clone();
         RaftClient {
-            peers,
-            group,
+            peers: self.peers.clone(),
+            group: self.group,
             target: BrokerId(target),
-            terms,
+            terms: self.terms.clone(),
             append_kind,
         }
     }
@@ -95,17 +92,11 @@ impl RaftNetworkFactory<RaftTypes> for RaftClientFactory {
 
 impl RaftClient {
     async fn call(&self, kind: RpcKind, body: Bytes) -> Result<Bytes, RPCError<RaftTypes>> {
-        let response = self
-            .peers
-            .call(
-                self.target,
-                self.group,
-                kind,
-                body,
-                self.peers.election_timeout().call_timeout(),
-            )
-            .await;
-        response.map_err(unreachable)
+        let wait = self.peers.election_timeout().call_timeout();
+        self.peers
+            .call(self.target, self.group, kind, body, wait)
+            .await
+            .map_err(unreachable)
     }
 
     async fn request_vote(
@@ -220,6 +211,7 @@ impl RaftNetworkV2<RaftTypes> for RaftClient {
                 .map(move |from| data.slice(from..data.len().min(from + SNAPSHOT_CHUNK_BYTES))),
         );
         let bodies = stream::iter([header]).chain(chunks).boxed();
+
         let sending = async {
             let mut responses = self
                 .peers
@@ -238,10 +230,8 @@ impl RaftNetworkV2<RaftTypes> for RaftClient {
                 last = response.map_err(streaming_error)?;
             }
             let vote = wire::decode_vote(last).map_err(streaming_error)?;
-            self.terms
-                .check(&vote)
-                .map(|()| vote)
-                .map_err(streaming_error)
+            self.terms.check(&vote).map_err(streaming_error)?;
+            Ok::<_, StreamingError<RaftTypes>>(vote)
         };
 
         tokio::select! {
@@ -311,8 +301,9 @@ fn decode_responses(
             };
 
             // A faulty follower may send more responses than it got requests.
-            let _ =
-                pending.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |n| n.checked_sub(1));
+            let _ = pending.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |count| {
+                count.checked_sub(1)
+            });
             let result = response.and_then(|body| decode_append_result(&terms, body));
             let rest = matches!(result, Ok(Ok(_))).then_some(responses);
             Some((result.map_err(unreachable), rest))

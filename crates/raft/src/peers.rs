@@ -117,8 +117,9 @@ impl Peers {
     /// Returns all brokers whose address is known. This can include this broker.
     pub fn all(&self) -> Vec<Peer> {
         let directory = self.directory.read();
-        let addresses = directory.addresses.iter();
-        addresses
+        directory
+            .addresses
+            .iter()
             .map(|(id, address)| Peer {
                 id: *id,
                 address: address.clone(),
@@ -181,9 +182,10 @@ impl Peers {
         kind: RpcKind,
     ) -> Result<(Peer, Envelope), PeerError> {
         let directory = self.directory.read();
-        let address = directory.addresses.get(&to).cloned();
-        let address = address
-            .ok_or_else(|| PeerError::Unreachable(format!("no address of broker {to} is known")))?;
+        let address =
+            directory.addresses.get(&to).cloned().ok_or_else(|| {
+                PeerError::Unreachable(format!("no address of broker {to} is known"))
+            })?;
         let header = Envelope {
             version: WIRE_VERSION,
             cluster: directory.cluster.clone(),

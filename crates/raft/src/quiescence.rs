@@ -51,6 +51,16 @@ pub(crate) enum QuiescenceState {
     Campaigning(QuorumStatus, Instant),
 }
 
+impl QuiescenceState {
+    const fn sends_heartbeats(self) -> bool {
+        !matches!(self, Self::QuiescentLeader(_))
+    }
+
+    const fn may_campaign(self) -> bool {
+        !matches!(self, Self::QuiescentFollower(_) | Self::Resuming(_))
+    }
+}
+
 /// Returns, for each group, whether the local replica has applied every committed entry. It takes one request to each
 /// broker, where read barriers would take several messages for each group.
 ///
@@ -73,18 +83,17 @@ pub async fn confirm_current(groups: &[&RaftGroup], wait: Duration) -> Vec<bool>
                 .call(peer.id, GroupId::Metadata, RpcKind::LastIndexes, body, wait)
                 .await
                 .ok();
-            (
-                peer.id,
-                response
-                    .and_then(|body| serde_json::from_slice(&body).ok())
-                    .unwrap_or_default(),
-            )
+            let last_indexes: Vec<Option<u64>> = response
+                .and_then(|body| serde_json::from_slice(&body).ok())
+                .unwrap_or_default();
+            (peer.id, last_indexes)
         }
     };
 
     let own: Vec<_> = groups.iter().map(|group| group.last_index()).collect();
     let others: FuturesUnordered<_> = peers.others().into_iter().map(request).collect();
     let mut responses = stream::iter([(peers.me(), own)]).chain(others);
+
     let mut votes = vec![0; groups.len()];
     let mut confirmed = vec![false; groups.len()];
     while confirmed.contains(&false)
@@ -94,9 +103,9 @@ pub async fn confirm_current(groups: &[&RaftGroup], wait: Duration) -> Vec<bool>
             let is_usable = view.last == *applied
                 && !view.members.changing
                 && view.members.voters.contains(&broker);
-            votes[index] += usize::from(
-                is_usable && last.is_some_and(|last| Some(RaftIndex(last)) <= *applied),
-            );
+            if is_usable && last.is_some_and(|last| Some(RaftIndex(last)) <= *applied) {
+                votes[index] += 1;
+            }
             confirmed[index] = 2 * votes[index] > view.members.voters.len();
         }
     }
@@ -108,21 +117,13 @@ impl RaftGroup {
     pub fn last_index(&self) -> Option<u64> {
         self.log.bounds().last.map(|(_, index)| index.0)
     }
-    fn set_quiescence(&self, state: &mut QuiescenceState, new: QuiescenceState) {
-        use QuiescenceState::{QuiescentFollower, QuiescentLeader, Resuming};
 
-        let switches = |state: &QuiescenceState| {
-            (
-                !matches!(state, QuiescentLeader(_)),
-                !matches!(state, QuiescentFollower(_) | Resuming(_)),
-            )
-        };
-        let (sends_heartbeats, campaigns) = switches(&new);
-        if switches(state) != (sends_heartbeats, campaigns)
-            && let Some(raft) = self.raft()
-        {
-            raft.runtime_config().tick(sends_heartbeats);
-            self.set_electable(campaigns);
+    fn set_quiescence(&self, state: &mut QuiescenceState, new: QuiescenceState) {
+        let is_switched = state.sends_heartbeats() != new.sends_heartbeats()
+            || state.may_campaign() != new.may_campaign();
+        if is_switched && let Some(raft) = self.raft() {
+            raft.runtime_config().tick(new.sends_heartbeats());
+            self.set_electable(new.may_campaign());
         }
         *state = new;
     }
@@ -208,12 +209,14 @@ impl RaftGroup {
             (Role::Follower(_) | Role::NoLeader, _) if !self.has_leader_contact() => match *state {
                 Campaigning(_, until) if now < until => *state,
                 Campaigning(..) => Resuming(now),
-                _ => match self.quorum_status(reachable) {
-                    quorum if campaigns.try_acquire(quorum) => {
+                _ => {
+                    let quorum = self.quorum_status(reachable);
+                    if campaigns.try_acquire(quorum) {
                         Campaigning(quorum, now + election_timeout.campaign_timeout())
+                    } else {
+                        Resuming(now)
                     }
-                    _ => Resuming(now),
-                },
+                }
             },
             (Role::Leader(_), Active(position, since)) if position == applied => match applied {
                 Some(position) if now >= since + IDLE_TIMEOUT && self.is_idle(reachable) => {
@@ -289,7 +292,8 @@ impl RaftGroup {
             && replicas.all(|(_, last)| *last == view.last)
     }
 
-    /// Whether this broker campaigns first when `leader` fails. The groups of a failed broker are spread over the others.
+    /// Whether this broker campaigns first when `leader` fails. The groups of a failed broker are spread over the
+    /// others.
     fn is_first_candidate(&self, leader: BrokerId) -> bool {
         let mut voters = self.voters();
         voters.retain(|voter| *voter != leader);

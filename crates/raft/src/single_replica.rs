@@ -117,6 +117,7 @@ impl SingleReplica {
         if !is_sole_member(me, state, store).await? {
             return Ok(None);
         }
+
         let last = log.bounds().last;
         let voted_term = store
             .read_vote()
@@ -126,6 +127,7 @@ impl SingleReplica {
 
         // The broker's vote for itself must be on disk before the first entry of the new term is written.
         store.save_vote(&Vote::new_committed(term, me.0)).await?;
+
         let end = last.map_or(0, |(_, index)| index.0 + 1);
         let mut next = first_unapplied(state);
         while next < end {
@@ -142,10 +144,10 @@ impl SingleReplica {
             offset: log.bounds().end_offset,
             is_closed: false,
         };
-
         // If the last entries of the log are corrupt, report their records as lost here. Normally the next readable
         // entry reveals such a loss, but no entry follows them.
         state.skip_lost(position.offset);
+
         let this = Arc::new(Self {
             term,
             log: log.clone(),

@@ -222,11 +222,12 @@ pub async fn fetch_snapshot_files(
     if files.is_empty() {
         return Ok(());
     }
+
     let missing = {
         let files = files.to_vec();
         run_on_disk(log, move |disk, dir| prepare(disk, dir, files)).await?
     };
-    for (file, mut position) in missing.clone() {
+    for MissingFile { file, mut position } in missing.clone() {
         let path = file.path(log.dir(), PARTIAL_SUFFIX);
         while position < file.bytes {
             let bytes = CHUNK_BYTES.min(file.bytes - position);
@@ -244,9 +245,9 @@ pub async fn fetch_snapshot_files(
                     request.into(),
                     CHUNK_TIMEOUT,
                 )
-                .await;
+                .await
+                .map_err(io::Error::other)?;
 
-            let chunk = chunk.map_err(io::Error::other)?;
             let path = path.clone();
             run_on_disk(log, move |disk, _| {
                 write_all_at(&*disk.open(&path)?, &mut [IoSlice::new(&chunk)], position)
@@ -269,7 +270,7 @@ pub async fn fetch_snapshot_files(
     }
 
     run_on_disk(log, move |disk, dir| {
-        for (file, _) in missing {
+        for MissingFile { file, .. } in missing {
             disk.rename(&file.path(dir, PARTIAL_SUFFIX), &file.path(dir, ""))?;
         }
         disk.sync_dir(dir)
@@ -277,30 +278,33 @@ pub async fn fetch_snapshot_files(
     .await
 }
 
-/// Returns the files that must be fetched, each with the position at which its transfer continues. Removes what earlier
-/// transfers have left of other files.
-fn prepare(
-    disk: &dyn Disk,
-    dir: &Path,
-    files: Vec<SnapshotFile>,
-) -> io::Result<Vec<(SnapshotFile, u64)>> {
+/// A file that must be fetched.
+#[derive(Clone)]
+struct MissingFile {
+    file: SnapshotFile,
+    /// The position at which its transfer continues.
+    position: u64,
+}
+
+/// Returns the files that must be fetched. Removes what earlier transfers have left of other files.
+fn prepare(disk: &dyn Disk, dir: &Path, files: Vec<SnapshotFile>) -> io::Result<Vec<MissingFile>> {
     for name in disk.list(dir)? {
-        if name
+        let is_obsolete = name
             .strip_suffix(PARTIAL_SUFFIX)
-            .is_some_and(|it| files.iter().all(|file| file.name != it))
-        {
+            .is_some_and(|final_name| files.iter().all(|file| file.name != final_name));
+        if is_obsolete {
             remove_if_exists(disk, &dir.join(name))?;
         }
     }
 
     let mut missing = Vec::new();
-    for file in files
-        .into_iter()
-        .filter(|file| !file.verify(disk, dir).unwrap_or(false))
-    {
+    for file in files {
+        if file.verify(disk, dir).unwrap_or(false) {
+            continue;
+        }
         let path = file.path(dir, PARTIAL_SUFFIX);
         let position = disk.open(&path).or_else(|_| disk.create(&path))?.size()?;
-        missing.push((file, position));
+        missing.push(MissingFile { file, position });
     }
     Ok(missing)
 }

@@ -313,11 +313,11 @@ impl StateMachineAdapter {
             ));
         }
 
-        let memberships = progress
+        let mut memberships = progress
             .memberships
             .iter()
-            .map(codec::encode_stored_membership);
-        let mut memberships = memberships.collect::<io::Result<Vec<_>>>()?;
+            .map(codec::encode_stored_membership)
+            .collect::<io::Result<Vec<_>>>()?;
         let membership = match memberships.pop() {
             Some(newest) => newest,
             None => codec::encode_stored_membership(&StoredMembership::default())?,
@@ -334,8 +334,6 @@ impl StateMachineAdapter {
         encode_checkpoint(&header, &self.state_machine.checkpoint()?)
     }
 
-    /// Returns the snapshot that covers everything up to `upto`. If the state machine cannot provide its state as of
-    /// `upto`, the snapshot covers all applied entries instead.
     /// Returns the snapshot that precedes the log, if any entry is purged, and the last applied entry. The state in the
     /// snapshot may reach as far as that entry.
     pub(crate) fn backup_snapshot(&self) -> io::Result<(Option<Bytes>, Option<RaftIndex>)> {
@@ -345,59 +343,53 @@ impl StateMachineAdapter {
             log_id: log_id(term.0, index.0),
             end: bounds.start_offset,
         });
-        let snapshot = purged
-            .map(|upto| self.snapshot_at(&progress, upto))
-            .transpose()?;
-        Ok((
-            snapshot.map(|it| it.snapshot),
-            progress.applied.map(|it| RaftIndex(it.index)),
-        ))
+        let snapshot = match purged {
+            Some(upto) => Some(self.snapshot_at(&progress, upto)?.snapshot),
+            None => None,
+        };
+        Ok((snapshot, progress.applied.map(|id| RaftIndex(id.index))))
     }
 
     pub(crate) fn backup_checkpoint(&self) -> io::Result<Vec<u8>> {
         self.encode(&self.progress.lock())
     }
 
+    /// Returns the snapshot that covers everything up to `upto`. If the state machine cannot provide its state as of
+    /// `upto`, the snapshot covers all applied entries instead.
     fn snapshot_at(&self, progress: &ApplyProgress, upto: AppliedPosition) -> io::Result<Snapshot> {
-        let (meta, bytes) = match (self.state_machine.snapshot(upto.end), progress.applied) {
-            (Some(state), _) => {
-                let last_membership = progress.membership_at(&upto.log_id);
-                let header = CheckpointHeader {
-                    applied: Some((upto.log_id.leader_id.term, upto.log_id.index)),
-                    membership: codec::encode_stored_membership(&last_membership)?,
-                    earlier: Vec::new(),
-                    next_offset: upto.end.0,
-                };
-                (
-                    SnapshotMeta {
-                        last_log_id: Some(upto.log_id),
-                        last_membership,
-                    },
-                    encode_checkpoint(&header, &state?)?,
-                )
-            }
-            (None, applied) => {
-                let last_membership = progress.membership();
-                (
-                    SnapshotMeta {
-                        last_log_id: applied,
-                        last_membership,
-                    },
-                    self.encode(progress)?,
-                )
-            }
+        let Some(state) = self.state_machine.snapshot(upto.end) else {
+            return Ok(Snapshot {
+                meta: SnapshotMeta {
+                    last_log_id: progress.applied,
+                    last_membership: progress.membership(),
+                },
+                snapshot: self.encode(progress)?.into(),
+            });
+        };
+
+        let last_membership = progress.membership_at(&upto.log_id);
+        let header = CheckpointHeader {
+            applied: Some((upto.log_id.leader_id.term, upto.log_id.index)),
+            membership: codec::encode_stored_membership(&last_membership)?,
+            earlier: Vec::new(),
+            next_offset: upto.end.0,
         };
         Ok(Snapshot {
-            meta,
-            snapshot: bytes.into(),
+            meta: SnapshotMeta {
+                last_log_id: Some(upto.log_id),
+                last_membership,
+            },
+            snapshot: encode_checkpoint(&header, &state?)?.into(),
         })
     }
 
     fn restore(&self, bytes: &[u8]) -> io::Result<()> {
         let (header, state) = decode_checkpoint(bytes)?;
         let next_offset = Offset(header.next_offset);
-        let memberships = header.earlier.iter().chain([&header.membership]);
-        let memberships = memberships
+        let memberships = header
+            .earlier
+            .iter()
+            .chain([&header.membership])
             .map(|bytes| codec::decode_stored_membership(bytes))
             .collect::<io::Result<_>>()?;
 
@@ -443,7 +435,10 @@ impl StateMachineAdapter {
                     base_offset,
                     body: &proposal.body,
                 });
-                applied.inspect_err(|_| progress.is_partly_applied = true)?;
+                if let Err(error) = applied {
+                    progress.is_partly_applied = true;
+                    return Err(error);
+                }
                 progress.next_offset = Offset(base_offset.0 + u64::from(proposal.body.records));
                 progress.bytes_since_checkpoint += proposal.body.bytes.len();
             }
@@ -541,11 +536,11 @@ impl RaftStateMachine<RaftTypes> for StateMachineAdapter {
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: Bytes) -> io::Result<()> {
         // If the snapshot has a base, readers get the records before its end from them. Hiding these offsets would show
         // them as deleted until the files are open.
-        if !self
+        let has_base = self
             .files_of(&snapshot)?
             .iter()
-            .any(|file| file.name.ends_with(BASE_FILE_SUFFIX))
-        {
+            .any(|file| file.name.ends_with(BASE_FILE_SUFFIX));
+        if !has_base {
             self.log.hide_before(end_of_snapshot(&snapshot)?.end_offset);
         }
 
@@ -605,7 +600,9 @@ impl RaftSnapshotBuilder<RaftTypes> for StateMachineAdapter {
         // A snapshot that covers more entries may have been installed in the meantime. Keep that newer snapshot,
         // because the entries that it covers are purged from the log.
         let newest = progress.snapshot.map(|upto| upto.log_id);
-        if let Some(log_id) = snapshot.meta.last_log_id.filter(|id| newest <= Some(*id)) {
+        if let Some(log_id) = snapshot.meta.last_log_id
+            && newest <= Some(log_id)
+        {
             progress.prune_memberships_before(&log_id);
             progress.snapshot = Some(AppliedPosition {
                 log_id,
@@ -634,7 +631,8 @@ fn decode_checkpoint(checkpoint: &[u8]) -> io::Result<(CheckpointHeader, &[u8])>
 
 /// Returns the part of a checkpoint that [`ReplicatedStateMachine::checkpoint`] wrote.
 pub fn state_of_checkpoint(checkpoint: &[u8]) -> io::Result<&[u8]> {
-    Ok(decode_checkpoint(checkpoint)?.1)
+    let (_, state) = decode_checkpoint(checkpoint)?;
+    Ok(state)
 }
 
 /// Returns a checkpoint without members and state, for a first entry that ends at an offset.
@@ -659,15 +657,12 @@ pub(crate) fn rewrite_checkpoint(
         header.applied.map(|(term, index)| log_id(term, index)),
         membership,
     );
-    let membership = codec::encode_stored_membership(&stored)?;
-    encode_checkpoint(
-        &CheckpointHeader {
-            membership,
-            earlier: Vec::new(),
-            ..header
-        },
-        state,
-    )
+    let header = CheckpointHeader {
+        membership: codec::encode_stored_membership(&stored)?,
+        earlier: Vec::new(),
+        ..header
+    };
+    encode_checkpoint(&header, state)
 }
 
 fn corrupt_checkpoint() -> io::Error {
