@@ -201,19 +201,17 @@ impl BackupQuery {
                 let (snapshot, last) = partition.group().backup_snapshot()?;
                 let manifest = PartitionManifest {
                     snapshot: snapshot.map(ByteString),
-                    last_index: last.map(|it| it.0),
+                    last_index: last.map(|index| index.0),
                 };
                 postcard::to_allocvec(&manifest).map_err(io::Error::other)
             }
             Self::Pin | Self::PauseMoves => Ok(Vec::new()),
             Self::File { name, position } => read_file(partition, name, *position),
             Self::Entries { first, last } => {
-                let batches = partition.log.read_indexes(
-                    RaftIndex(*first),
-                    RaftIndex(last.saturating_add(1)),
-                    CHUNK_BYTES,
-                );
-                let entries: Vec<_> = batches
+                let end = RaftIndex(last.saturating_add(1));
+                let entries: Vec<_> = partition
+                    .log
+                    .read_indexes(RaftIndex(*first), end, CHUNK_BYTES)
                     .map_err(io::Error::other)?
                     .into_iter()
                     .map(BackupEntry::from)
@@ -230,13 +228,18 @@ fn read_file(partition: &Partition, name: &str, position: u64) -> io::Result<Vec
     let stored = base
         .files
         .iter()
-        .map(|it| it.stored)
-        .find(|it| it.localized().to_snapshot_file().name == name);
-    let block = || blocks.iter().find(|it| it.file_name() == name);
-    let (bytes, object) = stored
-        .map(|it| (it.localized().bytes, it.object_name()))
-        .or_else(|| block().map(|it| (it.bytes, it.is_remote.then(|| name.to_owned()))))
-        .ok_or_else(|| io::Error::other(format!("the file {name} has been replaced")))?;
+        .map(|file| file.stored)
+        .find(|stored| stored.localized().to_snapshot_file().name == name);
+    let (bytes, object) = if let Some(stored) = stored {
+        (stored.localized().bytes, stored.object_name())
+    } else if let Some(block) = blocks.iter().find(|block| block.file_name() == name) {
+        (block.bytes, block.is_remote.then(|| name.to_owned()))
+    } else {
+        return Err(io::Error::other(format!(
+            "the file {name} has been replaced"
+        )));
+    };
+
     let dir = partition.base_dir();
     let range = position.min(bytes)..bytes.min(position.saturating_add(CHUNK_BYTES as u64));
     if let Some(object) = object {
@@ -244,10 +247,7 @@ fn read_file(partition: &Partition, name: &str, position: u64) -> io::Result<Vec
     }
 
     let mut chunk = vec![0; (range.end - range.start) as usize];
-    read_exact_at(
-        &*dir.disk.open_read(&dir.path.join(name))?,
-        &mut chunk,
-        position,
-    )
-    .map(|()| chunk)
+    let file = dir.disk.open_read(&dir.path.join(name))?;
+    read_exact_at(&*file, &mut chunk, position)?;
+    Ok(chunk)
 }

@@ -4,8 +4,8 @@
 //! A broker's replica may lag its leader by some milliseconds. This matters for a read that needs the end of a
 //! partition: the newest records, a count, or the last offset. Such a read first fetches the commit index from the
 //! leader, and waits until this replica has reached that point. A read of older records skips this, because old records
-//! never change. A broker that has the only replica skips it too. A broker that has no replica lets another one do this,
-//! and learns the partition's end from it.
+//! never change. A broker that has the only replica skips it too. A broker that has no replica lets another one do
+//! this, and learns the partition's end from it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -63,8 +63,8 @@ impl ReadScope<'_> {
     }
 }
 
-/// Like [`catch_up`], but tolerates a leader that does not confirm that a local replica is up to date. The function then
-/// waits the full [`Partitions::read_timeout`], and the read that follows may see stale data. A read that returns
+/// Like [`catch_up`], but tolerates a leader that does not confirm that a local replica is up to date. The function
+/// then waits the full [`Partitions::read_timeout`], and the read that follows may see stale data. A read that returns
 /// earlier is linearizable.
 ///
 /// # Errors
@@ -74,10 +74,10 @@ pub async fn read_barrier(partitions: &Partitions, scope: ReadScope<'_>) -> Resu
     if let Err(error) = catch_up(partitions, scope, partitions.read_timeout()).await {
         tracing::debug!(%error, "a read may return stale data");
         timeout.await;
+
         let streams = partitions.streams();
         let mut remote = scope.resolve(&streams);
         remote.retain(|id| streams.assignment(*id).is_some() && partitions.local(*id).is_none());
-
         let proxies = remote
             .into_iter()
             .map(|id| partitions.find(id))
@@ -150,33 +150,31 @@ pub async fn confirm(
     let remote: Vec<_> = proxies
         .iter()
         .zip(&replicas)
-        .filter(|it| it.1.is_none())
-        .map(|it| it.0.clone())
+        .filter(|(_, replica)| replica.is_none())
+        .map(|(proxy, _)| proxy.clone())
         .collect();
-    let (local, remote) = match remote.is_empty() {
-        true => (local.await, Vec::new()),
-        false => Box::pin(join(local, query_remote(&remote, &BarrierQuery, wait()))).await,
+    let (local, remote) = if remote.is_empty() {
+        (local.await, Vec::new())
+    } else {
+        Box::pin(join(local, query_remote(&remote, &BarrierQuery, wait()))).await
     };
+
     let mut local = local.into_iter();
     let mut remote = remote.into_iter();
     let mut results = Vec::new();
     for (proxy, replica) in proxies.iter().zip(&replicas) {
-        results.push(
-            match if replica.is_some() {
-                local.next()
-            } else {
-                remote.next()
-            }
-            .unwrap_or(Ok(()))
-            {
-                Err(_) if proxy.is_deleted() => Ok(()),
-                // The replica has moved away during the wait.
-                Err(_) if replica.is_some() && !proxy.is_local() => {
-                    proxy.query(&BarrierQuery).await
-                }
-                result => result,
-            },
-        );
+        let confirmed = if replica.is_some() {
+            local.next()
+        } else {
+            remote.next()
+        };
+        let result = match confirmed.unwrap_or(Ok(())) {
+            Err(_) if proxy.is_deleted() => Ok(()),
+            // The replica has moved away during the wait.
+            Err(_) if replica.is_some() && !proxy.is_local() => proxy.query(&BarrierQuery).await,
+            result => result,
+        };
+        results.push(result);
     }
     results
 }
@@ -189,19 +187,17 @@ pub async fn confirm_replicas(
 ) -> Vec<Result<(), StoreError>> {
     let quiescent: Vec<_> = replicas
         .iter()
-        .map(|it| it.group())
-        .filter(|it| it.is_quiescent())
+        .map(|replica| replica.group())
+        .filter(|group| group.is_quiescent())
         .collect();
     let mut current = BTreeSet::new();
     if quiescent.len() >= QUIESCENT_BATCH_MIN {
         let confirmed = Box::pin(confirm_current(&quiescent, QUIESCENT_TIMEOUT)).await;
-        current.extend(
-            quiescent
-                .iter()
-                .zip(confirmed)
-                .filter(|it| it.1)
-                .map(|it| it.0.id()),
-        );
+        for (group, is_current) in quiescent.iter().zip(confirmed) {
+            if is_current {
+                current.insert(group.id());
+            }
+        }
     }
 
     let wait = deadline.saturating_duration_since(Instant::now());

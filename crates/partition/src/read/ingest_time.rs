@@ -55,24 +55,24 @@ impl<'a> IngestTimes<'a> {
             // time of all later parts. To compute it, the loop goes through the parts backwards.
             let mut end = Offset(u64::MAX);
             let mut ingest_max_us = self.now_us;
-            let mut ranges: Vec<_> = (self.partition.log.timestamp_ranges().into_iter().rev())
-                .map(|TimestampRange { from, begin_us }| {
-                    let range = MonotonicRange {
-                        from,
-                        end,
-                        ingest_max_us,
-                    };
-                    end = from;
-                    ingest_max_us = ingest_max_us.min(begin_us);
-                    range
-                })
-                .collect();
+            let mut ranges = Vec::new();
+            for TimestampRange { from, begin_us } in
+                self.partition.log.timestamp_ranges().into_iter().rev()
+            {
+                ranges.push(MonotonicRange {
+                    from,
+                    end,
+                    ingest_max_us,
+                });
+                end = from;
+                ingest_max_us = ingest_max_us.min(begin_us);
+            }
 
             let base = self.partition.base();
             ranges.retain(|range| range.end > base.end());
-            ranges
-                .iter_mut()
-                .for_each(|range| range.from = range.from.max(base.end()));
+            for range in &mut ranges {
+                range.from = range.from.max(base.end());
+            }
 
             if base.bounds.start < base.bounds.end {
                 // The start time of the log's first segment is no bound, because the base can have records of it.

@@ -34,9 +34,17 @@ pub struct LagCounter<'a> {
     cache: &'a mut LagCache,
     /// No read or search begins after this time.
     pub deadline: Instant,
-    /// The last stable offset up to which a selection is counted, and the offset after its last record.
-    ends: HashMap<(PartitionId, Arc<TopicSelection>), (Offset, Offset)>,
+    ends: HashMap<(PartitionId, Arc<TopicSelection>), SelectionEnds>,
     counts: HashMap<CountKey, u64>,
+}
+
+/// Where the count of a selection ends in a partition.
+#[derive(Clone, Copy)]
+struct SelectionEnds {
+    /// The last stable offset up to which the selection is counted.
+    end: Offset,
+    /// The offset after the last record of the selection.
+    selection_end: Offset,
 }
 
 impl<'a> LagCounter<'a> {
@@ -92,12 +100,8 @@ impl<'a> LagCounter<'a> {
             has_all,
             wait,
         };
-        block_on(query_remote(
-            std::slice::from_ref(proxy),
-            &query,
-            Duration::ZERO,
-        ))
-        .swap_remove(0)
+        let proxies = std::slice::from_ref(proxy);
+        block_on(query_remote(proxies, &query, Duration::ZERO)).swap_remove(0)
     }
 
     fn count_local(
@@ -112,24 +116,21 @@ impl<'a> LagCounter<'a> {
         let aborted = partition.transactions().aborted();
         let base = partition.base();
         if from >= end || has_all && from >= base.end() {
-            let aborted = aborted.map_or(0, |it| it.count(from.0..end.0));
+            let aborted = aborted.map_or(0, |ranges| ranges.count(from.0..end.0));
             return Ok(end.0.saturating_sub(from.0) - aborted);
         }
-        let (end, selection_end) = self.ends(partition, selection)?;
+        let SelectionEnds { end, selection_end } = self.ends(partition, selection)?;
         if from >= end.min(selection_end) {
             return Ok(0);
         }
 
         let key = (partition.id, selection.clone(), from);
         let is_valid =
-            |it: &&CachedCount| from >= base.end() || it.base.as_ptr() == Arc::as_ptr(&base);
-        let cached = self
-            .cache
-            .0
-            .get(&key)
-            .filter(is_valid)
-            .map(|it| (it.end, it.records));
-        let (mut counted_end, mut records) = cached.unwrap_or((from, 0));
+            |cached: &CachedCount| from >= base.end() || cached.base.as_ptr() == Arc::as_ptr(&base);
+        let (mut counted_end, mut records) = match self.cache.0.get(&key) {
+            Some(cached) if is_valid(cached) => (cached.end, cached.records),
+            _ => (from, 0),
+        };
         if counted_end < end.min(selection_end) {
             records += self.count_once(partition, selection, counted_end..end)?;
             counted_end = end;
@@ -137,17 +138,13 @@ impl<'a> LagCounter<'a> {
 
         let has_space = self.cache.0.len() < CACHED_MAX || self.cache.0.contains_key(&key);
         if has_space && !reader::is_short_range(from, end) {
-            let base = Arc::downgrade(&base);
-            let used_at = Instant::now();
-            self.cache.0.insert(
-                key,
-                CachedCount {
-                    end: counted_end,
-                    records,
-                    base,
-                    used_at,
-                },
-            );
+            let cached = CachedCount {
+                end: counted_end,
+                records,
+                base: Arc::downgrade(&base),
+                used_at: Instant::now(),
+            };
+            self.cache.0.insert(key, cached);
         }
         Ok(records)
     }
@@ -156,7 +153,7 @@ impl<'a> LagCounter<'a> {
         &mut self,
         partition: &Partition,
         selection: &Arc<TopicSelection>,
-    ) -> Result<(Offset, Offset), StoreError> {
+    ) -> Result<SelectionEnds, StoreError> {
         let key = (partition.id, selection.clone());
         if let Some(ends) = self.ends.get(&key) {
             return Ok(*ends);
@@ -168,13 +165,15 @@ impl<'a> LagCounter<'a> {
         let topics = selection
             .included
             .iter()
-            .flat_map(|it| partition.topics.search(it))
+            .flat_map(|pattern| partition.topics.search(pattern))
             .flatten();
         let selection_end = topics.map(|(_, stats)| Offset(stats.last + 1)).max();
-        Ok(*self
-            .ends
-            .entry(key)
-            .or_insert((end, selection_end.unwrap_or_default())))
+        let ends = SelectionEnds {
+            end,
+            selection_end: selection_end.unwrap_or_default(),
+        };
+        self.ends.insert(key, ends);
+        Ok(ends)
     }
 
     /// Counts a range that ends at the last stable offset of [`Self::ends`], unless this request has already done so.
@@ -206,8 +205,8 @@ impl<'a> LagCounter<'a> {
                 })?;
 
             // A partition with aborted records has one topic, so the filter selects all of them or no record at all.
-            let in_log =
-                in_log.saturating_sub(aborted.map_or(0, |it| it.count(from.0..range.end.0)));
+            let in_log = in_log
+                .saturating_sub(aborted.map_or(0, |ranges| ranges.count(from.0..range.end.0)));
 
             // Otherwise records have moved from the log to the base during the count.
             if partition.base().end() == base.end() {
@@ -273,7 +272,7 @@ fn count_in_base(
             let batches = file.read(next, to, READ_BYTES)?;
             let records = batches.iter().flat_map(|batch| batch.records());
             count += records
-                .filter(|it| it.as_ref().is_ok_and(|it| filter(it.topic)))
+                .filter(|record| record.as_ref().is_ok_and(|record| filter(record.topic)))
                 .count() as u64;
             next = batches.last().map_or(to, |batch| batch.header.end_offset());
         }

@@ -10,7 +10,6 @@ use aklight_common::{Offset, PartitionId, Pattern, boxed};
 use super::queries::{TopicEntry, TopicsQuery};
 use crate::error::StoreError;
 use crate::partition::Partitions;
-
 use crate::partition::query::query_all;
 
 /// Where the newest record of a topic is.
@@ -33,18 +32,12 @@ pub struct LatestRecords(BTreeMap<String, LatestRecord>);
 impl LatestRecords {
     /// Adds topics of a partition. If a topic was already added from another partition, the newer record is kept.
     fn add(&mut self, partition: PartitionId, topics: impl Iterator<Item = TopicEntry>) {
-        for TopicEntry {
-            topic,
-            last,
-            time_us,
-            ..
-        } in topics
-        {
+        for entry in topics {
             let candidate = LatestRecord {
-                topic,
+                topic: entry.topic,
                 partition,
-                offset: Offset(last),
-                time_us,
+                offset: Offset(entry.last),
+                time_us: entry.time_us,
             };
             match self.0.get_mut(&candidate.topic) {
                 Some(current) if current.time_us >= candidate.time_us => {}
@@ -78,10 +71,9 @@ pub async fn find_latest(
     /// The number of topics that are added before other tasks may run.
     const STEP: usize = 4096;
 
+    let responses = query_all(partitions.covering(&patterns), &TopicsQuery::new(patterns)).await?;
     let mut latest = LatestRecords::default();
-    for (partition, topics) in
-        query_all(partitions.covering(&patterns), &TopicsQuery::new(patterns)).await?
-    {
+    for (partition, topics) in responses {
         let mut topics = topics.into_iter();
         while topics.len() > STEP {
             latest.add(partition.id, topics.by_ref().take(STEP));

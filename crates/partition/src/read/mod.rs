@@ -5,8 +5,9 @@
 //!
 //! A broker without a replica sends [`queries`] to another one, and [`remote`] hides that from readers.
 //!
-//! All of them read the same log, up to the last stable offset and without aborted records, and pass the records to their
-//! caller. Only a scan can read uncommitted records. A reader keeps only its position in the log, so a slow reader costs the broker no memory.
+//! All of them read the same log, up to the last stable offset and without aborted records, and pass the records to
+//! their caller. Only a scan can read uncommitted records. A reader keeps only its position in the log, so a slow
+//! reader costs the broker no memory.
 
 pub mod backup;
 pub mod barrier;

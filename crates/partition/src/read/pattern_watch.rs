@@ -110,13 +110,12 @@ impl WatchRegistry {
         if patterns.scanner.is_none() {
             let open = self.partitions.proxies();
             let streams = self.partitions.streams();
-            for partition in open
-                .iter()
-                .filter(|it| has_scanned_fences(&open, &streams, it.id))
-            {
-                partition
-                    .scanned
-                    .store(partition.end().0, Ordering::Release);
+            for partition in open.iter() {
+                if has_scanned_fences(&open, &streams, partition.id) {
+                    partition
+                        .scanned
+                        .store(partition.end().0, Ordering::Release);
+                }
             }
             patterns.scanner = Some(AbortOnDropHandle::new(tokio::spawn(self.clone().scan())));
         }
@@ -126,8 +125,9 @@ impl WatchRegistry {
             entry.ranges.subscribe()
         } else {
             // All records scanned so far count as possible matches, because they were not checked for this pattern.
-            let past = |it: &Arc<PartitionProxy>| {
-                (it.id, MatchRanges(VecDeque::from([Offset(0)..scanned(it)])))
+            let past = |partition: &Arc<PartitionProxy>| {
+                let ranges = VecDeque::from([Offset(0)..scanned(partition)]);
+                (partition.id, MatchRanges(ranges))
             };
             let covering = self.partitions.covering(std::slice::from_ref(&pattern));
             let (ranges, receiver) = watch::channel(covering.iter().map(past).collect());
@@ -140,7 +140,7 @@ impl WatchRegistry {
                 },
             );
             patterns.generation += 1;
-            if covering.iter().any(|it| !it.is_local()) {
+            if covering.iter().any(|partition| !partition.is_local()) {
                 // The scanner begins to poll the other brokers.
                 self.partitions.notify_readers();
             }
@@ -167,9 +167,10 @@ impl WatchRegistry {
                 if !partition.is_local() && !self.is_watched(&streams, partition, &mut watched) {
                     continue;
                 }
-                if scanned(partition) < partition.end() {
-                    has_more |= has_scanned_fences(&open, &streams, partition.id)
-                        && self.scan_next(partition);
+                if scanned(partition) < partition.end()
+                    && has_scanned_fences(&open, &streams, partition.id)
+                {
+                    has_more |= self.scan_next(partition);
                 }
                 if !partition.is_local() && scanned(partition) >= partition.end() {
                     prefetch(partition, partition.end());
@@ -186,8 +187,8 @@ impl WatchRegistry {
         }
     }
 
-    /// Whether a pattern overlaps the stream of a partition. If none does, its records are skipped, so that they need not
-    /// be fetched from another broker.
+    /// Whether a pattern overlaps the stream of a partition. If none does, its records are skipped, so that they need
+    /// not be fetched from another broker.
     fn is_watched(
         &self,
         streams: &StreamTable,
@@ -206,11 +207,11 @@ impl WatchRegistry {
         }
 
         let is_watched = *cache.by_id.entry(stream.id).or_insert_with(|| {
-            let mut any = false;
-            patterns
-                .tree
-                .for_each_mut(&mut |it| any = any || stream.overlaps(&it.pattern));
-            any
+            let mut overlaps = false;
+            patterns.tree.for_each_mut(&mut |watched| {
+                overlaps = overlaps || stream.overlaps(&watched.pattern);
+            });
+            overlaps
         });
         if !is_watched && has_scanned_fences(&self.partitions.proxies(), streams, partition.id) {
             partition
@@ -228,8 +229,10 @@ impl WatchRegistry {
             return false;
         };
         let (batches, _) = read.unwrap_or_default();
-        let (tree, mut nodes_visited) = (&mut self.patterns.lock().tree, 0);
 
+        let mut patterns = self.patterns.lock();
+        let tree = &mut patterns.tree;
+        let mut nodes_visited = 0;
         // The position is read again under the lock, because a scanner that is being stopped can still change it.
         let mut from = scanned(partition);
         let mut is_complete = !batches.is_empty();
@@ -244,8 +247,8 @@ impl WatchRegistry {
         }
 
         if !is_complete && from < end {
-            // The unscanned records count as possible matches for every pattern. Each subscriber then reads them itself,
-            // and sees any read error.
+            // The unscanned records count as possible matches for every pattern. Each subscriber then reads them
+            // itself, and sees any read error.
             tree.for_each_mut(&mut |watched| watched.add_range(id, from..end));
             from = end;
         }
@@ -282,14 +285,11 @@ fn match_batch(
     nodes_visited: &mut usize,
 ) -> bool {
     let mut visit = |topic| {
-        tree.matches(
-            std::str::from_utf8(topic).ok()?,
-            nodes_visited,
-            &mut |watched| {
-                watched.add_range(partition, range.clone());
-                ControlFlow::Continue(())
-            },
-        );
+        let topic = std::str::from_utf8(topic).ok()?;
+        tree.matches(topic, nodes_visited, &mut |watched| {
+            watched.add_range(partition, range.clone());
+            ControlFlow::Continue(())
+        });
         (*nodes_visited <= MATCH_NODES_MAX).then_some(())
     };
     let mut records = batch.stored_records();
@@ -318,9 +318,9 @@ pub fn push(
     subscriptions: &mut SubscriptionSet,
     deliver: DeliverFn<'_>,
 ) -> Result<PushResult, StoreError> {
-    watches
-        .iter_mut()
-        .for_each(|watch| watch.ranges.mark_unchanged());
+    for watch in watches.iter_mut() {
+        watch.ranges.mark_unchanged();
+    }
     let watches = &*watches;
     let Some(first) = watches.first() else {
         return Ok(PushResult::default());
@@ -344,13 +344,9 @@ fn skip_to_match(
     let partition = partition.id;
     let position = subscriptions.next(partition);
     let after = |watch: &PatternWatch| {
-        Some(
-            watch
-                .ranges
-                .borrow()
-                .get(&partition)?
-                .next_range(position, scanned),
-        )
+        let by_partition = watch.ranges.borrow();
+        let ranges = by_partition.get(&partition)?;
+        Some(ranges.next_range(position, scanned))
     };
     let first = watches
         .iter()
@@ -372,7 +368,8 @@ impl Drop for PatternWatch {
         let Some(entry) = patterns.tree.get(&self.pattern) else {
             return;
         };
-        if entry.watches.replace(entry.watches.get() - 1) == 1 {
+        entry.watches.update(|watches| watches - 1);
+        if entry.watches.get() == 0 {
             patterns.tree.remove(&self.pattern);
             patterns.generation += 1;
         }

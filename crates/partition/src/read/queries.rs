@@ -30,44 +30,54 @@ const POLL_MARGIN: Duration = Duration::from_secs(2);
 /// A batch between brokers. Its index and term identify it in the caches of the protocol servers.
 #[derive(Serialize, Deserialize)]
 pub struct EncodedBatch {
-    position: (u64, u64, u64),
+    index: u64,
+    term: u64,
+    base_offset: u64,
     records: u32,
-    times_us: (u64, u64),
+    first_time_us: u64,
+    last_time_us: u64,
     body: ByteString,
 }
 
 impl EncodedBatch {
-    fn new(position: (u64, u64, u64), body: RecordBatch) -> Self {
+    fn new(index: RaftIndex, term: Term, base_offset: Offset, body: RecordBatch) -> Self {
         Self {
-            position,
+            index: index.0,
+            term: term.0,
+            base_offset: base_offset.0,
             records: body.records,
-            times_us: (body.first_time_us, body.last_time_us),
+            first_time_us: body.first_time_us,
+            last_time_us: body.last_time_us,
             body: ByteString(body.bytes),
         }
+    }
+
+    fn from_batch(batch: &Batch) -> Self {
+        let header = &batch.header;
+        Self::new(header.index, header.term, header.base_offset, batch.body())
     }
 
     fn from_record(offset: Offset, record: &Record<'_>) -> Self {
         let mut body = RecordBatchBuilder::new();
         body.push(record);
-        Self::new((0, 0, offset.0), body.finish())
+        Self::new(RaftIndex(0), Term(0), offset, body.finish())
     }
 
     /// Restores the batch that was encoded.
     pub fn into_batch(self) -> Batch {
-        let Self {
-            position: (index, term, base_offset),
-            records,
-            times_us: (first_time_us, last_time_us),
-            body,
-        } = self;
         let body = RecordBatch {
-            records,
-            first_time_us,
-            last_time_us,
-            bytes: body.0,
+            records: self.records,
+            first_time_us: self.first_time_us,
+            last_time_us: self.last_time_us,
+            bytes: self.body.0,
         };
-        let mut batch = Batch::new(RaftIndex(index), Term(term), BatchKind::Records, body);
-        batch.header.base_offset = Offset(base_offset);
+        let mut batch = Batch::new(
+            RaftIndex(self.index),
+            Term(self.term),
+            BatchKind::Records,
+            body,
+        );
+        batch.header.base_offset = Offset(self.base_offset);
         batch
     }
 }
@@ -98,9 +108,9 @@ impl RecordPage {
     /// When they do not decode.
     pub fn visit(self, mut sink: impl FnMut(Offset, &Record<'_>)) -> Result<(), StoreError> {
         for batch in self.records.into_iter().map(EncodedBatch::into_batch) {
-            batch
-                .records()
-                .try_for_each(|record| record.map(|it| sink(batch.header.base_offset, &it)))?;
+            for record in batch.records() {
+                sink(batch.header.base_offset, &record?);
+            }
         }
         Ok(())
     }
@@ -174,13 +184,8 @@ impl PartitionQuery for BatchesQuery {
     async fn run(&self, replica: &Arc<Partition>) -> Result<Self::Output, StoreError> {
         let mut next = Offset(self.offsets.start);
         if !self.wait.is_zero() {
-            let _ = timeout(
-                self.wait,
-                replica
-                    .stop
-                    .run_until_cancelled(replica.wait_for_offset(next.next())),
-            )
-            .await;
+            let appended = replica.wait_for_offset(next.next());
+            let _ = timeout(self.wait, replica.stop.run_until_cancelled(appended)).await;
         }
 
         let end = replica.end().min(Offset(self.offsets.end));
@@ -193,8 +198,9 @@ impl PartitionQuery for BatchesQuery {
             self.pattern.is_none()
                 || batch
                     .records()
-                    .any(|record| record.map_or(true, |it| matches(it.topic)))
+                    .any(|record| record.map_or(true, |record| matches(record.topic)))
         };
+
         let mut search = replica.log.topic_search(&matches);
         let mut found = Vec::new();
         let mut found_bytes = 0;
@@ -202,9 +208,10 @@ impl PartitionQuery for BatchesQuery {
         while next < end && found_bytes < BATCH_BYTES && scanned_bytes < SCANNED_BYTES_MAX {
             let mut from = next;
             if self.pattern.is_some() && !reader::is_short_range(next, end) {
-                from = Some(search.next(next, end))
-                    .filter(|_| replica.is_indexed(next))
-                    .unwrap_or(next);
+                let candidate = search.next(next, end);
+                if replica.is_indexed(next) {
+                    from = candidate;
+                }
             }
 
             let batches = match reader::read(replica, from, end) {
@@ -220,12 +227,7 @@ impl PartitionQuery for BatchesQuery {
                 scanned_bytes += batch.body.len();
                 if has_match(&batch) {
                     found_bytes += batch.body.len();
-                    let position = (
-                        batch.header.index.0,
-                        batch.header.term.0,
-                        batch.header.base_offset.0,
-                    );
-                    found.push(EncodedBatch::new(position, batch.body()));
+                    found.push(EncodedBatch::from_batch(&batch));
                 }
             }
 
@@ -314,32 +316,23 @@ impl PartitionQuery for TopicsQuery {
         let mut found = Vec::new();
         let mut add = |topics: Vec<(String, TopicStats)>| {
             let times = IngestTimes::new(replica);
-            found.extend(topics.into_iter().map(
-                |(
-                    topic,
-                    TopicStats {
-                        records,
-                        last,
-                        last_time_us,
-                        lost_before,
-                    },
-                )| TopicEntry {
-                    topic,
-                    records,
-                    last,
-                    time_us: times.ingest_time_us(Offset(last), last_time_us),
-                    lost_before,
-                },
-            ));
+            found.extend(topics.into_iter().map(|(topic, stats)| TopicEntry {
+                topic,
+                records: stats.records,
+                last: stats.last,
+                time_us: times.ingest_time_us(Offset(stats.last), stats.last_time_us),
+                lost_before: stats.lost_before,
+            }));
         };
+
         for pattern in &self.patterns {
-            if let Some(topic) = pattern.as_literal().filter(|_| self.includes_emptied) {
-                add(Vec::from_iter(
-                    replica
-                        .topics
-                        .get_including_emptied(topic)
-                        .map(|stats| (topic.to_owned(), stats)),
-                ));
+            if self.includes_emptied
+                && let Some(topic) = pattern.as_literal()
+            {
+                match replica.topics.get_including_emptied(topic) {
+                    Some(stats) => add(vec![(topic.to_owned(), stats)]),
+                    None => add(Vec::new()),
+                }
                 continue;
             }
             for (step, mut topics) in replica.topics.search(pattern).enumerate() {
@@ -373,31 +366,27 @@ fn committed_stats(
         records: stats.records.saturating_sub(hidden),
         ..stats
     };
-    match (
-        aborted.last_absent(end).filter(|last| *last >= base.end()),
-        base.latest(topic),
-    ) {
+
+    let last_committed = aborted.last_absent(end).filter(|last| *last >= base.end());
+    match (last_committed, base.latest(topic)) {
         (Some(last), _) if last.0 == stats.last => {}
         (Some(last), _) => reader::read_at_offsets(replica, &[last], &mut |_, offset, record| {
             committed.last = offset.0;
             committed.last_time_us = record.time_us;
         })?,
         (None, Some(latest)) => {
-            (committed.last, committed.last_time_us) = (latest.last, latest.last_time_us)
+            committed.last = latest.last;
+            committed.last_time_us = latest.last_time_us;
         }
         (None, None) => {}
     }
 
     // The newest record may have been deleted in the meantime.
     let is_readable = committed.last < end.0 && !aborted.contains(Offset(committed.last));
-    Ok(if is_readable {
-        committed
-    } else {
-        TopicStats {
-            records: 0,
-            ..committed
-        }
-    })
+    if !is_readable {
+        committed.records = 0;
+    }
+    Ok(committed)
 }
 
 /// Returns whether a reader of the pattern misses a record if it skips from this offset to the log start offset.
@@ -478,25 +467,23 @@ impl PartitionQuery for RetainedQuery {
 
     async fn run(&self, replica: &Arc<Partition>) -> Result<Self::Output, StoreError> {
         let search = || {
-            let entries = self
-                .0
+            self.0
                 .iter()
-                .flat_map(|pattern| replica.retained().matching(pattern));
-            entries
-                .map(|(topic, it)| RetainedPosition {
+                .flat_map(|pattern| replica.retained().matching(pattern))
+                .map(|(topic, entry)| RetainedPosition {
                     topic,
-                    offset: it.offset,
-                    time_us: it.time_us,
-                    is_cleared: it.is_cleared,
+                    offset: entry.offset,
+                    time_us: entry.time_us,
+                    is_cleared: entry.is_cleared,
                 })
                 .collect()
         };
         // A wildcard can visit every topic.
-        Ok(if self.0.iter().all(|it| it.as_literal().is_some()) {
-            search()
+        if self.0.iter().all(|pattern| pattern.as_literal().is_some()) {
+            Ok(search())
         } else {
-            run_blocking(search)
-        })
+            Ok(run_blocking(search))
+        }
     }
 }
 

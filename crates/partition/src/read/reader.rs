@@ -72,8 +72,8 @@ pub fn read(partition: &Partition, from: Offset, to: Offset) -> Result<Vec<Batch
 /// Reads batches from a committed offset on, at least the one that holds it. Unlike [`read`], it also finds a record
 /// before the log start offset that outlives retention. The first batch begins after `offset` if that record is gone.
 ///
-/// The read is not limited to the high watermark, because the caller may learn of a committed batch just before the high
-/// watermark advances past it.
+/// The read is not limited to the high watermark, because the caller may learn of a committed batch just before the
+/// high watermark advances past it.
 ///
 /// # Errors
 /// Fails in the same cases as [`read`].
@@ -151,12 +151,13 @@ fn read_committed(
 
     // The first record of the read is not aborted, so the result is not empty without need.
     let from = aborted.next_absent(offsets.start);
-    let mut committed = Vec::new();
     let in_doubt = partition.transactions().in_doubt();
     let next_in_doubt = in_doubt
         .next(offsets.start)
         .filter(|offset| *offset < offsets.end);
-    if let Some(offset) = next_in_doubt.filter(|offset| *offset < from) {
+    if let Some(offset) = next_in_doubt
+        && offset < from
+    {
         let resume = in_doubt.next_absent(offset);
         let text = format!(
             "partition {}: the outcome of a transaction was corrupt on disk, so its records from offset {offset} on are lost: the next offset that can be read is {resume}",
@@ -165,6 +166,7 @@ fn read_committed(
         return Err(StoreError::Gap(LogGap { resume, text }));
     }
 
+    let mut committed = Vec::new();
     for batch in read_base_or_log(partition, from..offsets.end, bytes_max, start)? {
         match aborted.count(batch.header.base_offset.0..batch.header.end_offset().0) {
             0 => committed.push(batch),
@@ -204,16 +206,16 @@ fn push_committed_runs(
 /// Reads from the base or from the log. `start` returns the first offset that may be read.
 fn read_base_or_log(
     partition: &Partition,
-    Range {
-        start: from,
-        end: to,
-    }: Range<Offset>,
+    offsets: Range<Offset>,
     bytes_max: usize,
     start: fn(&Partition, &PartitionBase) -> Offset,
 ) -> Result<Vec<Batch>, StoreError> {
+    let from = offsets.start;
+    let to = offsets.end;
     if from >= to {
         return Ok(Vec::new());
     }
+
     let id = partition.id;
     let base = partition.base();
     let deleted = |first: Offset| {

@@ -57,68 +57,61 @@ pub(crate) fn try_read(
 pub fn prefetch(proxy: &Arc<PartitionProxy>, from: Offset) {
     let cache = &proxy.context.cache;
     let is_poll = from >= proxy.end();
-    let permit = is_poll
-        .then(|| cache.polls.clone().try_acquire_owned().ok())
-        .flatten();
+    let permit = if is_poll {
+        cache.polls.clone().try_acquire_owned().ok()
+    } else {
+        None
+    };
     let is_scarce = || {
         cache.polls.available_permits() < IDLE_POLLS_RESERVE
             && cache
                 .get(proxy.id, Offset(from.0.saturating_sub(1)))
                 .is_none()
     };
-    if is_poll && (permit.is_none() || is_scarce()) || !cache.begin_request(proxy.id, from) {
+    if is_poll && (permit.is_none() || is_scarce()) {
+        return;
+    }
+    if !cache.begin_request(proxy.id, from) {
         return;
     }
 
     let proxy = proxy.clone();
-    tokio::spawn(
-        proxy
-            .context
-            .stop
-            .clone()
-            .run_until_cancelled_owned(async move {
-                let cache = &proxy.context.cache;
-                let _fetch = if is_poll {
-                    None
-                } else {
-                    cache.fetches.acquire().await.ok()
-                };
-                let wait = if is_poll { POLL_WAIT } else { Duration::ZERO };
-                let range = match proxy
-                    .query(&BatchesQuery {
-                        offsets: from.0..u64::MAX,
-                        pattern: None,
-                        wait,
-                    })
-                    .await
-                {
-                    Ok((batches, next)) => {
-                        let batches =
-                            Ok(batches.into_iter().map(EncodedBatch::into_batch).collect());
-                        Some(CachedRange {
-                            offsets: from..Offset(next),
-                            batches,
-                        })
-                    }
-                    Err(StoreError::Gap(gap)) => Some(CachedRange {
-                        offsets: from..gap.resume.max(from.next()),
-                        batches: Err(gap),
-                    }),
-                    Err(_) if is_poll => None,
-                    Err(error) => {
-                        cache.set_error(proxy.id, from, error.to_string());
-                        None
-                    }
-                };
-
-                if range.as_ref().is_none_or(|range| range.offsets.is_empty()) {
-                    sleep(FAILURE_BACKOFF).await;
-                }
-                drop(permit);
-                cache.end_request(proxy.id, from, range);
-                proxy.context.notify_readers();
+    let stop = proxy.context.stop.clone();
+    tokio::spawn(stop.run_until_cancelled_owned(async move {
+        let cache = &proxy.context.cache;
+        let _fetch = if is_poll {
+            None
+        } else {
+            cache.fetches.acquire().await.ok()
+        };
+        let query = BatchesQuery {
+            offsets: from.0..u64::MAX,
+            pattern: None,
+            wait: if is_poll { POLL_WAIT } else { Duration::ZERO },
+        };
+        let range = match proxy.query(&query).await {
+            Ok((batches, next)) => Some(CachedRange {
+                offsets: from..Offset(next),
+                batches: Ok(batches.into_iter().map(EncodedBatch::into_batch).collect()),
             }),
-    );
+            Err(StoreError::Gap(gap)) => Some(CachedRange {
+                offsets: from..gap.resume.max(from.next()),
+                batches: Err(gap),
+            }),
+            Err(_) if is_poll => None,
+            Err(error) => {
+                cache.set_error(proxy.id, from, error.to_string());
+                None
+            }
+        };
+
+        if range.as_ref().is_none_or(|range| range.offsets.is_empty()) {
+            sleep(FAILURE_BACKOFF).await;
+        }
+        drop(permit);
+        cache.end_request(proxy.id, from, range);
+        proxy.context.notify_readers();
+    }));
 }
 
 /// Passes the records at these positions to `sink`, in the order of the log. Records that were deleted or are corrupt
@@ -132,8 +125,9 @@ pub async fn read_at_positions(
     mut sink: impl FnMut(PartitionId, Offset, &Record<'_>),
 ) -> Result<(), StoreError> {
     positions.sort_unstable();
-    for in_partition in positions.chunk_by(|one, next| one.0 == next.0) {
-        let Some(proxy) = partitions.get(in_partition[0].0) else {
+    for in_partition in positions.chunk_by(|(a, _), (b, _)| a == b) {
+        let (id, _) = in_partition[0];
+        let Some(proxy) = partitions.get(id) else {
             continue;
         };
         if let Some(local) = proxy.local() {

@@ -181,14 +181,14 @@ impl<'a> TopicScan<'a> {
                 None => (partition, search),
             }
         });
+        let end = match (&local, filter.isolation) {
+            (Some((partition, _)), IsolationLevel::ReadUncommitted) => partition.high_watermark(),
+            (Some((partition, _)), IsolationLevel::ReadCommitted) => partition.end(),
+            (None, _) => proxy.end(),
+        };
+
         Self {
-            end: match (&local, filter.isolation) {
-                (Some((partition, _)), IsolationLevel::ReadUncommitted) => {
-                    partition.high_watermark()
-                }
-                (Some((partition, _)), IsolationLevel::ReadCommitted) => partition.end(),
-                (None, _) => proxy.end(),
-            },
+            end,
             scanned: from,
             proxy,
             local,
@@ -262,7 +262,8 @@ impl<'a> TopicScan<'a> {
             ..
         } = self
         else {
-            return Box::pin(self.read_remote()).await.map(|()| None);
+            Box::pin(self.read_remote()).await?;
+            return Ok(None);
         };
 
         let found = if reader::is_short_range(*next, *end) {
@@ -289,12 +290,12 @@ impl<'a> TopicScan<'a> {
 
         let batches = match self.filter.isolation {
             IsolationLevel::ReadCommitted => {
-                reader::read_with_byte_limit(partition, self.from, *end, bytes)
+                reader::read_with_byte_limit(partition, self.from, *end, bytes)?
             }
             IsolationLevel::ReadUncommitted => {
-                reader::read_uncommitted(partition, self.from, *end, bytes)
+                reader::read_uncommitted(partition, self.from, *end, bytes)?
             }
-        }?;
+        };
         if batches.is_empty() {
             *next = *end;
         }
@@ -318,10 +319,9 @@ impl<'a> TopicScan<'a> {
         let (batches, scanned) = match cached {
             Some(cached) => cached?,
             None => {
-                let pattern = Some(self.filter.pattern.clone());
                 let query = BatchesQuery {
                     offsets: self.next.0..self.end.0,
-                    pattern,
+                    pattern: Some(self.filter.pattern.clone()),
                     wait: Duration::ZERO,
                 };
                 let (batches, scanned) = self.proxy.query(&query).await?;
@@ -330,12 +330,11 @@ impl<'a> TopicScan<'a> {
                     self.end = self.next;
                 }
 
-                (
-                    batches.into_iter().map(EncodedBatch::into_batch).collect(),
-                    Offset(scanned),
-                )
+                let batches = batches.into_iter().map(EncodedBatch::into_batch).collect();
+                (batches, Offset(scanned))
             }
         };
+
         self.from = self.next;
         self.scanned = scanned;
         self.batches = batches.into_iter();

@@ -17,6 +17,7 @@
 //! push continues there.
 
 use std::cell::Cell;
+use std::collections::BTreeMap;
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 
@@ -70,7 +71,7 @@ pub struct SubscriptionSet {
     // The index in `cursor` of the partition that is pushed next.
     next_index: usize,
     /// The partitions whose last read has failed, each with the reason.
-    read_errors: std::collections::BTreeMap<PartitionId, String>,
+    read_errors: BTreeMap<PartitionId, String>,
     // The version of the table of streams that `cursor` reflects, and the id of the first partition that it lacked.
     streams_version: u64,
     next_partition: PartitionId,
@@ -175,7 +176,8 @@ impl SubscriptionSet {
             return;
         }
         if self.is_empty() {
-            (self.cursor, self.max_position) = Default::default();
+            self.cursor = PartitionOffsets::default();
+            self.max_position = PartitionOffsets::default();
             self.streams_version = streams.version();
             self.next_partition = streams.next_partition();
         }
@@ -188,18 +190,21 @@ impl SubscriptionSet {
 
         for id in covered {
             let first = start.get(id);
-            let cursor = self.cursor.contains(id).then(|| self.cursor.get(id));
-            if let Some(cursor) = cursor.filter(|cursor| first < *cursor) {
+            if !self.cursor.contains(id) {
+                self.cursor.set(id, first);
+                continue;
+            }
+            let cursor = self.cursor.get(id);
+            if first < cursor {
                 self.patterns
                     .for_each_mut(&mut |position| position.next.raise(id, cursor));
+                self.cursor.set(id, first);
             }
-            self.cursor
-                .set(id, cursor.map_or(first, |cursor| cursor.min(first)));
         }
 
-        start
-            .iter()
-            .for_each(|(id, first)| self.max_position.raise(id, first));
+        for (id, first) in start.iter() {
+            self.max_position.raise(id, first);
+        }
         let position = SubscriptionPosition {
             pattern: pattern.clone(),
             next: start.clone(),
@@ -235,24 +240,20 @@ impl SubscriptionSet {
 
         let cursor = &mut self.cursor;
         let first_new = self.next_partition;
-        for stream in streams
-            .iter()
-            .filter(|it| it.ranges.iter().any(|range| range.first >= first_new.0))
-        {
+        for stream in streams.iter() {
+            if stream.ranges.iter().all(|range| range.first < first_new.0) {
+                continue;
+            }
             self.patterns.for_each_mut(&mut |position| {
                 for id in stream
                     .partitions()
                     .filter(|id| *id >= first_new && stream.overlaps(&position.pattern))
                 {
-                    let first = position.start.get(id);
-                    cursor.set(
-                        id,
-                        if cursor.contains(id) {
-                            cursor.get(id).min(first)
-                        } else {
-                            first
-                        },
-                    );
+                    let mut first = position.start.get(id);
+                    if cursor.contains(id) {
+                        first = first.min(cursor.get(id));
+                    }
+                    cursor.set(id, first);
                 }
             });
         }
@@ -272,14 +273,17 @@ impl SubscriptionSet {
 
     /// Whether the subscriber may read some topic of a partition's stream.
     fn may_read(&self, streams: &StreamTable, partition: PartitionId) -> bool {
-        self.acl.is_unlimited()
-            || streams.for_partition(partition).is_some_and(|stream| {
-                stream.is_default()
-                    || stream
-                        .topics
-                        .iter()
-                        .any(|claim| !self.acl.readable(claim).is_empty())
-            })
+        if self.acl.is_unlimited() {
+            return true;
+        }
+        let Some(stream) = streams.for_partition(partition) else {
+            return false;
+        };
+        stream.is_default()
+            || stream
+                .topics
+                .iter()
+                .any(|claim| !self.acl.readable(claim).is_empty())
     }
 
     /// Removes a pattern.
@@ -303,9 +307,13 @@ impl SubscriptionSet {
     #[inline]
     pub fn lag(&self, partitions: &Partitions) -> u64 {
         let open = partitions.proxies();
-        let lag =
-            |(id, cursor): (_, Offset)| Some(find_in(&open, id)?.end().0.saturating_sub(cursor.0));
-        self.cursor.iter().filter_map(lag).sum()
+        self.cursor
+            .iter()
+            .filter_map(|(id, cursor)| {
+                let partition = find_in(&open, id)?;
+                Some(partition.end().0.saturating_sub(cursor.0))
+            })
+            .sum()
     }
 
     /// Calls `sink` with the next records that are to be sent to the subscriptions. Makes at most one read in each
@@ -385,14 +393,18 @@ impl SubscriptionSet {
                 let gaps = pushed.gaps.len();
                 let delivered = pending.deliver_batches(partition, deliver, &mut pushed);
                 match &delivered {
-                    Ok(Some(_)) => self.read_errors.remove(&id),
-                    Ok(None) => partition
-                        .context
-                        .cache
-                        .error(id, range.start)
-                        .and_then(|error| self.read_errors.insert(id, error)),
-                    Err(error) => self.read_errors.insert(id, error.to_string()),
-                };
+                    Ok(Some(_)) => {
+                        self.read_errors.remove(&id);
+                    }
+                    Ok(None) => {
+                        if let Some(error) = partition.context.cache.error(id, range.start) {
+                            self.read_errors.insert(id, error);
+                        }
+                    }
+                    Err(error) => {
+                        self.read_errors.insert(id, error.to_string());
+                    }
+                }
 
                 let Some(reached) = delivered? else {
                     continue;
@@ -447,7 +459,7 @@ impl SubscriptionSet {
                 let in_topics = || {
                     local
                         .as_ref()
-                        .is_none_or(|it| it.topics.has_lost(pattern, from))
+                        .is_none_or(|replica| replica.topics.has_lost(pattern, from))
                 };
                 has_lost = has_lost || streams.may_have_lost(partition.id, pattern, in_topics);
             });
@@ -455,8 +467,8 @@ impl SubscriptionSet {
     }
 
     /// Returns a filter that selects the records to send to this connection, from the offset `from` up to the last
-    /// stable offset `end`. The filter counts its pattern-matching steps in `nodes_visited`, so that the caller can limit
-    /// the work.
+    /// stable offset `end`. The filter counts its pattern-matching steps in `nodes_visited`, so that the caller can
+    /// limit the work.
     #[must_use]
     pub fn pending_records<'a>(
         &'a self,
@@ -588,12 +600,12 @@ impl PendingRecords<'_> {
     /// Whether there is a subscription for a topic.
     #[must_use]
     pub fn is_subscribed(&self, topic: &str) -> bool {
-        let mut any = false;
+        let mut is_subscribed = false;
         self.matches(topic, &mut |_| {
-            any = true;
+            is_subscribed = true;
             ControlFlow::Break(())
         });
-        any
+        is_subscribed
     }
 
     /// Whether the record at `offset` must be sent to the subscriber. Several of its subscriptions may match `topic`.

@@ -42,12 +42,12 @@ impl TopicSet {
         since_us: u64,
         predicate: &dyn Fn(&str) -> bool,
     ) -> Self {
-        let matching = patterns
+        let topics = patterns
             .iter()
-            .flat_map(|pattern| partition.topics.matching(pattern));
-        let selected =
-            matching.filter(|(topic, stats)| stats.last_time_us >= since_us && predicate(topic));
-        Self::new(selected.map(|(topic, _)| topic))
+            .flat_map(|pattern| partition.topics.matching(pattern))
+            .filter(|(topic, stats)| stats.last_time_us >= since_us && predicate(topic))
+            .map(|(topic, _)| topic);
+        Self::new(topics)
     }
 
     fn new(topics: impl Iterator<Item = String>) -> Self {
@@ -121,11 +121,11 @@ pub fn offset_at_time(
         Err(StoreError::Gap(gap)) => Offset(gap.resume.0 - 1),
         found => found?,
     };
-    Ok(if in_base < base.end() {
-        in_base
+    if in_base < base.end() {
+        Ok(in_base)
     } else {
-        in_log.max(base.end())
-    })
+        Ok(in_log.max(base.end()))
+    }
 }
 
 /// Calls `sink`, in order, with each record that has a topic in `names` and was received within `time_range`
@@ -170,18 +170,21 @@ fn scan_monotonic_range(
     let mut next = start.max(partition.start());
     let mut read_ahead = ReadAheadSize::default();
     while next < end {
-        let from = Some(search.next(next, end))
-            .filter(|_| partition.is_indexed(next))
-            .unwrap_or(next);
-        let batches =
-            match reader::read_with_byte_limit(partition, from, end, read_ahead.next(next, from)) {
-                // Lost records cannot be shown, but the records after them can.
-                Err(StoreError::Gap(gap)) => {
-                    next = gap.resume.max(from.next());
-                    continue;
-                }
-                read => read?,
-            };
+        let candidate = search.next(next, end);
+        let from = if partition.is_indexed(next) {
+            candidate
+        } else {
+            next
+        };
+        let bytes_max = read_ahead.next(next, from);
+        let batches = match reader::read_with_byte_limit(partition, from, end, bytes_max) {
+            // Lost records cannot be shown, but the records after them can.
+            Err(StoreError::Gap(gap)) => {
+                next = gap.resume.max(from.next());
+                continue;
+            }
+            read => read?,
+        };
         if batches.is_empty() {
             return Ok(true);
         }
