@@ -69,7 +69,7 @@ impl Assignment {
         self.target = target.to_vec();
         self.version = version;
         // A new preferred leader needs no change of the members.
-        if [self.replicas.len(), target.len()] == [self.holders.len(); 2] {
+        if self.replicas.len() == self.holders.len() && target.len() == self.holders.len() {
             self.replicas = target.to_vec();
         }
     }

@@ -192,10 +192,8 @@ impl StreamTable {
             }
             StreamChange::Reassign { version, targets } => {
                 for (id, target) in targets {
-                    if let Some(old) = new
-                        .assignments
-                        .get_mut(id)
-                        .filter(|it| it.version <= *version)
+                    if let Some(old) = new.assignments.get_mut(id)
+                        && old.version <= *version
                     {
                         Arc::make_mut(old).reassign(target, new.version);
                     }
@@ -206,10 +204,8 @@ impl StreamTable {
                 version,
                 floor,
             } => {
-                if let Some(old) = new
-                    .assignments
-                    .get_mut(partition)
-                    .filter(|it| it.version == *version)
+                if let Some(old) = new.assignments.get_mut(partition)
+                    && old.version == *version
                 {
                     Arc::make_mut(old).complete(*floor, new.version);
                 }
@@ -241,10 +237,9 @@ impl StreamTable {
             } => {
                 let is_waiting = |range: &PartitionRange| {
                     range.version <= *version
-                        && range
-                            .fences
-                            .get(partition)
-                            .is_some_and(|fence| fence.is_none_or(|it| it > *offset))
+                        && range.fences.get(partition).is_some_and(|fence| {
+                            fence.is_none_or(|fence_offset| fence_offset > *offset)
+                        })
                 };
                 update_ranges(&mut new, is_waiting, |range| {
                     range.fences.insert(*partition, Some(*offset));
@@ -359,10 +354,9 @@ impl StreamTable {
             let mut ordered = ORDERED_TOPICS
                 .iter()
                 .filter_map(|text| Pattern::new(text).ok());
-
             // `default` itself has the claim `#`, which is reported below.
             if *claim != Pattern::all()
-                && let Some(topics) = ordered.find(|it| it.intersection(claim).is_some())
+                && let Some(topics) = ordered.find(|topics| topics.intersection(claim).is_some())
             {
                 return Err(StoreError::Refused(format!(
                     "{claim} cannot be claimed, because SQL and jobs need {topics} in the stream default: claim other topics"
@@ -370,27 +364,29 @@ impl StreamTable {
             }
             if let Some(own) = new.topics[..index]
                 .iter()
-                .find(|it| it.intersection(claim).is_some())
+                .find(|own| own.intersection(claim).is_some())
             {
                 let text =
                     format!("{own} and {claim} overlap: the claims of a stream must be disjoint");
                 return Err(StoreError::Invalid(text));
             }
 
-            for (stream, other) in self
-                .iter()
-                .flat_map(|it| it.topics.iter().map(move |other| (it, other)))
-            {
-                let name = &stream.name;
+            self.check_claim_conflicts(claim)?;
+        }
+        Ok(())
+    }
+
+    /// Checks a new claim against the claims of the existing streams.
+    fn check_claim_conflicts(&self, claim: &Pattern) -> Result<(), StoreError> {
+        for stream in self.iter() {
+            let name = &stream.name;
+            let is_exclusive = stream.is_built_in() && !stream.is_default() && !stream.is_series();
+            for other in &stream.topics {
                 let reason = match (other.covers(claim), claim.covers(other)) {
                     (true, true) => format!("the stream {name} already claims {other}"),
-                    (true, false)
-                        if stream.is_built_in() && !stream.is_default() && !stream.is_series() =>
-                    {
-                        format!(
-                            "{claim} belongs to the built-in stream {name}, which claims {other}"
-                        )
-                    }
+                    (true, false) if is_exclusive => format!(
+                        "{claim} belongs to the built-in stream {name}, which claims {other}"
+                    ),
                     (false, false) if claim.intersection(other).is_some() => format!(
                         "{claim} overlaps {other} of the stream {name}: one claim must contain the other, or they must have no topic in common"
                     ),
@@ -404,13 +400,16 @@ impl StreamTable {
 
     /// Whether a change would give the streams of `account` more than [`ACCOUNT_PARTITIONS_MAX`] partitions.
     pub fn exceeds_account_limit(&self, change: &StreamChange, account: &str) -> bool {
-        let mut owned = self.iter().filter(|it| it.owner == account);
         let added = match change {
-            StreamChange::Create(it) if it.stream.owner == account => it.partitions,
-            StreamChange::AddPartitions { stream, total, .. } => {
-                let stream = owned.find(|it| it.id == *stream);
-                stream.map_or(0, |it| total.saturating_sub(it.partition_count()))
+            StreamChange::Create(definition) if definition.stream.owner == account => {
+                definition.partitions
             }
+            StreamChange::AddPartitions {
+                stream: id, total, ..
+            } => self
+                .iter()
+                .find(|stream| stream.owner == account && stream.id == *id)
+                .map_or(0, |stream| total.saturating_sub(stream.partition_count())),
             _ => 0,
         };
         self.partitions_of(account).saturating_add(added) > ACCOUNT_PARTITIONS_MAX
@@ -419,8 +418,8 @@ impl StreamTable {
     /// Returns the number of partitions in the streams that `account` owns.
     pub fn partitions_of(&self, account: &str) -> u32 {
         self.iter()
-            .filter(|it| it.owner == account)
-            .map(|it| it.partition_count())
+            .filter(|stream| stream.owner == account)
+            .map(|stream| stream.partition_count())
             .sum()
     }
 
@@ -448,15 +447,12 @@ impl StreamTable {
         }
 
         // The id of a Raft group is that of its partition plus one.
-        let next = new
-            .next_partition
-            .checked_add(count)
-            .filter(|next| *next < u32::MAX);
-        let Some(next) = next.filter(|_| total + count as usize <= PARTITIONS_MAX as usize) else {
+        let next = new.next_partition.saturating_add(count);
+        if next == u32::MAX || total + count as usize > PARTITIONS_MAX as usize {
             return Err(StoreError::Refused(format!(
                 "the cluster has {total} partitions, and its limit is {PARTITIONS_MAX}: delete a stream"
             )));
-        };
+        }
 
         let held_topics = |other: &&Arc<Stream>| {
             let covers = |claim| other.topics.iter().any(|other| other.covers(claim));
@@ -469,10 +465,8 @@ impl StreamTable {
         let fences: BTreeMap<_, _> = sources.map(|id| (id.0, None)).collect();
         let first = std::mem::replace(&mut new.next_partition, next);
         for (id, replicas) in (first..next).zip(replicas) {
-            new.assignments.insert(
-                id,
-                Arc::new(Assignment::new(replicas.clone(), new.version, new.version)),
-            );
+            let assignment = Assignment::new(replicas.clone(), new.version, new.version);
+            new.assignments.insert(id, Arc::new(assignment));
         }
 
         Ok(PartitionRange {
@@ -508,7 +502,7 @@ fn find_mut(stored: &mut StoredStreams, id: u64) -> Result<&mut Stream, StoreErr
     stored
         .streams
         .iter_mut()
-        .find(|it| it.id == id)
+        .find(|stream| stream.id == id)
         .map(Arc::make_mut)
         .ok_or_else(deleted_error)
 }
@@ -519,16 +513,15 @@ fn update_ranges(
     is_selected: impl Fn(&PartitionRange) -> bool,
     update: impl Fn(&mut PartitionRange),
 ) {
-    for stream in stored
-        .streams
-        .iter_mut()
-        .filter(|it| it.ranges.iter().any(&is_selected))
-    {
-        Arc::make_mut(stream)
-            .ranges
-            .iter_mut()
-            .filter(|it| is_selected(it))
-            .for_each(&update);
+    for stream in &mut stored.streams {
+        if !stream.ranges.iter().any(&is_selected) {
+            continue;
+        }
+        for range in &mut Arc::make_mut(stream).ranges {
+            if is_selected(range) {
+                update(range);
+            }
+        }
     }
 }
 
@@ -548,7 +541,7 @@ fn delete(stored: &mut StoredStreams, stream: &Arc<Stream>) {
     while stored
         .deleted
         .iter()
-        .map(|it| it.partition_count())
+        .map(|stream| stream.partition_count())
         .sum::<u32>()
         > DELETED_PARTITIONS_MAX
     {
@@ -566,7 +559,7 @@ mod tests {
             name: name.to_owned(),
             topics: topics
                 .iter()
-                .map(|it| Pattern::new(it).expect("valid"))
+                .map(|topic| Pattern::new(topic).expect("valid"))
                 .collect(),
             ranges: Vec::new(),
             ..(**table.default_stream()).clone()
@@ -656,9 +649,9 @@ mod tests {
             fence(1, 2),
             StreamChange::Delete { stream: 100 },
         ];
-        let table = changes
-            .iter()
-            .fold(nested(), |table, it| table.apply(it).expect("applies"));
+        let table = changes.iter().fold(nested(), |table, change| {
+            table.apply(change).expect("applies")
+        });
         assert_eq!(fences(&table), [(0, Some(7)), (1, None), (3, None)]);
 
         let numbered = table.numbered_partitions(&Pattern::all());

@@ -1,8 +1,8 @@
 //! Keeps the records of a key in one partition, whichever protocol writes them.
 //!
-//! A Kafka client chooses partitions itself, with one of two usual hashes, or in a way of its own. So a stream records which
-//! hashes agree with all that clients have chosen. When a broker first has to choose for a key, it takes one of these, and
-//! that choice is final.
+//! A Kafka client chooses partitions itself, with one of two usual hashes, or in a way of its own. So a stream records
+//! which hashes agree with all that clients have chosen. When a broker first has to choose for a key, it takes one of
+//! these, and that choice is final.
 
 use aklight_common::PartitionId;
 use aklight_common::partitioner::djb2;
@@ -98,16 +98,22 @@ impl Stream {
             return None;
         }
         let Some(chosen) = chosen else {
-            return (!is_final).then(|| KeyRouting {
+            if *is_final {
+                return None;
+            }
+            return Some(KeyRouting {
                 hashes: Vec::from_iter(hashes.first().copied()),
                 is_final: true,
             });
         };
 
-        // After partitions were added, a client may still use the former number. But unless the new one is a multiple, it
-        // also moves keys between the older partitions, which a broker does not.
+        // After partitions were added, a client may still use the former number. But unless the new one is a multiple,
+        // it also moves keys between the older partitions, which a broker does not.
         let agrees = |hash: &KeyHash| self.partitions_for(hash.hash(key)).any(|id| id == chosen);
-        (!hashes.iter().all(agrees)).then(|| KeyRouting {
+        if hashes.iter().all(agrees) {
+            return None;
+        }
+        Some(KeyRouting {
             hashes: hashes.iter().copied().filter(agrees).collect(),
             is_final: false,
         })

@@ -24,6 +24,8 @@ use std::sync::Arc;
 use aklight_common::tree::PatternTree;
 use aklight_common::{BrokerId, Offset, PartitionId, Pattern};
 use aklight_protocol::api::StreamSettings;
+use serde::{Deserialize, Serialize};
+
 pub use assignment::Assignment;
 pub use change::{
     ACCOUNT_PARTITIONS_MAX, NEW_PARTITIONS_MAX, PARTITIONS_MAX, StreamChange, StreamDefinition,
@@ -32,7 +34,6 @@ pub use key_routing::KeyRouting;
 pub use placement::{
     Liveness, PlacementBroker, PlacementBrokers, PlacementPlanner, REPLICAS_DEFAULT, rack_peers,
 };
-use serde::{Deserialize, Serialize};
 pub use settings::{RetentionPolicy, SEGMENT_BYTES_MIN, StreamDefaults};
 
 /// The stream of all topics that no other stream claims, and of all queues.
@@ -172,8 +173,8 @@ impl Stream {
             || [DEFAULT_STREAM, AUDIT_STREAM, STATE_STREAM].contains(&self.name.as_str())
     }
 
-    /// Whether every broker has a replica, whatever their number. Each broker reads queues, alerts and the records before
-    /// the fences of other streams from its own disk.
+    /// Whether every broker has a replica, whatever their number. Each broker reads queues, alerts and the records
+    /// before the fences of other streams from its own disk.
     pub fn is_on_all_brokers(&self) -> bool {
         self.is_default() || self.name == STATE_STREAM
     }
@@ -216,13 +217,20 @@ struct StoredStreams {
     compaction_changes: BTreeMap<u64, u64>,
 }
 
+/// A pattern that a stream claims.
+struct Claim {
+    pattern: Pattern,
+    /// The index of the stream in `StoredStreams::streams`.
+    stream_index: usize,
+}
+
 /// All streams of the cluster.
 #[derive(Deserialize)]
 #[serde(from = "StoredStreams")]
 pub struct StreamTable {
     stored: StoredStreams,
-    /// Maps each claim, except that of `default`, to itself and to the index of its stream.
-    claims: PatternTree<(Pattern, usize)>,
+    /// All claims, except that of `default`.
+    claims: PatternTree<Claim>,
     /// The text of the claims before their first wildcard, sorted, without any that begins with another. Most topics
     /// begin with none of them, and so need no search of `claims`.
     claim_prefixes: Vec<String>,
@@ -237,8 +245,17 @@ impl From<StoredStreams> for StreamTable {
         let mut owners = BTreeMap::new();
         for (index, stream) in stored.streams.iter().enumerate() {
             owners.extend(stream.partitions().map(|id| (id, index)));
-            for claim in stream.topics.iter().filter(|_| !stream.is_default()) {
-                claims.insert(claim, (claim.clone(), index));
+            if stream.is_default() {
+                continue;
+            }
+            for claim in &stream.topics {
+                claims.insert(
+                    claim,
+                    Claim {
+                        pattern: claim.clone(),
+                        stream_index: index,
+                    },
+                );
                 let prefix = claim.as_str().split(['+', '#']).next().unwrap_or_default();
                 // `a/#` matches `a` too.
                 claim_prefixes.push(prefix.trim_end_matches('/').to_owned());
@@ -277,21 +294,20 @@ impl std::fmt::Debug for StreamTable {
 impl StreamTable {
     /// Returns the table of a cluster that has only the stream `default`, with this many partitions. Its version is 0.
     pub fn new(partitions: u32) -> Self {
-        let (members, fences) = Default::default();
         let default = Stream {
             id: 0,
             name: DEFAULT_STREAM.to_owned(),
             topics: vec![Pattern::all()],
             owner: String::new(),
             mqtt_partition_levels: 0,
-            key_routing: Default::default(),
+            key_routing: KeyRouting::default(),
             settings: StreamSettings::default(),
             ranges: vec![PartitionRange {
                 first: 0,
                 count: partitions,
                 version: 0,
-                members,
-                fences,
+                members: Vec::new(),
+                fences: BTreeMap::new(),
             }],
         };
 
@@ -350,14 +366,14 @@ impl StreamTable {
     }
 
     fn search(&self, topic: &str) -> &Arc<Stream> {
-        let mut best: Option<&(Pattern, usize)> = None;
+        let mut best: Option<&Claim> = None;
         self.claims.matches(topic, &mut 0, &mut |claim| {
-            if best.is_none_or(|best| best.0.covers(&claim.0)) {
+            if best.is_none_or(|best| best.pattern.covers(&claim.pattern)) {
                 best = Some(claim);
             }
             ControlFlow::Continue(())
         });
-        &self.stored.streams[best.map_or(0, |best| best.1)]
+        &self.stored.streams[best.map_or(0, |best| best.stream_index)]
     }
 
     /// Returns the stream to which a partition belongs.
@@ -390,11 +406,9 @@ impl StreamTable {
             .assignments
             .iter()
             .filter_map(|(id, assignment)| {
-                Some((
-                    PartitionId(*id),
-                    &**self.for_partition(PartitionId(*id))?,
-                    &**assignment,
-                ))
+                let id = PartitionId(*id);
+                let stream = self.for_partition(id)?;
+                Some((id, &**stream, &**assignment))
             })
     }
 
@@ -415,23 +429,24 @@ impl StreamTable {
     /// Whether a broker serves the reads of a partition from its own replica.
     pub fn is_replica(&self, partition: PartitionId, broker: BrokerId) -> bool {
         self.assignment(partition)
-            .is_none_or(|it| it.replicas.contains(&broker.0))
+            .is_none_or(|assignment| assignment.replicas.contains(&broker.0))
     }
 
-    /// Whether a reader of `pattern` misses a record if it skips deleted records of a partition. `has_lost` decides that if
-    /// the pattern is not written to the partition any more.
+    /// Whether a reader of `pattern` misses a record if it skips deleted records of a partition. `has_lost` decides
+    /// that if the pattern is not written to the partition any more.
     pub(crate) fn may_have_lost(
         &self,
         partition: PartitionId,
         pattern: &Pattern,
         has_lost: impl FnOnce() -> bool,
     ) -> bool {
-        let Some(stream) = self
-            .for_partition(partition)
-            .filter(|it| it.overlaps(pattern))
-        else {
+        let Some(stream) = self.for_partition(partition) else {
             return false;
         };
+        if !stream.overlaps(pattern) {
+            return false;
+        }
+
         let has_claimed = |other: &Arc<Stream>| {
             other.id != stream.id
                 && other.ranges[0].fences.contains_key(&partition.0)
@@ -457,18 +472,16 @@ impl StreamTable {
         if let [pattern] = patterns
             && let Some(topic) = pattern.as_literal()
         {
-            self.claims.matches(topic, &mut 0, &mut |(_, index)| {
-                ids.extend(self.stored.streams[*index].partitions());
+            self.claims.matches(topic, &mut 0, &mut |claim| {
+                ids.extend(self.stored.streams[claim.stream_index].partitions());
                 ControlFlow::Continue(())
             });
         } else {
-            let overlaps = |stream: &&Arc<Stream>| patterns.iter().any(|it| stream.overlaps(it));
-            ids.extend(
-                self.iter()
-                    .skip(1)
-                    .filter(overlaps)
-                    .flat_map(|it| it.partitions()),
-            );
+            for stream in self.iter().skip(1) {
+                if patterns.iter().any(|pattern| stream.overlaps(pattern)) {
+                    ids.extend(stream.partitions());
+                }
+            }
         }
 
         ids.sort_unstable();
@@ -483,38 +496,32 @@ impl StreamTable {
         if let Some(topic) = pattern.as_literal() {
             return self.for_topic(topic).partitions().collect();
         }
-        let streams = self
+        let mut ids: Vec<_> = self
             .iter()
             .chain(&self.stored.deleted)
-            .filter(|it| it.overlaps(pattern));
-        let mut ids: Vec<_> = streams.flat_map(|stream| stream.partitions()).collect();
+            .filter(|stream| stream.overlaps(pattern))
+            .flat_map(|stream| stream.partitions())
+            .collect();
         ids.sort_unstable();
         ids
     }
 
     /// Returns the offset before which a user has deleted the records of a partition.
     pub fn deleted_before(&self, partition: PartitionId) -> Offset {
-        Offset(
-            self.stored
-                .deleted_before
-                .get(&partition.0)
-                .copied()
-                .unwrap_or_default(),
-        )
+        let offset = self.stored.deleted_before.get(&partition.0);
+        Offset(offset.copied().unwrap_or_default())
     }
 
     /// Returns the highest fence of each partition that has fences, or `None` if one of them is not written yet.
     pub fn last_fences(&self) -> BTreeMap<PartitionId, Option<Offset>> {
         let mut last = BTreeMap::new();
-        for (id, fence) in self
-            .iter()
-            .flat_map(|it| &it.ranges)
-            .flat_map(|range| &range.fences)
-        {
+        let ranges = self.iter().flat_map(|stream| &stream.ranges);
+        for (id, fence) in ranges.flat_map(|range| &range.fences) {
             let highest = last.entry(PartitionId(*id)).or_insert(Some(Offset(0)));
-            *highest = highest
-                .zip(*fence)
-                .map(|(highest, fence)| highest.max(Offset(fence)));
+            *highest = match (*highest, *fence) {
+                (Some(highest), Some(fence)) => Some(highest.max(Offset(fence))),
+                _ => None,
+            };
         }
         last
     }

@@ -1,8 +1,8 @@
 //! Chooses the brokers for the replicas and the leaders of partitions. It does no I/O.
 //!
 //! A replica goes to another rack than the partition's others if possible. Then it goes to the broker with the fewest
-//! replicas of its stream, the fewest replicas in all, and the fewest bytes, in this order. A replica is moved for balance
-//! only if that improves one of the first three criteria and worsens no earlier one, so rebalancing ends.
+//! replicas of its stream, the fewest replicas in all, and the fewest bytes, in this order. A replica is moved for
+//! balance only if that improves one of the first three criteria and worsens no earlier one, so rebalancing ends.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +13,8 @@ use super::{Assignment, Stream, StreamTable};
 /// The replication factor of a stream that has none, if there are that many brokers.
 pub const REPLICAS_DEFAULT: usize = 3;
 
-/// A broker receives at most 2 large partitions or 16 small ones at a time. Moving a small one mostly waits for elections.
+/// A broker receives at most 2 large partitions or 16 small ones at a time. Moving a small one mostly waits for
+/// elections.
 const INCOMING_COST_MAX: u32 = 16;
 const LARGE_PARTITION_COST: u32 = 8;
 const LARGE_PARTITION_BYTES: u64 = 8 << 20;
@@ -61,7 +62,7 @@ pub fn rack_peers(brokers: &PlacementBrokers, broker: u64, others: &[u64]) -> us
     let rack = |id: &u64| {
         brokers
             .get(id)
-            .map(|it| &it.rack)
+            .map(|state| &state.rack)
             .filter(|rack| !rack.is_empty())
     };
     others
@@ -73,12 +74,14 @@ pub fn rack_peers(brokers: &PlacementBrokers, broker: u64, others: &[u64]) -> us
 impl Stream {
     /// Returns the number of replicas that each partition should have in a cluster of `brokers` brokers.
     pub fn replication_factor(&self, brokers: usize) -> usize {
-        match self.settings.replicas {
-            _ if self.is_on_all_brokers() => brokers,
+        if self.is_on_all_brokers() {
+            return brokers.max(1);
+        }
+        let factor = match self.settings.replicas {
             Some(replicas) => replicas as usize,
             None => REPLICAS_DEFAULT.min(brokers),
-        }
-        .max(1)
+        };
+        factor.max(1)
     }
 }
 
@@ -96,10 +99,8 @@ impl BrokerCounts {
             .get(&(stream, broker))
             .copied()
             .unwrap_or_default();
-        (
-            in_stream,
-            self.total.get(&broker).copied().unwrap_or_default(),
-        )
+        let total = self.total.get(&broker).copied().unwrap_or_default();
+        (in_stream, total)
     }
 
     fn add(&mut self, stream: u64, broker: u64, count: i64) {
@@ -127,13 +128,12 @@ pub struct PlacementPlanner<'a> {
 impl<'a> PlacementPlanner<'a> {
     /// Creates a planner that counts the replicas and leaders which each broker has now.
     pub fn new(streams: &'a StreamTable, brokers: &'a PlacementBrokers) -> Self {
-        let (replicas, leaders, incoming) = Default::default();
         let mut planner = Self {
             streams,
             brokers,
-            replicas,
-            leaders,
-            incoming,
+            replicas: BrokerCounts::default(),
+            leaders: BrokerCounts::default(),
+            incoming: BTreeMap::new(),
         };
         for (_, stream, assignment) in streams.assignments() {
             planner.count(stream.id, &assignment.target, 1);
@@ -142,22 +142,21 @@ impl<'a> PlacementPlanner<'a> {
     }
 
     fn count(&mut self, stream: u64, target: &[u64], count: i64) {
-        target
-            .iter()
-            .for_each(|broker| self.replicas.add(stream, *broker, count));
-        target
-            .iter()
-            .take(1)
-            .for_each(|broker| self.leaders.add(stream, *broker, count));
+        for broker in target {
+            self.replicas.add(stream, *broker, count);
+        }
+        if let Some(leader) = target.first() {
+            self.leaders.add(stream, *leader, count);
+        }
     }
 
     fn replication_factor(&self, stream: &Stream) -> usize {
-        stream.replication_factor(
-            self.brokers
-                .values()
-                .filter(|it| !it.is_decommissioning)
-                .count(),
-        )
+        let staying = self
+            .brokers
+            .values()
+            .filter(|broker| !broker.is_decommissioning)
+            .count();
+        stream.replication_factor(staying)
     }
 
     /// Returns the rank of a broker as a further replica beside `others`. Lower is better.
@@ -174,13 +173,13 @@ impl<'a> PlacementPlanner<'a> {
         )
     }
 
-    /// Returns the best broker for a further replica. `others` are the replicas that stay, and `taken` all current ones.
+    /// Returns the best broker for a further replica. `others` are the replicas that stay, and `taken` all current
+    /// ones.
     fn best(&self, stream: u64, others: &[u64], taken: &[u64]) -> Option<u64> {
-        let free = self
-            .brokers
+        self.brokers
             .iter()
-            .filter(|(id, it)| it.is_eligible() && !taken.contains(id));
-        free.map(|(id, _)| *id)
+            .filter(|(id, broker)| broker.is_eligible() && !taken.contains(id))
+            .map(|(id, _)| *id)
             .min_by_key(|id| self.rank(stream, *id, others))
     }
 
@@ -241,7 +240,10 @@ impl<'a> PlacementPlanner<'a> {
         // Missing replicas come first, because the brokers can receive only some at a time.
         for choose in [Self::repair, Self::balance_replicas, Self::balance_leader] {
             for (id, stream, assignment) in streams.assignments() {
-                let Some(cost) = cost(id).filter(|_| !planned.contains_key(&id)) else {
+                if planned.contains_key(&id) {
+                    continue;
+                }
+                let Some(cost) = cost(id) else {
                     continue;
                 };
                 let Some(mut target) = choose(&self, stream, assignment) else {
@@ -249,25 +251,25 @@ impl<'a> PlacementPlanner<'a> {
                 };
                 let added: BTreeSet<_> = target
                     .iter()
-                    .filter(|it| !assignment.target.contains(it))
+                    .filter(|broker| !assignment.target.contains(broker))
                     .copied()
                     .collect();
-                if added
-                    .iter()
-                    .any(|it| self.incoming.get(it).unwrap_or(&0) + cost > INCOMING_COST_MAX)
-                {
+                let is_overloaded = |broker: &u64| {
+                    self.incoming.get(broker).unwrap_or(&0) + cost > INCOMING_COST_MAX
+                };
+                if added.iter().any(is_overloaded) {
                     continue;
                 }
 
-                added
-                    .iter()
-                    .for_each(|broker| *self.incoming.entry(*broker).or_default() += cost);
+                for broker in added {
+                    *self.incoming.entry(broker).or_default() += cost;
+                }
                 self.count(stream.id, &assignment.target, -1);
-                if !assignment
+                let keeps_leader = assignment
                     .target
                     .first()
-                    .is_some_and(|leader| target.contains(leader))
-                {
+                    .is_some_and(|leader| target.contains(leader));
+                if !keeps_leader {
                     self.choose_leader(stream.id, &mut target);
                 }
                 self.count(stream.id, &target, 1);
@@ -277,7 +279,8 @@ impl<'a> PlacementPlanner<'a> {
         planned
     }
 
-    /// Returns a target with the stream's replication factor and without brokers that leave, if the current one differs.
+    /// Returns a target with the stream's replication factor and without brokers that leave, if the current one
+    /// differs.
     fn repair(&self, stream: &Stream, assignment: &Assignment) -> Option<Vec<u64>> {
         let factor = self.replication_factor(stream);
         let mut target = assignment.target.clone();
@@ -315,22 +318,31 @@ impl<'a> PlacementPlanner<'a> {
     }
 
     fn balance_replicas(&self, stream: &Stream, assignment: &Assignment) -> Option<Vec<u64>> {
-        let mut sources =
-            Some(assignment.target.clone()).filter(|_| self.is_healthy(assignment))?;
+        if !self.is_healthy(assignment) {
+            return None;
+        }
+
+        let mut sources = assignment.target.clone();
         sources.sort_by_key(|id| std::cmp::Reverse(self.rank(stream.id, *id, &assignment.target)));
         sources.into_iter().find_map(|from| {
             let mut target = assignment.target.clone();
             target.retain(|id| *id != from);
             let to = self.best(stream.id, &target, &assignment.target)?;
-            let [old, new] = [from, to].map(|id| rack_peers(self.brokers, id, &target));
+            let old_peers = rack_peers(self.brokers, from, &target);
+            let new_peers = rack_peers(self.brokers, to, &target);
+            let is_better = new_peers < old_peers
+                || (new_peers == old_peers && self.replicas.improves(stream.id, from, to));
             target.push(to);
-            (new < old || new == old && self.replicas.improves(stream.id, from, to))
-                .then_some(target)
+            is_better.then_some(target)
         })
     }
 
     fn balance_leader(&self, stream: &Stream, assignment: &Assignment) -> Option<Vec<u64>> {
-        let mut target = Some(assignment.target.clone()).filter(|_| self.is_healthy(assignment))?;
+        if !self.is_healthy(assignment) {
+            return None;
+        }
+
+        let mut target = assignment.target.clone();
         self.choose_leader(stream.id, &mut target);
         self.leaders
             .improves(stream.id, assignment.target[0], target[0])
@@ -396,10 +408,9 @@ mod tests {
             let mut incoming = BTreeMap::<u64, usize>::new();
             for (id, target) in planned {
                 let old = &table.assignment(id).expect("assigned").replicas;
-                target
-                    .iter()
-                    .filter(|it| !old.contains(it))
-                    .for_each(|it| *incoming.entry(*it).or_default() += 1);
+                for broker in target.iter().filter(|broker| !old.contains(broker)) {
+                    *incoming.entry(*broker).or_default() += 1;
+                }
                 stored
                     .assignments
                     .insert(id.0, Assignment::new(target, 1, 1).into());
@@ -417,7 +428,7 @@ mod tests {
         let count = |id| {
             table
                 .assignments()
-                .filter(|(.., it)| it.replicas[..positions].contains(id))
+                .filter(|(.., assignment)| assignment.replicas[..positions].contains(id))
                 .count()
         };
         brokers.keys().map(count).collect()

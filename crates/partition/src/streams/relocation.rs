@@ -15,10 +15,9 @@ impl StreamTable {
                 .replicas
                 .take_if(|replicas| *replicas as usize > brokers.len());
             // A broker that later gets one of the former ids must not form a group with them.
-            stream
-                .ranges
-                .iter_mut()
-                .for_each(|range| range.members.clear());
+            for range in &mut stream.ranges {
+                range.members.clear();
+            }
         }
 
         let unplaced = Self::from(stored.clone());
@@ -42,15 +41,17 @@ impl StreamTable {
     pub fn without_deleted(self, later: &Self) -> Self {
         let deleted: Vec<_> = self
             .iter()
-            .filter(|it| later.by_id(it.id).is_none())
-            .map(|it| it.id)
+            .filter(|stream| later.by_id(stream.id).is_none())
+            .map(|stream| stream.id)
             .collect();
-        let delete = |table: Self, stream| {
-            table
-                .apply(&StreamChange::Delete { stream })
-                .unwrap_or(table)
-        };
-        let mut stored = deleted.into_iter().fold(self, delete).stored;
+        let mut table = self;
+        for stream in deleted {
+            if let Ok(changed) = table.apply(&StreamChange::Delete { stream }) {
+                table = changed;
+            }
+        }
+
+        let mut stored = table.stored;
         stored.version = stored.version.max(later.version());
         stored.into()
     }

@@ -90,71 +90,84 @@ impl RetentionPolicy {
 }
 
 impl Stream {
-    /// Returns the settings in force: those of the stream, and `defaults` where it has none.
-    pub fn policy(&self, defaults: &StreamDefaults) -> RetentionPolicy {
-        let settings = &self.settings;
-        let series_ms = SERIES_RETENTION_MS.min(
-            defaults
+    /// Returns the limit on the age of records, in microseconds. 0 means that there is none.
+    fn retention_us(&self, defaults: &StreamDefaults) -> Option<u64> {
+        let age_ms = if let Some(age_ms) = self.settings.retention_ms {
+            age_ms
+        } else if self.name == AUDIT_STREAM {
+            AUDIT_RETENTION_MS
+        } else if self.is_series() {
+            let default_ms = defaults
                 .retention
                 .age_us
-                .map_or(u64::MAX, |us| us.div_ceil(1000)),
-        );
-        let age_ms = settings
-            .retention_ms
-            .or((self.name == AUDIT_STREAM).then_some(AUDIT_RETENTION_MS));
-        let age_ms = age_ms.or(self.is_series().then_some(series_ms));
-        let age_us = age_ms
-            .map(|ms| ms.saturating_mul(1000))
-            .or(defaults.retention.age_us);
-        let default_bytes = if self.is_series() {
+                .map_or(u64::MAX, |us| us.div_ceil(1000));
+            SERIES_RETENTION_MS.min(default_ms)
+        } else {
+            return defaults.retention.age_us;
+        };
+        Some(age_ms.saturating_mul(1000))
+    }
+
+    /// Returns the limit on the size of a partition. 0 means that there is none.
+    fn retention_bytes(&self, defaults: &StreamDefaults) -> Option<u64> {
+        if self.settings.retention_bytes.is_some() {
+            self.settings.retention_bytes
+        } else if self.is_series() {
             Some(SERIES_BYTES.min(defaults.retention.bytes.unwrap_or(u64::MAX)))
         } else if self.is_built_in() && !self.is_default() {
             let share = defaults
                 .disk_bytes
                 .map_or(u64::MAX, |bytes| bytes / BUILT_IN_DISK_DIVISOR);
             Some(BUILT_IN_BYTES.min(share))
-        } else {
+        } else if self.settings.retention_ms.is_some() {
             // A size limit that the user did not choose must not shorten a retention that the user did choose.
-            defaults
-                .retention
-                .bytes
-                .filter(|_| settings.retention_ms.is_none())
-        };
+            None
+        } else {
+            defaults.retention.bytes
+        }
+    }
 
-        let retention = Retention {
-            age_us: age_us.filter(|us| *us > 0),
-            bytes: settings
-                .retention_bytes
-                .or(default_bytes)
-                .filter(|bytes| *bytes > 0),
-        };
-        let share = retention
-            .bytes
-            .filter(|_| !self.is_default())
-            .map(|it| it / SEGMENTS_PER_LIMIT);
+    /// Returns the size of the log above which its oldest segments are moved to the object store, if they are.
+    fn local_bytes(&self, defaults: &StreamDefaults) -> Option<u64> {
+        let settings = &self.settings;
         let is_tiered = settings.cleanup == CleanupPolicy::Delete
             && (self.is_default() || !self.is_built_in())
             && settings
                 .kafka_configs
                 .get("remote.storage.enable")
-                .is_none_or(|it| it == "true");
-        let local_bytes = defaults
-            .local_bytes
-            .map(|bytes| settings.local_retention_bytes.unwrap_or(bytes));
-        let local_bytes = local_bytes.filter(|bytes| *bytes > 0 && is_tiered);
-        let local_share = local_bytes.map(|it| it / SEGMENTS_PER_LIMIT);
-        let segment_bytes = share
-            .into_iter()
-            .chain(local_share)
-            .chain(settings.segment_bytes)
-            .min();
-        let compaction_lag_ms_min = settings.compaction_lag_ms_min.unwrap_or_default();
+                .is_none_or(|enabled| enabled == "true");
+        let default_bytes = defaults.local_bytes?;
+        let bytes = settings.local_retention_bytes.unwrap_or(default_bytes);
+        (is_tiered && bytes > 0).then_some(bytes)
+    }
 
+    /// Returns the settings in force: those of the stream, and `defaults` where it has none.
+    pub fn policy(&self, defaults: &StreamDefaults) -> RetentionPolicy {
+        let settings = &self.settings;
+        let retention = Retention {
+            age_us: self.retention_us(defaults).filter(|us| *us > 0),
+            bytes: self.retention_bytes(defaults).filter(|bytes| *bytes > 0),
+        };
+        let local_bytes = self.local_bytes(defaults);
+
+        let share = if self.is_default() {
+            None
+        } else {
+            retention.bytes.map(|bytes| bytes / SEGMENTS_PER_LIMIT)
+        };
+        let local_share = local_bytes.map(|bytes| bytes / SEGMENTS_PER_LIMIT);
+        let segment_bytes = [share, local_share, settings.segment_bytes]
+            .into_iter()
+            .flatten()
+            .min();
+
+        let compaction_lag_ms_min = settings.compaction_lag_ms_min.unwrap_or_default();
         // Kafka compacts a segment when it is closed, so its users set `segment.ms` to get an earlier compaction.
         let segment_ms = settings
             .kafka_configs
             .get("segment.ms")
-            .and_then(|it| it.parse().ok());
+            .and_then(|text| text.parse().ok());
+
         RetentionPolicy {
             cleanup: settings.cleanup,
             retention,
@@ -176,9 +189,6 @@ impl Stream {
 
     /// Checks that this stream can have these settings.
     pub(super) fn check_settings(&self, settings: &StreamSettings) -> Result<(), StoreError> {
-        let lags = settings
-            .compaction_lag_ms_min
-            .zip(settings.compaction_lag_ms_max);
         if self.is_default() {
             let text = "the stream default has a replica on every broker, and only its retention can be changed: use `aklight retention set`, or --retention and --retention-size of each broker";
             Err(StoreError::Refused(text.to_owned()))
@@ -206,7 +216,10 @@ impl Stream {
         {
             let text = format!("the segment size must be at least {SEGMENT_BYTES_MIN} bytes");
             Err(StoreError::Invalid(text))
-        } else if lags.is_some_and(|(min, max)| min > max) {
+        } else if let Some(min) = settings.compaction_lag_ms_min
+            && let Some(max) = settings.compaction_lag_ms_max
+            && min > max
+        {
             let text = "the minimum compaction lag must not exceed the maximum compaction lag";
             Err(StoreError::Invalid(text.to_owned()))
         } else {
