@@ -73,14 +73,19 @@ pub async fn send_to_leader(
     };
 
     let response = timeout_at(deadline + PRODUCE_TIMEOUT, attempts).await;
+    if let Ok(response) = response {
+        return response;
+    }
+
     // The last attempt may still take effect, unless there was no leader.
-    response.unwrap_or_else(|_| match partition.group().role() {
-        Role::NoLeader => Err(error),
-        _ => Err(StoreError::Unknown(match error {
-            StoreError::Unknown(reason) => reason,
-            _ => "no majority of brokers has responded within the time limit".to_owned(),
-        })),
-    })
+    if partition.group().role() == Role::NoLeader {
+        return Err(error);
+    }
+    let reason = match error {
+        StoreError::Unknown(reason) => reason,
+        _ => "no majority of brokers has responded within the time limit".to_owned(),
+    };
+    Err(StoreError::Unknown(reason))
 }
 
 /// Returns a copy of the request. A request for messages first gets its waiting time set to end at `deadline`.
@@ -104,14 +109,13 @@ async fn send_remote(
         Some(remote_polls) => acquire_remote_poll(partition, request, deadline, remote_polls).await,
         None => None,
     };
-    let request = with_remaining_wait(
-        request,
-        if permit.is_some() {
-            deadline
-        } else {
-            Instant::now()
-        },
-    );
+    let wait_until = if permit.is_some() {
+        deadline
+    } else {
+        Instant::now()
+    };
+    let request = with_remaining_wait(request, wait_until);
+
     let kind = if request.wait().is_zero() {
         RpcKind::Queue
     } else {
@@ -148,7 +152,7 @@ async fn acquire_remote_poll<'a>(
         let (table, now) = partition.queues.advanced_table();
         table
             .get(queue.as_str())
-            .is_some_and(|q| !MessageSelector::new(q, now).pick(1, false).is_empty())
+            .is_some_and(|queue| !MessageSelector::new(queue, now).pick(1, false).is_empty())
     };
     while Instant::now() < deadline {
         let permit = remote_polls.try_acquire().ok();

@@ -111,25 +111,22 @@ impl DispatchRound {
 
         for queue in table.iter() {
             if round.has_capacity() {
-                queue
-                    .maintenance_events(now)
-                    .for_each(|event| round.add(queue.name(), &event));
+                for event in queue.maintenance_events(now) {
+                    round.add(queue.name(), &event);
+                }
             }
             if !queue.moving(1).is_empty() {
                 partition.move_ready.notify_one();
             }
         }
 
-        let waiter = round.add_assignments(&table, &mut requests, now);
-        let timer = table
+        let until_waiter = round.add_assignments(&table, &mut requests, now);
+        let until_timer = table
             .iter()
             .filter_map(|queue| queue.next_deadline_ms(now))
-            .min();
-        let sleep_for = timer
-            .map(Duration::from_millis)
-            .into_iter()
-            .chain(waiter)
-            .min();
+            .min()
+            .map(Duration::from_millis);
+        let sleep_for = [until_timer, until_waiter].into_iter().flatten().min();
         (round, sleep_for.map(|sleep_for| sleep_for.min(SLEEP_MAX)))
     }
 
@@ -213,9 +210,9 @@ impl DispatchRound {
         for (queue, mut receipts) in acks {
             receipts.sort_unstable();
             let mut merged = Vec::new();
-            receipts
-                .into_iter()
-                .for_each(|receipt| receipt.add_to(&mut merged));
+            for receipt in receipts {
+                receipt.add_to(&mut merged);
+            }
             self.add(&queue, &QueueEvent::Ack(merged));
         }
     }
@@ -235,27 +232,29 @@ impl DispatchRound {
                 .get(name.as_str())
                 .map(|queue| MessageSelector::new(queue, now));
             for _ in 0..waiters.len() {
-                let Some(waiter) = waiters.pop_front().filter(|w| !w.reply.is_closed()) else {
-                    continue;
+                let Some(waiter) = waiters.pop_front() else {
+                    break;
                 };
-                let params = &waiter.request;
+                if waiter.reply.is_closed() {
+                    continue;
+                }
+
                 let has_capacity = self.has_capacity();
-                let selector = selector.as_mut().filter(|_| has_capacity);
-                let messages =
-                    selector.map(|selector| selector.pick(params.max, params.whole_groups));
-                if let Some(messages) = messages.filter(|messages| !messages.is_empty()) {
+                let messages = if has_capacity && let Some(selector) = &mut selector {
+                    selector.pick(waiter.request.max, waiter.request.whole_groups)
+                } else {
+                    Vec::new()
+                };
+                if !messages.is_empty() {
                     let worker = waiter.worker.clone();
                     let assignment =
                         PendingAssignment::new(table, name.clone(), waiter, messages.clone());
-                    let visibility_timeout_ms = assignment.visibility_timeout_ms;
-                    self.add(
-                        name,
-                        &QueueEvent::Assign {
-                            messages,
-                            visibility_timeout_ms,
-                            worker,
-                        },
-                    );
+                    let event = QueueEvent::Assign {
+                        messages,
+                        visibility_timeout_ms: assignment.visibility_timeout_ms,
+                        worker,
+                    };
+                    self.add(name, &event);
                     self.assignments.push(assignment);
                 } else if has_capacity && waiter.deadline <= instant {
                     // A worker that has disconnected needs no response.
@@ -287,15 +286,17 @@ impl DispatchRound {
 
         // A caller that has disconnected needs no response.
         for (QueueWrite { queue, op, reply }, messages) in writes {
-            let _ = reply.send(stored.clone().map(|()| match op {
-                QueueOp::Event(event) => QueueWriteResult {
-                    confirmed: partition.queues.table().confirms(&queue, &event),
-                    messages,
-                },
-                _ => QueueWriteResult {
-                    confirmed: Vec::new(),
-                    messages,
-                },
+            if let Err(error) = &stored {
+                let _ = reply.send(Err(error.clone()));
+                continue;
+            }
+            let confirmed = match op {
+                QueueOp::Event(event) => partition.queues.table().confirms(&queue, &event),
+                QueueOp::Redrive { .. } => Vec::new(),
+            };
+            let _ = reply.send(Ok(QueueWriteResult {
+                confirmed,
+                messages,
             }));
         }
 

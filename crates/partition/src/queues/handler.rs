@@ -3,10 +3,11 @@
 //! A request runs in the task of its caller. It passes its events to the dispatcher, and reads the records of messages
 //! itself, so that a slow read delays no other request.
 
+use std::time::Duration;
+
 use aklight_common::queue::{QueueName, Receipt};
 use aklight_common::record::{Record, RecordBatchBuilder};
 use aklight_raft::{PeerError, Role};
-
 use bytes::Bytes;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -106,7 +107,7 @@ async fn receive(
     params: ReceiveRequest,
     worker: String,
 ) -> Result<DeliveredMessages, StoreError> {
-    let wait = std::time::Duration::from_millis(params.wait_ms.into());
+    let wait = Duration::from_millis(params.wait_ms.into());
     let queues = &partition.queues;
     let deadline = Instant::now() + wait;
     loop {
@@ -168,10 +169,10 @@ async fn read_messages(
     });
 
     reading.await?;
-    let visibility_timeout_ms = assignment.visibility_timeout_ms;
+
     Ok(DeliveredMessages {
         receipts,
-        visibility_timeout_ms,
+        visibility_timeout_ms: assignment.visibility_timeout_ms,
         body: body.finish(),
     })
 }
