@@ -1,0 +1,96 @@
+//! Adds the messages for queues. They go to the partition of their queue, and are refused if the queue is full.
+
+use aklight_common::PartitionId;
+use aklight_common::queue::{QueueName, TOPIC_PREFIX};
+use aklight_common::record::Record;
+use aklight_partition::StoreError;
+use aklight_queue::{SendOptions, size};
+
+use super::BatchWriter;
+
+/// A queue to which messages are sent.
+pub(super) struct QueueDestination {
+    topic: String,
+    partition: PartitionId,
+    /// The size of the messages that this writer has added, and that the local replica does not count yet.
+    pending_bytes: u64,
+    /// The value of `pending_bytes` at which a limit is reached.
+    pending_bytes_max: u64,
+}
+
+impl BatchWriter {
+    /// Adds a message for a queue. The local replica decides whether the queue is full, so a queue can exceed its limit
+    /// by the messages that this broker has not applied yet.
+    #[inline(never)]
+    pub(super) fn add_message(&mut self, record: &Record<'_>) -> Result<PartitionId, StoreError> {
+        self.refresh_router();
+        let cached = self
+            .queue
+            .as_ref()
+            .filter(|queue| queue.topic == record.topic);
+        if cached.is_none_or(|queue| queue.pending_bytes >= queue.pending_bytes_max) {
+            let pending_bytes = cached.map_or(0, |queue| queue.pending_bytes);
+            self.authorize(record)?;
+            self.queue = Some(self.destination(record.topic, pending_bytes)?);
+        }
+
+        let mut queue = self.queue.take().expect("it was cached or looked up");
+        let added = if self.principal.is_some()
+            && let Err(error) = SendOptions::check(record.attributes)
+        {
+            Err(StoreError::Invalid(error.0))
+        } else {
+            self.add_to_batch(queue.partition, record)
+                .map(|()| queue.partition)
+        };
+        if let Ok(partition) = added {
+            queue.pending_bytes += u64::from(size(record));
+            let index = self.batch_index(partition);
+            self.batches[index].has_messages = true;
+            self.batches[index].dedup_ids += u64::from(
+                SendOptions::from_attributes(record.attributes)
+                    .dedup
+                    .is_some(),
+            );
+        }
+        self.queue = Some(queue);
+        added
+    }
+
+    /// Adds a message that a user moves to another queue (a redrive), even if that queue is full. Otherwise two full
+    /// queues that move messages to each other would wait forever. The old queue frees as much space as the new queue
+    /// takes.
+    pub(crate) fn add_ignoring_limit(
+        &mut self,
+        to: &QueueName,
+        record: &Record<'_>,
+    ) -> Result<(), StoreError> {
+        self.refresh_router();
+        let partition = self.store.partitions.for_queue(to.as_str()).id;
+        self.add_to_batch(partition, record)?;
+        let index = self.batch_index(partition);
+        self.batches[index].has_messages = true;
+        Ok(())
+    }
+
+    fn destination(&self, topic: &str, pending_bytes: u64) -> Result<QueueDestination, StoreError> {
+        let name = QueueName::check(&topic.as_bytes()[TOPIC_PREFIX.len()..]).map_err(|error| {
+            StoreError::Invalid(format!("send a message to {TOPIC_PREFIX}NAME: {error}"))
+        })?;
+        let partition = self.store.partitions.for_queue(name);
+        let quota = self.principal.as_ref().map(|it| {
+            self.store
+                .write_quotas
+                .queue_bytes_left(it, partition, name, pending_bytes)
+        });
+        let bytes_left = quota
+            .unwrap_or(Ok(u64::MAX))?
+            .min(partition.queues.remaining_bytes(name, pending_bytes)?);
+        Ok(QueueDestination {
+            topic: topic.to_owned(),
+            partition: partition.id,
+            pending_bytes,
+            pending_bytes_max: pending_bytes + bytes_left,
+        })
+    }
+}

@@ -1,0 +1,232 @@
+//! Passes the batches of a writer to their partitions, and waits for the results.
+
+use aklight_auth::Principal;
+use aklight_common::PartitionId;
+use aklight_common::record::RecordBatch;
+use aklight_partition::StoreError;
+use aklight_partition::partition::{AppendResult, FirstFailure, PendingBatch, ProduceError};
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
+use tokio::time::{Instant, timeout_at};
+
+use super::{APPEND_TIMEOUT, BatchWriter, OpenBatch, TIMEOUT_MARGIN};
+use crate::store::{Store, permits};
+
+/// A batch that was passed to a partition and may not be stored yet.
+pub struct AppendHandle {
+    /// The partition.
+    pub partition: PartitionId,
+    receiver: oneshot::Receiver<Result<AppendResult, ProduceError>>,
+    /// The deadline for the result.
+    deadline: Instant,
+}
+
+impl AppendHandle {
+    /// Returns the handle of a batch that was not stored.
+    fn refused(partition: PartitionId, reason: &str, order: Option<&FirstFailure>) -> Self {
+        let error = ProduceError::NotStored(reason.to_owned());
+        order.inspect(|order| order.set(&error));
+        let (sender, receiver) = oneshot::channel();
+        let _ = sender.send(Err(error));
+        Self {
+            partition,
+            receiver,
+            deadline: Instant::now() + APPEND_TIMEOUT,
+        }
+    }
+
+    /// Returns where the records are stored, in the order in which they were added, or `None` while that is not known.
+    pub fn try_result(&mut self) -> Option<Result<AppendResult, StoreError>> {
+        // `try_recv` would also consume a channel that was closed without a result, and `wait` would then panic.
+        if self.receiver.is_empty() {
+            return None;
+        }
+        let result = self.receiver.try_recv().ok()?;
+        Some(result.map_err(StoreError::from))
+    }
+
+    /// Waits until it is known where the records are stored.
+    ///
+    /// # Errors
+    /// When the records are not stored, or it is not known whether they are.
+    pub async fn wait(self) -> Result<AppendResult, StoreError> {
+        match timeout_at(self.deadline, self.receiver).await {
+            Ok(Ok(result)) => Ok(result?),
+            Ok(Err(_)) | Err(_) => Err(StoreError::Unknown(
+                "the record is not durable within the time limit, or the broker is shutting down"
+                    .to_owned(),
+            )),
+        }
+    }
+}
+
+impl BatchWriter {
+    /// Passes each batch to its partition, and waits until all are stored.
+    pub(crate) async fn flush(&mut self) -> Result<(), StoreError> {
+        for append in self.submit().await {
+            append.wait().await?;
+        }
+        Ok(())
+    }
+
+    /// Submits each batch to its partition, and returns a handle for the result of each, in the order of the
+    /// partitions' ids. Waits up to a few seconds for memory and for capacity in the partition's queue. If that wait
+    /// times out, the batch is rejected, and its handle reports the error.
+    pub fn submit(&mut self) -> impl Future<Output = Vec<AppendHandle>> {
+        self.submit_with(|_| {})
+    }
+
+    /// Like [`Self::submit`], and passes each batch to `inspect`, in the order of the handles.
+    pub(super) async fn submit_with(
+        &mut self,
+        mut inspect: impl FnMut(&RecordBatch),
+    ) -> Vec<AppendHandle> {
+        let store = &self.store;
+        if let Some(last_us) = self.last_us.take() {
+            store.timestamps.observe(last_us);
+        }
+        self.queue = None;
+        self.retained_bytes_left = None;
+        self.batches
+            .retain(|batch| !batch.body.is_empty() || store.partitions.is_default(batch.partition));
+
+        let deadline = Instant::now() + self.timeout;
+        let unroutable = if self.router.has_new_routings() {
+            self.router.commit_routings(store).await
+        } else {
+            Vec::new()
+        };
+
+        let mut appends = Vec::new();
+        for batch in self
+            .batches
+            .iter_mut()
+            .filter(|batch| !batch.body.is_empty())
+        {
+            let next = OpenBatch {
+                partition: batch.partition,
+                size_hint: batch.body.len(),
+                ..OpenBatch::default()
+            };
+            let OpenBatch {
+                partition: id,
+                body,
+                sequenced,
+                first_sequence,
+                last_sequence,
+                has_messages,
+                has_samples,
+                dedup_ids,
+                ..
+            } = std::mem::replace(batch, next);
+
+            let body = body.finish();
+            inspect(&body);
+            let order = match &mut self.order {
+                Some(order) if sequenced > 0 => {
+                    Some(order.next_batch(id, first_sequence, last_sequence))
+                }
+                _ => None,
+            };
+            if unroutable.contains(&id) {
+                appends.push(AppendHandle::refused(
+                    id,
+                    "the partitioner of the stream cannot be recorded",
+                    order.as_ref(),
+                ));
+                continue;
+            }
+
+            let is_fenced = self
+                .router
+                .streams
+                .range_of(id)
+                .is_some_and(|range| range.is_fenced());
+            let partition = match store.partitions.get(id).filter(|_| is_fenced) {
+                None => Box::pin(timeout_at(
+                    deadline,
+                    store.partitions.wait_until_writable(id),
+                ))
+                .await
+                .ok()
+                .flatten(),
+                open => open,
+            };
+            let Some(partition) = partition else {
+                appends.push(AppendHandle::refused(
+                    id,
+                    "the stream is being created, or was deleted",
+                    order.as_ref(),
+                ));
+                continue;
+            };
+
+            if let Some(account) = self.principal.as_ref().and_then(Principal::quota_account)
+                && store.partitions.is_default(id)
+            {
+                store.write_quotas.add_batch(
+                    account,
+                    &store.partitions.default[id.0 as usize],
+                    body.bytes.len(),
+                    dedup_ids,
+                );
+            }
+
+            if has_samples
+                && let Some(local) = partition.local()
+                && local.series().is_lagging()
+                && Box::pin(timeout_at(deadline, local.series().wait_for_capacity()))
+                    .await
+                    .is_err()
+            {
+                appends.push(AppendHandle::refused(
+                    id,
+                    "the series store lags behind the log",
+                    order.as_ref(),
+                ));
+                continue;
+            }
+
+            let Ok(permit) = timeout_at(deadline, acquire_memory(store, body.bytes.len())).await
+            else {
+                appends.push(AppendHandle::refused(
+                    id,
+                    "earlier records use all memory that is reserved for records",
+                    order.as_ref(),
+                ));
+                continue;
+            };
+
+            let (pending, receiver) = PendingBatch::new(body, sequenced, permit);
+            let pending = pending
+                .with_messages(has_messages)
+                .with_timeout(self.timeout)
+                .with_order(order.clone())
+                .with_streams_version(self.router.streams.version());
+            appends.push(match partition.submit(pending).await {
+                Ok(()) => AppendHandle {
+                    partition: id,
+                    receiver,
+                    deadline: Instant::now() + self.timeout + TIMEOUT_MARGIN,
+                },
+                Err(_) => AppendHandle::refused(
+                    id,
+                    "the broker is shutting down, or the stream was deleted",
+                    order.as_ref(),
+                ),
+            });
+        }
+        appends
+    }
+}
+
+async fn acquire_memory(store: &Store, bytes: usize) -> OwnedSemaphorePermit {
+    // A request for more than the whole memory budget would wait forever, so it is capped. A batch can be that large
+    // only if the budget is small.
+    let total_permits = permits(store.inflight_bytes_max);
+    let permit = store
+        .inflight
+        .clone()
+        .acquire_many_owned(permits(bytes).min(total_permits))
+        .await;
+    permit.expect("the budget is never closed")
+}
