@@ -134,7 +134,8 @@ impl WriteQuotas {
         &self,
         principal: &Principal,
         record: &Record<'_>,
-        (used, limit): (u64, u64),
+        used: u64,
+        limit: u64,
         now_ms: u64,
         stored_bytes: impl Fn(&str) -> u64,
     ) -> Result<(), StoreError> {

@@ -1,5 +1,15 @@
 //! Writes records, for all protocols. A [`BatchWriter`] gives the records their timestamps, collects them in one batch
 //! for each partition, and passes the batches to the partitions.
+//!
+//! A record passes these phases. All but the last can refuse it, so their order decides which error a client gets.
+//!
+//! 1. Route (`routing`): choose the partition. This comes first, because most limits are those of a partition.
+//! 2. Validate (`validation`): check that the record's names fit into a batch.
+//! 3. Authorize (`authorization`): check the client's permissions, before an error can reveal how full a partition is.
+//! 4. Reserve (`reservation`): check the record's size, and count it towards the limits and quotas.
+//! 5. Append: give the record its timestamp, and add it to the partition's batch.
+//!
+//! A few topics have rules of their own in addition (`special_topics`). `submission` passes the batches on.
 
 pub mod audit;
 mod authorization;
@@ -9,6 +19,7 @@ mod queue;
 mod rerouting;
 mod reservation;
 mod routing;
+mod special_topics;
 mod submission;
 mod validation;
 
@@ -16,22 +27,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_auth::{Acl, Permission, Principal};
-use aklight_common::limits::RECORD_BYTES_MAX;
-use aklight_common::queue::TOPIC_PREFIX;
 use aklight_common::record::{ProducerSequence, Record, RecordBatchBuilder};
 use aklight_common::topic::check_topic;
 use aklight_common::{Offset, PartitionId, boxed};
 use aklight_partition::StoreError;
-use aklight_partition::partition::series::{is_sample_topic, may_have_samples};
 use aklight_partition::partition::{AppendOutcome, PRODUCE_TIMEOUT};
 use tokio::time::{Instant, timeout_at};
 
 pub use self::authorization::{authorize_producer, authorize_topic};
 use self::producer_order::ProducerOrder;
 use self::queue::QueueDestination;
+use self::reservation::Reservation;
 use self::routing::RecordRouter;
+use self::special_topics::SpecialTopic;
 pub use self::submission::AppendHandle;
-use self::validation::check_names;
 use crate::store::Store;
 
 /// How long a client waits for a record or an acknowledgement to become durable. This is a little longer than the
@@ -62,6 +71,17 @@ pub struct BatchWriter {
     last_us: Option<u64>,
     // The queue to which the last message was added. It is cached until `submit`, to save a lookup for each message.
     queue: Option<QueueDestination>,
+}
+
+/// How the partition of a record is chosen.
+#[derive(Clone, Copy)]
+enum Partitioning {
+    /// The record's key selects it.
+    ByKey,
+    /// The first levels of the record's topic select it.
+    ByTopic,
+    /// The client has chosen it.
+    Explicit(PartitionId),
 }
 
 /// The records that were gathered for one partition.
@@ -163,23 +183,89 @@ impl BatchWriter {
         if let (Some(order), Some(sequence)) = (&mut self.order, record.sequence) {
             order.check(record.topic, sequence.sequence)?;
         }
-        self.add_by_key(record).inspect_err(|error| {
-            if let (Some(order), Some(sequence)) = (&mut self.order, record.sequence) {
-                order.refuse(record.topic, sequence.sequence, error);
-            }
-        })
+        self.add_record(record, Partitioning::ByKey)
+            .inspect_err(|error| {
+                if let (Some(order), Some(sequence)) = (&mut self.order, record.sequence) {
+                    order.refuse(record.topic, sequence.sequence, error);
+                }
+            })
     }
 
-    #[inline]
-    fn add_by_key(&mut self, record: &Record<'_>) -> Result<PartitionId, StoreError> {
-        if record.topic.starts_with('$') && record.topic.starts_with(TOPIC_PREFIX) {
-            return self.add_message(record);
+    /// Adds a record, and returns its partition.
+    #[inline(always)]
+    fn add_record(
+        &mut self,
+        record: &Record<'_>,
+        partitioning: Partitioning,
+    ) -> Result<PartitionId, StoreError> {
+        if let Some(topic) = SpecialTopic::classify(record.topic, self.has_account) {
+            return self.add_special(topic, record, partitioning);
         }
-        self.refresh_router();
-        let partition = self.router.by_key(&self.store.partitions, record)?;
-        self.check_key(partition, record, None)?;
+
+        let partition = self.route(record, partitioning)?;
         self.add_to_batch(partition, record)?;
         Ok(partition)
+    }
+
+    /// Takes a record that has a partition through the remaining phases.
+    #[inline(always)]
+    fn add_to_batch(
+        &mut self,
+        partition: PartitionId,
+        record: &Record<'_>,
+    ) -> Result<(), StoreError> {
+        validation::check_names(record)?;
+        self.authorize(record)?;
+        let reservation = self.reserve_capacity(partition, record)?;
+        self.append(reservation, record);
+        Ok(())
+    }
+
+    /// Returns the partition of a record.
+    #[inline(always)]
+    fn route(
+        &mut self,
+        record: &Record<'_>,
+        partitioning: Partitioning,
+    ) -> Result<PartitionId, StoreError> {
+        self.refresh_router();
+        match partitioning {
+            Partitioning::ByKey => {
+                let partition = self.router.by_key(&self.store.partitions, record)?;
+                self.check_key(partition, record, None)?;
+                Ok(partition)
+            }
+            Partitioning::ByTopic => self.router.by_topic(&self.store.partitions, record),
+            Partitioning::Explicit(partition) => {
+                self.router.check(partition, record.topic)?;
+                self.check_key(partition, record, Some(partition))?;
+                Ok(partition)
+            }
+        }
+    }
+
+    /// Gives a record its timestamp, and adds it to its batch.
+    #[inline(always)]
+    fn append(&mut self, reservation: Reservation, record: &Record<'_>) {
+        let batch = &mut self.batches[reservation.batch_index];
+        batch.has_samples |= reservation.has_samples;
+        if let Some(ProducerSequence { sequence, .. }) = record.sequence {
+            if batch.sequenced == 0 {
+                batch.first_sequence = sequence;
+            }
+            batch.last_sequence = sequence;
+            batch.sequenced += 1;
+        }
+
+        let time_us = match self.last_us {
+            Some(last_us) => last_us + 1,
+            None => self
+                .store
+                .timestamps
+                .next_us(self.store.timestamps.now_us()),
+        };
+        self.last_us = Some(time_us);
+        batch.body.push(&Record { time_us, ..*record });
     }
 
     /// Checks that a record does not split its key between partitions. `chosen` is set if the client has chosen one.
@@ -195,12 +281,15 @@ impl BatchWriter {
             && let Some(mut implied) = stream.implied_routing(record.key, chosen)
         {
             let stream = stream.clone();
-            self.authorize(record)?;
+            self.check_permissions(record)?;
             // Whoever writes only some topics of a stream must leave the others a hash that they can use.
-            implied.is_final |= !stream
+            let writes_all_topics = stream
                 .topics
                 .iter()
                 .all(|claim| self.acl.has(Permission::Write, claim));
+            if !writes_all_topics {
+                implied.is_final = true;
+            }
             self.router.add_routing(&stream, &implied)?;
         }
         Ok(())
@@ -259,18 +348,21 @@ impl BatchWriter {
         {
             return partition.0 as usize;
         }
-        self.batches
+
+        match self
+            .batches
             .binary_search_by_key(&partition, |batch| batch.partition)
-            .unwrap_or_else(|index| {
-                self.batches.insert(
-                    index,
-                    OpenBatch {
-                        partition,
-                        ..OpenBatch::default()
-                    },
-                );
+        {
+            Ok(index) => index,
+            Err(index) => {
+                let batch = OpenBatch {
+                    partition,
+                    ..OpenBatch::default()
+                };
+                self.batches.insert(index, batch);
                 index
-            })
+            }
+        }
     }
 
     /// Adds a record to the partition that the client has chosen, and returns that partition. A message for a queue
@@ -283,13 +375,7 @@ impl BatchWriter {
         partition: PartitionId,
         record: &Record<'_>,
     ) -> Result<PartitionId, StoreError> {
-        if record.topic.starts_with(TOPIC_PREFIX) {
-            return self.add_message(record);
-        }
-        self.refresh_router();
-        self.router.check(partition, record.topic)?;
-        self.check_key(partition, record, Some(partition))?;
-        self.add_to_batch(partition, record).map(|()| partition)
+        self.add_record(record, Partitioning::Explicit(partition))
     }
 
     /// Returns the number of records that were added to a partition since the last [`Self::submit`].
@@ -309,7 +395,9 @@ impl BatchWriter {
         let body = std::mem::take(&mut batch.body).finish();
         batch.sequenced = 0;
         for record in body.records().map_while(Result::ok).take(count as usize) {
-            batch.sequenced += u32::from(record.sequence.is_some());
+            if record.sequence.is_some() {
+                batch.sequenced += 1;
+            }
             batch.body.push(&record);
         }
     }
@@ -320,101 +408,6 @@ impl BatchWriter {
     /// # Errors
     /// Fails in the same cases as [`Self::add`].
     pub fn add_by_topic(&mut self, record: &Record<'_>) -> Result<PartitionId, StoreError> {
-        if record.topic.starts_with(TOPIC_PREFIX) {
-            return self.add_message(record);
-        }
-        self.refresh_router();
-        let partition = self.router.by_topic(&self.store.partitions, record)?;
-        self.add_to_batch(partition, record).map(|()| partition)
-    }
-
-    #[inline(always)]
-    fn add_to_batch(
-        &mut self,
-        partition: PartitionId,
-        record: &Record<'_>,
-    ) -> Result<(), StoreError> {
-        if self.has_account && audit::is_audited_topic(record.topic) {
-            return self.append_audited(partition, record);
-        }
-        if self.has_account && record.topic.starts_with("jobs/") {
-            self.principal
-                .iter()
-                .try_for_each(|principal| job_owner::check(principal, record))?;
-        }
-        self.append(partition, record)
-    }
-
-    #[cold]
-    fn append_audited(
-        &mut self,
-        partition: PartitionId,
-        record: &Record<'_>,
-    ) -> Result<(), StoreError> {
-        self.authorize(record)?;
-        let account = self.principal.as_ref().map_or("", Principal::name);
-        let audited = audit::audited_write(account, record)?;
-        let payload = audited
-            .as_ref()
-            .and_then(|audited| audited.payload.as_deref());
-        self.append(
-            partition,
-            &Record {
-                payload: payload.unwrap_or(record.payload),
-                ..*record
-            },
-        )?;
-        if let Some((principal, audited)) = self.principal.as_ref().zip(audited) {
-            principal.audit(&audited.action);
-        }
-        Ok(())
-    }
-
-    #[inline(always)]
-    fn append(&mut self, partition: PartitionId, record: &Record<'_>) -> Result<(), StoreError> {
-        check_names(record)?;
-        if self.last_us.is_none() || !self.acl.is_unlimited() || record.topic.starts_with('$') {
-            self.authorize(record)?;
-        }
-        if !record.attributes.is_none()
-            || record.key.len() + record.payload.len() > RECORD_BYTES_MAX
-        {
-            self.check_size_and_headers(record)?;
-        }
-
-        let has_samples =
-            may_have_samples(record.payload) && is_sample_topic(record.topic.as_bytes());
-        let index = self.batch_index(partition);
-        if self.batches[index].body.is_empty() {
-            self.begin_batch(index)?;
-        }
-        if self.batches[index].new_topics.is_some() {
-            self.check_new_topic(index, record.topic)?;
-        }
-
-        // This check is the last, because it keeps a reservation.
-        if has_samples {
-            self.check_series(partition, record)?;
-        }
-        let batch = &mut self.batches[index];
-        batch.has_samples |= has_samples;
-        if let Some(ProducerSequence { sequence, .. }) = record.sequence {
-            if batch.sequenced == 0 {
-                batch.first_sequence = sequence;
-            }
-            batch.last_sequence = sequence;
-            batch.sequenced += 1;
-        }
-
-        let time_us = match self.last_us {
-            Some(last_us) => last_us + 1,
-            None => self
-                .store
-                .timestamps
-                .next_us(self.store.timestamps.now_us()),
-        };
-        self.last_us = Some(time_us);
-        batch.body.push(&Record { time_us, ..*record });
-        Ok(())
+        self.add_record(record, Partitioning::ByTopic)
     }
 }

@@ -13,8 +13,19 @@ use super::BatchWriter;
 const WORKER_REPORT_BYTES_MAX: u32 = 4 << 10;
 
 impl BatchWriter {
-    #[inline(never)]
+    /// Checks that the client may write a record. An unlimited ACL is checked only for the first of the records that
+    /// arrive together, and for topics that may be reserved.
+    #[inline(always)]
     pub(super) fn authorize(&mut self, record: &Record<'_>) -> Result<(), StoreError> {
+        if self.last_us.is_none() || !self.acl.is_unlimited() || record.topic.starts_with('$') {
+            self.check_permissions(record)?;
+        }
+        Ok(())
+    }
+
+    /// Like [`Self::authorize`], but never skips the check.
+    #[inline(never)]
+    pub(super) fn check_permissions(&mut self, record: &Record<'_>) -> Result<(), StoreError> {
         let Some(principal) = &self.principal else {
             return Ok(());
         };
@@ -96,7 +107,8 @@ pub fn authorize_producer(principal: &Principal, id: &str) -> Result<(), StoreEr
     }
 
     if let Ok(acl) = principal.acl()
-        && let Some(host) = acl.host().filter(|_| !acl.can_produce_as(id))
+        && let Some(host) = acl.host()
+        && !acl.can_produce_as(id)
     {
         let text = format!(
             "the key {} is for the host {host}, and may not {action}: start the producer with --id {host} (AKLIGHT_ID={host}), or create a key for its id with `aklight keys add NAME --host ID`",

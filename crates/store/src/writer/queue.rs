@@ -30,31 +30,42 @@ impl BatchWriter {
             .filter(|queue| queue.topic == record.topic);
         if cached.is_none_or(|queue| queue.pending_bytes >= queue.pending_bytes_max) {
             let pending_bytes = cached.map_or(0, |queue| queue.pending_bytes);
-            self.authorize(record)?;
+            self.check_permissions(record)?;
             self.queue = Some(self.destination(record.topic, pending_bytes)?);
         }
 
         let mut queue = self.queue.take().expect("it was cached or looked up");
-        let added = if self.principal.is_some()
+        let partition = queue.partition;
+        let added = self.add_to_queue(&mut queue, record);
+        self.queue = Some(queue);
+        added?;
+        Ok(partition)
+    }
+
+    #[inline(always)]
+    fn add_to_queue(
+        &mut self,
+        queue: &mut QueueDestination,
+        record: &Record<'_>,
+    ) -> Result<(), StoreError> {
+        if self.principal.is_some()
             && let Err(error) = SendOptions::check(record.attributes)
         {
-            Err(StoreError::Invalid(error.0))
-        } else {
-            self.add_to_batch(queue.partition, record)
-                .map(|()| queue.partition)
-        };
-        if let Ok(partition) = added {
-            queue.pending_bytes += u64::from(size(record));
-            let index = self.batch_index(partition);
-            self.batches[index].has_messages = true;
-            self.batches[index].dedup_ids += u64::from(
-                SendOptions::from_attributes(record.attributes)
-                    .dedup
-                    .is_some(),
-            );
+            return Err(StoreError::Invalid(error.0));
         }
-        self.queue = Some(queue);
-        added
+        self.add_to_batch(queue.partition, record)?;
+
+        queue.pending_bytes += u64::from(size(record));
+        let index = self.batch_index(queue.partition);
+        let batch = &mut self.batches[index];
+        batch.has_messages = true;
+        if SendOptions::from_attributes(record.attributes)
+            .dedup
+            .is_some()
+        {
+            batch.dedup_ids += 1;
+        }
+        Ok(())
     }
 
     /// Adds a message that a user moves to another queue (a redrive), even if that queue is full. Otherwise two full
@@ -78,14 +89,17 @@ impl BatchWriter {
             StoreError::Invalid(format!("send a message to {TOPIC_PREFIX}NAME: {error}"))
         })?;
         let partition = self.store.partitions.for_queue(name);
-        let quota = self.principal.as_ref().map(|it| {
-            self.store
-                .write_quotas
-                .queue_bytes_left(it, partition, name, pending_bytes)
-        });
-        let bytes_left = quota
-            .unwrap_or(Ok(u64::MAX))?
-            .min(partition.queues.remaining_bytes(name, pending_bytes)?);
+        let quota_bytes_left = match &self.principal {
+            Some(principal) => self.store.write_quotas.queue_bytes_left(
+                principal,
+                partition,
+                name,
+                pending_bytes,
+            )?,
+            None => u64::MAX,
+        };
+        let bytes_left =
+            quota_bytes_left.min(partition.queues.remaining_bytes(name, pending_bytes)?);
         Ok(QueueDestination {
             topic: topic.to_owned(),
             partition: partition.id,

@@ -6,13 +6,57 @@ use aklight_common::record::Record;
 use aklight_partition::StoreError;
 use aklight_partition::partition::newest_retained;
 use aklight_partition::partition::retained::{RETAIN_HEADER, retained_bytes};
+use aklight_partition::partition::series::{is_sample_topic, may_have_samples};
 use aklight_queue::size;
 
 use super::{BatchWriter, OpenBatch};
 use crate::quotas;
 
+/// The place of a record that has passed all checks.
+#[derive(Clone, Copy)]
+pub(super) struct Reservation {
+    /// The index of its partition's batch.
+    pub(super) batch_index: usize,
+    /// Whether the record may have samples for the series store.
+    pub(super) has_samples: bool,
+}
+
 impl BatchWriter {
-    pub(super) fn begin_batch(&mut self, index: usize) -> Result<(), StoreError> {
+    /// Checks all limits that apply to a record. Quick tests skip the checks that it does not need.
+    #[inline(always)]
+    pub(super) fn reserve_capacity(
+        &mut self,
+        partition: PartitionId,
+        record: &Record<'_>,
+    ) -> Result<Reservation, StoreError> {
+        if !record.attributes.is_none()
+            || record.key.len() + record.payload.len() > RECORD_BYTES_MAX
+        {
+            self.check_size_and_headers(record)?;
+        }
+
+        let has_samples =
+            may_have_samples(record.payload) && is_sample_topic(record.topic.as_bytes());
+        let batch_index = self.batch_index(partition);
+        if self.batches[batch_index].body.is_empty() {
+            self.begin_batch(batch_index)?;
+        }
+        if self.batches[batch_index].new_topics.is_some() {
+            self.check_new_topic(batch_index, record.topic)?;
+        }
+
+        // This check is the last, because it keeps a reservation.
+        if has_samples {
+            self.check_series(partition, record)?;
+        }
+        Ok(Reservation {
+            batch_index,
+            has_samples,
+        })
+    }
+
+    /// Checks the account's rate of writes before the first record of a batch, and allocates the batch.
+    fn begin_batch(&mut self, index: usize) -> Result<(), StoreError> {
         let batch = &mut self.batches[index];
         let partitions = &self.store.partitions;
         let is_default = partitions.is_default(batch.partition);
@@ -20,9 +64,10 @@ impl BatchWriter {
         let principal = self
             .principal
             .as_ref()
-            .filter(|it| it.quota_account().is_some());
-        if let Some((principal, partition)) =
-            principal.zip(partition.as_ref()).filter(|_| is_default)
+            .filter(|principal| principal.quota_account().is_some());
+        if is_default
+            && let Some(principal) = principal
+            && let Some(partition) = &partition
         {
             self.store
                 .write_quotas
@@ -39,9 +84,9 @@ impl BatchWriter {
         let size_hint = batch.size_hint.min(self.expected_bytes).max(share);
         batch.body.reserve(size_hint + size_hint / 8);
 
-        let has_many_topics = partition.is_some_and(|it| {
-            it.topics.is_full()
-                || principal.is_some() && it.topics.total() >= quotas::COUNTED_TOPICS_MIN
+        let has_many_topics = partition.is_some_and(|partition| {
+            partition.topics.is_full()
+                || principal.is_some() && partition.topics.total() >= quotas::COUNTED_TOPICS_MIN
         });
         batch.new_topics = has_many_topics.then(Default::default);
         Ok(())
@@ -49,7 +94,7 @@ impl BatchWriter {
 
     /// Refuses a new topic if the partition has reached its limit, or the account its quota.
     #[cold]
-    pub(super) fn check_new_topic(&mut self, index: usize, topic: &str) -> Result<(), StoreError> {
+    fn check_new_topic(&mut self, index: usize, topic: &str) -> Result<(), StoreError> {
         let OpenBatch {
             partition: id,
             new_topics: Some(new_topics),
@@ -58,12 +103,13 @@ impl BatchWriter {
         else {
             return Ok(());
         };
-        let partition = self.store.partitions.local(*id);
-        let Some(partition) =
-            partition.filter(|it| !it.topics.contains(topic) && !new_topics.contains(topic))
-        else {
+        let Some(partition) = self.store.partitions.local(*id) else {
             return Ok(());
         };
+        if partition.topics.contains(topic) || new_topics.contains(topic) {
+            return Ok(());
+        }
+
         if partition.topics.is_full() {
             return Err(StoreError::Refused(format!(
                 "partition {id} has reached its limit of {} topics: use an existing topic until retention has deleted some",
@@ -82,11 +128,7 @@ impl BatchWriter {
 
     /// Reserves the new series of a record, and refuses samples that the history cannot take. An alert is never refused.
     #[inline(never)]
-    pub(super) fn check_series(
-        &self,
-        partition: PartitionId,
-        record: &Record<'_>,
-    ) -> Result<(), StoreError> {
+    fn check_series(&self, partition: PartitionId, record: &Record<'_>) -> Result<(), StoreError> {
         let Self {
             store,
             principal: Some(principal),
@@ -112,7 +154,7 @@ impl BatchWriter {
     /// Refuses a record that is too large for a batch, because storing it would stop the partition. Also checks the
     /// quota of a retained record.
     #[inline(never)]
-    pub(super) fn check_size_and_headers(&mut self, record: &Record<'_>) -> Result<(), StoreError> {
+    fn check_size_and_headers(&mut self, record: &Record<'_>) -> Result<(), StoreError> {
         if size(record) as usize > RECORD_BYTES_MAX {
             return Err(StoreError::Invalid(format!(
                 "a record must have at most {RECORD_BYTES_MAX} bytes"
@@ -137,13 +179,20 @@ impl BatchWriter {
         let left = self
             .retained_bytes_left
             .get_or_insert_with(|| partitions.retained_quota().1);
-        if let Some(principal) = self.principal.as_ref().filter(|_| self.has_account) {
+        if self.has_account
+            && let Some(principal) = &self.principal
+        {
             let limit = partitions.retained_quota().0;
             let now_ms = self.store.timestamps.monotonic_ms();
-            let usage = (limit.saturating_sub(*left), limit);
-            self.store
-                .write_quotas
-                .add_retained(principal, record, usage, now_ms, stored_bytes)?;
+            let used = limit.saturating_sub(*left);
+            self.store.write_quotas.add_retained(
+                principal,
+                record,
+                used,
+                limit,
+                now_ms,
+                stored_bytes,
+            )?;
         }
 
         *left = left.checked_sub(added).ok_or_else(|| {

@@ -24,7 +24,10 @@ impl AppendHandle {
     /// Returns the handle of a batch that was not stored.
     fn refused(partition: PartitionId, reason: &str, order: Option<&FirstFailure>) -> Self {
         let error = ProduceError::NotStored(reason.to_owned());
-        order.inspect(|order| order.set(&error));
+        if let Some(order) = order {
+            order.set(&error);
+        }
+
         let (sender, receiver) = oneshot::channel();
         let _ = sender.send(Err(error));
         Self {
@@ -127,12 +130,9 @@ impl BatchWriter {
                 }
                 _ => None,
             };
+            let refused = |reason: &str| AppendHandle::refused(id, reason, order.as_ref());
             if unroutable.contains(&id) {
-                appends.push(AppendHandle::refused(
-                    id,
-                    "the partitioner of the stream cannot be recorded",
-                    order.as_ref(),
-                ));
+                appends.push(refused("the partitioner of the stream cannot be recorded"));
                 continue;
             }
 
@@ -141,22 +141,22 @@ impl BatchWriter {
                 .streams
                 .range_of(id)
                 .is_some_and(|range| range.is_fenced());
-            let partition = match store.partitions.get(id).filter(|_| is_fenced) {
-                None => Box::pin(timeout_at(
+            let mut partition = if is_fenced {
+                store.partitions.get(id)
+            } else {
+                None
+            };
+            if partition.is_none() {
+                partition = Box::pin(timeout_at(
                     deadline,
                     store.partitions.wait_until_writable(id),
                 ))
                 .await
                 .ok()
-                .flatten(),
-                open => open,
-            };
+                .flatten();
+            }
             let Some(partition) = partition else {
-                appends.push(AppendHandle::refused(
-                    id,
-                    "the stream is being created, or was deleted",
-                    order.as_ref(),
-                ));
+                appends.push(refused("the stream is being created, or was deleted"));
                 continue;
             };
 
@@ -178,20 +178,14 @@ impl BatchWriter {
                     .await
                     .is_err()
             {
-                appends.push(AppendHandle::refused(
-                    id,
-                    "the series store lags behind the log",
-                    order.as_ref(),
-                ));
+                appends.push(refused("the series store lags behind the log"));
                 continue;
             }
 
             let Ok(permit) = timeout_at(deadline, acquire_memory(store, body.bytes.len())).await
             else {
-                appends.push(AppendHandle::refused(
-                    id,
+                appends.push(refused(
                     "earlier records use all memory that is reserved for records",
-                    order.as_ref(),
                 ));
                 continue;
             };
@@ -202,18 +196,15 @@ impl BatchWriter {
                 .with_timeout(self.timeout)
                 .with_order(order.clone())
                 .with_streams_version(self.router.streams.version());
-            appends.push(match partition.submit(pending).await {
+            let handle = match partition.submit(pending).await {
                 Ok(()) => AppendHandle {
                     partition: id,
                     receiver,
                     deadline: Instant::now() + self.timeout + TIMEOUT_MARGIN,
                 },
-                Err(_) => AppendHandle::refused(
-                    id,
-                    "the broker is shutting down, or the stream was deleted",
-                    order.as_ref(),
-                ),
-            });
+                Err(_) => refused("the broker is shutting down, or the stream was deleted"),
+            };
+            appends.push(handle);
         }
         appends
     }
