@@ -38,24 +38,21 @@ impl AccountSemaphore {
     pub async fn acquire(&self, account: &str) -> AccountPermit {
         // Acquiring fails only if a semaphore is closed, and these never are.
         let account_permit = self.account_semaphore(account).acquire_owned().await.ok();
+        let total_permit = self.total.clone().acquire_owned().await.ok();
         AccountPermit {
-            _permits: [
-                account_permit,
-                self.total.clone().acquire_owned().await.ok(),
-            ],
+            _permits: [account_permit, total_permit],
         }
     }
 
     fn account_semaphore(&self, account: &str) -> Arc<Semaphore> {
         let mut accounts = self.accounts.lock();
-        accounts
-            .get(account)
-            .and_then(Weak::upgrade)
-            .unwrap_or_else(|| {
-                accounts.retain(|_, semaphore| semaphore.strong_count() > 0);
-                let semaphore = Arc::new(Semaphore::new(self.per_account));
-                accounts.insert(account.to_owned(), Arc::downgrade(&semaphore));
-                semaphore
-            })
+        if let Some(semaphore) = accounts.get(account).and_then(Weak::upgrade) {
+            return semaphore;
+        }
+
+        accounts.retain(|_, semaphore| semaphore.strong_count() > 0);
+        let semaphore = Arc::new(Semaphore::new(self.per_account));
+        accounts.insert(account.to_owned(), Arc::downgrade(&semaphore));
+        semaphore
     }
 }

@@ -36,12 +36,12 @@ pub fn kafka_members_renewal_ms(session_ms: u64) -> u64 {
 
 /// Parses the value of a state. An MQTT session has an empty value until it is first saved.
 pub(crate) fn parse<T: DeserializeOwned>(state: &ClientState) -> Result<T, StoreError> {
-    serde_json::from_str(if state.value.is_empty() {
+    let json: &str = if state.value.is_empty() {
         "{}"
     } else {
         &state.value
-    })
-    .map_err(invalid)
+    };
+    serde_json::from_str(json).map_err(invalid)
 }
 
 /// Returns `state` with another value.
@@ -66,8 +66,9 @@ pub(crate) type KafkaOffsets = BTreeMap<Pattern, BTreeMap<u32, (i64, String)>>;
 
 /// Returns the committed offsets of one topic or pattern. A negative offset stands for none.
 pub(crate) fn kafka_positions(offsets: &BTreeMap<u32, (i64, String)>) -> PartitionOffsets {
-    let valid = offsets.iter().filter(|(_, (offset, _))| *offset >= 0);
-    valid
+    offsets
+        .iter()
+        .filter(|(_, (offset, _))| *offset >= 0)
         .map(|(id, (offset, _))| (PartitionId(*id), Offset(offset.cast_unsigned())))
         .collect()
 }
@@ -86,7 +87,7 @@ pub(crate) fn has_kafka_members(state: &ClientState, now_ms: u64) -> Result<bool
     let session_ms = parse::<KafkaGroup>(state)?
         .members
         .iter()
-        .map(|it| it.session_ms)
+        .map(|member| member.session_ms)
         .max();
     let age_ms = now_ms.saturating_sub(state.since_ms);
     Ok(session_ms.is_some_and(|session_ms| age_ms / 2 < kafka_members_renewal_ms(session_ms)))

@@ -206,25 +206,24 @@ impl SampleBatch {
         let times = now_ms - retention_ms.min(-TIME_WINDOW_MS.start() - DAY_MS)
             ..=now_ms + CLOCK_SKEW_MS_MAX;
         let reservation = SeriesReservation::new(limiter, principal.clone());
-        let (rejections, sources, source_indexes, hashers, key, field) = Default::default();
         Self {
-            rejections,
+            rejections: RejectedPoints::default(),
             store,
             principal,
             times,
             now_ms,
-            sources,
-            source_indexes,
+            sources: Vec::new(),
+            source_indexes: HashMap::new(),
             current: 0,
-            hashers,
+            hashers: Default::default(),
             added: HashMap::with_capacity(USUAL_SAMPLES),
             budget: budget.child(DECODER_BYTES_MAX),
             reservation,
             remote,
             is_lookup: false,
             bytes: 0,
-            key,
-            field,
+            key: String::new(),
+            field: String::new(),
         }
     }
 
@@ -258,32 +257,31 @@ impl SampleBatch {
                     .related(self.store.partitions.streams().for_topic(&topic));
                 partitions.reverse();
 
-                let remote_partitions = match self.is_lookup {
-                    true => self.remote.add_source(&self.store.partitions, &topic),
-                    false => Vec::new(),
+                let remote_partitions = if self.is_lookup {
+                    self.remote.add_source(&self.store.partitions, &topic)
+                } else {
+                    Vec::new()
                 };
                 let stores = || partitions.iter().map(|partition| &partition.series().tsdb);
                 let untracked_until_ms = stores().map(Tsdb::untracked_until_ms).fold(0, i64::max);
                 let has_histograms =
                     stores().any(|tsdb| tsdb.head_has_label(KIND, kind::HISTOGRAM));
                 let mut active_partitions = partitions.clone();
-                active_partitions.retain(|it| it.series().tsdb.head_has_label(TOPIC, &topic));
+                active_partitions
+                    .retain(|partition| partition.series().tsdb.head_has_label(TOPIC, &topic));
                 self.bytes += size_of::<SourceRecords>() + job.len() + instance.len();
 
-                let job = job.to_owned();
-                let instance = instance.to_owned();
-                let (writers, metadata) = Default::default();
                 self.sources.push(SourceRecords {
-                    job,
-                    instance,
+                    job: job.to_owned(),
+                    instance: instance.to_owned(),
                     topic,
                     partitions,
                     active_partitions,
                     remote_partitions,
                     untracked_until_ms,
                     has_histograms,
-                    writers,
-                    metadata,
+                    writers: BTreeMap::new(),
+                    metadata: BTreeMap::new(),
                 });
                 *new.insert(self.sources.len() - 1)
             }
@@ -301,12 +299,15 @@ impl SampleBatch {
         points: &[Point],
     ) -> Result<(), StoreError> {
         let normalized = series::normalize(labels);
-        let [name, job, instance] = [NAME, "job", "instance"].map(|name| {
+        let label_value = |wanted: &str| {
             labels
                 .iter()
-                .find(|label| label.0 == name)
-                .map_or("", |label| label.1)
-        });
+                .find(|(name, _)| *name == wanted)
+                .map_or("", |(_, value)| *value)
+        };
+        let name = label_value(NAME);
+        let job = label_value("job");
+        let instance = label_value("instance");
         if let Err(error) = normalized {
             // Checking the labels has cost time, although they are not stored.
             self.bytes += LABELS_BYTES_MAX + labels.len();
@@ -430,7 +431,6 @@ impl SampleBatch {
                 (_, Some(_)) if delta.is_none() => CONFLICT,
                 _ => "",
             };
-
             if !reason.is_empty() {
                 self.rejections.add(reason, name, [*ordinal]);
                 continue;
@@ -441,7 +441,6 @@ impl SampleBatch {
                 ms: *ms,
                 value: sample_value,
             };
-
             // The samples in the stores were compared above.
             let stored = || StoredState {
                 is_active,
@@ -466,12 +465,10 @@ impl SampleBatch {
             let writer = source.writers.entry((*ms, *delta)).or_insert_with(|| {
                 self.bytes +=
                     size_of::<RecordWriter>() + 2 * (source.job.len() + source.instance.len());
-                let job = source.job.clone();
-                let instance = source.instance.clone();
                 RecordWriter::new(RecordHeader {
                     ts: Some(*ms),
-                    job,
-                    instance,
+                    job: source.job.clone(),
+                    instance: source.instance.clone(),
                     delta: *delta,
                     ..RecordHeader::default()
                 })
@@ -483,8 +480,8 @@ impl SampleBatch {
     /// Describes the metric `name` of the source to which samples were last added. The description is stored unless that
     /// was done within the hour.
     pub fn describe(&mut self, name: &str, r#type: MetricType, unit: &str, help: &str) {
-        let [unit, help] =
-            [unit, help].map(|text| &text[..text.floor_char_boundary(METADATA_BYTES_MAX)]);
+        let unit = &unit[..unit.floor_char_boundary(METADATA_BYTES_MAX)];
+        let help = &help[..help.floor_char_boundary(METADATA_BYTES_MAX)];
         let Some(source) = self
             .sources
             .get_mut(self.current)
@@ -536,25 +533,21 @@ impl SampleBatch {
             let Some(&(ms, _)) = writers.keys().next() else {
                 continue;
             };
-            let header = (!metadata.is_empty()).then(|| RecordHeader {
-                ts: Some(ms),
-                job,
-                instance,
-                metadata,
-                ..RecordHeader::default()
-            });
-            for writer in header
-                .map(RecordWriter::new)
-                .into_iter()
-                .chain(writers.into_values())
-            {
-                records.extend(
-                    writer
-                        .finish()
-                        .1
-                        .into_iter()
-                        .map(|payload| (topic.clone(), payload)),
-                );
+            let mut add_records = |writer: RecordWriter| {
+                let (_, payloads) = writer.finish();
+                records.extend(payloads.into_iter().map(|payload| (topic.clone(), payload)));
+            };
+            if !metadata.is_empty() {
+                add_records(RecordWriter::new(RecordHeader {
+                    ts: Some(ms),
+                    job,
+                    instance,
+                    metadata,
+                    ..RecordHeader::default()
+                }));
+            }
+            for writer in writers.into_values() {
+                add_records(writer);
             }
         }
         records
@@ -567,8 +560,10 @@ impl RejectedPoints {
         self.points.extend(points);
         let names = self.names_by_reason.entry(reason.to_owned()).or_default();
         if names.len() <= LISTED_NAMES_MAX {
-            let name = name.chars().take(NAME_CHARS_MAX).collect();
-            names.extend(Some(name).filter(|name| !names.contains(name)));
+            let name: String = name.chars().take(NAME_CHARS_MAX).collect();
+            if !names.contains(&name) {
+                names.push(name);
+            }
         }
     }
 

@@ -182,7 +182,7 @@ impl Node {
         let remote_storage = environment
             .object_storage
             .clone()
-            .map(|it| RemoteStorage::new(it, config.tiering.cache_bytes));
+            .map(|storage| RemoteStorage::new(storage, config.tiering.cache_bytes));
         let context = Arc::new(NodeContext {
             config,
             remote_storage,

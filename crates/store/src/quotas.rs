@@ -28,19 +28,31 @@ const RECOUNT_INTERVAL_MS: u64 = 1000;
 /// The retained records that one account has written.
 #[derive(Default)]
 struct RetainedUsage {
-    /// The size of the record of each topic, and the monotonic time of the write in milliseconds.
-    topics: HashMap<Box<str>, (u64, u64)>,
+    topics: HashMap<Box<str>, RetainedWrite>,
     bytes: u64,
     recounted_ms: u64,
 }
 
+/// The retained record of one topic.
+struct RetainedWrite {
+    bytes: u64,
+    /// The monotonic time of the write in milliseconds.
+    written_ms: u64,
+}
+
 impl RetainedUsage {
     fn set(&mut self, topic: &str, bytes: u64, now_ms: u64) {
-        let replaced = match bytes {
-            0 => self.topics.remove(topic),
-            _ => self.topics.insert(topic.into(), (bytes, now_ms)),
+        let replaced = if bytes == 0 {
+            self.topics.remove(topic)
+        } else {
+            let write = RetainedWrite {
+                bytes,
+                written_ms: now_ms,
+            };
+            self.topics.insert(topic.into(), write)
         };
-        self.bytes = self.bytes + bytes - replaced.map_or(0, |it| it.0);
+        self.bytes += bytes;
+        self.bytes -= replaced.map_or(0, |write| write.bytes);
     }
 
     /// Stops counting what has expired, or what others have cleared. A recent write may not be stored yet, so it stays.
@@ -48,13 +60,14 @@ impl RetainedUsage {
         if now_ms < self.recounted_ms + RECOUNT_INTERVAL_MS {
             return;
         }
-        self.topics.retain(|topic, (bytes, written_ms)| {
-            if now_ms >= *written_ms + PRODUCE_TIMEOUT.as_millis() as u64 {
-                *bytes = stored_bytes(topic).min(*bytes);
+
+        self.topics.retain(|topic, write| {
+            if now_ms >= write.written_ms + PRODUCE_TIMEOUT.as_millis() as u64 {
+                write.bytes = stored_bytes(topic).min(write.bytes);
             }
-            *bytes > 0
+            write.bytes > 0
         });
-        self.bytes = self.topics.values().map(|it| it.0).sum();
+        self.bytes = self.topics.values().map(|write| write.bytes).sum();
         self.recounted_ms = now_ms;
     }
 }
@@ -63,22 +76,35 @@ impl RetainedUsage {
 #[derive(Default)]
 struct RecentAmounts {
     period: u64,
-    amounts: HashMap<String, [u64; 2]>,
+    amounts: HashMap<String, RecentAmount>,
+}
+
+#[derive(Default)]
+struct RecentAmount {
+    previous: u64,
+    current: u64,
+}
+
+impl RecentAmount {
+    fn total(&self) -> u64 {
+        self.previous + self.current
+    }
 }
 
 impl RecentAmounts {
-    fn of(&mut self, account: &str, now_ms: u64) -> &mut [u64; 2] {
+    fn of(&mut self, account: &str, now_ms: u64) -> &mut RecentAmount {
         let elapsed = (now_ms / PERIOD_MS).saturating_sub(self.period);
         if elapsed > 0 {
             self.period += elapsed;
-            self.amounts.retain(|_, it| {
-                *it = [it[1], 0];
-                elapsed == 1 && it[0] > 0
+            self.amounts.retain(|_, amount| {
+                amount.previous = std::mem::take(&mut amount.current);
+                elapsed == 1 && amount.previous > 0
             });
         }
 
         if !self.amounts.contains_key(account) {
-            self.amounts.insert(account.to_owned(), [0; 2]);
+            self.amounts
+                .insert(account.to_owned(), RecentAmount::default());
         }
         self.amounts.get_mut(account).expect("it was inserted")
     }
@@ -167,9 +193,9 @@ impl WriteQuotas {
         let mut partitions = self.partitions.lock();
         let now_ms = partition.queues.now().monotonic_ms;
         let usage = partitions.entry(partition.id).or_default();
-        usage.bytes.of(account, now_ms)[1] += bytes as u64;
+        usage.bytes.of(account, now_ms).current += bytes as u64;
         if dedup_ids > 0 {
-            usage.dedup_ids.of(account, now_ms)[1] += dedup_ids;
+            usage.dedup_ids.of(account, now_ms).current += dedup_ids;
         }
     }
 
@@ -183,7 +209,7 @@ impl WriteQuotas {
         let mut partitions = self.partitions.lock();
         let now_ms = partition.queues.now().monotonic_ms;
         let bytes = &mut partitions.entry(partition.id).or_default().bytes;
-        let own = bytes.of(principal.name(), now_ms).iter().sum();
+        let own = bytes.of(principal.name(), now_ms).total();
         if bytes.amounts.len() == 1 {
             return Ok(());
         }
@@ -235,35 +261,33 @@ impl WriteQuotas {
         let is_own = |queue: &Queue| {
             queue_senders
                 .get(queue.name().as_str())
-                .is_some_and(|it| it == account)
+                .is_some_and(|sender| sender == account)
         };
-        let [mut queues, mut bytes, mut entries] = [
-            QUEUES_MAX as u64,
-            partition.queues.retention_bytes() / 2,
-            CHECKPOINT_BYTES_MAX as u64,
-        ]
-        .map(|limit| QuotaUsage {
+        let unused = |limit: u64| QuotaUsage {
             own: 0,
             used: 0,
             limit,
-        });
-
+        };
+        let mut queues = unused(QUEUES_MAX as u64);
+        let mut bytes = unused(partition.queues.retention_bytes() / 2);
+        let mut entries = unused(CHECKPOINT_BYTES_MAX as u64);
         for queue in table.iter() {
-            let is_own = is_own(queue);
-            let amounts = [1, queue.bytes(), queue.checkpoint_bytes() as u64];
-            for (usage, amount) in [&mut queues, &mut bytes, &mut entries]
-                .into_iter()
-                .zip(amounts)
-            {
-                usage.used += amount;
-                usage.own += if is_own { amount } else { 0 };
+            let queue_bytes = queue.bytes();
+            let checkpoint_bytes = queue.checkpoint_bytes() as u64;
+            queues.used += 1;
+            bytes.used += queue_bytes;
+            entries.used += checkpoint_bytes;
+            if is_own(queue) {
+                queues.own += 1;
+                bytes.own += queue_bytes;
+                entries.own += checkpoint_bytes;
             }
         }
 
         bytes.used += pending_bytes;
         bytes.own += pending_bytes;
         let all_ids = table.dedup_count(now) as u64;
-        let own_ids = all_ids.min(dedup_ids.of(account, now.monotonic_ms).iter().sum());
+        let own_ids = all_ids.min(dedup_ids.of(account, now.monotonic_ms).total());
         entries.used += all_ids * DEDUP_BYTES as u64;
         entries.own += own_ids * DEDUP_BYTES as u64;
 
@@ -272,13 +296,11 @@ impl WriteQuotas {
                 .check_quota(resource, usage, added)
                 .map_err(StoreError::Busy)
         };
-        check(
-            SharedResource::Queues,
-            queues,
-            table.get(name).is_none().into(),
-        )?;
+        let new_queues = if table.get(name).is_some() { 0 } else { 1 };
+        check(SharedResource::Queues, queues, new_queues)?;
         check(SharedResource::QueueEntries, entries, 1)?;
-        check(SharedResource::QueueBytes, bytes, 1).map(|()| bytes.remaining())
+        check(SharedResource::QueueBytes, bytes, 1)?;
+        Ok(bytes.remaining())
     }
 }
 

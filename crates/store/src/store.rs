@@ -196,7 +196,7 @@ impl Store {
     pub(crate) fn groups(&self) -> Vec<RaftGroup> {
         let partitions = self.partitions.all();
         std::iter::once(self.metadata.group())
-            .chain(partitions.iter().map(|it| it.group()))
+            .chain(partitions.iter().map(|partition| partition.group()))
             .cloned()
             .collect()
     }

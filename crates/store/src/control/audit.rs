@@ -31,7 +31,8 @@ pub async fn run_audit_writer(store: Arc<Store>) {
         let entries = store.authenticator.audit_entries().await;
         let mut warned = false;
         while let Err(error) = write(&store, &entries).await {
-            if !std::mem::replace(&mut warned, true) {
+            if !warned {
+                warned = true;
                 store
                     .events
                     .warn("audit", format!("the audit log is delayed: {error}"));

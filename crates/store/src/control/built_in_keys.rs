@@ -31,8 +31,10 @@ pub async fn maintain_built_in_keys(store: Arc<Store>, disk: Arc<dyn Disk>, dir:
             let error = refresh_key(&store, &disk, id, file)
                 .await
                 .err()
-                .map(|it| it.to_string());
-            if let Some(error) = error.as_ref().filter(|_| error != *last_error) {
+                .map(|error| error.to_string());
+            if error != *last_error
+                && let Some(error) = &error
+            {
                 store
                     .events
                     .warn("keys", format!("cannot update the key {id} yet: {error}"));

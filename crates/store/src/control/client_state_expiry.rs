@@ -101,22 +101,23 @@ pub async fn store_wills(store: &Arc<Store>, wills: &[&Will]) -> Result<(), Stor
         .iter_mut()
         .map(BatchWriter::flush_by_topic)
         .collect();
-    join_all(flushes)
-        .await
-        .into_iter()
-        .flatten()
-        .try_for_each(|(_, error)| drop_unless_temporary(error))
+    for (_, error) in join_all(flushes).await.into_iter().flatten() {
+        drop_unless_temporary(error)?;
+    }
+    Ok(())
 }
 
 /// Takes one step for each of some states.
-async fn take_steps(
-    store: Arc<Store>,
-    steps: Vec<(String, Arc<ClientState>, CleanupStep)>,
-) -> Result<(), StoreError> {
+async fn take_steps(store: Arc<Store>, steps: Vec<PendingStep>) -> Result<(), StoreError> {
     let mut changes = Vec::new();
     let mut wills = Vec::new();
     let mut bytes = 0;
-    for (index, (key, old, step)) in steps.iter().enumerate() {
+    for (index, pending) in steps.iter().enumerate() {
+        let PendingStep {
+            key,
+            state: old,
+            step,
+        } = pending;
         let version = rand::random::<u64>().max(1);
         let new = ClientState {
             version,
@@ -173,6 +174,13 @@ enum CleanupStep {
     Delete,
 }
 
+/// A step that is due for the saved state with this key.
+struct PendingStep {
+    key: String,
+    state: Arc<ClientState>,
+    step: CleanupStep,
+}
+
 impl ClientStateReaper<'_> {
     async fn run_round(&mut self) -> Result<(), StoreError> {
         let Store {
@@ -182,9 +190,9 @@ impl ClientStateReaper<'_> {
         } = &**self.store;
         self.dead_rounds
             .retain(|(broker, _), _| !failure_detector.is_alive(BrokerId(*broker)));
-        self.dead_rounds
-            .values_mut()
-            .for_each(|rounds| *rounds = rounds.saturating_add(1));
+        for rounds in self.dead_rounds.values_mut() {
+            *rounds = rounds.saturating_add(1);
+        }
         if self.pending_steps().is_empty() {
             return Ok(());
         }
@@ -196,13 +204,13 @@ impl ClientStateReaper<'_> {
         let mut steps = self.pending_steps();
         let streams = self.store.partitions.streams();
         let mut wills = BTreeMap::<_, Vec<_>>::new();
-        for (key, state, step) in steps.extract_if(.., |(.., step)| *step == CleanupStep::StoreWill)
-        {
-            let stream = state
+        for pending in steps.extract_if(.., |pending| pending.step == CleanupStep::StoreWill) {
+            let stream = pending
+                .state
                 .will
                 .as_ref()
                 .and_then(|will| will.with_record(|record| streams.for_topic(record.topic).id));
-            wills.entry(stream).or_default().push((key, state, step));
+            wills.entry(stream).or_default().push(pending);
         }
 
         for (stream, steps) in wills {
@@ -218,7 +226,7 @@ impl ClientStateReaper<'_> {
     }
 
     /// Returns the states for which this broker must take the next step now, each with its key and that step.
-    fn pending_steps(&mut self) -> Vec<(String, Arc<ClientState>, CleanupStep)> {
+    fn pending_steps(&mut self) -> Vec<PendingStep> {
         let metadata = &self.store.metadata;
         let is_leader = matches!(metadata.group().role(), Role::Leader(_));
         let now_ms = self.now_ms();
@@ -250,7 +258,13 @@ impl ClientStateReaper<'_> {
                     }
                     None => None,
                 };
-                steps.extend(step.map(|step| (key.clone(), state.clone(), step)));
+                if let Some(step) = step {
+                    steps.push(PendingStep {
+                        key: key.clone(),
+                        state: state.clone(),
+                        step,
+                    });
+                }
             }
         });
         steps
@@ -260,11 +274,10 @@ impl ClientStateReaper<'_> {
         if owner.broker == self.store.broker.0 {
             return !self.store.state_owners.lock().contains(&owner.token);
         }
-        *self
+        let dead_rounds = *self
             .dead_rounds
             .entry((owner.broker, owner.token))
-            .or_default()
-            >= DEAD_ROUNDS
-            && is_leader
+            .or_default();
+        is_leader && dead_rounds >= DEAD_ROUNDS
     }
 }

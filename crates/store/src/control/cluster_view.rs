@@ -133,9 +133,11 @@ impl ReplicaHealth {
             None => (&self.members, self.available.min(REPLICAS_DEFAULT)),
         };
         let is_working = |id: &&u64| {
-            self.statuses
-                .get(id)
-                .is_some_and(|it| it.group(group).is_none_or(|it| it.failed.is_none()))
+            self.statuses.get(id).is_some_and(|broker| {
+                broker
+                    .group(group)
+                    .is_none_or(|replica| replica.failed.is_none())
+            })
         };
         replicas.iter().filter(is_working).count() < required
     }
@@ -145,8 +147,8 @@ impl ReplicaHealth {
         let bytes = |id| {
             self.statuses
                 .get(&id)
-                .and_then(|it| it.group(leader.group))
-                .map_or(0, |it| it.bytes)
+                .and_then(|broker| broker.group(leader.group))
+                .map_or(0, |replica| replica.bytes)
         };
         let slowest = assignment.adding().map(bytes).min().unwrap_or(leader.bytes);
         (slowest.saturating_mul(100) / leader.bytes.max(1)).min(99) as u8
@@ -162,16 +164,20 @@ fn group_view(status: GroupStatus, streams: &StreamTable, health: &ReplicaHealth
         ),
     };
     let under_replicated = health.is_under_replicated(status.group, stream.zip(assignment));
-    let reassignment = assignment.filter(|it| it.is_reassigning());
-    let reassignment_percent = reassignment.map(|it| health.reassignment_percent(&status, it));
+    let reassignment = assignment.filter(|assignment| assignment.is_reassigning());
+    let reassignment_percent =
+        reassignment.map(|assignment| health.reassignment_percent(&status, assignment));
 
     // If no replica responds, the assignment shows which brokers are missing.
-    let voters = assignment
-        .filter(|_| status.voters.is_empty())
-        .map_or(status.voters, |it| it.replicas.clone());
+    let voters = match assignment {
+        Some(assignment) if status.voters.is_empty() => assignment.replicas.clone(),
+        _ => status.voters,
+    };
     let last = status.last.unwrap_or(0);
     let mut last_indexes = status.replicas;
-    if let (true, Some(leader)) = (status.is_leader, status.leader) {
+    if status.is_leader
+        && let Some(leader) = status.leader
+    {
         last_indexes.insert(leader, status.last);
     }
 
@@ -189,7 +195,9 @@ fn group_view(status: GroupStatus, streams: &StreamTable, health: &ReplicaHealth
         term: status.term,
         voters,
         under_replicated,
-        target_replicas: reassignment.map(|it| it.target.clone()).unwrap_or_default(),
+        target_replicas: reassignment
+            .map(|assignment| assignment.target.clone())
+            .unwrap_or_default(),
         reassignment_percent,
         learners: status.learners,
         committed: status.committed,
@@ -225,7 +233,11 @@ mod tests {
         assert_eq!(view.stream.as_deref(), Some("default"));
         assert_eq!(view.group, "partition 0");
 
-        let lag: Vec<_> = view.replicas.iter().map(|r| (r.broker, r.lag)).collect();
+        let lag: Vec<_> = view
+            .replicas
+            .iter()
+            .map(|replica| (replica.broker, replica.lag))
+            .collect();
         assert_eq!(lag, [(2, 0), (3, 20), (4, 90)]);
         let json = serde_json::json!(view.replicas[1]);
         assert_eq!(

@@ -34,15 +34,11 @@ pub async fn rewind_consumer(
     positions: &PartitionOffsets,
 ) -> Result<(), StoreError> {
     check_disconnected(store, id).await?;
-    let consumer = id.to_owned();
-    let positions = positions.clone();
-    Ok(store
-        .metadata
-        .reset(&MetadataCommand::Rewind {
-            consumer,
-            positions,
-        })
-        .await?)
+    let command = MetadataCommand::Rewind {
+        consumer: id.to_owned(),
+        positions: positions.clone(),
+    };
+    Ok(store.metadata.reset(&command).await?)
 }
 
 /// Sets the positions of a persistent consumer in the partitions that `positions` names.
@@ -55,14 +51,11 @@ pub async fn reset_consumer(
     positions: PartitionOffsets,
 ) -> Result<(), StoreError> {
     check_disconnected(store, id).await?;
-    let consumer = id.to_owned();
-    Ok(store
-        .metadata
-        .reset(&MetadataCommand::SetPositions {
-            consumer,
-            positions,
-        })
-        .await?)
+    let command = MetadataCommand::SetPositions {
+        consumer: id.to_owned(),
+        positions,
+    };
+    Ok(store.metadata.reset(&command).await?)
 }
 
 /// Checks that a persistent consumer exists and is not connected.
@@ -118,7 +111,9 @@ pub async fn expire_consumers(store: Arc<Store>) {
             .map(|reason| reason.to_string());
 
         // An error such as a full disk may last for a long time, so it is reported only once.
-        if let Some(reason) = error.as_ref().filter(|_| error != last_error) {
+        if error != last_error
+            && let Some(reason) = &error
+        {
             let text = format!("the positions of expired consumers are not deleted yet: {reason}");
             store.events.warn("expiry", text);
         }

@@ -58,7 +58,8 @@ fn stored_claim(store: &Store) -> Option<Arc<ClientState>> {
 fn coordinator_state(store: &Store) -> CoordinatorState {
     let role = store.metadata.group().role();
     let brokers = store.metadata.state().brokers();
-    let (Some(leader), term) = (role.leader(store.broker), store.metadata_term()) else {
+    let term = store.metadata_term();
+    let Some(leader) = role.leader(store.broker) else {
         return CoordinatorState::Unknown;
     };
 
@@ -79,14 +80,12 @@ fn coordinator_state(store: &Store) -> CoordinatorState {
     }
 
     // A leader can announce a listener and then be removed. A claim from before that must not become valid again.
-    let value = format!(
-        "{term} {}",
-        if brokers.contains_key(&leader) {
-            "member"
-        } else {
-            "removed"
-        }
-    );
+    let membership = if brokers.contains_key(&leader) {
+        "member"
+    } else {
+        "removed"
+    };
+    let value = format!("{term} {membership}");
     let claim = stored_claim(store).filter(|claim| claim.value == value);
     match claim.and_then(|claim| Some((claim.owner?, claim.version))) {
         Some((owner, _))
@@ -111,7 +110,9 @@ pub fn record_coordinator(store: &Store) {
         .and_then(|id| Some((id, brokers.get(&id)?)));
     let mut recent = store.recent_coordinators.lock();
     recent.retain(|_, (_, seen)| seen.elapsed() < FORMER_COORDINATOR_TTL);
-    recent.extend(current.map(|(id, info)| (id, (info.kafka.clone(), Instant::now()))));
+    if let Some((id, info)) = current {
+        recent.insert(id, (info.kafka.clone(), Instant::now()));
+    }
 }
 
 impl Store {

@@ -118,16 +118,17 @@ async fn move_batch(
             attributes: attributes.get(),
             ..*record
         };
-        added = match moving.is_dead_letter {
-            true => writer.add(&record).map(drop),
-            false => writer.add_ignoring_limit(&to, &record),
+        added = if moving.is_dead_letter {
+            writer.add(&record).map(drop)
+        } else {
+            writer.add_ignoring_limit(&to, &record)
         };
         if added.is_ok() {
             IdRange(id, 1).add_to(&mut messages);
         }
     });
-
     reading.await?;
+
     // A message may be refused because its sequence number is too old to check. That counts as success: later messages
     // are stored, so an earlier attempt has stored this one too.
     writer.flush().await?;
@@ -158,7 +159,7 @@ fn dead_letter_headers(
     let origin = record
         .attributes
         .header(header::ORIGIN)
-        .map(|it| String::from_utf8_lossy(it).into_owned());
+        .map(|origin| String::from_utf8_lossy(origin).into_owned());
     vec![
         (header::FROM, queue.to_string()),
         (header::REASON, reason.to_owned()),

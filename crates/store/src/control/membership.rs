@@ -198,13 +198,16 @@ fn check_replication_factors(store: &Store, without: BrokerId) -> Result<(), Sto
         )));
     }
 
-    streams.iter().find(|it| it.replication_factor(remaining) > remaining).map_or(Ok(()), |stream| {
-        let name = &stream.name;
+    for stream in streams.iter() {
         let replicas = stream.replication_factor(remaining);
-        Err(StoreError::Refused(format!(
-            "the stream {name} has {replicas} replicas, and only {remaining} brokers would be left: add a broker first, or run `aklight stream set {name} --replicas {remaining}`"
-        )))
-    })
+        if replicas > remaining {
+            let name = &stream.name;
+            return Err(StoreError::Refused(format!(
+                "the stream {name} has {replicas} replicas, and only {remaining} brokers would be left: add a broker first, or run `aklight stream set {name} --replicas {remaining}`"
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Begins or cancels moving all replicas away from a broker. The leader of the metadata removes it when it has none.
@@ -234,18 +237,18 @@ async fn set_decommissioning(
         let is_alive = |id: &u64| {
             brokers
                 .get(id)
-                .is_some_and(|it| it.liveness == Liveness::Alive)
+                .is_some_and(|member| member.liveness == Liveness::Alive)
         };
-        let has_no_majority = |it: &Assignment| {
-            2 * it.replicas.iter().filter(|id| is_alive(id)).count() <= it.replicas.len()
+        let has_no_majority = |assignment: &Assignment| {
+            let alive = assignment.replicas.iter().filter(|id| is_alive(id)).count();
+            2 * alive <= assignment.replicas.len()
         };
-        if let Some((id, stream, it)) = streams
-            .assignments()
-            .find(|(.., it)| it.replicas.contains(&broker.0) && has_no_majority(it))
-        {
+        if let Some((id, stream, assignment)) = streams.assignments().find(|(.., assignment)| {
+            assignment.replicas.contains(&broker.0) && has_no_majority(assignment)
+        }) {
             return Err(StoreError::Refused(format!(
                 "partition {id} cannot be moved, because no majority of its brokers {} is alive: start them, or delete the stream {}",
-                format_ids(&it.replicas),
+                format_ids(&assignment.replicas),
                 stream.name
             )));
         }
@@ -262,13 +265,16 @@ async fn set_decommissioning(
             is_decommissioning,
         })
         .await?;
-    Ok(match is_decommissioning {
-        true => format!(
+
+    if is_decommissioning {
+        return Ok(format!(
             "the replicas of broker {broker} are being moved to other brokers, and it is then removed"
-        ),
-        false => find_broker(store, broker)
-            .map(|_| format!("broker {broker} stays in the cluster, and gets replicas again"))?,
-    })
+        ));
+    }
+    find_broker(store, broker)?;
+    Ok(format!(
+        "broker {broker} stays in the cluster, and gets replicas again"
+    ))
 }
 
 fn removed_message(broker: BrokerId) -> String {
@@ -378,7 +384,7 @@ async fn inject_fault(
         store.faults.set(fault);
     } else {
         find_broker(store, broker)?;
-        let body = to_json(&fault).map_err(|e| StoreError::Invalid(e.to_string()))?;
+        let body = to_json(&fault).map_err(|error| StoreError::Invalid(error.to_string()))?;
         let call = store
             .peers
             .call(broker, GroupId::Metadata, RpcKind::Fault, body, RPC_TIMEOUT);
@@ -473,7 +479,7 @@ async fn register_broker(store: &Store, broker: BrokerId, peer: &str) -> ChangeR
 
     if let Some((other, _)) = brokers
         .iter()
-        .find(|(id, i)| **id != broker && i.peer == peer)
+        .find(|(id, info)| **id != broker && info.peer == peer)
     {
         // A new broker may take over the address of a dead broker, but not that of a live broker.
         if store.failure_detector.is_alive(*other) {
@@ -542,7 +548,7 @@ fn validate_new_broker(broker: BrokerId, peer: &str) -> Result<(), StoreError> {
         !host.is_empty()
             && host
                 .bytes()
-                .all(|b| b.is_ascii_alphanumeric() || b"-._[]:".contains(&b))
+                .all(|byte| byte.is_ascii_alphanumeric() || b"-._[]:".contains(&byte))
             && port.parse::<u16>().is_ok_and(|port| port > 0)
     });
     if is_address && peer.len() <= ADDRESS_BYTES_MAX {
@@ -588,13 +594,12 @@ async fn remove_and_wait(store: &Store, broker: BrokerId) -> Result<(), StoreErr
 
 /// Requests that the leader of a Raft group transfer its leadership to another broker.
 async fn request_transfer(store: &Store, id: GroupId, to: BrokerId) -> Result<(), String> {
-    match (
-        store
-            .groups()
-            .into_iter()
-            .find(|group| group.id() == id && group.is_leader()),
-        store.failure_detector.group(id).leader,
-    ) {
+    let led_group = store
+        .groups()
+        .into_iter()
+        .find(|group| group.id() == id && group.is_leader());
+    let leader = store.failure_detector.group(id).leader;
+    match (led_group, leader) {
         (Some(group), _) => group
             .transfer_to(to)
             .await
@@ -640,12 +645,16 @@ fn parse_group(store: &Store, name: &str) -> Result<GroupId, StoreError> {
             .ok()
             .map(|number| GroupId::Partition(PartitionId(number))),
     };
-    id.filter(|id| !matches!(id, GroupId::Partition(id) if store.partitions.get(*id).is_none())).ok_or_else(|| {
-        StoreError::Invalid(format!(
+    match id {
+        Some(GroupId::Metadata) => Ok(GroupId::Metadata),
+        Some(GroupId::Partition(partition)) if store.partitions.get(partition).is_some() => {
+            Ok(GroupId::Partition(partition))
+        }
+        _ => Err(StoreError::Invalid(format!(
             "there is no group '{}': write metadata, or partition and a number that `aklight cluster` shows",
             name.escape_debug(),
-        ))
-    })
+        ))),
+    }
 }
 
 fn parse_fault(name: &str, ms: Option<u64>) -> Result<Option<InjectedFault>, StoreError> {

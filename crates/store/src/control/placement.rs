@@ -92,7 +92,7 @@ pub fn place_partitions(
         replicas.extend((0..count.min(NEW_PARTITIONS_MAX)).map(|_| planner.place(stream)));
         voters = brokers
             .keys()
-            .filter(|id| replicas.iter().any(|it| it.contains(id)))
+            .filter(|id| replicas.iter().any(|placed| placed.contains(id)))
             .copied()
             .map(BrokerId)
             .collect();
@@ -143,7 +143,7 @@ async fn update_assignments(store: &Store) -> Result<(), StoreError> {
         .failure_detector
         .groups()
         .into_iter()
-        .filter(|it| it.is_leader);
+        .filter(|status| status.is_leader);
     let sizes: BTreeMap<_, _> = groups
         .filter_map(|status| match GroupId::from_number(status.group) {
             GroupId::Partition(id) => Some((id, status.bytes)),
@@ -167,10 +167,13 @@ async fn update_assignments(store: &Store) -> Result<(), StoreError> {
             .await?);
     }
 
-    for (id, _) in brokers.iter().filter(|(_, it)| it.is_decommissioning) {
+    for (id, _) in brokers
+        .iter()
+        .filter(|(_, broker)| broker.is_decommissioning)
+    {
         let is_drained = streams
             .assignments()
-            .all(|(.., it)| !it.holders.contains_key(id));
+            .all(|(.., assignment)| !assignment.holders.contains_key(id));
         if is_drained
             && check_quorum_without(store, BrokerId(*id)).await.is_ok()
             && store.metadata.state().is_decommissioning(BrokerId(*id))

@@ -37,10 +37,11 @@ pub(super) async fn check_quorum_without(store: &Store, without: BrokerId) -> Re
     let deadline = Instant::now() + STABILIZE_TIMEOUT;
     loop {
         let brokers = store.metadata.state().brokers();
-        let joined = brokers
+        let joined: BTreeSet<_> = brokers
             .iter()
-            .filter(|(_, info)| !info.incarnation.is_empty());
-        let joined: BTreeSet<_> = joined.map(|(id, _)| *id).collect();
+            .filter(|(_, info)| !info.incarnation.is_empty())
+            .map(|(id, _)| *id)
+            .collect();
         let statuses = fetch_statuses(store, &joined).await;
         let remaining: BTreeSet<_> = joined.iter().copied().filter(|id| *id != without).collect();
         let reachable: BTreeSet<_> = statuses.keys().copied().collect();
@@ -49,24 +50,38 @@ pub(super) async fn check_quorum_without(store: &Store, without: BrokerId) -> Re
         let mut ids =
             std::iter::once(GroupId::Metadata).chain(streams.partitions().map(GroupId::Partition));
         let result = ids.try_for_each(|id| {
-            let others = statuses.iter().filter(|(id, _)| **id != store.broker).map(|(_, status)| status);
+            let others = statuses
+                .iter()
+                .filter(|(id, _)| **id != store.broker)
+                .map(|(_, status)| status);
             let group = current_status(id, own.into_iter().chain(others));
-            let GroupId::Partition(partition) = id else { return check_group(id, &group, without, &remaining, &reachable) };
-            match streams.assignment(partition) {
-                None => check_group(id, &group, without, &remaining, &reachable),
-                Some(assignment) if !assignment.holders.contains_key(&without.0) => Ok(()),
-                Some(assignment) if assignment.replicas.iter().all(|it| !remaining.contains(&BrokerId(*it))) => {
-                    let stream = streams.for_partition(partition).map_or("", |it| &it.name);
-                    Err(QuorumError::NoQuorum(format!(
-                        "broker {without} has the only replica of {id}, whose records would be lost: run `aklight cluster decommission {without}` while that broker is up, or delete the stream {stream}"
-                    )))
-                }
-                // The successors of the broker are chosen after its removal, so the other voters must suffice.
-                Some(_) => {
-                    let voters = remaining.iter().copied().filter(|it| group.voters.contains(&it.0)).collect();
-                    check_group(id, &group, without, &voters, &reachable)
-                }
+            let GroupId::Partition(partition) = id else {
+                return check_group(id, &group, without, &remaining, &reachable);
+            };
+            let Some(assignment) = streams.assignment(partition) else {
+                return check_group(id, &group, without, &remaining, &reachable);
+            };
+            if !assignment.holders.contains_key(&without.0) {
+                return Ok(());
             }
+
+            let is_remaining = |replica: &u64| remaining.contains(&BrokerId(*replica));
+            if !assignment.replicas.iter().any(is_remaining) {
+                let stream = streams
+                    .for_partition(partition)
+                    .map_or("", |stream| &stream.name);
+                return Err(QuorumError::NoQuorum(format!(
+                    "broker {without} has the only replica of {id}, whose records would be lost: run `aklight cluster decommission {without}` while that broker is up, or delete the stream {stream}"
+                )));
+            }
+
+            // The successors of the broker are chosen after its removal, so the other voters must suffice.
+            let voters = remaining
+                .iter()
+                .copied()
+                .filter(|broker| group.voters.contains(&broker.0))
+                .collect();
+            check_group(id, &group, without, &voters, &reachable)
         });
 
         match result {
@@ -134,12 +149,14 @@ fn check_group(
             "{id} has no leader, or a membership change is in progress: try again when cluster status shows a leader"
         )));
     }
+
     let future_voters = target_voters(&voters, remaining, &PlacementBrokers::new());
     if future_voters.is_empty() {
         return Err(QuorumError::NoQuorum(format!(
             "broker {without} is the last broker of its cluster: no broker would be left"
         )));
     }
+
     let dead = &future_voters - reachable;
     if !is_majority(&(&future_voters - &dead), &future_voters) {
         return Err(QuorumError::NoQuorum(format!(
@@ -157,6 +174,7 @@ fn check_group(
             format_ids(&missing)
         )));
     }
+
     let new = &future_voters - &voters;
     if !is_majority(&(&(&future_voters - &new) - &dead), &future_voters) {
         return Err(QuorumError::Unstable(format!(

@@ -62,7 +62,9 @@ impl Store {
                 |error| Some(format!("the consumers' records cannot be read: {error}"));
             let summary = "alerting is down: no consumer is evaluating rules";
             let problem = checked.await.unwrap_or_else(unreadable);
-            failures.extend(problem.map(|detail| ReadinessFailure { summary, detail }));
+            if let Some(detail) = problem {
+                failures.push(ReadinessFailure { summary, detail });
+            }
         }
         failures
     }
@@ -93,13 +95,16 @@ fn write_failures(store: &Store) -> Vec<ReadinessFailure> {
     // voters must be alive.
     // A partition with an assignment is unavailable at every broker alike, so it takes none of them out of service.
     let streams = store.partitions.streams();
-    let is_placed = |number| matches!(GroupId::from_number(number), GroupId::Partition(id) if streams.assignment(id).is_some());
+    let is_placed = |number| match GroupId::from_number(number) {
+        GroupId::Partition(id) => streams.assignment(id).is_some(),
+        GroupId::Metadata => false,
+    };
     let has_lost_quorum = store
         .failure_detector
         .local_status()
         .groups
         .iter()
-        .filter(|it| !is_placed(it.group))
+        .filter(|group| !is_placed(group.group))
         .any(|group| {
             let alive = group
                 .voters
@@ -107,7 +112,6 @@ fn write_failures(store: &Store) -> Vec<ReadinessFailure> {
                 .filter(|id| store.failure_detector.is_alive(BrokerId(**id)));
             !group.voters.is_empty() && 2 * alive.count() <= group.voters.len()
         });
-
     if has_lost_quorum {
         let detail = "`aklight cluster` shows which brokers are unreachable".to_owned();
         add(
@@ -120,7 +124,7 @@ fn write_failures(store: &Store) -> Vec<ReadinessFailure> {
         .partitions
         .all()
         .iter()
-        .filter(|it| streams.assignment(it.id).is_none())
+        .filter(|partition| streams.assignment(partition.id).is_none())
     {
         let status = partition.status();
         // If a leader died and no majority can elect another, `status.leader` still names the dead broker.
@@ -150,7 +154,8 @@ struct ConsumerStatus {
 
 /// Returns why alerting counts as down, or `None` if it does not. Reads from the disk.
 fn alerting_problem(store: &Store, check: AlertingCheck) -> Result<Option<String>, StoreError> {
-    let pattern = Pattern::new("consumers/+").map_err(|it| StoreError::Internal(it.to_string()))?;
+    let pattern =
+        Pattern::new("consumers/+").map_err(|error| StoreError::Internal(error.to_string()))?;
     let mut records = Vec::from_iter(block_on(find_latest(&store.partitions, vec![pattern]))?);
     records.sort_by_key(|record| std::cmp::Reverse(record.time_us));
     let mut problem = None;
@@ -184,6 +189,9 @@ fn alerting_problem(store: &Store, check: AlertingCheck) -> Result<Option<String
             break;
         }
     }
-    let is_required = check == AlertingCheck::Required;
-    Ok(problem.or_else(|| is_required.then(|| "no consumer has reported yet".to_owned())))
+
+    if problem.is_none() && check == AlertingCheck::Required {
+        return Ok(Some("no consumer has reported yet".to_owned()));
+    }
+    Ok(problem)
 }

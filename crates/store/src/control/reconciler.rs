@@ -26,8 +26,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::coordinator::record_coordinator;
 use super::format_version::raise_format_version;
 use super::placement::placement_brokers;
-use super::replica_changes::format_ids;
-use super::replica_changes::{DesiredMembers, ReconcileStep};
+use super::replica_changes::{DesiredMembers, ReconcileStep, format_ids};
 use crate::store::{ShutdownReason, Store};
 
 /// The number of groups whose members a broker changes at a time.
@@ -74,14 +73,12 @@ pub async fn run_reconciler(store: Arc<Store>, data_dir: Arc<DataDir>, own_info:
         store.spawn_until_stopped(report_leader_changes(store.clone(), group.clone()));
     }
 
-    let started = Instant::now();
-    let last_transfer = BTreeMap::new();
     let mut reconciler = Reconciler {
         store,
         data_dir,
         own_info,
-        started,
-        last_transfer,
+        started: Instant::now(),
+        last_transfer: BTreeMap::new(),
         transfers_left: 0,
     };
     loop {
@@ -171,7 +168,10 @@ impl Reconciler {
 
         // `Store::groups` would clone thousands of groups each second.
         let partitions = store.partitions.all();
-        let groups: Vec<_> = partitions.iter().map(|it| it.group()).collect();
+        let groups: Vec<_> = partitions
+            .iter()
+            .map(|partition| partition.group())
+            .collect();
         for group in std::iter::once(store.metadata.group()).chain(groups) {
             self.restart_if_repair_needed(group);
             if !group.is_leader() || !is_removed && !members.contains_key(&store.broker.0) {
@@ -200,11 +200,10 @@ impl Reconciler {
             .buffer_unordered(CONCURRENT_CHANGES_MAX)
             .collect()
             .await;
-        for (group, successor) in results
-            .iter()
-            .filter_map(|(group, outcome)| Some((group, outcome.successor?)))
-        {
-            self.transfer(group, successor).await;
+        for (group, outcome) in &results {
+            if let Some(successor) = outcome.successor {
+                self.transfer(group, successor).await;
+            }
         }
 
         if matches!(store.metadata.group().role(), Role::Leader(_))
@@ -222,7 +221,10 @@ impl Reconciler {
     /// not known to be on the disk.
     fn restart_if_repair_needed(&self, group: &RaftGroup) {
         let store = &self.store;
-        let is_deleted = matches!(group.id(), GroupId::Partition(id) if store.partitions.streams().is_revoked(id, store.broker));
+        let is_deleted = match group.id() {
+            GroupId::Partition(id) => store.partitions.streams().is_revoked(id, store.broker),
+            GroupId::Metadata => false,
+        };
         if is_deleted || store.shutdown_reason.borrow().is_some() {
             return;
         }
@@ -237,9 +239,10 @@ impl Reconciler {
             _ => return,
         };
         let id = group.id();
-        let purpose = match group.is_replicated() {
-            true => "to repair its replica from the other brokers",
-            false => "to open the log again",
+        let purpose = if group.is_replicated() {
+            "to repair its replica from the other brokers"
+        } else {
+            "to open the log again"
         };
         store.events.error(
             "renew",
@@ -297,8 +300,9 @@ impl Reconciler {
         let joined = |info: &BrokerInfo| !info.incarnation.is_empty() && !info.peer.is_empty();
         let others = brokers
             .iter()
-            .filter(|(id, info)| **id != self.store.broker && joined(info));
-        let others = others.map(|(id, info)| (id.0, info.peer.clone())).collect();
+            .filter(|(id, info)| **id != self.store.broker && joined(info))
+            .map(|(id, info)| (id.0, info.peer.clone()))
+            .collect();
         if let Err(error) = self.data_dir.set_peers(others) {
             tracing::warn!(%error, "cannot record the other members of the cluster");
         }
@@ -402,15 +406,16 @@ fn desired_members<'a>(
     assignment: Option<&Assignment>,
     recent: Option<RaftIndex>,
 ) -> DesiredMembers<'a> {
-    let replicas = assignment.map_or_else(
-        || brokers.keys().copied().map(BrokerId).collect(),
-        Assignment::target_brokers,
-    );
-    let adding = assignment
-        .into_iter()
-        .flat_map(Assignment::adding)
-        .map(BrokerId)
-        .collect();
+    let (replicas, adding) = match assignment {
+        Some(assignment) => (
+            assignment.target_brokers(),
+            assignment.adding().map(BrokerId).collect(),
+        ),
+        None => (
+            brokers.keys().copied().map(BrokerId).collect(),
+            BTreeSet::new(),
+        ),
+    };
     DesiredMembers {
         me: store.broker,
         brokers,
@@ -460,13 +465,14 @@ async fn change_members(
         }
 
         // An outdated assignment could undo a reassignment whose former replicas are already being deleted.
-        if !std::mem::take(&mut is_current) {
-            is_current = store.metadata.barrier(BARRIER_TIMEOUT).await.is_ok();
-            if is_current {
-                continue;
+        if !is_current {
+            if store.metadata.barrier(BARRIER_TIMEOUT).await.is_err() {
+                break;
             }
-            break;
+            is_current = true;
+            continue;
         }
+        is_current = false;
 
         let result = match &step {
             ReconcileStep::AddLearner(broker) => {
@@ -490,9 +496,11 @@ async fn change_members(
                 break;
             }
             ReconcileStep::Complete | ReconcileStep::Wait => {
-                if let Some(assignment) = assignment.filter(|it| it.is_reassigning()) {
-                    outcome.has_changed |=
-                        complete_reassignment(&store, &group, &view, assignment).await;
+                if let Some(assignment) = assignment
+                    && assignment.is_reassigning()
+                    && complete_reassignment(&store, &group, &view, assignment).await
+                {
+                    outcome.has_changed = true;
                 }
                 break;
             }
@@ -522,12 +530,12 @@ async fn complete_reassignment(
 ) -> bool {
     // A former leader does not know whether its successor has changed the members.
     let is_confirmed = group.barrier(BARRIER_TIMEOUT).await.is_ok();
-    let (now, GroupId::Partition(id)) = (group.view(), group.id()) else {
+    let now = group.view();
+    let is_unchanged = now.role == Role::Leader(view.term) && now.members == view.members;
+    if !is_confirmed || !is_unchanged {
         return false;
-    };
-    let Some(applied) = group.applied().filter(|_| {
-        is_confirmed && now.role == Role::Leader(view.term) && now.members == view.members
-    }) else {
+    }
+    let (GroupId::Partition(id), Some(applied)) = (group.id(), group.applied()) else {
         return false;
     };
 

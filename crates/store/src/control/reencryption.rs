@@ -19,21 +19,21 @@ pub(super) async fn reencrypt_settings(store: &Store) -> Result<(), StoreError> 
         setting
             .ciphertext
             .as_ref()
-            .is_some_and(|it| authenticator.needs_reencryption(it))
+            .is_some_and(|ciphertext| authenticator.needs_reencryption(ciphertext))
     };
     let outdated: Vec<_> = metadata.state().settings(|table| {
         table
             .0
             .iter()
             .filter(is_outdated)
-            .map(|(key, it)| (key.clone(), it.clone()))
+            .map(|(key, setting)| (key.clone(), setting.clone()))
             .collect()
     });
     for (key, old) in outdated {
         let Some(secrets) = old
             .ciphertext
             .as_ref()
-            .and_then(|it| authenticator.decrypt(&key, it))
+            .and_then(|ciphertext| authenticator.decrypt(&key, ciphertext))
         else {
             continue;
         };

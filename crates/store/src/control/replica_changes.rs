@@ -65,7 +65,7 @@ impl DesiredMembers<'_> {
     fn is_alive(&self, broker: BrokerId) -> bool {
         self.brokers
             .get(&broker.0)
-            .is_some_and(|it| it.liveness == Liveness::Alive)
+            .is_some_and(|member| member.liveness == Liveness::Alive)
     }
 
     pub(super) fn next_step(&self, view: &RaftGroupState) -> ReconcileStep {
@@ -124,9 +124,11 @@ impl DesiredMembers<'_> {
             };
         }
 
-        match learners - &self.replicas {
-            removed if removed.is_empty() => ReconcileStep::Complete,
-            removed => ReconcileStep::RemoveLearners(removed),
+        let surplus = learners - &self.replicas;
+        if surplus.is_empty() {
+            ReconcileStep::Complete
+        } else {
+            ReconcileStep::RemoveLearners(surplus)
         }
     }
 }
@@ -144,7 +146,9 @@ pub(super) fn target_voters(
     let mut chosen = Vec::new();
     while chosen.len() < VOTERS_MAX {
         let rank = |id: &&BrokerId| {
-            let liveness = brokers.get(&id.0).map_or(Liveness::Lost, |it| it.liveness);
+            let liveness = brokers
+                .get(&id.0)
+                .map_or(Liveness::Lost, |broker| broker.liveness);
             (
                 liveness == Liveness::Lost,
                 rack_peers(brokers, id.0, &chosen),
@@ -295,7 +299,7 @@ pub(super) mod tests {
 
         brokers
             .entry(2)
-            .and_modify(|it| it.liveness = Liveness::Dead);
+            .and_modify(|broker| broker.liveness = Liveness::Dead);
         assert_eq!(
             step(&view(&[1, 2, 3], &[], &[]), &brokers, &[2], &[]),
             ReconcileStep::Wait,
@@ -314,9 +318,10 @@ pub(super) mod tests {
             set_voters(&all)
         );
 
-        brokers
-            .iter_mut()
-            .for_each(|(id, it)| it.rack = if *id <= 4 { "a" } else { "b" }.to_owned());
+        for (id, broker) in &mut brokers {
+            let rack = if *id <= 4 { "a" } else { "b" };
+            broker.rack = rack.to_owned();
+        }
         assert_eq!(
             target_voters(&full.members.voters, &ids(&all), &brokers),
             ids(&[1, 2, 3, 5, 6])
@@ -324,7 +329,7 @@ pub(super) mod tests {
 
         brokers
             .entry(2)
-            .and_modify(|it| it.liveness = Liveness::Lost);
+            .and_modify(|broker| broker.liveness = Liveness::Lost);
         assert_eq!(
             target_voters(&full.members.voters, &ids(&all), &brokers),
             ids(&[1, 3, 4, 5, 6])

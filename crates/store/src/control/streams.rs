@@ -70,11 +70,10 @@ pub async fn change_streams(store: &Store, change: StreamChange) -> Result<(), S
 #[boxed]
 pub async fn wait_until_writable(store: &Store, stream: u64) -> Result<(), StoreError> {
     let streams = store.partitions.streams();
-    let ids: Vec<_> = streams
-        .by_id(stream)
-        .into_iter()
-        .flat_map(|it| it.partitions())
-        .collect();
+    let ids: Vec<_> = match streams.by_id(stream) {
+        Some(stream) => stream.partitions().collect(),
+        None => Vec::new(),
+    };
     let writable = async {
         for id in &ids {
             store.partitions.wait_until_writable(*id).await;
@@ -107,15 +106,18 @@ pub async fn wait_until_closed(
 ) -> Result<(), StoreError> {
     let deadline = Instant::now() + CHANGE_TIMEOUT;
     let version = store.partitions.streams().version();
-    let is_own = |number| matches!(GroupId::from_number(number), GroupId::Partition(id) if stream.range_of(id).is_some());
+    let is_own = |number| match GroupId::from_number(number) {
+        GroupId::Partition(id) => stream.range_of(id).is_some(),
+        GroupId::Metadata => false,
+    };
     while Instant::now() < deadline {
         if store.partitions.select(stream.partitions()).is_empty()
             && store.partitions.replicas(stream.partitions()).is_empty()
         {
             let all = store.metadata.group().voters();
             let voters_of = |id| {
-                before.assignment(id).map_or(all.clone(), |it| {
-                    it.holders.keys().copied().map(BrokerId).collect()
+                before.assignment(id).map_or(all.clone(), |assignment| {
+                    assignment.holders.keys().copied().map(BrokerId).collect()
                 })
             };
             let voters: BTreeSet<_> = stream.partitions().flat_map(voters_of).collect();
@@ -134,18 +136,18 @@ pub async fn wait_until_closed(
             let open: BTreeSet<_> = voters
                 .iter()
                 .zip(closed)
-                .filter(|it| !it.1)
-                .map(|it| *it.0)
+                .filter(|(_, is_closed)| !*is_closed)
+                .map(|(voter, _)| *voter)
                 .collect();
 
             // Half of the brokers is no majority, but may be one of the voters during a reassignment. A partition whose
             // brokers are all unreachable cannot be confirmed, and gets no records from the others.
             let is_closed = |voters: Vec<BrokerId>| {
-                let mut open = voters.iter().filter(|it| open.contains(it));
+                let mut open = voters.iter().filter(|voter| open.contains(voter));
                 let count = open.clone().count();
                 2 * count < voters.len()
                     || (2 * count == voters.len() || count == voters.len())
-                        && open.all(|it| !store.failure_detector.is_alive(*it))
+                        && open.all(|voter| !store.failure_detector.is_alive(*voter))
             };
             if stream.partitions().map(voters_of).all(is_closed) {
                 return Ok(());
@@ -182,9 +184,11 @@ pub async fn enable_streams(store: &Store) -> Result<(), StoreError> {
         );
 
         // Another broker may have created it.
-        change_streams(store, creation)
-            .await
-            .or_else(|error| if exists() { Ok(()) } else { Err(error) })?;
+        if let Err(error) = change_streams(store, creation).await
+            && !exists()
+        {
+            return Err(error);
+        }
     }
     // Creating it here gives it the same partition in every new cluster.
     enable_series(store).await
@@ -225,15 +229,20 @@ async fn enable_series(store: &Store) -> Result<(), StoreError> {
             topics,
         )
     });
-    match creations
+    let accepted = creations
         .into_iter()
-        .find(|creation| streams.apply(creation).is_ok())
-        .filter(|_| !exists())
-    {
-        Some(creation) => change_streams(store, creation)
-            .await
-            .or_else(|error| if exists() { Ok(()) } else { Err(error) }),
-        None => Ok(()),
+        .find(|creation| streams.apply(creation).is_ok());
+    let Some(creation) = accepted else {
+        return Ok(());
+    };
+    if exists() {
+        return Ok(());
+    }
+
+    // Another broker may have created it.
+    match change_streams(store, creation).await {
+        Err(_) if exists() => Ok(()),
+        result => result,
     }
 }
 
@@ -248,7 +257,7 @@ pub async fn enable_streams_now(store: &Store) -> Result<(), StoreError> {
         .partitions
         .streams()
         .iter()
-        .filter(|it| before.by_id(it.id).is_none())
+        .filter(|stream| before.by_id(stream.id).is_none())
     {
         wait_until_writable(store, stream.id).await?;
     }
@@ -265,12 +274,12 @@ pub async fn create_built_in_streams(store: Arc<Store>) {
                 enable_streams(&store).await,
                 Ok(()) | Err(StoreError::Refused(_))
             );
-        sleep(if is_refused {
+        let backoff = if is_refused {
             REFUSED_INTERVAL
         } else {
             RETRY_INTERVAL
-        })
-        .await;
+        };
+        sleep(backoff).await;
     }
 }
 
@@ -287,35 +296,30 @@ pub async fn write_fences(store: Arc<Store>) {
         }
 
         let mut due = store.partitions.replicas(fences.keys().copied());
-        due.retain(|it| {
-            matches!(it.group().role(), Role::Leader(_))
-                && fences[&it.id].is_none_or(|fence| fence > it.high_watermark())
+        due.retain(|partition| {
+            matches!(partition.group().role(), Role::Leader(_))
+                && fences[&partition.id].is_none_or(|fence| fence > partition.high_watermark())
         });
         if due.iter().any(|partition| partition.high_watermark().0 > 0) {
             let _ = timeout(DRAIN_TIMEOUT, wait_for_brokers(&store, version)).await;
         }
 
-        for result in join_all(
-            due.into_iter()
-                .map(|partition| write_fence(&store, partition, version)),
-        )
-        .await
-        {
+        let writes = due
+            .into_iter()
+            .map(|partition| write_fence(&store, partition, version));
+        for result in join_all(writes).await {
             if let Err(error) = result {
                 tracing::debug!(%error, "a fence is not written yet");
             }
         }
 
         let is_complete = fences.values().all(Option::is_some);
-        let _ = timeout(
-            if is_complete {
-                FENCE_CHECK_INTERVAL
-            } else {
-                RETRY_INTERVAL
-            },
-            changes.changed(),
-        )
-        .await;
+        let interval = if is_complete {
+            FENCE_CHECK_INTERVAL
+        } else {
+            RETRY_INTERVAL
+        };
+        let _ = timeout(interval, changes.changed()).await;
     }
 }
 
@@ -329,7 +333,7 @@ async fn wait_for_brokers(store: &Store, version: u64) {
     {
         while request_streams_version(&store.peers, peer.id, DRAIN_TIMEOUT)
             .await
-            .is_ok_and(|it| it < version)
+            .is_ok_and(|peer_version| peer_version < version)
         {
             sleep(DRAIN_INTERVAL).await;
         }
@@ -345,9 +349,12 @@ async fn write_fence(
     // them. The wait only makes that rare: nothing is lost or duplicated without it.
     let deadline = Instant::now() + DRAIN_TIMEOUT;
     let mut end = Offset(0);
-    while std::mem::replace(&mut end, partition.high_watermark()) != end
-        && Instant::now() < deadline
-    {
+    loop {
+        let previous = end;
+        end = partition.high_watermark();
+        if end == previous || Instant::now() >= deadline {
+            break;
+        }
         sleep(DRAIN_INTERVAL).await;
     }
 

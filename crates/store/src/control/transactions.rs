@@ -81,10 +81,12 @@ pub async fn replace_producer(
         },
     )
     .await?;
-    Ok(store
-        .metadata
-        .state()
-        .transactions(|table| table.get(key).filter(|it| it.revision == revision).cloned()))
+    Ok(store.metadata.state().transactions(|table| {
+        table
+            .get(key)
+            .filter(|stored| stored.revision == revision)
+            .cloned()
+    }))
 }
 
 /// Whether this broker has written all markers of a prepared transaction.
@@ -164,21 +166,18 @@ async fn write_marker(
         )))
     };
     let written = timeout_at(deadline, write).await.unwrap_or_else(timed_out);
-    written.or_else(|error| {
-        if store.partitions.streams().is_deleted(id) {
-            Ok(())
-        } else {
-            Err(error)
-        }
-    })
+    match written {
+        Err(_) if store.partitions.streams().is_deleted(id) => Ok(()),
+        written => written,
+    }
 }
 
 /// Runs the background work for transactions.
 pub async fn finish_transactions(store: Arc<Store>) {
     let report = |result: Result<(), StoreError>| {
-        result.unwrap_or_else(
-            |error| tracing::debug!(%error, "a transaction cannot be finished yet"),
-        );
+        if let Err(error) = result {
+            tracing::debug!(%error, "a transaction cannot be finished yet");
+        }
     };
     let checks = async {
         let mut first_seen = BTreeMap::new();
@@ -210,7 +209,7 @@ async fn check_unfinished(
     let unfinished: Vec<_> = store.metadata.state().transactions(|table| {
         table
             .unfinished()
-            .map(|(key, it)| (key.clone(), it.clone()))
+            .map(|(key, producer)| (key.clone(), producer.clone()))
             .collect()
     });
     let previously_seen = std::mem::take(first_seen);
@@ -218,23 +217,21 @@ async fn check_unfinished(
 
     let mut overdue = Vec::new();
     for (key, producer) in &unfinished {
-        let seen = (
-            producer.transaction.number,
-            producer.transaction.state.is_prepared(),
-        );
+        let is_prepared = producer.transaction.state.is_prepared();
+        let seen = (producer.transaction.number, is_prepared);
         let since = previously_seen.get(&seen).copied();
         first_seen.insert(seen, since.unwrap_or(now));
 
         // The request that has prepared a transaction gets the time until the next check to write its markers.
-        let account = split_key(key).0;
+        let (account, _) = split_key(key);
         // Nobody can end the transaction of an account that has been removed.
         let is_due =
-            seen.1 || !account.is_empty() && store.authenticator.is_unknown_account(account);
-        let limit = Duration::from_millis(if is_due {
-            0
+            is_prepared || !account.is_empty() && store.authenticator.is_unknown_account(account);
+        let limit = if is_due {
+            Duration::ZERO
         } else {
-            producer.timeout_ms.into()
-        });
+            Duration::from_millis(producer.timeout_ms.into())
+        };
         if since.is_some_and(|since| now.duration_since(since) >= limit) {
             overdue.push((key, producer));
         }
@@ -254,14 +251,10 @@ async fn check_unfinished(
     if !marked.is_empty() {
         change_transactions(store, TransactionChange::Complete(marked)).await?;
     }
-    join_all(
-        overdue
-            .into_iter()
-            .map(|(key, producer)| finish_overdue(store, key, producer)),
-    )
-    .await
-    .into_iter()
-    .collect()
+    let finishing = overdue
+        .into_iter()
+        .map(|(key, producer)| finish_overdue(store, key, producer));
+    join_all(finishing).await.into_iter().collect()
 }
 
 async fn finish_overdue(
@@ -299,12 +292,10 @@ async fn abort_unknown_branches(
 ) -> Result<(), StoreError> {
     let mut open = BTreeSet::new();
     for partition in store.partitions.all().iter() {
-        let branches = partition.transactions().open_branches().into_iter();
-        open.extend(
-            branches
-                .filter(|_| partition.group().is_leader())
-                .map(|branch| (partition.id, branch)),
-        );
+        let branches = partition.transactions().open_branches();
+        if partition.group().is_leader() {
+            open.extend(branches.into_iter().map(|branch| (partition.id, branch)));
+        }
     }
 
     let markers_for = |branches: &BTreeSet<(PartitionId, u64)>| {

@@ -34,9 +34,9 @@ fn remote_partitions(
     let streams = partitions.streams();
     let mut found = partitions.select(streams.for_topic(topic).related_partitions());
     let has_key = |id, key: &str| {
-        streams.for_partition(id).is_some_and(|it| {
-            it.partitions_for(it.key_hash(key.as_bytes()))
-                .any(|it| it == id)
+        streams.for_partition(id).is_some_and(|stream| {
+            let hash = stream.key_hash(key.as_bytes());
+            stream.partitions_for(hash).any(|candidate| candidate == id)
         })
     };
     found.retain(|proxy| !proxy.is_local() && key.is_none_or(|key| has_key(proxy.id, key)));
@@ -48,11 +48,11 @@ impl RemoteSeries {
     pub(super) fn add_source(&mut self, partitions: &Partitions, topic: &str) -> Vec<PartitionId> {
         let proxies = remote_partitions(partitions, topic, series::source(topic));
         for proxy in &proxies {
-            let entry = self
+            let (_, query) = self
                 .queries
                 .entry(proxy.id)
                 .or_insert_with(|| (proxy.clone(), StoredSeriesQuery::default()));
-            entry.1.topics.push(topic.to_owned());
+            query.topics.push(topic.to_owned());
         }
         proxies.iter().map(|proxy| proxy.id).collect()
     }

@@ -76,7 +76,7 @@ impl NodeContext {
         let saved = self
             .saved_streams
             .as_ref()
-            .map(|it| it.default_stream().partition_count());
+            .map(|streams| streams.default_stream().partition_count());
         let partitions = match (saved.unwrap_or(existing_partitions), self.config.partitions) {
             (0, configured) => configured.unwrap_or(PARTITIONS_DEFAULT),
             (stored, Some(given)) if stored != given => {

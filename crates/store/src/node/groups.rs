@@ -53,9 +53,9 @@ impl NodeContext {
             initial_members,
             ..
         } = data_dir.identity();
-        peer_addresses
-            .iter()
-            .for_each(|(id, address)| peers.set_address(BrokerId(*id), address));
+        for (id, address) in &peer_addresses {
+            peers.set_address(BrokerId(*id), address);
+        }
 
         let has_peers = config.peers.len() > 1 || !peers.others().is_empty();
         data_dir.check_log_exists(&data_dir.metadata(), has_peers)?;
@@ -83,7 +83,7 @@ impl NodeContext {
         )
         .await?;
         let metadata = self
-            .start_metadata((metadata_log, report), &bootstrap)
+            .start_metadata(metadata_log, report, &bootstrap)
             .await?;
         require_peers(config, metadata.group().voters())?;
 
@@ -110,7 +110,8 @@ impl NodeContext {
         let _ = changes
             .wait_for(|streams| streams.next_partition().0 >= count)
             .await;
-        let (streams, mut opened_logs) = (changes.borrow().clone(), opened_logs.into_iter());
+        let streams = changes.borrow().clone();
+        let mut opened_logs = opened_logs.into_iter();
 
         // The logs that may not exist yet are created later, because that can fail on a full disk.
         let is_saved = |id| {
@@ -119,7 +120,7 @@ impl NodeContext {
                 && self
                     .saved_streams
                     .as_ref()
-                    .is_some_and(|it| it.held_since(id, config.broker) == since)
+                    .is_some_and(|saved| saved.held_since(id, config.broker) == since)
         };
         let mut starting = Vec::new();
         let ids = streams.partitions();
@@ -130,17 +131,20 @@ impl NodeContext {
                 data_dir.check_log_exists(&data_dir.partition(id), !peers.others().is_empty())?;
             }
 
-            let (opened, bootstrap) = match id.0 < count {
-                true => (
+            let (opened, bootstrap) = if id.0 < count {
+                (
                     opened_logs.next(),
                     partition_bootstrap_mode(id, &bootstrap, &metadata.group().voters()),
-                ),
-                false => (None, self.bootstrap_mode(&streams, id)),
+                )
+            } else {
+                (None, self.bootstrap_mode(&streams, id))
             };
             starting.push(self.start_partition(id, opened, bootstrap, changes.clone()));
         }
 
-        opened_logs.for_each(|(log, _)| log.close());
+        for (log, _) in opened_logs {
+            log.close();
+        }
         let partitions = futures_util::future::try_join_all(starting)
             .await?
             .into_iter()
@@ -210,9 +214,10 @@ impl NodeContext {
             peers: self.peers.clone(),
             bootstrap: bootstrap.clone(),
             is_only_replica,
-            floor: assignment.and_then(|it| it.floor),
+            floor: assignment.and_then(|assignment| assignment.floor),
             is_throttled: is_new_replica
-                || assignment.is_some_and(|it| !it.replicas.contains(&self.config.broker.0)),
+                || assignment
+                    .is_some_and(|assignment| !assignment.replicas.contains(&self.config.broker.0)),
         };
         match RaftGroup::start(config).await {
             Ok(group) => {
@@ -234,15 +239,16 @@ impl NodeContext {
 
     /// Whether no other broker has a replica of a group with this assignment.
     fn is_only_replica(&self, assignment: Option<&Assignment>) -> bool {
-        assignment.map_or_else(
-            || self.peers.others().is_empty(),
-            |it| it.holders.len() == 1,
-        )
+        match assignment {
+            Some(assignment) => assignment.holders.len() == 1,
+            None => self.peers.others().is_empty(),
+        }
     }
 
     async fn start_metadata(
         &self,
-        mut opened: (Log, OpenReport),
+        mut log: Log,
+        mut report: OpenReport,
         bootstrap: &BootstrapMode,
     ) -> Result<Arc<MetadataStore>, NodeError> {
         // The first member of the list campaigns, and the last broker is the preferred leader of the metadata.
@@ -252,12 +258,12 @@ impl NodeContext {
         }
 
         let (state_machine, group) = loop {
-            let log = self.repair_metadata_log(opened.0, opened.1).await?;
+            let repaired = self.repair_metadata_log(log, report).await?;
             let state_machine = Arc::new(MetadataStateMachine::default());
             if let Some(group) = self
                 .start_group(
                     GroupId::Metadata,
-                    log,
+                    repaired,
                     state_machine.clone(),
                     &bootstrap,
                     None,
@@ -267,7 +273,7 @@ impl NodeContext {
                 break (state_machine, group);
             }
 
-            opened = self
+            (log, report) = self
                 .open(GroupId::Metadata, &self.data_dir.metadata())
                 .await?;
         };
@@ -312,9 +318,8 @@ impl NodeContext {
                 let log = self.repair_log(group_id, &dir, log, report).await?;
                 self.rpc_handler
                     .register_inactive(group_id, log.clone(), committed_hint(&log));
-                Ok::<_, NodeError>(
-                    (!self.repair_base(group_id, &base_dir, &log).await?).then_some(log),
-                )
+                let is_base_replaced = self.repair_base(group_id, &base_dir, &log).await?;
+                Ok::<_, NodeError>(if is_base_replaced { None } else { Some(log) })
             };
 
             let is_deleted = async {
@@ -395,8 +400,11 @@ fn require_peers(
     config: &StoreConfig,
     members: impl IntoIterator<Item = BrokerId>,
 ) -> Result<(), NodeError> {
-    let others = members.into_iter().filter(|id| *id != config.broker);
-    let others: Vec<_> = others.map(|id| id.to_string()).collect();
+    let others: Vec<_> = members
+        .into_iter()
+        .filter(|id| *id != config.broker)
+        .map(|id| id.to_string())
+        .collect();
     if others.is_empty() || !config.peers.is_empty() {
         return Ok(());
     }

@@ -51,10 +51,9 @@ impl NodeContext {
         let is_new = !has_peers && !self.data_dir.is_populated(&dir);
         let partitions = match self.data_dir.count_partition_dirs() {
             0 if is_new => self.config.partitions.unwrap_or(PARTITIONS_DEFAULT),
-            found => self
-                .saved_streams
-                .as_ref()
-                .map_or(found, |it| it.default_stream().partition_count().min(found)),
+            found => self.saved_streams.as_ref().map_or(found, |streams| {
+                streams.default_stream().partition_count().min(found)
+            }),
         };
         let partitions = (0..partitions).map(PartitionId).map(|id| async move {
             self.open(GroupId::Partition(id), &self.data_dir.partition(id))

@@ -33,7 +33,7 @@ impl NodeContext {
         match report
             .corruptions
             .iter()
-            .find(|d| Some(d.resume_index) > checkpoint)
+            .find(|corruption| Some(corruption.resume_index) > checkpoint)
         {
             Some(lost) => Err(NodeError::MetadataCorrupt(
                 lost.segment.display().to_string(),
@@ -69,7 +69,8 @@ impl NodeContext {
         };
         let repair = repairer.repair(id, dir);
         self.unless_removed(async { Ok(repair.await?) }).await?;
-        Ok(self.open(id, dir).await?.0)
+        let (repaired, _) = self.open(id, dir).await?;
+        Ok(repaired)
     }
 
     /// Replaces the base of a partition by that of another broker if one of its files is corrupt or missing. Returns
@@ -89,9 +90,12 @@ impl NodeContext {
                 return Ok(true);
             };
             let files = base_manifest(state_of_checkpoint(&checkpoint)?)?.files;
-            files.into_iter().try_fold(true, |all, file| {
-                Ok(all && BaseFile::is_intact(&checked_dir, file)?)
-            })
+            for file in files {
+                if !BaseFile::is_intact(&checked_dir, file)? {
+                    return Ok(false);
+                }
+            }
+            Ok(true)
         });
 
         // An unreadable checkpoint is reported when the group starts.

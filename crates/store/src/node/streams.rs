@@ -67,7 +67,9 @@ impl NodeContext {
             }
 
             let error = deleted.and(opened).err();
-            if let Some(error) = error.as_ref().filter(|_| error != last_error) {
+            if error != last_error
+                && let Some(error) = &error
+            {
                 self.events.warn(
                     "streams",
                     format!("a replica cannot be created or deleted yet: {error}"),
@@ -101,7 +103,7 @@ impl NodeContext {
             // Until the first reassignment ends, the replicas are those with which the partition was created.
             let is_initial = assignment.floor.is_none()
                 && streams.held_since(id, self.config.broker)
-                    == streams.range_of(id).map(|it| it.version);
+                    == streams.range_of(id).map(|range| range.version);
             members.retain(|member| is_initial && assignment.replicas.contains(&member.id.0));
         }
 
@@ -110,10 +112,10 @@ impl NodeContext {
         }
 
         // The first member becomes the leader.
-        let preferred = assignment.and_then(|it| {
+        let preferred = assignment.and_then(|assignment| {
             members
                 .iter()
-                .position(|member| member.id.0 == it.replicas[0])
+                .position(|member| member.id.0 == assignment.replicas[0])
         });
         let rotation = preferred.unwrap_or(id.0 as usize % members.len());
         members.rotate_left(rotation);
@@ -152,7 +154,7 @@ impl NodeContext {
                 };
                 let policy = streams
                     .for_partition(id)
-                    .map(|it| it.policy(&partitions.stream_defaults()));
+                    .map(|stream| stream.policy(&partitions.stream_defaults()));
                 partitions.insert(id, group, state_machine, |partition| {
                     if let Some(policy) = policy {
                         partition.log.set_segment_bytes(policy.segment_bytes);
@@ -195,7 +197,7 @@ impl NodeContext {
         let deleted: Vec<_> = partitions
             .all()
             .iter()
-            .filter(|it| is_revoked(it.id))
+            .filter(|partition| is_revoked(partition.id))
             .cloned()
             .collect();
         let closing = deleted
@@ -244,12 +246,15 @@ impl NodeContext {
 
         let streams = streams.clone();
         spawn_blocking_io(move || {
-            deleted
-                .into_iter()
-                .try_for_each(|id| match streams.is_deleted(id) {
-                    true => remove_dir_all(&*disk, &data_dir.partition(id)),
-                    false => delete_dir(&*disk, &data_dir.partition(id)),
-                })
+            for id in deleted {
+                let dir = data_dir.partition(id);
+                if streams.is_deleted(id) {
+                    remove_dir_all(&*disk, &dir)?;
+                } else {
+                    delete_dir(&*disk, &dir)?;
+                }
+            }
+            Ok(())
         })
         .await
         .and(confirmed)

@@ -63,22 +63,18 @@ fn audited_action(account: &str, payload: &[u8]) -> Result<AuditedWrite, StoreEr
     })?;
     fields.insert("by".to_owned(), account.into());
 
-    let [action, rule, pattern] = ["action", "rule", "match"]
-        .map(|name| fields.get(name).and_then(Value::as_str).unwrap_or("?"));
-    let until = fields
-        .get("until")
-        .map(|until| format!(" until {until}"))
-        .unwrap_or_default();
-
+    let text_field = |name: &str| fields.get(name).and_then(Value::as_str).unwrap_or("?");
+    let action = text_field("action");
+    let rule = text_field("rule");
+    let pattern = text_field("match");
     // A mute lasts for `until` minus `ts`, so `until` alone would not show its end.
-    let ts = fields
-        .get("ts")
-        .filter(|_| !until.is_empty())
-        .map(|ts| format!(" from {ts}"));
-    let action = format!(
-        "act on alerts: {action} {rule} for {pattern}{until}{}",
-        ts.unwrap_or_default()
-    );
+    let period = match (fields.get("until"), fields.get("ts")) {
+        (Some(until), Some(ts)) => format!(" until {until} from {ts}"),
+        (Some(until), None) => format!(" until {until}"),
+        (None, _) => String::new(),
+    };
+    let action = format!("act on alerts: {action} {rule} for {pattern}{period}");
+
     let payload = Value::Object(fields).to_string().into_bytes();
     if payload.len() > ACTION_BYTES_MAX {
         let text =

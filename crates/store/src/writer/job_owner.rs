@@ -27,7 +27,7 @@ pub(super) fn check(principal: &Principal, record: &Record<'_>) -> Result<(), St
     let is_status = record
         .topic
         .strip_prefix(STATUS)
-        .is_some_and(|it| it.is_empty() || it.starts_with('/'));
+        .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
     if record.topic != COMMANDS && !is_status {
         return Ok(());
     }
@@ -41,10 +41,11 @@ pub(super) fn check(principal: &Principal, record: &Record<'_>) -> Result<(), St
     };
 
     // A job without an owner has the permissions of the server.
-    let owner = parsed.and_then(|it| it.job.owner);
-    let required = owner
-        .as_ref()
-        .map_or_else(|| format!("{PRIVATE}/#"), |it| format!("{PRIVATE}/{it}/#"));
+    let owner = parsed.and_then(|parsed| parsed.job.owner);
+    let required = match &owner {
+        Some(owner) => format!("{PRIVATE}/{owner}/#"),
+        None => format!("{PRIVATE}/#"),
+    };
     let pattern =
         Pattern::new(&required).map_err(|error| StoreError::Invalid(error.to_string()))?;
     let action = format_args!(

@@ -33,7 +33,9 @@ impl BatchWriter {
                 }
                 result => result.err(),
             };
-            failed.extend(error.map(|error| (partition, error)));
+            if let Some(error) = error {
+                failed.push((partition, error));
+            }
         }
         failed
     }

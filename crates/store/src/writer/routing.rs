@@ -1,7 +1,6 @@
 //! Chooses the partition of a record.
 
-use std::collections::BTreeMap;
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use aklight_cluster::metadata::MetadataCommand;
@@ -78,8 +77,8 @@ impl RecordRouter {
                             .ok_or_else(|| moving_error(stream))?,
                     ),
                     (proxy, _) => proxy
-                        .and_then(|it| it.local())
-                        .map(|it| it.sequence_status(producer, sequence)),
+                        .and_then(|proxy| proxy.local())
+                        .map(|partition| partition.sequence_status(producer, sequence)),
                 };
                 if matches!(status, Some(SequenceStatus::Stored(_))) {
                     other
@@ -97,8 +96,8 @@ impl RecordRouter {
                 *counter
             }
         };
-        Ok(original_partition(partitions, stream, record.sequence)?
-            .unwrap_or_else(|| stream.partition_for(hash)))
+        let original = original_partition(partitions, stream, record.sequence)?;
+        Ok(original.unwrap_or_else(|| stream.partition_for(hash)))
     }
 
     /// Notes what a record says about the routing of its stream. Only a compacted stream refuses a contradiction, because
@@ -149,21 +148,14 @@ impl RecordRouter {
             let is_committed = || store.partitions.streams().has_applied(&change);
             if !is_committed() {
                 // The table shows whether the write has succeeded.
-                drop(
-                    store
-                        .metadata
-                        .write(&MetadataCommand::Stream(change.clone()))
-                        .await,
-                );
+                let command = MetadataCommand::Stream(change.clone());
+                let _ = store.metadata.write(&command).await;
             }
 
-            if !is_committed() {
-                failed.extend(
-                    self.streams
-                        .by_id(stream)
-                        .into_iter()
-                        .flat_map(|stream| stream.partitions()),
-                );
+            if !is_committed()
+                && let Some(stream) = self.streams.by_id(stream)
+            {
+                failed.extend(stream.partitions());
             }
         }
         failed
@@ -176,8 +168,8 @@ impl RecordRouter {
         record: &Record<'_>,
     ) -> Result<PartitionId, StoreError> {
         let stream = self.streams.for_topic(record.topic);
-        Ok(original_partition(partitions, stream, record.sequence)?
-            .unwrap_or_else(|| stream.partition_for(topic_hash(stream, record.topic))))
+        let original = original_partition(partitions, stream, record.sequence)?;
+        Ok(original.unwrap_or_else(|| stream.partition_for(topic_hash(stream, record.topic))))
     }
 
     /// Whether a record of this topic cannot be checked for a repeat yet, because its stream is being created or changed.
@@ -191,25 +183,22 @@ impl RecordRouter {
         let is_known = |id, covered| {
             partitions
                 .get(id)
-                .is_some_and(|it| it.knows_sequences(covered))
+                .is_some_and(|proxy| proxy.knows_sequences(covered))
         };
+        // All partitions are visited, because each starts its request for the sequence numbers then.
         let fences = stream.ranges.iter().flat_map(|range| &range.fences);
-        let unknown = fences
+        let mut unknown = fences
             .filter(|(id, fence)| {
                 fence.is_none_or(|fence| !is_known(PartitionId(**id), (fence, 0)))
             })
             .count();
-        let change = self.streams.compaction_change(stream);
-
-        // All partitions are visited, because each starts its request for the sequence numbers then.
-        unknown
-            + change.map_or(0, |version| {
-                stream
-                    .partitions()
-                    .filter(|id| !is_known(*id, (0, version)))
-                    .count()
-            })
-            > 0
+        if let Some(version) = self.streams.compaction_change(stream) {
+            unknown += stream
+                .partitions()
+                .filter(|id| !is_known(*id, (0, version)))
+                .count();
+        }
+        unknown > 0
     }
 
     /// Checks that a partition belongs to the stream of a topic.
@@ -258,10 +247,9 @@ fn original_partition(
         return Ok(None);
     };
     for (id, fence) in stream.ranges.iter().flat_map(|range| &range.fences) {
-        let (older, fence) = partitions
-            .get(PartitionId(*id))
-            .zip(*fence)
-            .ok_or_else(|| moving_error(stream))?;
+        let (Some(older), Some(fence)) = (partitions.get(PartitionId(*id)), *fence) else {
+            return Err(moving_error(stream));
+        };
         match older
             .sequence_status((fence, 0), producer, sequence)
             .ok_or_else(|| moving_error(stream))?
