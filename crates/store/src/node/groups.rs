@@ -87,17 +87,7 @@ impl NodeContext {
             .await?;
         require_peers(config, metadata.group().voters())?;
 
-        let own_peer = config.peers.iter().find(|peer| peer.id == config.broker);
-        let own_info = BrokerInfo {
-            incarnation: data_dir.identity().incarnation,
-            peer: own_peer
-                .map(|peer| peer.address.clone())
-                .unwrap_or_default(),
-            client: addresses.client.clone(),
-            http: addresses.http.clone(),
-            kafka: addresses.kafka.clone(),
-            rack: config.placement.rack.clone(),
-        };
+        let own_info = self.own_info(addresses);
         let count = self.wait_for_partition_count(&metadata, &own_info, existing_partitions);
         let count = self.unless_removed(count).await?;
 
@@ -152,21 +142,6 @@ impl NodeContext {
             .collect();
         logs::mark_complete(data_dir, !peers.others().is_empty())?;
 
-        let StoreConfig {
-            retention,
-            disk_bytes,
-            ..
-        } = *config;
-        let local_bytes = self
-            .remote_storage
-            .is_some()
-            .then_some(config.tiering.local_bytes);
-        let defaults = StreamDefaults {
-            retention,
-            segment_bytes: config.log.segment_bytes,
-            disk_bytes,
-            local_bytes,
-        };
         let partitions = Partitions::new(
             partitions,
             ProxyContext {
@@ -178,7 +153,7 @@ impl NodeContext {
                 stop: self.stop_actors.clone(),
             },
             metadata.group().clone(),
-            (defaults, metadata.state().watch_retention()),
+            (self.stream_defaults(), metadata.state().watch_retention()),
             self.shared_quota_bytes.clone(),
         );
 
@@ -191,6 +166,36 @@ impl NodeContext {
             own_info,
             is_new_cluster,
         })
+    }
+
+    /// Returns what this broker announces about itself.
+    fn own_info(&self, addresses: &AdvertisedAddresses) -> BrokerInfo {
+        let own_peer = self
+            .config
+            .peers
+            .iter()
+            .find(|peer| peer.id == self.config.broker);
+        BrokerInfo {
+            incarnation: self.data_dir.identity().incarnation,
+            peer: own_peer
+                .map(|peer| peer.address.clone())
+                .unwrap_or_default(),
+            client: addresses.client.clone(),
+            http: addresses.http.clone(),
+            kafka: addresses.kafka.clone(),
+            rack: self.config.placement.rack.clone(),
+        }
+    }
+
+    fn stream_defaults(&self) -> StreamDefaults {
+        let config = &self.config;
+        let is_tiered = self.remote_storage.is_some();
+        StreamDefaults {
+            retention: config.retention,
+            segment_bytes: config.log.segment_bytes,
+            disk_bytes: config.disk_bytes,
+            local_bytes: is_tiered.then_some(config.tiering.local_bytes),
+        }
     }
 
     /// Starts a Raft group on `log`. Returns `None` if the start finds corruption that the opening of the log has

@@ -135,39 +135,7 @@ impl NodeContext {
         let opening = missing
             .into_iter()
             .take_while(|_| !stop.is_cancelled())
-            .map(|id| async move {
-                let disk = self.environment.disk.clone();
-                let dir = self.data_dir.partition(id);
-                let finishing =
-                    spawn_blocking_io(move || match disk.open_read(&dir.join(DELETION_MARKER)) {
-                        Ok(_) => delete_dir(&*disk, &dir),
-                        Err(_) => Ok(()),
-                    });
-                finishing.await.map_err(NodeError::Streams)?;
-
-                let bootstrap = self.bootstrap_mode(streams, id);
-                let partition = self
-                    .start_partition(id, None, bootstrap, partitions.watch_streams())
-                    .await?;
-                let Some((id, group, state_machine)) = partition else {
-                    return Ok(());
-                };
-                let policy = streams
-                    .for_partition(id)
-                    .map(|stream| stream.policy(&partitions.stream_defaults()));
-                partitions.insert(id, group, state_machine, |partition| {
-                    if let Some(policy) = policy {
-                        partition.log.set_segment_bytes(policy.segment_bytes);
-                        partition.set_quota(if policy.is_unlimited() {
-                            FIRST_QUOTA_BYTES
-                        } else {
-                            u64::MAX
-                        });
-                    }
-                    partition.group().set_electable(true);
-                });
-                Ok(())
-            });
+            .map(|id| self.open_replica(partitions, streams, id));
 
         let results: Vec<Result<(), NodeError>> = stream::iter(opening)
             .buffer_unordered(GROUPS_AT_ONCE)
@@ -183,6 +151,45 @@ impl NodeContext {
         spawn_blocking_io(move || data_dir.save_streams(&streams))
             .await
             .map_err(NodeError::Streams)
+    }
+
+    async fn open_replica(
+        &self,
+        partitions: &Partitions,
+        streams: &StreamTable,
+        id: PartitionId,
+    ) -> Result<(), NodeError> {
+        let disk = self.environment.disk.clone();
+        let dir = self.data_dir.partition(id);
+        let finishing =
+            spawn_blocking_io(move || match disk.open_read(&dir.join(DELETION_MARKER)) {
+                Ok(_) => delete_dir(&*disk, &dir),
+                Err(_) => Ok(()),
+            });
+        finishing.await.map_err(NodeError::Streams)?;
+
+        let bootstrap = self.bootstrap_mode(streams, id);
+        let partition = self
+            .start_partition(id, None, bootstrap, partitions.watch_streams())
+            .await?;
+        let Some((id, group, state_machine)) = partition else {
+            return Ok(());
+        };
+        let policy = streams
+            .for_partition(id)
+            .map(|stream| stream.policy(&partitions.stream_defaults()));
+        partitions.insert(id, group, state_machine, |partition| {
+            if let Some(policy) = policy {
+                partition.log.set_segment_bytes(policy.segment_bytes);
+                partition.set_quota(if policy.is_unlimited() {
+                    FIRST_QUOTA_BYTES
+                } else {
+                    u64::MAX
+                });
+            }
+            partition.group().set_electable(true);
+        });
+        Ok(())
     }
 
     async fn delete_replicas(
