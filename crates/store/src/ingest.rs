@@ -477,8 +477,8 @@ impl SampleBatch {
         }
     }
 
-    /// Describes the metric `name` of the source to which samples were last added. The description is stored unless that
-    /// was done within the hour.
+    /// Describes the metric `name` of the source to which samples were last added. The description is stored unless
+    /// that was done within the hour.
     pub fn describe(&mut self, name: &str, r#type: MetricType, unit: &str, help: &str) {
         let unit = &unit[..unit.floor_char_boundary(METADATA_BYTES_MAX)];
         let help = &help[..help.floor_char_boundary(METADATA_BYTES_MAX)];

@@ -18,8 +18,8 @@ use parking_lot::Mutex;
 /// New topics are counted only in a partition that has this many, so that other writes need no lookup of their topic.
 pub const COUNTED_TOPICS_MIN: usize = TOPICS_MAX / 16;
 
-/// Recent writes are those of the current and the previous period of this length, in milliseconds. It is the lifetime of
-/// a deduplication id.
+/// Recent writes are those of the current and the previous period of this length, in milliseconds. It is the lifetime
+/// of a deduplication id.
 const PERIOD_MS: u64 = aklight_common::queue::DEDUP_MS;
 
 /// The minimum time between two recounts of an account's retained records, in milliseconds.
@@ -199,8 +199,8 @@ impl WriteQuotas {
         }
     }
 
-    /// Refuses an account that writes so fast that retention would delete the records of others within minutes. An account
-    /// that is alone in a partition of the stream `default` may write at any rate.
+    /// Refuses an account that writes so fast that retention would delete the records of others within minutes. An
+    /// account that is alone in a partition of the stream `default` may write at any rate.
     pub fn check_stored_bytes(
         &self,
         principal: &Principal,

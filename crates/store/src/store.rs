@@ -83,8 +83,8 @@ pub struct Store {
 }
 
 impl Store {
-    /// Makes this broker refuse requests that would raise the number of replicas on a broker above `partitions`, for which
-    /// its limit on open files suffices.
+    /// Makes this broker refuse requests that would raise the number of replicas on a broker above `partitions`, for
+    /// which its limit on open files suffices.
     pub fn set_partitions_max(&self, partitions: usize) {
         self.partitions_max.store(partitions, Ordering::Relaxed);
     }

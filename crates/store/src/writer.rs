@@ -97,8 +97,8 @@ struct OpenBatch {
     has_messages: bool,
     has_samples: bool,
     dedup_ids: u64,
-    // The topics that this batch adds to the partition. It is `None` unless the partition has many topics, which is checked
-    // once for each batch.
+    // The topics that this batch adds to the partition. It is `None` unless the partition has many topics, which is
+    // checked once for each batch.
     new_topics: Option<foldhash::HashSet<String>>,
 }
 
@@ -295,8 +295,9 @@ impl BatchWriter {
         Ok(())
     }
 
-    /// Whether [`Self::add`] would refuse a record with a sequence number for now, because the stream of its topic is being
-    /// created or changed. To keep the client's order, submit the earlier records and call [`Self::wait_for_move`].
+    /// Whether [`Self::add`] would refuse a record with a sequence number for now, because the stream of its topic is
+    /// being created or changed. To keep the client's order, submit the earlier records and call
+    /// [`Self::wait_for_move`].
     #[inline]
     pub fn is_moving(&mut self, topic: &str) -> bool {
         self.refresh_router();
@@ -402,8 +403,8 @@ impl BatchWriter {
         }
     }
 
-    /// Adds a message of MQTT to the partition that keeps the order of its publisher: the first one of its stream, unless
-    /// the stream is partitioned by topic levels. Returns the partition.
+    /// Adds a message of MQTT to the partition that keeps the order of its publisher: the first one of its stream,
+    /// unless the stream is partitioned by topic levels. Returns the partition.
     ///
     /// # Errors
     /// Fails in the same cases as [`Self::add`].

@@ -5,8 +5,8 @@
 //! ```
 //!
 //! A connection normally releases its state itself. Otherwise its broker does so, for example after a restart. The
-//! leader of the metadata takes all other steps. A will (as in MQTT) is written before it is removed from the state. Its
-//! sequence number keeps it from being stored twice.
+//! leader of the metadata takes all other steps. A will (as in MQTT) is written before it is removed from the state.
+//! Its sequence number keeps it from being stored twice.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -56,8 +56,8 @@ pub async fn expire_client_states(store: Arc<Store>) {
     }
 }
 
-/// Publishes wills. A will that the cluster refuses, for example because its account may no longer write it or its stream is
-/// full, is reported and dropped.
+/// Publishes wills. A will that the cluster refuses, for example because its account may no longer write it or its
+/// stream is full, is reported and dropped.
 ///
 /// # Errors
 /// When it is not certain that the other wills are stored. The call can be repeated.
@@ -157,8 +157,8 @@ async fn take_steps(store: Arc<Store>, steps: Vec<PendingStep>) -> Result<(), St
 
 struct ClientStateReaper<'a> {
     store: &'a Arc<Store>,
-    /// For each connection that owns a saved state, given as broker and token: the number of rounds for which its broker
-    /// has appeared dead. A restarted broker accepts connections before the others see it, and those begin at 0.
+    /// For each connection that owns a saved state, given as broker and token: the number of rounds for which its
+    /// broker has appeared dead. A restarted broker accepts connections before the others see it, and those begin at 0.
     dead_rounds: BTreeMap<(u64, u64), u32>,
     /// The time at which each state was first found expired. The key is the state's version.
     expired: HashMap<u64, Instant>,

@@ -142,7 +142,8 @@ impl ReplicaHealth {
         replicas.iter().filter(is_working).count() < required
     }
 
-    /// Returns how much of the leader's bytes the slowest new replica has. It is 100 only when the reassignment has ended.
+    /// Returns how much of the leader's bytes the slowest new replica has. It is 100 only when the reassignment has
+    /// ended.
     fn reassignment_percent(&self, leader: &GroupStatus, assignment: &Assignment) -> u8 {
         let bytes = |id| {
             self.statuses

@@ -1,12 +1,12 @@
 //! Decides which broker coordinates the groups and transactions of Kafka clients.
 //!
-//! The leader of the metadata coordinates, if the metadata lists a Kafka listener for it. Otherwise the first broker that a client
-//! asks claims the role for the current Raft term, by a compare-and-swap on a saved state. The leader releases the claim of a
-//! broker that it cannot reach (`client_state_expiry.rs`). Brokers may disagree about who is alive, but the metadata names at
-//! most one coordinator at each position of its log.
+//! The leader of the metadata coordinates, if the metadata lists a Kafka listener for it. Otherwise the first broker
+//! that a client asks claims the role for the current Raft term, by a compare-and-swap on a saved state. The leader
+//! releases the claim of a broker that it cannot reach (`client_state_expiry.rs`). Brokers may disagree about who is
+//! alive, but the metadata names at most one coordinator at each position of its log.
 //!
-//! So a broker that has written a command, and is still in the same [`CoordinatorEpoch`] afterwards, was the only coordinator
-//! when that command took effect.
+//! So a broker that has written a command, and is still in the same [`CoordinatorEpoch`] afterwards, was the only
+//! coordinator when that command took effect.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,8 +34,8 @@ pub struct CoordinatorEpoch {
     claim: u64,
 }
 
-/// How long the addresses of a former coordinator are kept. librdkafka caches a coordinator for `metadata.max.age.ms`, which
-/// has this default.
+/// How long the addresses of a former coordinator are kept. librdkafka caches a coordinator for `metadata.max.age.ms`,
+/// which has this default.
 const FORMER_COORDINATOR_TTL: Duration = Duration::from_mins(15);
 
 /// What a broker knows about the coordinator.
@@ -135,7 +135,8 @@ impl Store {
         Some(epoch)
     }
 
-    /// Makes this broker the [`Self::coordinator`], if the leader of the metadata cannot be that and no other broker is.
+    /// Makes this broker the [`Self::coordinator`], if the leader of the metadata cannot be that and no other broker
+    /// is.
     ///
     /// # Errors
     /// When the metadata cannot be written.

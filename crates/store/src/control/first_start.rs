@@ -1,5 +1,5 @@
-//! Keeps the brokers of a new cluster from serving clients until the cluster is stable: it has its built-in streams, and
-//! every Raft group is led by its preferred broker. So the first clients meet no election and no new partition.
+//! Keeps the brokers of a new cluster from serving clients until the cluster is stable: it has its built-in streams,
+//! and every Raft group is led by its preferred broker. So the first clients meet no election and no new partition.
 
 use std::sync::Arc;
 use std::time::Duration;

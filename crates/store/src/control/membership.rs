@@ -562,7 +562,8 @@ fn validate_new_broker(broker: BrokerId, peer: &str) -> Result<(), StoreError> {
 }
 
 /// Removes a broker and waits until no Raft group depends on it. The leader of each group removes the broker from the
-/// group's voters. If the removed broker leads a group itself, it transfers the leadership. A repeated request only waits.
+/// group's voters. If the removed broker leads a group itself, it transfers the leadership. A repeated request only
+/// waits.
 async fn remove_and_wait(store: &Store, broker: BrokerId) -> Result<(), StoreError> {
     if !store.is_removed(broker) {
         store

@@ -5,9 +5,9 @@
 //! to the broker that should have it. Each step is safe by itself, and a new leader continues where the last one
 //! stopped.
 //!
-//! A group should be led by the broker that a user chose, or else by the first replica of its assignment. Without either,
-//! the leaders of the groups are chosen round-robin among the voters. So leaders are spread evenly, and a broker that returns after an outage
-//! leads the same groups as before.
+//! A group should be led by the broker that a user chose, or else by the first replica of its assignment. Without
+//! either, the leaders of the groups are chosen round-robin among the voters. So leaders are spread evenly, and a
+//! broker that returns after an outage leads the same groups as before.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -433,8 +433,8 @@ struct ChangeOutcome {
     successor: Option<BrokerId>,
 }
 
-/// Changes the members of a group that this broker leads, until they are the desired ones. Waits for replicas that catch up
-/// until `deadline`.
+/// Changes the members of a group that this broker leads, until they are the desired ones. Waits for replicas that
+/// catch up until `deadline`.
 async fn change_members(
     store: Arc<Store>,
     group: RaftGroup,
@@ -446,7 +446,8 @@ async fn change_members(
     let mut recent = group.view().last;
     let mut is_current = false;
     while group.is_leader() && group.role() == role {
-        // The brokers are read first. Otherwise a new one could be added to a partition that has just got an assignment.
+        // The brokers are read first. Otherwise a new one could be added to a partition that has just got an
+        // assignment.
         let brokers = placement_brokers(&store);
         let streams = store.partitions.streams();
         let view = group.view();

@@ -1,11 +1,11 @@
 //! Finishes transactions: writes their markers, aborts those that have timed out, and removes idle transactional ids.
 //!
 //! The request that decides a transaction writes its markers. The leader of the metadata repeats that if it has failed,
-//! and then records the transaction as complete. Timeouts are measured with the monotonic clock, from the moment at which
-//! a broker has first seen the transaction. So neither a wrong clock nor a new leader changes them.
+//! and then records the transaction as complete. Timeouts are measured with the monotonic clock, from the moment at
+//! which a broker has first seen the transaction. So neither a wrong clock nor a new leader changes them.
 //!
-//! The leader of a partition also looks for branches that the metadata does not know, and aborts them. A restored backup has
-//! such branches, and so has a cluster that has lost the end of its metadata.
+//! The leader of a partition also looks for branches that the metadata does not know, and aborts them. A restored
+//! backup has such branches, and so has a cluster that has lost the end of its metadata.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
@@ -37,7 +37,8 @@ const MARKER_TIMEOUT: Duration = Duration::from_secs(3);
 /// The interval between checks whether a backup still holds [`BACKUP_LOCK_FILE`].
 const BACKUP_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// How long a transactional id is kept without a request. Kafka's `transactional.id.expiration.ms` has the same default.
+/// How long a transactional id is kept without a request. Kafka's `transactional.id.expiration.ms` has the same
+/// default.
 const ID_TTL_MS: u64 = 7 * 24 * 3600 * 1000;
 
 /// Writes a command for the table of transactions.
@@ -52,8 +53,8 @@ pub async fn change_transactions(
     Ok(Box::pin(store.metadata.write(&MetadataCommand::Transaction(change))).await?)
 }
 
-/// Replaces a producer and the offsets of its groups, if it still has the revision `replaces`. Returns the new producer,
-/// or `None` if the change was refused, or another one has already overwritten it.
+/// Replaces a producer and the offsets of its groups, if it still has the revision `replaces`. Returns the new
+/// producer, or `None` if the change was refused, or another one has already overwritten it.
 ///
 /// # Errors
 /// Those of [`change_transactions`].
@@ -119,8 +120,8 @@ pub async fn write_markers(
     Ok(())
 }
 
-/// Waits while a backup of the data directory determines the ends of the logs. The lock is released at once: a backup that
-/// takes it later has everything that was committed before this call.
+/// Waits while a backup of the data directory determines the ends of the logs. The lock is released at once: a backup
+/// that takes it later has everything that was committed before this call.
 pub(super) async fn wait_for_backup(store: &Store) -> Result<(), StoreError> {
     let deadline = Instant::now() + MARKER_TIMEOUT;
     let log = store.metadata.group().log();

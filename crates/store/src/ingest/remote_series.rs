@@ -24,8 +24,8 @@ pub struct RemoteSeries {
     pub(super) usage: HashMap<String, RemoteUsage>,
 }
 
-/// Returns the partitions on other brokers to which the records with this topic and key have gone at any time. Without a
-/// key, that is all partitions of the topic.
+/// Returns the partitions on other brokers to which the records with this topic and key have gone at any time. Without
+/// a key, that is all partitions of the topic.
 fn remote_partitions(
     partitions: &Partitions,
     topic: &str,

@@ -17,7 +17,8 @@ const POLLS_PER_WARNING: u32 = 200;
 
 impl NodeContext {
     /// Returns the number of partitions of the cluster. If the metadata does not hold this number yet, waits until the
-    /// leader of the metadata has created the cluster. A restored cluster also waits for the name of its object directory.
+    /// leader of the metadata has created the cluster. A restored cluster also waits for the name of its object
+    /// directory.
     pub(super) async fn wait_for_partition_count(
         &self,
         metadata: &MetadataStore,

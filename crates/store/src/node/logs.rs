@@ -44,8 +44,8 @@ impl OpenedLogs {
 }
 
 impl NodeContext {
-    /// Opens the metadata log and the logs of the stream `default` found on disk. A new broker without peers creates its partition
-    /// logs here.
+    /// Opens the metadata log and the logs of the stream `default` found on disk. A new broker without peers creates
+    /// its partition logs here.
     pub(super) async fn open_logs(&self, has_peers: bool) -> Result<OpenedLogs, NodeError> {
         let dir = self.data_dir.metadata();
         let is_new = !has_peers && !self.data_dir.is_populated(&dir);

@@ -3,8 +3,8 @@
 //! The data directory keeps a copy of the table, which is saved when all its partitions exist there. So a log that is
 //! missing later is known to be lost, and is not silently created again.
 //!
-//! A partition that has moved away may come back. So a marker file shows that a directory is being deleted, and that its
-//! remaining files must not be opened.
+//! A partition that has moved away may come back. So a marker file shows that a directory is being deleted, and that
+//! its remaining files must not be opened.
 
 use std::io;
 use std::path::Path;
@@ -222,8 +222,9 @@ impl NodeContext {
         let mut deleted = spawn_blocking_io(move || dir.partition_dirs()).await?;
         deleted.retain(|id| is_revoked(*id));
 
-        // This table may be outdated. If the partition has come back since, its leader may already count on the replica.
-        // The replica is closed by now, so it cannot have taken part in a reassignment that is newer than the barrier.
+        // This table may be outdated. If the partition has come back since, its leader may already count on the
+        // replica. The replica is closed by now, so it cannot have taken part in a reassignment that is newer than the
+        // barrier.
         let mut confirmed = Ok(());
         if !deleted.iter().all(|id| streams.is_deleted(*id)) {
             confirmed = partitions
@@ -242,8 +243,8 @@ impl NodeContext {
             return confirmed;
         }
 
-        // After a power loss, this broker must still know of the deletion, or it would report the logs as lost. On a full
-        // disk the logs of deleted streams are deleted regardless, to free space.
+        // After a power loss, this broker must still know of the deletion, or it would report the logs as lost. On a
+        // full disk the logs of deleted streams are deleted regardless, to free space.
         if let Err(error) = partitions.metadata_group.checkpoint().await
             && (error.kind() != io::ErrorKind::StorageFull
                 || !deleted.iter().all(|id| streams.is_deleted(*id)))

@@ -1,7 +1,7 @@
 //! Recognizes the records that change alerting: actions on alerts, and the records that forget a host or a consumer.
 //!
-//! Every protocol can write them, so the writer audits them, and not a protocol server. docs/reference/monitoring.md describes the
-//! topics. Only clients with an account are audited.
+//! Every protocol can write them, so the writer audits them, and not a protocol server. docs/reference/monitoring.md
+//! describes the topics. Only clients with an account are audited.
 
 use aklight_common::limits::ACTION_BYTES_MAX;
 use aklight_common::record::Record;

@@ -1,8 +1,8 @@
 //! Keeps a producer's records from overtaking one that was refused, and that the producer is going to send again.
 //!
 //! After a refusal, the following records are refused too, until a sequence number does not rise, which shows that the
-//! producer repeats. That applies only to the partition that has refused a batch, or to the topic of a record that was refused
-//! before it had a partition.
+//! producer repeats. That applies only to the partition that has refused a batch, or to the topic of a record that was
+//! refused before it had a partition.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -126,7 +126,8 @@ impl BatchWriter {
         Ok(())
     }
 
-    /// Reserves the new series of a record, and refuses samples that the history cannot take. An alert is never refused.
+    /// Reserves the new series of a record, and refuses samples that the history cannot take. An alert is never
+    /// refused.
     #[inline(never)]
     fn check_series(&self, partition: PartitionId, record: &Record<'_>) -> Result<(), StoreError> {
         let Self {

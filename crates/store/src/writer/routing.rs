@@ -100,8 +100,8 @@ impl RecordRouter {
         Ok(original.unwrap_or_else(|| stream.partition_for(hash)))
     }
 
-    /// Notes what a record says about the routing of its stream. Only a compacted stream refuses a contradiction, because
-    /// a Kafka client may choose any partition for a key.
+    /// Notes what a record says about the routing of its stream. Only a compacted stream refuses a contradiction,
+    /// because a Kafka client may choose any partition for a key.
     #[cold]
     pub(super) fn add_routing(
         &mut self,
@@ -172,7 +172,8 @@ impl RecordRouter {
         Ok(original.unwrap_or_else(|| stream.partition_for(topic_hash(stream, record.topic))))
     }
 
-    /// Whether a record of this topic cannot be checked for a repeat yet, because its stream is being created or changed.
+    /// Whether a record of this topic cannot be checked for a repeat yet, because its stream is being created or
+    /// changed.
     #[inline]
     pub(super) fn is_moving(&self, partitions: &Partitions, topic: &str) -> bool {
         let stream = self.streams.for_topic(topic);
