@@ -83,8 +83,8 @@ pub struct Store {
 }
 
 impl Store {
-    /// Makes this broker refuse requests that would raise the number of replicas on a broker above `partitions`, for which
-    /// its limit on open files suffices.
+    /// Makes this broker refuse requests that would raise the number of replicas on a broker above `partitions`, for
+    /// which its limit on open files suffices.
     pub fn set_partitions_max(&self, partitions: usize) {
         self.partitions_max.store(partitions, Ordering::Relaxed);
     }
@@ -196,7 +196,7 @@ impl Store {
     pub(crate) fn groups(&self) -> Vec<RaftGroup> {
         let partitions = self.partitions.all();
         std::iter::once(self.metadata.group())
-            .chain(partitions.iter().map(|it| it.group()))
+            .chain(partitions.iter().map(|partition| partition.group()))
             .cloned()
             .collect()
     }

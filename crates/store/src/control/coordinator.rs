@@ -1,12 +1,12 @@
 //! Decides which broker coordinates the groups and transactions of Kafka clients.
 //!
-//! The leader of the metadata coordinates, if the metadata lists a Kafka listener for it. Otherwise the first broker that a client
-//! asks claims the role for the current Raft term, by a compare-and-swap on a saved state. The leader releases the claim of a
-//! broker that it cannot reach (`client_state_expiry.rs`). Brokers may disagree about who is alive, but the metadata names at
-//! most one coordinator at each position of its log.
+//! The leader of the metadata coordinates, if the metadata lists a Kafka listener for it. Otherwise the first broker
+//! that a client asks claims the role for the current Raft term, by a compare-and-swap on a saved state. The leader
+//! releases the claim of a broker that it cannot reach (`client_state_expiry.rs`). Brokers may disagree about who is
+//! alive, but the metadata names at most one coordinator at each position of its log.
 //!
-//! So a broker that has written a command, and is still in the same [`CoordinatorEpoch`] afterwards, was the only coordinator
-//! when that command took effect.
+//! So a broker that has written a command, and is still in the same [`CoordinatorEpoch`] afterwards, was the only
+//! coordinator when that command took effect.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,8 +34,8 @@ pub struct CoordinatorEpoch {
     claim: u64,
 }
 
-/// How long the addresses of a former coordinator are kept. librdkafka caches a coordinator for `metadata.max.age.ms`, which
-/// has this default.
+/// How long the addresses of a former coordinator are kept. librdkafka caches a coordinator for `metadata.max.age.ms`,
+/// which has this default.
 const FORMER_COORDINATOR_TTL: Duration = Duration::from_mins(15);
 
 /// What a broker knows about the coordinator.
@@ -58,7 +58,8 @@ fn stored_claim(store: &Store) -> Option<Arc<ClientState>> {
 fn coordinator_state(store: &Store) -> CoordinatorState {
     let role = store.metadata.group().role();
     let brokers = store.metadata.state().brokers();
-    let (Some(leader), term) = (role.leader(store.broker), store.metadata_term()) else {
+    let term = store.metadata_term();
+    let Some(leader) = role.leader(store.broker) else {
         return CoordinatorState::Unknown;
     };
 
@@ -79,14 +80,12 @@ fn coordinator_state(store: &Store) -> CoordinatorState {
     }
 
     // A leader can announce a listener and then be removed. A claim from before that must not become valid again.
-    let value = format!(
-        "{term} {}",
-        if brokers.contains_key(&leader) {
-            "member"
-        } else {
-            "removed"
-        }
-    );
+    let membership = if brokers.contains_key(&leader) {
+        "member"
+    } else {
+        "removed"
+    };
+    let value = format!("{term} {membership}");
     let claim = stored_claim(store).filter(|claim| claim.value == value);
     match claim.and_then(|claim| Some((claim.owner?, claim.version))) {
         Some((owner, _))
@@ -111,7 +110,9 @@ pub fn record_coordinator(store: &Store) {
         .and_then(|id| Some((id, brokers.get(&id)?)));
     let mut recent = store.recent_coordinators.lock();
     recent.retain(|_, (_, seen)| seen.elapsed() < FORMER_COORDINATOR_TTL);
-    recent.extend(current.map(|(id, info)| (id, (info.kafka.clone(), Instant::now()))));
+    if let Some((id, info)) = current {
+        recent.insert(id, (info.kafka.clone(), Instant::now()));
+    }
 }
 
 impl Store {
@@ -134,7 +135,8 @@ impl Store {
         Some(epoch)
     }
 
-    /// Makes this broker the [`Self::coordinator`], if the leader of the metadata cannot be that and no other broker is.
+    /// Makes this broker the [`Self::coordinator`], if the leader of the metadata cannot be that and no other broker
+    /// is.
     ///
     /// # Errors
     /// When the metadata cannot be written.

@@ -17,7 +17,8 @@ const POLLS_PER_WARNING: u32 = 200;
 
 impl NodeContext {
     /// Returns the number of partitions of the cluster. If the metadata does not hold this number yet, waits until the
-    /// leader of the metadata has created the cluster. A restored cluster also waits for the name of its object directory.
+    /// leader of the metadata has created the cluster. A restored cluster also waits for the name of its object
+    /// directory.
     pub(super) async fn wait_for_partition_count(
         &self,
         metadata: &MetadataStore,
@@ -76,7 +77,7 @@ impl NodeContext {
         let saved = self
             .saved_streams
             .as_ref()
-            .map(|it| it.default_stream().partition_count());
+            .map(|streams| streams.default_stream().partition_count());
         let partitions = match (saved.unwrap_or(existing_partitions), self.config.partitions) {
             (0, configured) => configured.unwrap_or(PARTITIONS_DEFAULT),
             (stored, Some(given)) if stored != given => {

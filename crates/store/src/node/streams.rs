@@ -3,8 +3,8 @@
 //! The data directory keeps a copy of the table, which is saved when all its partitions exist there. So a log that is
 //! missing later is known to be lost, and is not silently created again.
 //!
-//! A partition that has moved away may come back. So a marker file shows that a directory is being deleted, and that its
-//! remaining files must not be opened.
+//! A partition that has moved away may come back. So a marker file shows that a directory is being deleted, and that
+//! its remaining files must not be opened.
 
 use std::io;
 use std::path::Path;
@@ -67,7 +67,9 @@ impl NodeContext {
             }
 
             let error = deleted.and(opened).err();
-            if let Some(error) = error.as_ref().filter(|_| error != last_error) {
+            if error != last_error
+                && let Some(error) = &error
+            {
                 self.events.warn(
                     "streams",
                     format!("a replica cannot be created or deleted yet: {error}"),
@@ -101,7 +103,7 @@ impl NodeContext {
             // Until the first reassignment ends, the replicas are those with which the partition was created.
             let is_initial = assignment.floor.is_none()
                 && streams.held_since(id, self.config.broker)
-                    == streams.range_of(id).map(|it| it.version);
+                    == streams.range_of(id).map(|range| range.version);
             members.retain(|member| is_initial && assignment.replicas.contains(&member.id.0));
         }
 
@@ -110,10 +112,10 @@ impl NodeContext {
         }
 
         // The first member becomes the leader.
-        let preferred = assignment.and_then(|it| {
+        let preferred = assignment.and_then(|assignment| {
             members
                 .iter()
-                .position(|member| member.id.0 == it.replicas[0])
+                .position(|member| member.id.0 == assignment.replicas[0])
         });
         let rotation = preferred.unwrap_or(id.0 as usize % members.len());
         members.rotate_left(rotation);
@@ -133,39 +135,7 @@ impl NodeContext {
         let opening = missing
             .into_iter()
             .take_while(|_| !stop.is_cancelled())
-            .map(|id| async move {
-                let disk = self.environment.disk.clone();
-                let dir = self.data_dir.partition(id);
-                let finishing =
-                    spawn_blocking_io(move || match disk.open_read(&dir.join(DELETION_MARKER)) {
-                        Ok(_) => delete_dir(&*disk, &dir),
-                        Err(_) => Ok(()),
-                    });
-                finishing.await.map_err(NodeError::Streams)?;
-
-                let bootstrap = self.bootstrap_mode(streams, id);
-                let partition = self
-                    .start_partition(id, None, bootstrap, partitions.watch_streams())
-                    .await?;
-                let Some((id, group, state_machine)) = partition else {
-                    return Ok(());
-                };
-                let policy = streams
-                    .for_partition(id)
-                    .map(|it| it.policy(&partitions.stream_defaults()));
-                partitions.insert(id, group, state_machine, |partition| {
-                    if let Some(policy) = policy {
-                        partition.log.set_segment_bytes(policy.segment_bytes);
-                        partition.set_quota(if policy.is_unlimited() {
-                            FIRST_QUOTA_BYTES
-                        } else {
-                            u64::MAX
-                        });
-                    }
-                    partition.group().set_electable(true);
-                });
-                Ok(())
-            });
+            .map(|id| self.open_replica(partitions, streams, id));
 
         let results: Vec<Result<(), NodeError>> = stream::iter(opening)
             .buffer_unordered(GROUPS_AT_ONCE)
@@ -183,6 +153,45 @@ impl NodeContext {
             .map_err(NodeError::Streams)
     }
 
+    async fn open_replica(
+        &self,
+        partitions: &Partitions,
+        streams: &StreamTable,
+        id: PartitionId,
+    ) -> Result<(), NodeError> {
+        let disk = self.environment.disk.clone();
+        let dir = self.data_dir.partition(id);
+        let finishing =
+            spawn_blocking_io(move || match disk.open_read(&dir.join(DELETION_MARKER)) {
+                Ok(_) => delete_dir(&*disk, &dir),
+                Err(_) => Ok(()),
+            });
+        finishing.await.map_err(NodeError::Streams)?;
+
+        let bootstrap = self.bootstrap_mode(streams, id);
+        let partition = self
+            .start_partition(id, None, bootstrap, partitions.watch_streams())
+            .await?;
+        let Some((id, group, state_machine)) = partition else {
+            return Ok(());
+        };
+        let policy = streams
+            .for_partition(id)
+            .map(|stream| stream.policy(&partitions.stream_defaults()));
+        partitions.insert(id, group, state_machine, |partition| {
+            if let Some(policy) = policy {
+                partition.log.set_segment_bytes(policy.segment_bytes);
+                partition.set_quota(if policy.is_unlimited() {
+                    FIRST_QUOTA_BYTES
+                } else {
+                    u64::MAX
+                });
+            }
+            partition.group().set_electable(true);
+        });
+        Ok(())
+    }
+
     async fn delete_replicas(
         &self,
         partitions: &Partitions,
@@ -195,7 +204,7 @@ impl NodeContext {
         let deleted: Vec<_> = partitions
             .all()
             .iter()
-            .filter(|it| is_revoked(it.id))
+            .filter(|partition| is_revoked(partition.id))
             .cloned()
             .collect();
         let closing = deleted
@@ -213,8 +222,9 @@ impl NodeContext {
         let mut deleted = spawn_blocking_io(move || dir.partition_dirs()).await?;
         deleted.retain(|id| is_revoked(*id));
 
-        // This table may be outdated. If the partition has come back since, its leader may already count on the replica.
-        // The replica is closed by now, so it cannot have taken part in a reassignment that is newer than the barrier.
+        // This table may be outdated. If the partition has come back since, its leader may already count on the
+        // replica. The replica is closed by now, so it cannot have taken part in a reassignment that is newer than the
+        // barrier.
         let mut confirmed = Ok(());
         if !deleted.iter().all(|id| streams.is_deleted(*id)) {
             confirmed = partitions
@@ -233,8 +243,8 @@ impl NodeContext {
             return confirmed;
         }
 
-        // After a power loss, this broker must still know of the deletion, or it would report the logs as lost. On a full
-        // disk the logs of deleted streams are deleted regardless, to free space.
+        // After a power loss, this broker must still know of the deletion, or it would report the logs as lost. On a
+        // full disk the logs of deleted streams are deleted regardless, to free space.
         if let Err(error) = partitions.metadata_group.checkpoint().await
             && (error.kind() != io::ErrorKind::StorageFull
                 || !deleted.iter().all(|id| streams.is_deleted(*id)))
@@ -244,12 +254,15 @@ impl NodeContext {
 
         let streams = streams.clone();
         spawn_blocking_io(move || {
-            deleted
-                .into_iter()
-                .try_for_each(|id| match streams.is_deleted(id) {
-                    true => remove_dir_all(&*disk, &data_dir.partition(id)),
-                    false => delete_dir(&*disk, &data_dir.partition(id)),
-                })
+            for id in deleted {
+                let dir = data_dir.partition(id);
+                if streams.is_deleted(id) {
+                    remove_dir_all(&*disk, &dir)?;
+                } else {
+                    delete_dir(&*disk, &dir)?;
+                }
+            }
+            Ok(())
         })
         .await
         .and(confirmed)
