@@ -3,9 +3,9 @@
 //!
 //! A record passes these phases. All but the last can refuse it, so their order decides which error a client gets.
 //!
-//! 1. Route (`routing`): choose the partition. This comes first, because most limits are those of a partition.
-//! 2. Validate (`validation`): check that the record's names fit into a batch.
-//! 3. Authorize (`authorization`): check the client's permissions, before an error can reveal how full a partition is.
+//! 1. Validate (`validation`): check that the record's names fit into a batch.
+//! 2. Authorize (`authorization`): check the client's permissions, before an error can reveal anything about a stream.
+//! 3. Route (`routing`): choose the partition. This precedes the reservation, because most limits are a partition's.
 //! 4. Reserve (`reservation`): check the record's size, and count it towards the limits and quotas.
 //! 5. Append: give the record its timestamp, and add it to the partition's batch.
 //!
@@ -82,6 +82,8 @@ enum Partitioning {
     ByTopic,
     /// The client has chosen it.
     Explicit(PartitionId),
+    /// The broker has chosen it, whatever the stream of the record's topic is.
+    Assigned(PartitionId),
 }
 
 /// The records that were gathered for one partition.
@@ -198,27 +200,25 @@ impl BatchWriter {
         record: &Record<'_>,
         partitioning: Partitioning,
     ) -> Result<PartitionId, StoreError> {
-        if let Some(topic) = SpecialTopic::classify(record.topic, self.has_account) {
-            return self.add_special(topic, record, partitioning);
+        match SpecialTopic::classify(record.topic, self.has_account) {
+            Some(topic) => self.add_special(topic, record, partitioning),
+            None => self.add_to_batch(record, partitioning),
         }
-
-        let partition = self.route(record, partitioning)?;
-        self.add_to_batch(partition, record)?;
-        Ok(partition)
     }
 
-    /// Takes a record that has a partition through the remaining phases.
+    /// Takes a record through all phases, and returns its partition.
     #[inline(always)]
     fn add_to_batch(
         &mut self,
-        partition: PartitionId,
         record: &Record<'_>,
-    ) -> Result<(), StoreError> {
+        partitioning: Partitioning,
+    ) -> Result<PartitionId, StoreError> {
         validation::check_names(record)?;
         self.authorize(record)?;
+        let partition = self.route(record, partitioning)?;
         let reservation = self.reserve_capacity(partition, record)?;
         self.append(reservation, record);
-        Ok(())
+        Ok(partition)
     }
 
     /// Returns the partition of a record.
@@ -241,6 +241,7 @@ impl BatchWriter {
                 self.check_key(partition, record, Some(partition))?;
                 Ok(partition)
             }
+            Partitioning::Assigned(partition) => Ok(partition),
         }
     }
 
@@ -281,7 +282,6 @@ impl BatchWriter {
             && let Some(mut implied) = stream.implied_routing(record.key, chosen)
         {
             let stream = stream.clone();
-            self.check_permissions(record)?;
             // Whoever writes only some topics of a stream must leave the others a hash that they can use.
             let writes_all_topics = stream
                 .topics

@@ -6,7 +6,7 @@ use aklight_common::record::Record;
 use aklight_partition::StoreError;
 use aklight_queue::{SendOptions, size};
 
-use super::BatchWriter;
+use super::{BatchWriter, Partitioning};
 
 /// A queue to which messages are sent.
 pub(super) struct QueueDestination {
@@ -23,7 +23,6 @@ impl BatchWriter {
     /// by the messages that this broker has not applied yet.
     #[inline(never)]
     pub(super) fn add_message(&mut self, record: &Record<'_>) -> Result<PartitionId, StoreError> {
-        self.refresh_router();
         let cached = self
             .queue
             .as_ref()
@@ -53,7 +52,7 @@ impl BatchWriter {
         {
             return Err(StoreError::Invalid(error.0));
         }
-        self.add_to_batch(queue.partition, record)?;
+        self.add_to_batch(record, Partitioning::Assigned(queue.partition))?;
 
         queue.pending_bytes += u64::from(size(record));
         let index = self.batch_index(queue.partition);
@@ -76,9 +75,8 @@ impl BatchWriter {
         to: &QueueName,
         record: &Record<'_>,
     ) -> Result<(), StoreError> {
-        self.refresh_router();
         let partition = self.store.partitions.for_queue(to.as_str()).id;
-        self.add_to_batch(partition, record)?;
+        self.add_to_batch(record, Partitioning::Assigned(partition))?;
         let index = self.batch_index(partition);
         self.batches[index].has_messages = true;
         Ok(())

@@ -57,7 +57,6 @@ impl BatchWriter {
         record: &Record<'_>,
         partitioning: Partitioning,
     ) -> Result<PartitionId, StoreError> {
-        let partition = self.route(record, partitioning)?;
         self.check_permissions(record)?;
 
         let account = self.principal.as_ref().map_or("", Principal::name);
@@ -69,7 +68,7 @@ impl BatchWriter {
             payload: payload.unwrap_or(record.payload),
             ..*record
         };
-        self.add_to_batch(partition, &stored)?;
+        let partition = self.add_to_batch(&stored, partitioning)?;
 
         if let Some(principal) = &self.principal
             && let Some(audited) = &audited
@@ -85,11 +84,9 @@ impl BatchWriter {
         record: &Record<'_>,
         partitioning: Partitioning,
     ) -> Result<PartitionId, StoreError> {
-        let partition = self.route(record, partitioning)?;
         if let Some(principal) = &self.principal {
             job_owner::check(principal, record)?;
         }
-        self.add_to_batch(partition, record)?;
-        Ok(partition)
+        self.add_to_batch(record, partitioning)
     }
 }
