@@ -49,7 +49,6 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 /// The task that decides the order of a partition's records.
 pub(crate) struct PartitionActor {
     pub(super) group: GroupId,
-
     pub(super) forward_sessions: Arc<ForwardSessions>,
     pub(super) peers: Arc<Peers>,
     pub(super) leader: LeaderTracker,
@@ -65,11 +64,17 @@ pub(super) struct ActorState {
     route: AppendRoute,
     /// This broker's role in the partition's Raft group, as it was last read.
     role: Role,
-    /// The backoff after a failure to send batches to the partition's leader. Holds this broker's Raft role at the time
-    /// of the failure, and the time at which the backoff ends. It ends early if the role changes.
-    backoff: Option<(Role, Instant)>,
+    backoff: Option<Backoff>,
     /// Whether the mailbox is closed and empty.
     is_closed: bool,
+}
+
+/// The backoff after a failure to send batches to the partition's leader.
+#[derive(Clone, Copy)]
+struct Backoff {
+    /// This broker's Raft role at the time of the failure. The backoff ends early if the role changes.
+    role: Role,
+    until: Instant,
 }
 
 /// Where an actor sends batches: to its own Raft group, to the leader on another broker, or nowhere.
@@ -102,6 +107,7 @@ impl PartitionActor {
         let is_inline = self.state.queue.is_empty()
             && !self.mailbox.is_closed()
             && self.share_leader_state().await;
+
         let ActorState {
             queue,
             route,
@@ -168,7 +174,7 @@ impl PartitionActor {
             AppendRoute::Unavailable => self
                 .state
                 .backoff
-                .map(|(_, until)| until)
+                .map(|backoff| backoff.until)
                 .filter(|until| *until > Instant::now()),
             AppendRoute::Leader(leader) => leader.deadline(),
             AppendRoute::Follower(follower) => follower.deadline(),
@@ -190,17 +196,17 @@ impl PartitionActor {
             AppendRoute::Follower(follower) => follower.expire_waiters(now),
         }
 
-        if self
+        let has_expired = self
             .state
             .queue
             .iter()
-            .any(|batch| batch.deadline().is_none_or(|deadline| deadline <= now))
-        {
+            .any(|batch| batch.deadline().is_none_or(|deadline| deadline <= now));
+        if has_expired {
             let error = |_: &BatchWaiter| {
                 no_leader_error(self.leader.replica().map(|replica| &*replica.proposer))
             };
-            let queue = std::mem::take(&mut self.state.queue).into_iter();
-            self.state.queue = queue
+            self.state.queue = std::mem::take(&mut self.state.queue)
+                .into_iter()
                 .filter_map(|batch| batch.retain(|waiter| waiter.deadline > now, error))
                 .collect();
         }
@@ -211,7 +217,7 @@ impl PartitionActor {
     fn update_route(&mut self) {
         let role = self.leader.role();
         let now = Instant::now();
-        let ended = match &mut self.state.route {
+        let has_ended = match &mut self.state.route {
             AppendRoute::Unavailable => false,
             AppendRoute::Leader(leader) => {
                 if role != Role::Leader(leader.term()) {
@@ -224,31 +230,29 @@ impl PartitionActor {
                 follower.has_ended()
             }
         };
-        if ended {
+        if has_ended {
             self.close_route(now);
         }
-        if std::mem::replace(&mut self.state.role, role) != role {
+
+        if self.state.role != role {
+            self.state.role = role;
             self.revalidate_queue();
         }
 
-        let backoff = self.state.backoff;
         // A guessed leader changes with every failure, so that change does not end the backoff.
-        let is_backing_off = backoff.is_some_and(|(failed_role, until)| {
-            (failed_role == role || self.leader.uses_hint()) && now < until
+        let is_backing_off = self.state.backoff.is_some_and(|backoff| {
+            (backoff.role == role || self.leader.uses_hint()) && now < backoff.until
         });
         if matches!(self.state.route, AppendRoute::Unavailable) && !is_backing_off {
             self.state.route = match role {
-                Role::Leader(term) => {
-                    self.leader
-                        .replica()
-                        .map_or(AppendRoute::Unavailable, |it| {
-                            AppendRoute::Leader(LeaderState::new(
-                                term,
-                                it.proposer.clone(),
-                                it.applied_state.clone(),
-                            ))
-                        })
-                }
+                Role::Leader(term) => match self.leader.replica() {
+                    Some(replica) => AppendRoute::Leader(LeaderState::new(
+                        term,
+                        replica.proposer.clone(),
+                        replica.applied_state.clone(),
+                    )),
+                    None => AppendRoute::Unavailable,
+                },
                 // Most partitions get no records at this broker, and so need no stream to their leader.
                 Role::Follower(_) if self.state.queue.is_empty() => AppendRoute::Unavailable,
                 Role::Follower(leader) => {
@@ -270,9 +274,13 @@ impl PartitionActor {
                 (Role::Follower(follower.leader()), follower.into_rejected())
             }
         };
-        self.state.backoff = Some((role, now + RETRY_BACKOFF));
+        self.state.backoff = Some(Backoff {
+            role,
+            until: now + RETRY_BACKOFF,
+        });
+
         for batch in refused.into_iter().rev() {
-            let local = batch.retain(|waiter| waiter.from.is_none(), |other| self.reject(other));
+            let local = batch.retain(|waiter| waiter.from.is_none(), |waiter| self.reject(waiter));
             if let Some(local) = local {
                 self.state.queue.push_front(local);
             }
@@ -284,8 +292,9 @@ impl PartitionActor {
     /// that term.
     fn enqueue(&mut self, batch: PendingBatch) {
         let role = self.state.role;
-        let retained = batch.retain(|w| self.is_acceptable(w, role), |other| self.reject(other));
-        self.state.queue.extend(retained);
+        if let Some(batch) = self.retain_acceptable(batch, role) {
+            self.state.queue.push_back(batch);
+        }
     }
 
     /// Rechecks the queued records from other brokers after this broker's role has changed. A record is refused if its
@@ -294,6 +303,14 @@ impl PartitionActor {
         for batch in std::mem::take(&mut self.state.queue) {
             self.enqueue(batch);
         }
+    }
+
+    /// Refuses the forwarded records that this broker cannot accept in `role`, and returns the rest of the batch.
+    fn retain_acceptable(&self, batch: PendingBatch, role: Role) -> Option<PendingBatch> {
+        batch.retain(
+            |waiter| self.is_acceptable(waiter, role),
+            |waiter| self.reject(waiter),
+        )
     }
 
     fn is_acceptable(&self, waiter: &BatchWaiter, role: Role) -> bool {
@@ -356,11 +373,13 @@ impl PartitionActor {
             _ => Role::NoLeader,
         };
         loop {
-            let next = self.state.queue.pop_front();
-            let next = next.or_else(|| self.mailbox.try_recv())?;
-            let retained = next.retain(|w| self.is_acceptable(w, role), |other| self.reject(other));
-            if retained.is_some() {
-                return retained;
+            let next = self
+                .state
+                .queue
+                .pop_front()
+                .or_else(|| self.mailbox.try_recv())?;
+            if let Some(batch) = self.retain_acceptable(next, role) {
+                return Some(batch);
             }
         }
     }
@@ -373,10 +392,9 @@ impl PartitionActor {
         match &self.state.route {
             AppendRoute::Unavailable => {
                 let error = ProduceError::NotStored("the broker is shutting down".to_owned());
-                self.state
-                    .queue
-                    .drain(..)
-                    .for_each(|batch| batch.fail(&error));
+                for batch in self.state.queue.drain(..) {
+                    batch.fail(&error);
+                }
                 true
             }
             route => self.state.queue.is_empty() && route.is_drained(),

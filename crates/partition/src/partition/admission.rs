@@ -60,9 +60,8 @@ impl AdmissionControl {
     }
 
     pub(super) fn is_over_quota(&self) -> bool {
-        [&self.quota_bytes, &*self.shared_quota_bytes]
-            .iter()
-            .all(|it| it.load(Ordering::Relaxed) <= 0)
+        self.quota_bytes.load(Ordering::Relaxed) <= 0
+            && self.shared_quota_bytes.load(Ordering::Relaxed) <= 0
     }
 
     /// Fails the waiters whose records are not accepted, and returns the rest of the batch.
@@ -81,7 +80,7 @@ impl AdmissionControl {
                     .fetch_max(streams.version(), Ordering::AcqRel);
             }
             batch.streams_version < self.fence_version.load(Ordering::Acquire)
-                || batch.streams_version < streams.version() && streams.is_deleted(self.partition)
+                || (batch.streams_version < streams.version() && streams.is_deleted(self.partition))
         };
         let batch = if is_stale {
             self.check_routing(batch, sequences)?
@@ -90,13 +89,14 @@ impl AdmissionControl {
         };
 
         // Every record of a transaction has a sequence number.
-        let batch = match (batch.sequenced > 0)
-            .then(|| transactions.newest_marker())
-            .flatten()
+        let batch = if batch.sequenced > 0
+            && let Some(marker) = transactions.newest_marker()
         {
-            Some(marker) => refuse_ended_transactions(batch, &marker)?,
-            None => batch,
+            refuse_ended_transactions(batch, &marker)?
+        } else {
+            batch
         };
+
         let take = |quota: &AtomicI64| quota.fetch_sub(batch.len() as i64, Ordering::Relaxed) > 0;
         if take(&self.quota_bytes) || take(&self.shared_quota_bytes) || batch.is_command {
             return Some(batch);
@@ -106,15 +106,12 @@ impl AdmissionControl {
 
     /// Accepts only the leader's own records, tombstones, and records that clear a retained record.
     #[cold]
-    fn refuse_over_quota(
-        &self,
-        batch: PendingBatch,
-        AppliedState {
+    fn refuse_over_quota(&self, batch: PendingBatch, state: &AppliedState) -> Option<PendingBatch> {
+        let AppliedState {
             retained,
             transactions,
             ..
-        }: &AppliedState,
-    ) -> Option<PendingBatch> {
+        } = state;
         let clears = |record: Record<'_>| {
             record.payload.is_empty()
                 && record.attributes.header(RETAIN_HEADER).is_some()
@@ -136,17 +133,21 @@ impl AdmissionControl {
             .records()
             .map(|record| record.is_ok_and(is_accepted))
             .collect();
-        let mut text = format!(
-            "the stream of partition {} never deletes records to free space, and has used up its share of the disk: if it uses an object store, check that the uploads work; otherwise delete records or streams, set a retention, or give the brokers larger disks",
-            self.partition
-        );
-        if transactions.first_unstable().is_some() {
-            text = format!(
-                "partition {} has used up its share of the disk, and its records cannot be deleted or uploaded from an open transaction on: `aklight transactions list` shows it",
-                self.partition
-            );
-        }
 
+        let text = if transactions.first_unstable().is_some() {
+            format!(
+                "partition {} has used up its share of the disk, and its records cannot be deleted or uploaded from an \
+                 open transaction on: `aklight transactions list` shows it",
+                self.partition
+            )
+        } else {
+            format!(
+                "the stream of partition {} never deletes records to free space, and has used up its share of the \
+                 disk: if it uses an object store, check that the uploads work; otherwise delete records or streams, \
+                 set a retention, or give the brokers larger disks",
+                self.partition
+            )
+        };
         batch.retain(
             |waiter| waiter.is_from_leader() || accepts_all(&accepted, waiter),
             |_| ProduceError::DiskFull(text.clone()),
@@ -169,19 +170,24 @@ impl AdmissionControl {
                     .iter()
                     .all(|range| range.version <= batch.streams_version)
         });
-        let is_accepted = |record: Record<'_>| {
-            stream.is_some_and(|stream| streams.for_topic(record.topic).id == stream.id)
-                // A repeated record only gets the offset of the original.
-                || record.sequence.is_some_and(|it| {
-                    sequences.read(|table| table.lookup(it.producer, it.sequence)) != SequenceStatus::New
-                })
-        };
 
+        let is_routed_here = |record: Record<'_>| {
+            stream.is_some_and(|stream| streams.for_topic(record.topic).id == stream.id)
+        };
+        // A repeated record only gets the offset of the original.
+        let is_repeated = |record: Record<'_>| {
+            record.sequence.is_some_and(|id| {
+                let status = sequences.read(|table| table.lookup(id.producer, id.sequence));
+                status != SequenceStatus::New
+            })
+        };
+        let is_accepted = |record| is_routed_here(record) || is_repeated(record);
         let accepted: Vec<_> = batch
             .body
             .records()
             .map(|record| record.is_ok_and(is_accepted))
             .collect();
+
         let reason = "a stream was created, changed or deleted while the records were sent";
         batch.retain(
             |waiter| accepts_all(&accepted, waiter),
@@ -200,7 +206,7 @@ fn refuse_ended_transactions(
             record
                 .attributes
                 .branch()
-                .is_none_or(|it| !marker.has_ended(it))
+                .is_none_or(|branch| !marker.has_ended(branch))
         })
         .collect();
     batch.retain(
@@ -215,5 +221,5 @@ fn accepts_all(accepted: &[bool], waiter: &BatchWaiter) -> bool {
         .iter()
         .skip(waiter.first as usize)
         .take(waiter.records as usize)
-        .all(|it| *it)
+        .all(|is_accepted| *is_accepted)
 }

@@ -87,15 +87,15 @@ impl AppendResult {
         let Some(AppendOutcome::Stored(base)) = outcomes.first().copied() else {
             return Self::PerRecord(outcomes);
         };
-        let consecutive = (base.0..).map(|offset| AppendOutcome::Stored(Offset(offset)));
-        if outcomes
+        let is_contiguous = outcomes
             .iter()
-            .copied()
-            .eq(consecutive.take(outcomes.len()))
-        {
-            return Self::Contiguous(base);
+            .zip(base.0..)
+            .all(|(outcome, offset)| *outcome == AppendOutcome::Stored(Offset(offset)));
+        if is_contiguous {
+            Self::Contiguous(base)
+        } else {
+            Self::PerRecord(outcomes)
         }
-        Self::PerRecord(outcomes)
     }
 }
 

@@ -36,8 +36,8 @@ pub async fn run(
         for id in partitions
             .all()
             .iter()
-            .filter(|it| has_sealed_segment(it))
-            .map(|it| it.id)
+            .filter(|partition| has_sealed_segment(partition))
+            .map(|partition| partition.id)
             .collect::<Vec<_>>()
         {
             let Some(partition) = partitions.replica(id) else {
@@ -75,20 +75,14 @@ pub async fn run(
             } else {
                 PAUSE_FACTOR
             };
-            if stop
-                .run_until_cancelled(tokio::time::sleep(elapsed * factor))
-                .await
-                .is_none()
-            {
+            let sleep = tokio::time::sleep(elapsed * factor);
+            if stop.run_until_cancelled(sleep).await.is_none() {
                 return;
             }
         }
 
-        if stop
-            .run_until_cancelled(tokio::time::sleep(pause))
-            .await
-            .is_none()
-        {
+        let sleep = tokio::time::sleep(pause);
+        if stop.run_until_cancelled(sleep).await.is_none() {
             return;
         }
     }

@@ -97,7 +97,7 @@ impl DedupResult {
         self.outcomes.as_ref().is_none_or(|outcomes| {
             outcomes
                 .iter()
-                .any(|e| matches!(e, RecordOutcome::Proposed { .. }))
+                .any(|outcome| matches!(outcome, RecordOutcome::Proposed { .. }))
         })
     }
 }
@@ -136,7 +136,7 @@ pub(super) fn deduplicate(
             if sequences.peek() == Some(&nth(1)) && is_highest(first, stored, &accepted, in_flight)
             {
                 while sequences
-                    .next_if(|it| it.is_some() && *it == nth(indexes.len()))
+                    .next_if(|next| next.is_some() && *next == nth(indexes.len()))
                     .is_some()
                 {
                     indexes.end += 1;
@@ -188,6 +188,7 @@ fn check_sequence(
             return Some(RecordOutcome::Proposed { proposal_id, index });
         }
     }
+
     let next = expected_sequence_if_gap(sequence, stored, accepted)?;
     Some(RecordOutcome::Resolved(AppendOutcome::OutOfOrder(next)))
 }
@@ -204,7 +205,7 @@ fn is_highest(
         .map(|(_, accepted)| *accepted)
         .chain([accepted]);
     let mut known = proposals
-        .map(|it| it.highest(producer))
+        .map(|proposal| proposal.highest(producer))
         .chain([stored.highest(producer)]);
     known.all(|highest| highest < Some(sequence))
 }
@@ -222,7 +223,8 @@ fn expected_sequence_if_gap(
     let highest = accepted
         .highest(sequence.producer)
         .max(stored.highest(sequence.producer))?;
-    Some(highest.saturating_add(1)).filter(|next| sequence.sequence > *next)
+    let next = highest.saturating_add(1);
+    (sequence.sequence > next).then_some(next)
 }
 
 /// Returns the new records of a batch. A record that occurs several times in the batch is returned only once.
@@ -232,13 +234,14 @@ fn new_records(
     outcomes: &[RecordOutcome],
 ) -> Option<RecordBatch> {
     let mut builder = RecordBatchBuilder::new();
-    for (record, outcomes) in body.records().zip(outcomes) {
-        let is_new = *outcomes
-            == RecordOutcome::Proposed {
-                proposal_id,
-                index: builder.records(),
-            };
-        if is_new && let Ok(record) = record {
+    for (record, outcome) in body.records().zip(outcomes) {
+        let next_new = RecordOutcome::Proposed {
+            proposal_id,
+            index: builder.records(),
+        };
+        if *outcome == next_new
+            && let Ok(record) = record
+        {
             builder.push(&record);
         }
     }
@@ -249,16 +252,18 @@ fn new_records(
 /// original record. `base` maps the id of a proposal to its first offset. Returns `None` if a record, or the original
 /// of a duplicate, is in a proposal that was not stored.
 pub(super) fn resolve_offsets(
-    outcome: &[RecordOutcome],
+    outcomes: &[RecordOutcome],
     base: impl Fn(u64) -> Option<Offset>,
 ) -> Option<AppendResult> {
-    let outcomes = outcome.iter().map(|outcome| match outcome {
-        RecordOutcome::Resolved(outcome) => Some(*outcome),
-        RecordOutcome::Proposed { proposal_id, index } => Some(AppendOutcome::Stored(Offset(
-            base(*proposal_id)?.0 + u64::from(*index),
-        ))),
-    });
-    outcomes.collect::<Option<_>>().map(AppendResult::PerRecord)
+    let resolve = |outcome: &RecordOutcome| match *outcome {
+        RecordOutcome::Resolved(outcome) => Some(outcome),
+        RecordOutcome::Proposed { proposal_id, index } => {
+            let offset = Offset(base(proposal_id)?.0 + u64::from(index));
+            Some(AppendOutcome::Stored(offset))
+        }
+    };
+    let resolved = outcomes.iter().map(resolve).collect::<Option<_>>()?;
+    Some(AppendResult::PerRecord(resolved))
 }
 
 #[cfg(test)]

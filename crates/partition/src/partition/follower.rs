@@ -91,6 +91,7 @@ impl FollowerState {
         let (bodies, mut queued) = mpsc::channel(BATCHES_MAX + 1);
         let handshake = bodies.try_send(ForwardRequest::Handshake.encode());
         debug_assert!(handshake.is_ok(), "an empty channel takes it");
+
         let peers = peers.clone();
         let connect = async move {
             let bodies = stream::poll_fn(move |cx| queued.poll_recv(cx)).boxed();
@@ -98,6 +99,7 @@ impl FollowerState {
                 .stream(leader, group, RpcKind::Produce, bodies, HANDSHAKE_TIMEOUT)
                 .await
         };
+
         Self {
             leader,
             state: ConnectionState::Connecting(Box::pin(connect)),
@@ -160,23 +162,19 @@ impl FollowerState {
 
     /// Sends a batch to the leader.
     pub(super) fn send(&mut self, batch: PendingBatch, now: Instant) {
-        let PendingBatch {
-            sequenced,
-            streams_version,
-            ..
-        } = batch;
         let timeout = batch.forward_timeout(now);
         let message = ForwardRequest::Batch {
             body: batch.body.clone(),
-            sequenced,
-            streams_version,
+            sequenced: batch.sequenced,
+            streams_version: batch.streams_version,
             timeout,
         };
         self.bytes += batch.len();
         if self.bodies.try_send(message.encode()).is_err() {
             // The channel `bodies` closes when the stream to the leader ends. So this batch was not sent.
             self.rejected.push(batch);
-            return self.end("the stream to the leader broke");
+            self.end("the stream to the leader broke");
+            return;
         }
 
         self.in_flight.push_back(InFlightBatch {
@@ -189,7 +187,10 @@ impl FollowerState {
     pub(super) async fn next(&mut self) {
         let response = match &mut self.state {
             ConnectionState::Connecting(connecting) => match connecting.await {
-                Ok(responses) => return self.state = ConnectionState::Handshaking(responses),
+                Ok(responses) => {
+                    self.state = ConnectionState::Handshaking(responses);
+                    return;
+                }
                 Err(error) => Some(Err(error)),
             },
             ConnectionState::Handshaking(responses) | ConnectionState::Open(responses) => {
@@ -197,6 +198,7 @@ impl FollowerState {
             }
             ConnectionState::Ended => return std::future::pending().await,
         };
+
         let decoded = match response {
             Some(Ok(response)) => {
                 ForwardResponse::decode(response).map_err(|error| error.to_string())
@@ -211,10 +213,8 @@ impl FollowerState {
     }
 
     fn handle_response(&mut self, decoded: ForwardResponse) {
-        match (
-            decoded,
-            std::mem::replace(&mut self.state, ConnectionState::Ended),
-        ) {
+        let state = std::mem::replace(&mut self.state, ConnectionState::Ended);
+        match (decoded, state) {
             (ForwardResponse::Accepted, ConnectionState::Handshaking(responses)) => {
                 self.state = ConnectionState::Open(responses)
             }
@@ -276,15 +276,13 @@ impl FollowerState {
         }
 
         let is_open = matches!(self.state, ConnectionState::Open(_));
-        if !is_open && self.started_at + HANDSHAKE_TIMEOUT <= now
-            || self
-                .in_flight
-                .front()
-                .is_some_and(|entry| entry.response_deadline <= now)
-            || self
-                .drain_deadline
-                .is_some_and(|drain_deadline| drain_deadline <= now)
-        {
+        let is_handshake_overdue = !is_open && self.started_at + HANDSHAKE_TIMEOUT <= now;
+        let is_response_overdue = self
+            .in_flight
+            .front()
+            .is_some_and(|entry| entry.response_deadline <= now);
+        let is_drain_overdue = self.drain_deadline.is_some_and(|deadline| deadline <= now);
+        if is_handshake_overdue || is_response_overdue || is_drain_overdue {
             self.end("the leader of the partition does not respond");
         }
     }

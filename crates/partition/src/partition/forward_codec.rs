@@ -119,6 +119,7 @@ fn validate_batch(body: &RecordBatch, sequenced: u32) -> io::Result<()> {
     if body.bytes.len() > BODY_BYTES_MAX {
         return Err(decode_error("it is too long"));
     }
+
     let mut found = 0_u32;
     let mut found_sequenced = 0_u32;
     let mut last_us = body.first_time_us;
@@ -133,16 +134,18 @@ fn validate_batch(body: &RecordBatch, sequenced: u32) -> io::Result<()> {
 
         last_us = record.time_us;
         found += 1;
-        if let Some(sequenced) = record.sequence {
+        if let Some(sequence) = record.sequence {
             found_sequenced += 1;
-            if sequenced.sequence == 0 || check_client_id(sequenced.producer.as_bytes()).is_err() {
+            if sequence.sequence == 0 || check_client_id(sequence.producer.as_bytes()).is_err() {
                 return Err(decode_error("a producer's name or a sequence is invalid"));
             }
         }
     }
 
     if found == 0
-        || (found, found_sequenced, last_us) != (body.records, sequenced, body.last_time_us)
+        || found != body.records
+        || found_sequenced != sequenced
+        || last_us != body.last_time_us
     {
         return Err(decode_error(
             "its records do not match their number or their times",
@@ -183,7 +186,7 @@ impl ForwardResponse {
     }
 
     pub(super) fn decode(mut message: Bytes) -> io::Result<Self> {
-        Ok(Self::Batch(match get_u8(&mut message)? {
+        let result = match get_u8(&mut message)? {
             0 => return Ok(Self::Accepted),
             1 => Err(ProduceError::NotLeader),
             2 => Ok(AppendResult::Contiguous(Offset(get_u64(&mut message)?))),
@@ -200,7 +203,8 @@ impl ForwardResponse {
                     "this release does not know this kind of response",
                 ));
             }
-        }))
+        };
+        Ok(Self::Batch(result))
     }
 }
 

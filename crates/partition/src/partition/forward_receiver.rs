@@ -97,7 +97,8 @@ impl ForwardReceiver {
                 if connection.is_closed {
                     return None;
                 }
-                let pending = connection.handle_request(bodies.next().await?).await;
+                let request = bodies.next().await?;
+                let pending = connection.handle_request(request).await;
                 connection.is_closed = match &pending {
                     PendingResponse::Ready(response) => *response == NOT_LEADER,
                     PendingResponse::Waiting(_) => false,
@@ -116,10 +117,8 @@ impl ForwardReceiver {
             let should_continue = response
                 .as_ref()
                 .is_ok_and(|response| *response != NOT_LEADER);
-            Some((
-                response.map(|response| response.encode()),
-                should_continue.then_some(responses),
-            ))
+            let encoded = response.map(|response| response.encode());
+            Some((encoded, should_continue.then_some(responses)))
         });
         responses.boxed()
     }
@@ -212,12 +211,12 @@ impl PendingResponse {
         match self {
             Self::Ready(response) => Ok(response),
             Self::Refused(error) => Err(error),
-            Self::Waiting(result) => {
-                Ok(ForwardResponse::Batch(result.await.unwrap_or_else(|_| {
-                    Err(ProduceError::Unknown(
-                        "the leader of the partition is stopping".to_owned(),
-                    ))
-                })))
+            Self::Waiting(receiver) => {
+                let result = receiver.await.unwrap_or_else(|_| {
+                    let reason = "the leader of the partition is stopping";
+                    Err(ProduceError::Unknown(reason.to_owned()))
+                });
+                Ok(ForwardResponse::Batch(result))
             }
         }
     }

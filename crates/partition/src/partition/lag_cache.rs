@@ -21,8 +21,9 @@ pub struct TopicSelection {
 impl TopicSelection {
     /// Whether a topic is selected.
     pub fn matches(&self, topic: &str) -> bool {
-        let any = |patterns: &[Pattern]| patterns.iter().any(|pattern| pattern.matches(topic));
-        any(&self.included) && !any(&self.excluded)
+        let matches_any =
+            |patterns: &[Pattern]| patterns.iter().any(|pattern| pattern.matches(topic));
+        matches_any(&self.included) && !matches_any(&self.excluded)
     }
 }
 

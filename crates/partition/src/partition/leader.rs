@@ -207,7 +207,6 @@ impl LeaderState {
         else {
             return;
         };
-
         let batch = match self.proposer.check_free_space(batch.len()) {
             Ok(()) => batch,
             Err(full) => match reject_for_full_disk(&full, batch) {
@@ -215,15 +214,14 @@ impl LeaderState {
                 None => return,
             },
         };
+
         let deduplicated = self.deduplicate(&batch);
-        let resolved = deduplicated
-            .outcomes
-            .as_ref()
-            .filter(|_| !deduplicated.needs_commit());
-        if let Some(result) =
-            resolved.and_then(|outcomes| dedup::resolve_offsets(outcomes, |_| None))
+        if !deduplicated.needs_commit()
+            && let Some(outcomes) = &deduplicated.outcomes
+            && let Some(result) = dedup::resolve_offsets(outcomes, |_| None)
         {
-            return batch.complete(&result);
+            batch.complete(&result);
+            return;
         }
 
         let DedupResult {
@@ -234,38 +232,37 @@ impl LeaderState {
         let mut assignments = Vec::new();
         if batch.has_messages
             && !self.in_flight.iter().any(|entry| entry.batch.has_messages)
-            && let Some(assigned) = body
-                .as_ref()
-                .and_then(|body| self.applied_state.queues.assign_inline(body))
+            && let Some(records) = &body
+            && let Some((extended, assigned)) = self.applied_state.queues.assign_inline(records)
         {
-            body = Some(assigned.0);
-            assignments = assigned.1;
+            body = Some(extended);
+            assignments = assigned;
         }
 
-        let result = match body {
+        let result: ProposalFuture = match body {
             // This batch only repeats records of earlier batches that are still being stored. It must complete after
             // those batches, so it is queued behind them with a dummy result.
             None => Box::pin(ready(Ok(AppliedEntry {
                 base_offset: Offset(0),
             }))),
             Some(body) => {
-                let proposal = match batch.is_command {
-                    true => Proposal::command(body.bytes, 0),
-                    false => Proposal::records(self.adjust_timestamps(body)),
+                let proposal = if batch.is_command {
+                    Proposal::command(body.bytes, 0)
+                } else {
+                    Proposal::records(self.adjust_timestamps(body))
                 };
-                self.proposer
-                    .propose(proposal, self.term)
-                    .await
-                    .unwrap_or_else(|error| {
+                match self.proposer.propose(proposal, self.term).await {
+                    Ok(result) => result,
+                    Err(error) => {
                         self.is_stopped = true;
                         Box::pin(ready(Err(error)))
-                    })
+                    }
+                }
             }
         };
 
-        let proposal_id = self.proposal_id;
         let proposal = InFlightProposal {
-            proposal_id,
+            proposal_id: self.proposal_id,
             batch,
             accepted,
             outcomes,
@@ -291,11 +288,12 @@ impl LeaderState {
         if batch.sequenced == 0 {
             return DedupResult::all_new(batch.body.clone());
         }
-        let pending = self
+
+        let pending: Vec<_> = self
             .in_flight
             .iter()
-            .map(|entry| (entry.proposal_id, &entry.accepted));
-        let pending: Vec<_> = pending.collect();
+            .map(|entry| (entry.proposal_id, &entry.accepted))
+            .collect();
         let stored = &self.applied_state.sequences;
         stored.read(|table| dedup::deduplicate(&batch.body, self.proposal_id, table, &pending))
     }
@@ -326,6 +324,7 @@ impl LeaderState {
         let Some(mut entry) = self.in_flight.pop_front() else {
             return;
         };
+
         let error = match result {
             Ok(applied) => {
                 self.base_offsets
@@ -338,15 +337,18 @@ impl LeaderState {
                         .queues
                         .complete_assignment(assignment, applied.base_offset);
                 }
-                return self.complete(entry);
+                self.complete(entry);
+                return;
             }
             Err(ProposeError::NoLeader | ProposeError::DiskFull(_)) => {
                 self.is_stopped = true;
-                return self.rejected.push(entry.batch);
+                self.rejected.push(entry.batch);
+                return;
             }
             Err(ProposeError::Unknown(_)) => unknown_outcome("the leader of the partition changed"),
             Err(error @ ProposeError::Stopped(_)) => unknown_outcome(&error.to_string()),
         };
+
         self.is_stopped = true;
         self.fail_overtaken();
         entry.batch.fail(&error);
@@ -362,13 +364,14 @@ impl LeaderState {
         let base = |id| {
             self.base_offsets
                 .iter()
-                .find(|(n, _)| *n == id)
+                .find(|(stored_id, _)| *stored_id == id)
                 .map(|(_, base)| *base)
         };
         let result = match outcomes {
             None => base(proposal_id).map(AppendResult::Contiguous),
             Some(outcomes) => dedup::resolve_offsets(&outcomes, base),
         };
+
         match result {
             Some(result) => batch.complete(&result),
             // The batch contains a duplicate of a record in an earlier batch. The reply would have to give the offset
@@ -404,10 +407,11 @@ impl LeaderState {
         for entry in &mut self.in_flight {
             entry.batch.expire_waiters(now, &error);
         }
-        let rejected = std::mem::take(&mut self.rejected).into_iter();
+
         let error = |_: &BatchWaiter| no_leader_error(Some(&*self.proposer));
-        self.rejected = rejected
-            .filter_map(|it| it.retain(|w| w.deadline > now, error))
+        self.rejected = std::mem::take(&mut self.rejected)
+            .into_iter()
+            .filter_map(|batch| batch.retain(|waiter| waiter.deadline > now, error))
             .collect();
     }
 }

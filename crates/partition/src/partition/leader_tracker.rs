@@ -49,14 +49,11 @@ impl LeaderHint {
 
     /// Returns the other brokers that may lead, the most probable one first.
     pub(super) fn candidates(&self) -> Vec<BrokerId> {
-        let mut brokers: Vec<_> = {
-            let streams = self.streams.borrow();
-            let assignment = streams.assignment(self.partition).into_iter();
-            assignment
-                .flat_map(|it| it.replicas.iter().copied().chain(it.adding()))
-                .map(BrokerId)
-                .collect()
-        };
+        let mut brokers = Vec::new();
+        if let Some(assignment) = self.streams.borrow().assignment(self.partition) {
+            let replicas = assignment.replicas.iter().copied();
+            brokers.extend(replicas.chain(assignment.adding()).map(BrokerId));
+        }
         brokers.retain(|broker| *broker != self.me);
 
         let hint = *self.broker.borrow();
@@ -102,7 +99,9 @@ impl LeaderTracker {
     }
 
     pub(super) fn uses_hint(&self) -> bool {
-        self.replica.as_ref().is_none_or(|it| !it.is_complete)
+        self.replica
+            .as_ref()
+            .is_none_or(|replica| !replica.is_complete)
     }
 
     pub(super) fn role(&mut self) -> Role {
@@ -111,22 +110,19 @@ impl LeaderTracker {
         if current.has_changed() {
             self.replica.clone_from(&current);
         }
-
         drop(current);
-        match self
-            .replica
-            .as_mut()
-            .map(|it| *it.roles.borrow_and_update())
-        {
-            Some(role) if !self.uses_hint() || matches!(role, Role::Leader(_)) => role,
-            _ => {
-                self.hints.mark_unchanged();
-                self.hint
-                    .candidates()
-                    .first()
-                    .copied()
-                    .map_or(Role::NoLeader, Role::Follower)
+
+        if let Some(replica) = &mut self.replica {
+            let role = *replica.roles.borrow_and_update();
+            if replica.is_complete || matches!(role, Role::Leader(_)) {
+                return role;
             }
+        }
+
+        self.hints.mark_unchanged();
+        match self.hint.candidates().first() {
+            Some(broker) => Role::Follower(*broker),
+            None => Role::NoLeader,
         }
     }
 

@@ -67,13 +67,11 @@ impl Mailbox {
     pub(super) fn new() -> (Self, MailboxReceiver) {
         let (sender, batches) = mpsc::channel(MAILBOX_BATCHES_MAX);
         let slot = Arc::<LeaderSlot>::default();
-        (
-            Self {
-                batches: sender,
-                slot: slot.clone(),
-            },
-            MailboxReceiver { batches, slot },
-        )
+        let mailbox = Self {
+            batches: sender,
+            slot: slot.clone(),
+        };
+        (mailbox, MailboxReceiver { batches, slot })
     }
 
     /// Puts a batch into the mailbox, waiting while it is full. The batch is refused if the mailbox is still full when

@@ -48,6 +48,7 @@ pub mod transactions;
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use aklight_common::clock::SharedClock;
@@ -55,33 +56,33 @@ use aklight_common::record::RecordBatch;
 use aklight_common::{BrokerId, Offset, PartitionId, Pattern, RaftIndex, Term, boxed};
 use aklight_log::{Log, TopicCounts};
 use aklight_raft::{GroupHealth, Peers, Proposal, RaftGroup, ResponseStream};
-pub use append_result::{AppendOutcome, AppendResult, ProduceError};
 use bytes::Bytes;
-pub use forward_receiver::ForwardCheck;
-use forward_receiver::ForwardReceiver;
-use forward_session::ForwardSessions;
 use futures_util::stream::BoxStream;
-use mailbox::Mailbox;
-use pending_batch::ResponseReceiver;
-pub use pending_batch::{FirstFailure, PendingBatch};
-pub use proxy::{PartitionProxy, PartitionState, ProxyContext};
-use queues::PartitionQueues;
-use retained::RetainedRecords;
-pub(crate) use set::find_in;
-pub use set::{Partitions, newest_retained};
-use state_machine::{AppliedState, EndOffsets, PartitionCommand};
-pub use state_machine::{
-    PartitionContext, PartitionStateMachine, base_manifest, base_version, localized_state,
-    series_manifest, snapshot_files,
-};
-pub(crate) use state_machine::{is_remote_command, marker_version};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use topics::TopicIndex;
-use transactions::{PartitionTransactions, TransactionMarker};
 
+pub use self::append_result::{AppendOutcome, AppendResult, ProduceError};
+pub use self::forward_receiver::ForwardCheck;
+use self::forward_receiver::ForwardReceiver;
+use self::forward_session::ForwardSessions;
+use self::mailbox::Mailbox;
+use self::pending_batch::ResponseReceiver;
+pub use self::pending_batch::{FirstFailure, PendingBatch};
+pub use self::proxy::{PartitionProxy, PartitionState, ProxyContext};
+use self::queues::PartitionQueues;
 use self::remote_log::{RemoteLog, RemoteLogChange};
+use self::retained::RetainedRecords;
+pub(crate) use self::set::find_in;
+pub use self::set::{Partitions, newest_retained};
+use self::state_machine::{AppliedState, EndOffsets, PartitionCommand};
+pub use self::state_machine::{
+    PartitionContext, PartitionStateMachine, base_manifest, base_version, localized_state,
+    series_manifest, snapshot_files,
+};
+pub(crate) use self::state_machine::{is_remote_command, marker_version};
+use self::topics::TopicIndex;
+use self::transactions::{PartitionTransactions, TransactionMarker};
 use crate::base::{BaseDir, PartitionBase};
 use crate::error::StoreError;
 use crate::stats::WritePathCounts;
@@ -251,15 +252,17 @@ impl Partition {
         let remote = self.remote_log();
         let base = self.base();
         let blocks = self.series().tsdb.manifest().blocks;
-        let mut objects = base
+
+        let names_deleted_segment = base
             .files
             .iter()
-            .map(|it| it.stored)
-            .filter(|it| it.object.is_some() && it.end <= remote.start);
-        objects.any(|file| remote.segments.iter().all(|it| it.file != file))
+            .map(|file| file.stored)
+            .filter(|file| file.object.is_some() && file.end <= remote.start)
+            .any(|file| remote.segments.iter().all(|segment| segment.file != file));
+        names_deleted_segment
             || blocks
                 .iter()
-                .any(|it| it.is_remote && Some(it.day()) <= remote.last_deleted_day)
+                .any(|block| block.is_remote && Some(block.day()) <= remote.last_deleted_day)
     }
 
     /// Makes this broker move no message of the partition to another queue for a moment.
@@ -276,9 +279,7 @@ impl Partition {
 
     /// Returns a number that rises whenever this replica applies messages that have moved from another queue.
     pub fn received_moves(&self) -> u64 {
-        self.applied_state
-            .received_moves
-            .load(std::sync::atomic::Ordering::Acquire)
+        self.applied_state.received_moves.load(Ordering::Acquire)
     }
 
     /// Whether a backup needs the log and the files to stay as they are.
@@ -301,14 +302,13 @@ impl Partition {
     pub async fn change_remote_log(&self, change: RemoteLogChange, term: Term) -> io::Result<()> {
         let command = Proposal::command(PartitionCommand::Remote(change).encode(), 0);
         let committed = async {
-            self.group
-                .committed(self.group.propose(command, term).await?)
-                .await
+            let proposed = self.group.propose(command, term).await?;
+            self.group.committed(proposed).await
         };
         tokio::time::timeout(PRODUCE_TIMEOUT, committed)
             .await?
-            .map(drop)
-            .map_err(io::Error::other)
+            .map_err(io::Error::other)?;
+        Ok(())
     }
 
     /// Returns the series store of this replica.
@@ -400,7 +400,7 @@ impl Partition {
         let streams = self.applied_state.admission.streams.borrow();
         streams
             .for_partition(self.id)
-            .is_some_and(|it| it.single_topic().is_some())
+            .is_some_and(|stream| stream.single_topic().is_some())
     }
 
     /// Returns the current time in microseconds since the Unix epoch. It comes from the clock that is used for
@@ -484,9 +484,9 @@ impl Partition {
         term: Term,
     ) -> Result<(), StoreError> {
         let session = self.forward_sessions.open(self.peers.me(), term);
-        self.append(PendingBatch::from_leader(body, session))
-            .await
-            .map(drop)
+        let (batch, receiver) = PendingBatch::from_leader(body, session);
+        self.append(batch, receiver).await?;
+        Ok(())
     }
 
     /// Writes a fence for this version of the table of streams, after all records that were accepted before. Returns
@@ -496,10 +496,8 @@ impl Partition {
     /// When this broker does not lead the partition, or it is not certain that the fence is stored.
     #[boxed]
     pub async fn write_fence(&self, version: u64) -> Result<Offset, StoreError> {
-        match self
-            .append(PendingBatch::command(&PartitionCommand::Fence { version }))
-            .await?
-        {
+        let (batch, receiver) = PendingBatch::command(&PartitionCommand::Fence { version });
+        match self.append(batch, receiver).await? {
             AppendResult::Contiguous(offset) => Ok(offset),
             AppendResult::PerRecord(_) => {
                 Err(StoreError::Internal("a fence has no records".to_owned()))
@@ -513,9 +511,9 @@ impl Partition {
     /// When this broker does not lead the partition, or it is not certain that the marker is stored.
     pub(crate) async fn write_marker(&self, marker: TransactionMarker) -> Result<(), StoreError> {
         self.transactions().fence(&marker);
-        self.append(PendingBatch::command(&PartitionCommand::Marker(marker)))
-            .await
-            .map(drop)
+        let (batch, receiver) = PendingBatch::command(&PartitionCommand::Marker(marker));
+        self.append(batch, receiver).await?;
+        Ok(())
     }
 
     /// Removes retained records on all replicas. Each is given as its topic and the offset at which it was first stored.
@@ -533,12 +531,17 @@ impl Partition {
 
     async fn append(
         &self,
-        (batch, receiver): (PendingBatch, ResponseReceiver),
+        batch: PendingBatch,
+        receiver: ResponseReceiver,
     ) -> Result<AppendResult, StoreError> {
         // At shutdown, the batch is returned. Dropping it ends the wait below.
         let _ = self.mailbox.send_or_append_inline(batch).await;
-        let stopping = |_| StoreError::Unknown("the broker is shutting down".to_owned());
-        receiver.await.map_err(stopping)?.map_err(StoreError::from)
+        match receiver.await {
+            Ok(result) => result.map_err(StoreError::from),
+            Err(_) => Err(StoreError::Unknown(
+                "the broker is shutting down".to_owned(),
+            )),
+        }
     }
 }
 

@@ -68,18 +68,18 @@ impl OffsetRanges {
     /// Returns the last offset before `end` that is not in the set.
     pub(crate) fn last_absent(&self, end: Offset) -> Option<Offset> {
         let last = end.0.checked_sub(1)?;
-        self.range_of(last)
-            .map_or(Some(last), |range| range.start.checked_sub(1))
-            .map(Offset)
+        match self.range_of(last) {
+            Some(range) => range.start.checked_sub(1).map(Offset),
+            None => Some(Offset(last)),
+        }
     }
 
     /// Returns how many of these offsets are in the set.
-    pub fn count(&self, Range { start, end }: Range<u64>) -> u64 {
-        let ranges = self
-            .ranges_from(start)
+    pub fn count(&self, offsets: Range<u64>) -> u64 {
+        let Range { start, end } = offsets;
+        self.ranges_from(start)
             .iter()
-            .take_while(|range| range.start < end);
-        ranges
+            .take_while(|range| range.start < end)
             .map(|range| range.end.min(end).saturating_sub(range.start.max(start)))
             .sum()
     }
@@ -104,7 +104,7 @@ mod tests {
             prop_assert_eq!(ranges.next(Offset(at)), set.range(at..).next().copied().map(Offset));
             prop_assert_eq!(Some(ranges.next_absent(Offset(at)).0), (at..).find(is_absent));
             prop_assert_eq!(ranges.last_absent(Offset(at)), (0..at).rfind(is_absent).map(Offset));
-            prop_assert_eq!(ranges.count(at..end), (at..end).filter(|it| set.contains(it)).count() as u64);
+            prop_assert_eq!(ranges.count(at..end), (at..end).filter(|offset| set.contains(offset)).count() as u64);
         }
     }
 }

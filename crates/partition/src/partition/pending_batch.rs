@@ -109,17 +109,11 @@ impl PendingBatch {
 
     /// Returns a batch with a command, which is stored only if this broker leads the partition.
     pub(super) fn command(command: &PartitionCommand) -> (Self, ResponseReceiver) {
-        let (batch, receiver) =
-            Self::with_single_waiter(RecordBatch::opaque(command.encode()), 0, None);
-        let is_fence = matches!(command, PartitionCommand::Fence { .. });
-        (
-            Self {
-                is_command: true,
-                is_fence,
-                ..batch
-            },
-            receiver,
-        )
+        let body = RecordBatch::opaque(command.encode());
+        let (mut batch, receiver) = Self::with_single_waiter(body, 0, None);
+        batch.is_command = true;
+        batch.is_fence = matches!(command, PartitionCommand::Fence { .. });
+        (batch, receiver)
     }
 
     fn with_single_waiter(
@@ -138,20 +132,16 @@ impl PendingBatch {
             permit,
         };
 
-        let has_messages = false;
-        let streams_version = u64::MAX;
-        (
-            Self {
-                body,
-                sequenced,
-                has_messages,
-                streams_version,
-                is_command: false,
-                is_fence: false,
-                waiters: vec![waiter],
-            },
-            receiver,
-        )
+        let batch = Self {
+            body,
+            sequenced,
+            has_messages: false,
+            streams_version: u64::MAX,
+            is_command: false,
+            is_fence: false,
+            waiters: vec![waiter],
+        };
+        (batch, receiver)
     }
 
     /// Sets the version of the table of streams by which the records were routed.
@@ -188,11 +178,10 @@ impl PendingBatch {
 
     /// Returns how long the leader has for the batch if it is forwarded at `now`.
     pub(super) fn forward_timeout(&self, now: Instant) -> Duration {
-        let timeouts = self
-            .waiters
+        self.waiters
             .iter()
-            .map(|waiter| waiter.deadline.saturating_duration_since(now));
-        timeouts.fold(PRODUCE_TIMEOUT, Duration::max)
+            .map(|waiter| waiter.deadline.saturating_duration_since(now))
+            .fold(PRODUCE_TIMEOUT, Duration::max)
     }
 
     /// Refuses the records that would overtake earlier ones. Returns the others.
@@ -202,9 +191,9 @@ impl PendingBatch {
 
     /// Marks the records as forwarded by another broker over `session`.
     pub(super) fn with_session(mut self, session: ForwardSessionId) -> Self {
-        self.waiters
-            .iter_mut()
-            .for_each(|waiter| waiter.from = Some(session));
+        for waiter in &mut self.waiters {
+            waiter.from = Some(session);
+        }
         self
     }
 
@@ -215,8 +204,11 @@ impl PendingBatch {
 
     /// Returns the earliest deadline of the waiters that have no result yet.
     pub(super) fn deadline(&self) -> Option<Instant> {
-        let pending = self.waiters.iter().filter(|waiter| waiter.reply.is_some());
-        pending.map(|waiter| waiter.deadline).min()
+        self.waiters
+            .iter()
+            .filter(|waiter| waiter.reply.is_some())
+            .map(|waiter| waiter.deadline)
+            .min()
     }
 
     /// Whether every waiter has its result.
@@ -233,6 +225,7 @@ impl PendingBatch {
         if batches.len() <= 1 {
             return batches.pop();
         }
+
         let has_messages = batches.iter().any(|batch| batch.has_messages);
         let streams_version = batches.iter().map(|batch| batch.streams_version).min()?;
         let mut builder = MergeBuilder::default();
@@ -246,16 +239,16 @@ impl PendingBatch {
                 last_time_us,
                 ..
             } = batch.body;
-            checked_records(&batch.body).for_each(|record| {
+            for record in checked_records(&batch.body) {
                 let time_us = next_us + (record.time_us - first_time_us);
                 builder.push(RawRecord { time_us, ..record });
-            });
+            }
             next_us += last_time_us - first_time_us + 1;
             sequenced += batch.sequenced;
 
-            let shift = |entry: BatchWaiter| BatchWaiter {
-                first: first + entry.first,
-                ..entry
+            let shift = |waiter: BatchWaiter| BatchWaiter {
+                first: first + waiter.first,
+                ..waiter
             };
             waiters.extend(batch.waiters.into_iter().map(shift));
         }
@@ -278,11 +271,11 @@ impl PendingBatch {
         predicate: impl Fn(&BatchWaiter) -> bool,
         error: impl Fn(&BatchWaiter) -> ProduceError,
     ) -> Option<Self> {
-        if self
+        let keeps_all = self
             .waiters
             .iter()
-            .all(|waiter| predicate(waiter) && waiter.order_error().is_none())
-        {
+            .all(|waiter| predicate(waiter) && waiter.order_error().is_none());
+        if keeps_all {
             return Some(self);
         }
 
@@ -298,23 +291,26 @@ impl PendingBatch {
                 None => retained.push(waiter),
             }
         }
+        if retained.is_empty() {
+            return None;
+        }
 
         let mut builder = MergeBuilder::default();
         let mut waiters = Vec::with_capacity(retained.len());
-        for entry in retained {
+        for waiter in retained {
             let first = builder.body.records();
             let records = checked_records(&self.body)
-                .skip(entry.first as usize)
-                .take(entry.records as usize);
-            records.for_each(|record| builder.push(record));
-            waiters.push(BatchWaiter { first, ..entry });
+                .skip(waiter.first as usize)
+                .take(waiter.records as usize);
+            for record in records {
+                builder.push(record);
+            }
+            waiters.push(BatchWaiter { first, ..waiter });
         }
 
-        let body = builder.body.finish();
-        let sequenced = builder.sequenced;
-        (!waiters.is_empty()).then_some(Self {
-            body,
-            sequenced,
+        Some(Self {
+            body: builder.body.finish(),
+            sequenced: builder.sequenced,
             waiters,
             ..self
         })
@@ -333,19 +329,17 @@ impl PendingBatch {
 
     /// Fails every waiter with `error`: the records were not stored, or their outcome is unknown.
     pub(super) fn fail(mut self, error: &ProduceError) {
-        self.waiters
-            .iter_mut()
-            .for_each(|waiter| waiter.notify(Err(error.clone())));
+        for waiter in &mut self.waiters {
+            waiter.notify(Err(error.clone()));
+        }
     }
 
     /// Fails the waiters whose deadline has passed. Their records stay in the batch and may still be stored.
     pub(super) fn expire_waiters(&mut self, now: Instant, error: &ProduceError) {
-        for waiter in self
-            .waiters
-            .iter_mut()
-            .filter(|waiter| waiter.deadline <= now)
-        {
-            waiter.notify(Err(error.clone()));
+        for waiter in &mut self.waiters {
+            if waiter.deadline <= now {
+                waiter.notify(Err(error.clone()));
+            }
         }
     }
 }
@@ -367,11 +361,11 @@ impl BatchWaiter {
     /// knows which of them come from the same producer.
     fn order_error(&self) -> Option<ProduceError> {
         let error = self.order.as_ref()?.0.get()?;
-        Some(if self.from.is_some() {
-            ProduceError::NotLeader
+        if self.from.is_some() {
+            Some(ProduceError::NotLeader)
         } else {
-            error.clone()
-        })
+            Some(error.clone())
+        }
     }
 
     fn notify(&mut self, result: Result<AppendResult, ProduceError>) {
@@ -398,7 +392,9 @@ impl MergeBuilder {
         let after = self.last_us.map_or(0, |last| last.saturating_add(1));
         let time_us = record.time_us.max(after);
         self.last_us = Some(time_us);
-        self.sequenced += u32::from(record.sequence.is_some());
+        if record.sequence.is_some() {
+            self.sequenced += 1;
+        }
         self.body.push_raw(&RawRecord { time_us, ..record });
     }
 }

@@ -77,8 +77,16 @@ pub struct PartitionProxy {
     pub(super) sequences: RemoteSequences,
     actor_replica: watch::Sender<Option<ActorReplica>>,
     pub(super) local: RwLock<Option<Arc<Partition>>>,
-    /// The newest report of another broker, and the highest term of a leader that has reported.
-    remote: Mutex<(PartitionState, u64)>,
+    remote: Mutex<RemoteReport>,
+}
+
+/// What other brokers have reported about a partition.
+#[derive(Default)]
+struct RemoteReport {
+    /// The newest report.
+    state: PartitionState,
+    /// The highest term of a leader that has reported.
+    leader_term: u64,
 }
 
 impl PartitionProxy {
@@ -102,21 +110,20 @@ impl PartitionProxy {
             stop: stop.clone(),
             state: ActorState::default(),
         };
-
         context.actors.spawn(actor.run());
-        let (scanned, sequences, local, remote) = Default::default();
+
         Arc::new(Self {
             id,
-            scanned,
+            scanned: AtomicU64::new(0),
             context,
             stop,
             mailbox,
             forward_sessions,
             leader_hint,
-            sequences,
+            sequences: RemoteSequences::default(),
             actor_replica,
-            local,
-            remote,
+            local: RwLock::default(),
+            remote: Mutex::default(),
         })
     }
 
@@ -125,15 +132,18 @@ impl PartitionProxy {
         let mut local = self.local.write();
         let was_complete = local.is_some();
         // The end that clients see must not go back.
-        local.iter().for_each(|old| _ = self.observe(old.state()));
-        *local = replica.filter(|_| is_complete).cloned();
-        self.actor_replica
-            .send_replace(replica.map(|it| ActorReplica {
-                proposer: Arc::new(it.group.clone()),
-                applied_state: it.applied_state.clone(),
-                roles: it.group.roles(),
-                is_complete,
-            }));
+        if let Some(old) = &*local {
+            self.observe(old.state());
+        }
+        *local = if is_complete { replica.cloned() } else { None };
+
+        let actor_replica = replica.map(|replica| ActorReplica {
+            proposer: Arc::new(replica.group.clone()),
+            applied_state: replica.applied_state.clone(),
+            roles: replica.group.roles(),
+            is_complete,
+        });
+        self.actor_replica.send_replace(actor_replica);
         if was_complete != local.is_some() {
             self.context.notify_readers();
         }
@@ -154,35 +164,37 @@ impl PartitionProxy {
     /// Returns the state of the local replica, or else the newest one that another broker has reported. That is at least
     /// as new as the last read barrier.
     pub fn state(&self) -> PartitionState {
-        self.local().map(|local| local.state()).unwrap_or_else(|| {
-            let (state, deleted) = (
-                self.remote.lock().0,
-                self.context.streams.borrow().deleted_before(self.id),
-            );
-            PartitionState {
-                start: state.start.max(deleted.0).min(state.end),
-                ..state
-            }
-        })
+        if let Some(local) = self.local() {
+            return local.state();
+        }
+
+        let state = self.remote.lock().state;
+        let deleted_before = self.context.streams.borrow().deleted_before(self.id);
+        PartitionState {
+            start: state.start.max(deleted_before.0).min(state.end),
+            ..state
+        }
     }
 
     /// Returns the log start offset, as in [`Self::state`].
     #[inline]
     pub fn start_offset(&self) -> Offset {
-        self.local()
-            .map_or_else(|| Offset(self.state().start), |local| local.start())
+        match self.local() {
+            Some(local) => local.start(),
+            None => Offset(self.state().start),
+        }
     }
 
     /// Returns the last stable offset, as in [`Self::state`].
     #[inline]
     pub fn end(&self) -> Offset {
-        let local = self.local.read().as_ref().map(|local| local.end());
-        local.unwrap_or_else(|| Offset(self.remote.lock().0.end))
+        let local_end = self.local.read().as_ref().map(|local| local.end());
+        local_end.unwrap_or_else(|| Offset(self.remote.lock().state.end))
     }
 
     /// Records the report of another replica. Returns whether the end has advanced.
     pub(super) fn observe(&self, new: PartitionState) -> bool {
-        let old = &mut self.remote.lock().0;
+        let old = &mut self.remote.lock().state;
         let has_advanced = new.end > old.end;
         if new.end >= old.end {
             *old = new;
@@ -193,12 +205,12 @@ impl PartitionProxy {
     /// Records the report of a broker that leads in `term`. Returns whether readers have new records.
     pub fn observe_leader(&self, term: u64, state: PartitionState) -> bool {
         {
-            let (old, newest_term) = &mut *self.remote.lock();
-            if term < *newest_term {
+            let mut remote = self.remote.lock();
+            if term < remote.leader_term {
                 return false;
             }
-            old.leader = state.leader;
-            *newest_term = term;
+            remote.state.leader = state.leader;
+            remote.leader_term = term;
         }
         self.leader_hint.set(state.leader.map(BrokerId));
         self.observe(state) && !self.is_local()

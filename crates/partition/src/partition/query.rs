@@ -226,9 +226,9 @@ impl PartitionProxy {
                     .await
                     .swap_remove(0);
             };
-            let result = self
-                .query_broker(local.group().role().leader(me).unwrap_or(me), query)
-                .await;
+
+            let leader = local.group().role().leader(me).unwrap_or(me);
+            let result = self.query_broker(leader, query).await;
             if result.is_ok() || self.is_deleted() || Instant::now() >= deadline {
                 return result;
             }
@@ -262,10 +262,12 @@ impl PartitionProxy {
         {
             return query.run_erased(&local).await.map(downcast::<Q>);
         }
-        let responses = call(broker, vec![self], query).await;
-        let mut responses = responses
+
+        let mut responses = call(broker, vec![self], query)
+            .await
             .map_err(|error| StoreError::Unavailable(format!("broker {broker} {error}")))?;
-        Ok(downcast::<Q>(responses.swap_remove(0)?.1))
+        let (_, output) = responses.swap_remove(0)?;
+        Ok(downcast::<Q>(output))
     }
 
     /// Whether the partition's stream was deleted.
@@ -343,6 +345,15 @@ pub(crate) async fn query_remote<Q: PartitionQuery>(
         .collect()
 }
 
+/// An attempt to get the result for one partition from another broker.
+#[derive(Clone, Copy)]
+struct Attempt {
+    /// The position of the partition among those of the query.
+    index: usize,
+    /// The number of earlier attempts that have failed.
+    failures: usize,
+}
+
 #[boxed]
 async fn query_remote_erased(
     proxies: &[Arc<PartitionProxy>],
@@ -350,53 +361,48 @@ async fn query_remote_erased(
     wait: Duration,
 ) -> Vec<Result<ErasedOutput, StoreError>> {
     let deadline = Instant::now() + wait;
-    let mut results: Vec<Result<ErasedOutput, QueryError>> = proxies
-        .iter()
-        .map(|_| {
-            Err(QueryError::Unavailable(
-                "no other broker has a replica".to_owned(),
-            ))
-        })
-        .collect();
+    let no_replica = || QueryError::Unavailable("no other broker has a replica".to_owned());
+    let mut results: Vec<Result<ErasedOutput, QueryError>> =
+        proxies.iter().map(|_| Err(no_replica())).collect();
 
-    // The index of each partition that has no result yet, and the number of its failed attempts.
-    let mut pending: Vec<_> = (0..proxies.len()).map(|index| (index, 0)).collect();
+    let mut pending: Vec<_> = (0..proxies.len())
+        .map(|index| Attempt { index, failures: 0 })
+        .collect();
     while !pending.is_empty() {
-        let mut requests = BTreeMap::<_, Vec<_>>::new();
+        let mut requests = BTreeMap::<BrokerId, Vec<Attempt>>::new();
         let mut has_tried_all = false;
-        for (index, failures) in std::mem::take(&mut pending) {
+        for attempt in std::mem::take(&mut pending) {
+            let Attempt { index, failures } = attempt;
             let proxy = &proxies[index];
             let candidates = proxy.leader_hint.candidates();
-            match (
-                proxy.local(),
-                candidates.get(failures % candidates.len().max(1)),
-            ) {
+            if let Some(local) = proxy.local() {
                 // A reassignment has made this broker a replica.
-                (Some(local), _) => results[index] = run_local(&local, query, deadline).await,
-                (None, Some(broker)) => {
-                    has_tried_all |= failures > 0 && failures % candidates.len() == 0;
-                    requests.entry(*broker).or_default().push((index, failures));
+                results[index] = run_local(&local, query, deadline).await;
+            } else if !candidates.is_empty() {
+                let position = failures % candidates.len();
+                if failures > 0 && position == 0 {
+                    has_tried_all = true;
                 }
-                (None, None) => {}
+                requests
+                    .entry(candidates[position])
+                    .or_default()
+                    .push(attempt);
             }
         }
-
         if has_tried_all {
             sleep(RETRY_INTERVAL).await;
         }
+
         let calls = requests.iter().map(|(broker, attempts)| {
-            call(
-                *broker,
-                attempts
-                    .iter()
-                    .map(|(index, _)| &*proxies[*index])
-                    .collect(),
-                query,
-            )
+            let queried = attempts
+                .iter()
+                .map(|attempt| &*proxies[attempt.index])
+                .collect();
+            call(*broker, queried, query)
         });
         for (responses, (broker, attempts)) in join_all(calls).await.into_iter().zip(&requests) {
             let mut responses = responses.map(Vec::into_iter);
-            for &(index, failures) in attempts {
+            for &Attempt { index, failures } in attempts {
                 let response = match &mut responses {
                     Ok(responses) => responses.next(),
                     Err(error) => Some(Err(QueryError::Unavailable(format!(
@@ -404,20 +410,23 @@ async fn query_remote_erased(
                     )))),
                 };
                 let Some(response) = response else {
-                    pending.push((index, failures));
+                    pending.push(Attempt { index, failures });
                     continue;
                 };
 
-                if matches!(response, Err(QueryError::Unavailable(_))) && Instant::now() < deadline
-                {
-                    pending.push((index, failures + 1));
+                let is_unavailable = matches!(response, Err(QueryError::Unavailable(_)));
+                if is_unavailable && Instant::now() < deadline {
+                    pending.push(Attempt {
+                        index,
+                        failures: failures + 1,
+                    });
                 }
-                results[index] = response.map(|(state, output)| {
-                    if proxies[index].observe(state) {
-                        proxies[index].context.notify_readers();
-                    }
-                    output
-                });
+                if let Ok((state, _)) = &response
+                    && proxies[index].observe(*state)
+                {
+                    proxies[index].context.notify_readers();
+                }
+                results[index] = response.map(|(_, output)| output);
             }
         }
     }
@@ -441,11 +450,12 @@ async fn run_local(
     query: &dyn ErasedQuery,
     deadline: Instant,
 ) -> Result<ErasedOutput, QueryError> {
-    let barrier = local
+    let timeout = deadline.saturating_duration_since(Instant::now());
+    local
         .group()
-        .barrier(deadline.saturating_duration_since(Instant::now()))
-        .await;
-    barrier.map_err(|error| QueryError::Unavailable(error.to_string()))?;
+        .barrier(timeout)
+        .await
+        .map_err(|error| QueryError::Unavailable(error.to_string()))?;
     Ok(query.run_erased(local).await?)
 }
 
@@ -473,11 +483,10 @@ async fn call(
     let mut rest = &response[..];
     let mut responses = Vec::new();
     while responses.is_empty() || !rest.is_empty() {
-        responses.push(
-            query
-                .decode_response(&mut rest)
-                .map_err(PeerError::refused)?,
-        );
+        let decoded = query
+            .decode_response(&mut rest)
+            .map_err(PeerError::refused)?;
+        responses.push(decoded);
     }
     Ok(responses)
 }

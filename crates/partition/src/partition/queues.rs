@@ -130,12 +130,11 @@ pub(crate) struct PendingAssignment {
 
 impl PartitionQueues {
     pub(super) fn new(timestamps: Arc<TimestampGenerator>) -> Self {
-        let (table, requests, changed) = Default::default();
         Self {
-            table,
-            requests,
-            changed,
-            retention_bytes: u64::MAX.into(),
+            table: Mutex::default(),
+            requests: Mutex::default(),
+            changed: Notify::new(),
+            retention_bytes: AtomicU64::new(u64::MAX),
             timestamps,
         }
     }
@@ -214,23 +213,21 @@ impl PartitionQueues {
 
         let mut extended = RecordBatchBuilder::new();
         extended.reserve(body.bytes.len());
-        body.records()
-            .map_while(Result::ok)
-            .for_each(|record| extended.push(&record));
+        for record in body.records().map_while(Result::ok) {
+            extended.push(&record);
+        }
 
         for (time_us, pending) in (body.last_time_us + 1..).zip(&assignments) {
             let position = u64::from(extended.records());
             let before = pending
                 .receipts
                 .iter()
-                .map(|r| IdRange(position - r.id, r.count))
+                .map(|receipt| IdRange(position - receipt.id, receipt.count))
                 .collect();
-            let worker = pending.waiter.worker.clone();
-            let visibility_timeout_ms = pending.visibility_timeout_ms;
             let event = QueueEvent::AssignNew {
                 before,
-                visibility_timeout_ms,
-                worker,
+                visibility_timeout_ms: pending.visibility_timeout_ms,
+                worker: pending.waiter.worker.clone(),
             }
             .encode();
             let topic = QueueTopic::State.name_for(&pending.queue);
@@ -243,9 +240,11 @@ impl PartitionQueues {
     }
 
     fn select_assignments(&self, body: &RecordBatch) -> Vec<PendingAssignment> {
-        let records = body.records().map_while(Result::ok);
-        let mut names: Vec<_> = records
-            .filter_map(|r| Some(QueueTopic::parse(r.topic)?.0))
+        let mut names: Vec<_> = body
+            .records()
+            .map_while(Result::ok)
+            .filter_map(|record| QueueTopic::parse(record.topic))
+            .map(|(name, _)| name)
             .collect();
         names.sort_unstable();
         names.dedup();
@@ -268,17 +267,18 @@ impl PartitionQueues {
                 && assignments.len() < INLINE_ASSIGNMENTS_MAX
                 && let Some(waiter) = waiters.pop_front()
             {
-                if !waiter.reply.is_closed() {
-                    let first_attempt = |IdRange(id, count)| Receipt {
-                        id,
-                        count,
-                        attempt: 1,
-                    };
-                    let picked = assigner.pick(waiter.request.max);
-                    let receipts = picked.into_iter().map(first_attempt).collect();
-                    let pending = PendingAssignment::new(&table, queue.clone(), waiter, receipts);
-                    assignments.push(pending);
+                if waiter.reply.is_closed() {
+                    continue;
                 }
+                let first_attempt = |IdRange(id, count)| Receipt {
+                    id,
+                    count,
+                    attempt: 1,
+                };
+                let picked = assigner.pick(waiter.request.max);
+                let receipts = picked.into_iter().map(first_attempt).collect();
+                let pending = PendingAssignment::new(&table, queue.clone(), waiter, receipts);
+                assignments.push(pending);
             }
         }
         assignments
@@ -294,7 +294,9 @@ impl PartitionQueues {
             visibility_timeout_ms,
             mut receipts,
         } = pending;
-        receipts.iter_mut().for_each(|receipt| receipt.id += base.0);
+        for receipt in &mut receipts {
+            receipt.id += base.0;
+        }
 
         let slices = self
             .table()
@@ -352,9 +354,11 @@ impl PendingAssignment {
         let queue_default = table
             .get(queue.as_str())
             .map(|queue| queue.settings().visibility_timeout_ms);
-        let visibility_timeout_ms = waiter.request.visibility_timeout_ms.or(queue_default);
-        let visibility_timeout_ms =
-            visibility_timeout_ms.unwrap_or_else(|| QueueSettings::default().visibility_timeout_ms);
+        let visibility_timeout_ms = waiter
+            .request
+            .visibility_timeout_ms
+            .or(queue_default)
+            .unwrap_or_else(|| QueueSettings::default().visibility_timeout_ms);
         Self {
             queue,
             waiter,

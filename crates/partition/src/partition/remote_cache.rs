@@ -43,12 +43,14 @@ pub(crate) struct CachedRange {
 
 impl CachedRange {
     fn bytes(&self) -> usize {
-        self.batches
-            .iter()
-            .flatten()
-            .map(|batch| batch.body.len() + size_of::<Batch>())
-            .sum::<usize>()
-            + RANGE_OVERHEAD_BYTES
+        let batch_bytes = match &self.batches {
+            Ok(batches) => batches
+                .iter()
+                .map(|batch| batch.body.len() + size_of::<Batch>())
+                .sum::<usize>(),
+            Err(_) => 0,
+        };
+        batch_bytes + RANGE_OVERHEAD_BYTES
     }
 }
 
@@ -109,20 +111,16 @@ impl RemoteCache {
     }
 
     /// Ends a request, and caches its result if it has one.
-    pub(crate) fn end_request(
-        &self,
-        id: PartitionId,
-        from: Offset,
-        mut range: Option<CachedRange>,
-    ) {
+    pub(crate) fn end_request(&self, id: PartitionId, from: Offset, range: Option<CachedRange>) {
         let ranges = &mut *self.ranges.lock();
         ranges.requested.remove(&(id, from));
-        // The new range must be the first that ends after its start, or its reader would not find it.
-        let Some(range) = range.take_if(|range| !range.offsets.is_empty()) else {
+        let Some(range) = range.filter(|range| !range.offsets.is_empty()) else {
             return;
         };
+
         let key = (id, range.offsets.end);
         let bytes = range.bytes();
+        // The new range must be the first that ends after its start, or its reader would not find it.
         ranges
             .by_end
             .extract_if((id, from.next())..=key, |_, _| true)
@@ -154,10 +152,19 @@ impl PartitionQuery for SequencesQuery {
     }
 }
 
-/// A copy of the sequence numbers of a partition, with the offset and the version of the table of streams that it covers.
+/// A copy of the sequence numbers of a partition.
+struct SequencesCopy {
+    /// The copy covers the records before this offset.
+    end: u64,
+    /// The copy covers the records that were stored before the table of streams had this version.
+    version: u64,
+    sequences: ProducerSequences,
+}
+
+/// The sequence numbers of a partition of which this broker has no replica.
 #[derive(Default)]
 pub(super) struct RemoteSequences {
-    copy: RwLock<Option<(u64, u64, ProducerSequences)>>,
+    copy: RwLock<Option<SequencesCopy>>,
     is_requested: AtomicBool,
 }
 
@@ -166,20 +173,18 @@ impl PartitionProxy {
     /// were stored before the table of streams had `version`. Returns `None` if this broker does not know them yet.
     fn read_sequences<T>(
         self: &Arc<Self>,
-        (end, version): (u64, u64),
+        end: u64,
+        version: u64,
         read: impl FnOnce(&ProducerSequences) -> T,
     ) -> Option<T> {
         if let Some(local) = &*self.local.read() {
             return (local.high_watermark().0 >= end).then(|| read(&local.applied_state.sequences));
         }
-        if let Some((.., sequences)) = self
-            .sequences
-            .copy
-            .read()
-            .as_ref()
-            .filter(|it| it.0 >= end && it.1 >= version)
+        if let Some(copy) = &*self.sequences.copy.read()
+            && copy.end >= end
+            && copy.version >= version
         {
-            return Some(read(sequences));
+            return Some(read(&copy.sequences));
         }
 
         if !self.sequences.is_requested.swap(true, Ordering::AcqRel) {
@@ -191,7 +196,8 @@ impl PartitionProxy {
     /// Whether [`Self::sequence_status`] has a result.
     #[inline]
     pub fn knows_sequences(self: &Arc<Self>, covered: (u64, u64)) -> bool {
-        self.read_sequences(covered, |_| ()).is_some()
+        let (end, version) = covered;
+        self.read_sequences(end, version, |_| ()).is_some()
     }
 
     /// Returns whether the partition has a producer's record with this sequence number. See `Self::read_sequences`.
@@ -202,7 +208,8 @@ impl PartitionProxy {
         producer: &str,
         sequence: u64,
     ) -> Option<SequenceStatus> {
-        self.read_sequences(covered, |sequences| {
+        let (end, version) = covered;
+        self.read_sequences(end, version, |sequences| {
             sequences.read(|table| table.lookup(producer, sequence))
         })
     }
@@ -214,7 +221,11 @@ impl PartitionProxy {
             Ok((end, producers)) => {
                 let sequences = ProducerSequences::default();
                 sequences.restore(producers);
-                *self.sequences.copy.write() = Some((end, version, sequences));
+                *self.sequences.copy.write() = Some(SequencesCopy {
+                    end,
+                    version,
+                    sequences,
+                });
             }
             Err(_) => sleep(FAILURE_BACKOFF).await,
         }

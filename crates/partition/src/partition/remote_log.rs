@@ -76,16 +76,16 @@ impl RemoteLog {
             return;
         }
         self.applied_index = index.0;
+
         match change {
             RemoteLogChange::Begin(upload) => {
                 // A second entry stands for the objects of all earlier attempts.
-                if self
+                let attempts = self
                     .unused
                     .iter()
                     .filter(|unused| **unused == upload)
-                    .count()
-                    < 2
-                {
+                    .count();
+                if attempts < 2 {
                     self.unused.push(upload);
                 }
             }
@@ -97,11 +97,8 @@ impl RemoteLog {
             RemoteLogChange::Add(segment) => {
                 self.next_index = segment.last_index + 1;
                 self.segments.push(segment);
-                if let Some(index) = self
-                    .unused
-                    .iter()
-                    .rposition(|upload| *upload == UploadId::of(segment.file))
-                {
+                let added = UploadId::of(segment.file);
+                if let Some(index) = self.unused.iter().rposition(|upload| *upload == added) {
                     self.unused.remove(index);
                 }
             }

@@ -12,6 +12,8 @@ use aklight_common::{Offset, Pattern};
 use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 
+use crate::timestamp::CLOCK_SKEW_US_MAX;
+
 /// The header that makes a record the retained one of its topic. Its value is empty, or the number of seconds for
 /// which the record is kept.
 pub const RETAIN_HEADER: &str = "aklight.retain";
@@ -43,9 +45,9 @@ impl RetainedEntry {
 
     /// Whether the record must be kept. One that has expired long ago may only show a wrong clock.
     pub fn is_required(&self, now_us: u64, is_clock_steady: bool) -> bool {
-        let is_overdue = !self.is_cleared
-            && !self.is_live(now_us.saturating_sub(crate::timestamp::CLOCK_SKEW_US_MAX));
-        self.is_live(now_us) || is_overdue && !is_clock_steady
+        let is_overdue =
+            !self.is_cleared && !self.is_live(now_us.saturating_sub(CLOCK_SKEW_US_MAX));
+        self.is_live(now_us) || (is_overdue && !is_clock_steady)
     }
 }
 
@@ -64,7 +66,9 @@ struct RetainedTable {
 impl RetainedTable {
     fn insert(&mut self, topic: &str, entry: RetainedEntry) {
         self.bytes += entry.bytes;
-        self.bytes -= self.entries.insert(topic, entry).map_or(0, |old| old.bytes);
+        if let Some(old) = self.entries.insert(topic, entry) {
+            self.bytes -= old.bytes;
+        }
     }
 }
 
@@ -108,7 +112,7 @@ impl RetainedRecords {
             offset: offset.0,
             time_us: record.time_us,
             bytes: retained_bytes(record),
-            expires_us: lifetime_us.map(|us| record.time_us.saturating_add(us)),
+            expires_us: lifetime_us.map(|lifetime_us| record.time_us.saturating_add(lifetime_us)),
             is_cleared: record.payload.is_empty(),
         };
         table.insert(record.topic, entry);
@@ -117,12 +121,12 @@ impl RetainedRecords {
     /// Removes the entry of a topic, if its record is at `offset`.
     pub fn release(&self, topic: &str, offset: u64) {
         let mut table = self.0.write();
-        if table
+        let is_at_offset = table
             .entries
             .get(topic)
-            .is_some_and(|entry| entry.offset == offset)
-        {
-            table.bytes -= table.entries.remove(topic).map_or(0, |old| old.bytes);
+            .is_some_and(|entry| entry.offset == offset);
+        if is_at_offset && let Some(old) = table.entries.remove(topic) {
+            table.bytes -= old.bytes;
         }
     }
 
@@ -152,7 +156,9 @@ impl RetainedRecords {
     pub fn before(&self, end: Offset) -> Vec<(String, RetainedEntry)> {
         let mut found = Vec::new();
         self.0.read().entries.for_each(&mut |topic, entry| {
-            found.extend((entry.offset < end.0).then(|| (topic.to_owned(), *entry)));
+            if entry.offset < end.0 {
+                found.push((topic.to_owned(), *entry));
+            }
         });
         found
     }
@@ -182,19 +188,18 @@ impl RetainedRecords {
             cleared,
             next,
         } = saved.unwrap_or_default();
+
         let mut table = RetainedTable {
             next,
             ..RetainedTable::default()
         };
         for (entries, is_cleared) in [(positions, false), (cleared, true)] {
             for (topic, entry) in entries {
-                table.insert(
-                    &topic,
-                    RetainedEntry {
-                        is_cleared,
-                        ..entry
-                    },
-                );
+                let entry = RetainedEntry {
+                    is_cleared,
+                    ..entry
+                };
+                table.insert(&topic, entry);
             }
         }
         *self.0.write() = table;

@@ -69,25 +69,27 @@ impl Scrubber {
 
     /// Reads the files of a partition's base, and its blocks.
     async fn scrub_files(&self, id: PartitionId) {
-        for file in self
+        let files = self
             .partitions
             .replica(id)
-            .map(|it| it.state_machine.files())
-            .unwrap_or_default()
-        {
+            .map(|partition| partition.state_machine.files())
+            .unwrap_or_default();
+        for file in files {
             let Some(partition) = self.partitions.replica(id) else {
                 return;
             };
             let bytes = file.bytes;
             let text = format!("{} is missing or has a wrong checksum", file.name);
-            let is_intact = spawn_blocking_io(move || partition.group().verify_file(&file));
+            let verification = spawn_blocking_io(move || partition.group().verify_file(&file));
 
             // Compaction may have replaced the file in the meantime, or its stream may have been deleted.
-            let is_intact = is_intact
-                .await
-                .ok()
-                .filter(|_| self.partitions.replica(id).is_some());
-            let Some(is_intact) = is_intact else { continue };
+            let Ok(is_intact) = verification.await else {
+                continue;
+            };
+            if self.partitions.replica(id).is_none() {
+                continue;
+            }
+
             let corruption = (!is_intact).then_some(text);
             self.report(GroupId::Partition(id), bytes, corruption).await;
         }
@@ -104,10 +106,8 @@ impl Scrubber {
             );
         }
 
-        tokio::time::sleep(Duration::from_secs_f64(
-            bytes as f64 / BYTES_PER_SECOND as f64,
-        ))
-        .await;
+        let pause = Duration::from_secs_f64(bytes as f64 / BYTES_PER_SECOND as f64);
+        tokio::time::sleep(pause).await;
     }
 
     /// Reads all sealed segments of one log.
@@ -120,8 +120,8 @@ impl Scrubber {
             let report = spawn_blocking_io(move || Ok(log.scrub_next(after))).await;
             let Ok(Some(report)) = report else { return };
             after = Some(report.first);
-            self.report(id, report.bytes, report.corruption.map(|it| it.to_string()))
-                .await;
+            let corruption = report.corruption.map(|error| error.to_string());
+            self.report(id, report.bytes, corruption).await;
         }
     }
 }

@@ -69,7 +69,7 @@ pub(crate) struct ProducerSequences {
 #[derive(Debug, Default)]
 pub(crate) struct SequenceTable {
     producers: HashMap<Arc<str>, ProducerState>,
-    // The producers, ordered by the offset of their newest record.
+    /// The producers, ordered by the offset of their newest record.
     by_newest: BTreeMap<Offset, Arc<str>>,
     /// The number of producers for each [`account_prefix`].
     by_account: HashMap<Box<str>, usize>,
@@ -125,10 +125,11 @@ impl ProducerSequences {
                 offset,
                 len: 1,
             };
-            while records
-                .next_if(|it| it.0 == producer && run.is_followed_by(it.1, it.2))
-                .is_some()
+            while let Some(&(next_producer, next_sequence, next_offset)) = records.peek()
+                && next_producer == producer
+                && run.is_followed_by(next_sequence, next_offset)
             {
+                records.next();
                 run.len += 1;
             }
             table.store(producer, run);
@@ -141,11 +142,10 @@ impl ProducerSequences {
         let table = self.table.lock();
         // The producers are sorted by the log position of their newest record, so that all replicas write the same
         // checkpoint.
-        let producers = table
+        table
             .by_newest
             .values()
-            .filter_map(|id| Some((id, table.producers.get(id)?)));
-        producers
+            .filter_map(|id| Some((id, table.producers.get(id)?)))
             .map(|(id, producer)| ProducerCheckpoint {
                 id: id.to_string(),
                 newest: producer.newest.0,
@@ -163,31 +163,22 @@ impl ProducerSequences {
     /// Replaces all sequence numbers by those of a checkpoint.
     pub fn restore(&self, saved: Vec<ProducerCheckpoint>) {
         let mut table = SequenceTable::default();
-        for ProducerCheckpoint {
-            id,
-            newest,
-            evicted_upto,
-            runs,
-        } in saved
-        {
-            let id = Arc::<str>::from(id);
-            let newest = Offset(newest);
-            let stored = runs.iter().map(|run| run.len).sum();
-            table.runs += runs.len();
+        for checkpoint in saved {
+            let id = Arc::<str>::from(checkpoint.id);
+            let producer = ProducerState {
+                newest: Offset(checkpoint.newest),
+                evicted_upto: checkpoint.evicted_upto,
+                stored: checkpoint.runs.iter().map(|run| run.len).sum(),
+                runs: checkpoint.runs.into(),
+            };
+
+            table.runs += producer.runs.len();
             *table
                 .by_account
                 .entry(account_prefix(&id).into())
                 .or_default() += 1;
-            table.by_newest.insert(newest, id.clone());
-            table.producers.insert(
-                id,
-                ProducerState {
-                    newest,
-                    evicted_upto,
-                    stored,
-                    runs: runs.into(),
-                },
-            );
+            table.by_newest.insert(producer.newest, id.clone());
+            table.producers.insert(id, producer);
         }
         *self.table.lock() = table;
     }
@@ -212,13 +203,16 @@ impl SequenceTable {
 
     fn store(&mut self, id: &str, run: SequenceRun) {
         let Some(producer) = self.producers.get_mut(id) else {
-            return self.insert_producer(id.into(), run);
+            self.insert_producer(id.into(), run);
+            return;
         };
 
         // Below the highest number, a run can overlap those that are stored.
         if run.len > 1 && run.first <= producer.highest() {
-            let records = (0..run.len).filter_map(|index| run.without(index));
-            return records.for_each(|rest| self.store(id, SequenceRun { len: 1, ..rest }));
+            for rest in (0..run.len).filter_map(|index| run.without(index)) {
+                self.store(id, SequenceRun { len: 1, ..rest });
+            }
+            return;
         }
 
         // No leader accepts a record whose sequence number is already stored or is too old to check. If the log holds
@@ -246,6 +240,7 @@ impl SequenceTable {
             .or_default() += 1;
         self.producers.insert(id.clone(), producer);
         self.by_newest.insert(run.last_offset(), id);
+
         if self.producers.len() > PRODUCERS_MAX {
             self.evict_producer();
         }
@@ -261,11 +256,12 @@ impl SequenceTable {
             return;
         };
 
-        self.runs -= self
-            .producers
-            .remove(&id)
-            .map_or(0, |producer| producer.runs.len());
-        if let Some((account, count @ 2..)) = self.by_account.remove_entry(account_prefix(&id)) {
+        if let Some(producer) = self.producers.remove(&id) {
+            self.runs -= producer.runs.len();
+        }
+        if let Some((account, count)) = self.by_account.remove_entry(account_prefix(&id))
+            && count > 1
+        {
             self.by_account.insert(account, count - 1);
         }
     }
@@ -319,12 +315,14 @@ impl ProducerState {
 
     /// Adds the sequence numbers of new records. Their offsets must be higher than all offsets that were added before.
     fn store(&mut self, run: SequenceRun) {
-        (self.newest, self.stored) = (run.last_offset(), self.stored + run.len);
+        self.newest = run.last_offset();
+        self.stored += run.len;
+
         let position = self.runs_up_to(run.first);
-        match position
+        let previous = position
             .checked_sub(1)
-            .and_then(|index| self.runs.get_mut(index))
-        {
+            .and_then(|index| self.runs.get_mut(index));
+        match previous {
             Some(before) if before.is_followed_by(run.first, run.offset) => before.len += run.len,
             _ => self.runs.insert(position, run),
         }
@@ -340,15 +338,17 @@ impl ProducerState {
             self.stored -= run.len;
         }
 
-        while let excess @ 1.. = self.stored.saturating_sub(SEQUENCE_WINDOW)
+        while self.stored > SEQUENCE_WINDOW
             && let Some(lowest) = self.runs.front_mut()
         {
-            let len = excess.min(lowest.len);
+            let len = (self.stored - SEQUENCE_WINDOW).min(lowest.len);
             self.evicted_upto = lowest.first + (len - 1);
             self.stored -= len;
             match lowest.without(len) {
                 Some(rest) => *lowest = rest,
-                None => drop(self.runs.pop_front()),
+                None => {
+                    self.runs.pop_front();
+                }
             }
         }
 

@@ -68,8 +68,8 @@ impl SharedSeriesState {
             progress: Notify::new(),
             irregular_samples,
             unflushed_bytes: Arc::default(),
-            is_head_full: false.into(),
-            active_bytes: 0.into(),
+            is_head_full: AtomicBool::new(false),
+            active_bytes: AtomicUsize::new(0),
             remote_queries: Arc::new(Semaphore::new(REMOTE_QUERIES_MAX)),
             last_deleted_day: Mutex::default(),
         })
@@ -124,21 +124,17 @@ pub fn block_file(block: &BlockMeta) -> SnapshotFile {
 
 impl PartitionSeries {
     pub(super) fn new(dir: &BaseDir, shared: Arc<SharedSeriesState>) -> Self {
-        let tsdb =
-            Tsdb::new(dir.disk.clone(), dir.path.clone(), shared.cache.clone()).with_remote({
-                let remote = dir.remote.clone();
-                move |block| remote.open(&block.file_name(), block.bytes)
-            });
-        let (append_lock, compaction_lock, appended_ms, lag_bytes, samples_end) =
-            Default::default();
+        let remote = dir.remote.clone();
+        let tsdb = Tsdb::new(dir.disk.clone(), dir.path.clone(), shared.cache.clone())
+            .with_remote(move |block| remote.open(&block.file_name(), block.bytes));
         Self {
             tsdb,
             shared,
-            append_lock,
-            compaction_lock,
-            appended_ms,
-            lag_bytes,
-            samples_end,
+            append_lock: Mutex::new(()),
+            compaction_lock: tokio::sync::Mutex::new(()),
+            appended_ms: AtomicI64::new(0),
+            lag_bytes: AtomicU64::new(0),
+            samples_end: AtomicU64::new(0),
         }
     }
 
@@ -156,7 +152,9 @@ impl PartitionSeries {
 
     /// Restores the state of a checkpoint that ends at `end`. It has no manifest if no block was written yet.
     pub(super) fn restore(&self, manifest: Option<&Manifest>, end: Offset) {
-        manifest.inspect(|manifest| self.tsdb.restore(manifest));
+        if let Some(manifest) = manifest {
+            self.tsdb.restore(manifest);
+        }
         self.samples_end.store(end.0, Ordering::Release);
     }
 

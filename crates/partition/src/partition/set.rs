@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::time::Duration;
 
 use aklight_common::partitioner::Partitioner;
 use aklight_common::queue::QueueName;
@@ -52,11 +53,15 @@ pub(crate) fn find_in(
     partitions: &[Arc<PartitionProxy>],
     id: PartitionId,
 ) -> Option<&Arc<PartitionProxy>> {
-    let search = || partitions.get(partitions.binary_search_by_key(&id, |it| it.id).ok()?);
-    partitions
-        .get(id.0 as usize)
-        .filter(|partition| partition.id == id)
-        .or_else(search)
+    if let Some(partition) = partitions.get(id.0 as usize)
+        && partition.id == id
+    {
+        return Some(partition);
+    }
+    let index = partitions
+        .binary_search_by_key(&id, |partition| partition.id)
+        .ok()?;
+    partitions.get(index)
 }
 
 impl Partitions {
@@ -115,11 +120,12 @@ impl Partitions {
         let mut defaults = self.configured_defaults;
         let stored = self.stored_retention();
         let retention = &mut defaults.retention;
-        retention.age_us = stored
-            .log_ms
-            .map(|ms| ms.saturating_mul(1000))
-            .or(retention.age_us);
-        retention.bytes = stored.log_bytes.or(retention.bytes);
+        if let Some(log_ms) = stored.log_ms {
+            retention.age_us = Some(log_ms.saturating_mul(1000));
+        }
+        if let Some(log_bytes) = stored.log_bytes {
+            retention.bytes = Some(log_bytes);
+        }
         defaults
     }
 
@@ -158,9 +164,10 @@ impl Partitions {
     /// Returns the local replica of a partition, as in [`Self::all`].
     pub fn replica(&self, id: PartitionId) -> Option<Arc<Partition>> {
         let open = self.open.borrow();
-        open.binary_search_by_key(&id, |it| it.id)
-            .ok()
-            .map(|index| open[index].clone())
+        let index = open
+            .binary_search_by_key(&id, |partition| partition.id)
+            .ok()?;
+        Some(open[index].clone())
     }
 
     /// Returns the proxies of all partitions in the order of their ids.
@@ -199,24 +206,30 @@ impl Partitions {
     /// # Errors
     /// `NoPartition` if there is none, and `Unavailable` if this broker has not opened it yet.
     pub fn find(&self, id: PartitionId) -> Result<Arc<PartitionProxy>, StoreError> {
-        self.get(id).ok_or_else(|| {
-            let streams = self.streams();
-            if streams.for_partition(id).is_some() {
-                return StoreError::Unavailable(format!("partition {id} is being created: try again"));
-            }
-            StoreError::NoPartition(match streams.is_deleted(id) {
-                true => format!("there is no partition {id}: its stream was deleted"),
-                false => format!(
-                    "there is no partition {id}: the stream default has {}, counted from 0, and `aklight stream list` shows the others",
-                    self.default.len()
-                ),
-            })
-        })
+        if let Some(proxy) = self.get(id) {
+            return Ok(proxy);
+        }
+
+        let streams = self.streams();
+        let error = if streams.for_partition(id).is_some() {
+            StoreError::Unavailable(format!("partition {id} is being created: try again"))
+        } else if streams.is_deleted(id) {
+            StoreError::NoPartition(format!(
+                "there is no partition {id}: its stream was deleted"
+            ))
+        } else {
+            StoreError::NoPartition(format!(
+                "there is no partition {id}: the stream default has {}, counted from 0, and `aklight stream list` \
+                 shows the others",
+                self.default.len()
+            ))
+        };
+        Err(error)
     }
 
     /// See [`aklight_raft::ElectionTimeout::read_timeout`].
     #[inline]
-    pub fn read_timeout(&self) -> std::time::Duration {
+    pub fn read_timeout(&self) -> Duration {
         self.context.peers.election_timeout().read_timeout()
     }
 
@@ -232,7 +245,7 @@ impl Partitions {
     /// Waits until a partition is open and all its fences are known. Returns `None` if its stream was deleted.
     pub async fn wait_until_writable(&self, id: PartitionId) -> Option<Arc<PartitionProxy>> {
         let is_fenced =
-            |streams: &Arc<StreamTable>| streams.range_of(id).is_none_or(|it| it.is_fenced());
+            |streams: &Arc<StreamTable>| streams.range_of(id).is_none_or(|range| range.is_fenced());
         self.streams.clone().wait_for(is_fenced).await.ok()?;
         self.wait_until_open(&[id]).await;
         self.get(id)
@@ -263,10 +276,8 @@ impl Partitions {
         self.ensure_proxy(id, |proxy| {
             let replica = Arc::new(Partition::new(proxy, group, state_machine));
             prepare(&replica);
-            proxy.set_replica(
-                Some(&replica),
-                self.streams().is_replica(id, self.context.peers.me()),
-            );
+            let is_complete = self.streams().is_replica(id, self.context.peers.me());
+            proxy.set_replica(Some(&replica), is_complete);
             self.open.send_modify(|open| {
                 let index = open.partition_point(|other| other.id < id);
                 Arc::make_mut(open).insert(index, replica);
@@ -277,8 +288,9 @@ impl Partitions {
 
     /// Stops using a local replica for clients. It stays in [`Self::all`] until it is removed.
     pub fn detach(&self, replica: &Partition) {
-        self.get(replica.id)
-            .inspect(|proxy| proxy.set_replica(None, false));
+        if let Some(proxy) = self.get(replica.id) {
+            proxy.set_replica(None, false);
+        }
         replica.stop.cancel();
     }
 
@@ -294,7 +306,7 @@ impl Partitions {
         let deleted: Vec<_> = self
             .proxies()
             .iter()
-            .filter(|it| streams.is_deleted(it.id))
+            .filter(|proxy| streams.is_deleted(proxy.id))
             .cloned()
             .collect();
         if !deleted.is_empty() {
@@ -328,7 +340,8 @@ impl Partitions {
     /// Returns the partition that holds a queue.
     #[inline]
     pub fn for_queue(&self, name: &str) -> &Arc<Partition> {
-        &self.default[QueueName::partition_of(name, self.partitioner.partitions()).0 as usize]
+        let id = QueueName::partition_of(name, self.partitioner.partitions());
+        &self.default[id.0 as usize]
     }
 
     /// Collects positions. A position of 0 is left out, except in the stream `default`.
@@ -345,7 +358,7 @@ impl Partitions {
     /// Returns the high watermarks of these partitions.
     #[inline]
     pub fn ends(&self, partitions: &[Arc<PartitionProxy>]) -> PartitionOffsets {
-        self.positions(partitions.iter().map(|it| (it.id, it.end())))
+        self.positions(partitions.iter().map(|proxy| (proxy.id, proxy.end())))
     }
 
     /// Returns the complete local replicas among [`Stream::related_partitions`].
@@ -382,8 +395,8 @@ pub fn newest_retained(
     partitions: &[Arc<Partition>],
     topic: &str,
 ) -> Option<(PartitionId, RetainedEntry)> {
-    let entries = partitions
+    partitions
         .iter()
-        .filter_map(|it| Some((it.id, it.retained().get(topic)?)));
-    entries.max_by_key(|(id, entry)| (entry.time_us, *id))
+        .filter_map(|partition| Some((partition.id, partition.retained().get(topic)?)))
+        .max_by_key(|(id, entry)| (entry.time_us, *id))
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
 use aklight_common::queue::TOPIC_PREFIX;
-use aklight_common::record::RawRecord;
+use aklight_common::record::{BatchDecodeError, RawRecord};
 use aklight_common::{Offset, PartitionId, RaftIndex};
 use aklight_log::{BatchKind, TopicCounts};
 use aklight_queue::QueueTable;
@@ -154,7 +154,8 @@ fn decode_state(state: &[u8]) -> io::Result<(PartitionCheckpoint, &[u8])> {
 /// # Errors
 /// When the bytes are not such a state.
 pub fn base_manifest(state: &[u8]) -> io::Result<BaseManifest> {
-    Ok(decode_state(state)?.0.base.unwrap_or_default())
+    let (saved, _) = decode_state(state)?;
+    Ok(saved.base.unwrap_or_default())
 }
 
 /// Returns the blocks that the state in a partition's checkpoint or snapshot names.
@@ -162,7 +163,8 @@ pub fn base_manifest(state: &[u8]) -> io::Result<BaseManifest> {
 /// # Errors
 /// When the bytes are not such a state.
 pub fn series_manifest(state: &[u8]) -> io::Result<Manifest> {
-    Ok(decode_state(state)?.0.series.unwrap_or_default())
+    let (saved, _) = decode_state(state)?;
+    Ok(saved.series.unwrap_or_default())
 }
 
 /// Returns all files that the state in a partition's checkpoint or snapshot names.
@@ -170,18 +172,11 @@ pub fn series_manifest(state: &[u8]) -> io::Result<Manifest> {
 /// # Errors
 /// When the bytes are not such a state.
 pub fn snapshot_files(state: &[u8]) -> io::Result<Vec<SnapshotFile>> {
-    let base = base_manifest(state)?
-        .files
-        .into_iter()
-        .map(|file| file.to_snapshot_file());
-    Ok(base
-        .chain(
-            series_manifest(state)?
-                .blocks
-                .iter()
-                .filter_map(local_block_file),
-        )
-        .collect())
+    let base = base_manifest(state)?;
+    let series = series_manifest(state)?;
+    let base_files = base.files.iter().map(|file| file.to_snapshot_file());
+    let block_files = series.blocks.iter().filter_map(local_block_file);
+    Ok(base_files.chain(block_files).collect())
 }
 
 /// Returns the highest version of a marker that has decided what the base in a snapshot holds.
@@ -189,10 +184,10 @@ pub fn snapshot_files(state: &[u8]) -> io::Result<Vec<SnapshotFile>> {
 /// # Errors
 /// When the bytes are not the state in a checkpoint or snapshot.
 pub fn base_version(state: &[u8]) -> io::Result<u64> {
-    Ok(decode_state(state)?
-        .0
+    let (saved, _) = decode_state(state)?;
+    Ok(saved
         .transactions
-        .map_or(0, |it| it.base_version))
+        .map_or(0, |transactions| transactions.base_version))
 }
 
 /// Returns the state of a snapshot for a new cluster: its objects are local files, and it has had no marker.
@@ -201,16 +196,16 @@ pub fn base_version(state: &[u8]) -> io::Result<u64> {
 /// When the bytes are not the state in a checkpoint or snapshot.
 pub fn localized_state(state: &[u8]) -> io::Result<Vec<u8>> {
     let (mut saved, queue_state) = decode_state(state)?;
-    saved
-        .base
-        .iter_mut()
-        .flat_map(|base| &mut base.files)
-        .for_each(|file| *file = file.localized());
-    saved
-        .series
-        .iter_mut()
-        .flat_map(|it| &mut it.blocks)
-        .for_each(|block| block.is_remote = false);
+    if let Some(base) = &mut saved.base {
+        for file in &mut base.files {
+            *file = file.localized();
+        }
+    }
+    if let Some(series) = &mut saved.series {
+        for block in &mut series.blocks {
+            block.is_remote = false;
+        }
+    }
     saved.remote = None;
     saved.transactions = None;
     encode_state(&saved, queue_state)
@@ -234,13 +229,11 @@ pub(crate) fn marker_version(command: &[u8]) -> Option<u64> {
 
 /// Returns the state of a partition that has nothing but a base.
 pub(super) fn state_with_base(base: BaseManifest) -> io::Result<Vec<u8>> {
-    encode_state(
-        &PartitionCheckpoint {
-            base: Some(base),
-            ..PartitionCheckpoint::default()
-        },
-        &[],
-    )
+    let checkpoint = PartitionCheckpoint {
+        base: Some(base),
+        ..PartitionCheckpoint::default()
+    };
+    encode_state(&checkpoint, &[])
 }
 
 fn encode_state(checkpoint: &PartitionCheckpoint, queue_state: &[u8]) -> io::Result<Vec<u8>> {
@@ -264,24 +257,24 @@ impl PartitionStateMachine {
             shared_quota_bytes,
             series,
         } = context;
-        let (topics, base, sequences, retained, transactions, latest_us) = Default::default();
+
         let queues = Arc::new(PartitionQueues::new(timestamps.clone()));
         let admission = AdmissionControl::new(id, streams, shared_quota_bytes);
         let applied_state = Arc::new(AppliedState {
-            sequences,
+            sequences: ProducerSequences::default(),
             timestamps,
             queues,
-            retained,
-            transactions,
+            retained: RetainedRecords::default(),
+            transactions: PartitionTransactions::default(),
             admission,
-            received_moves: 0.into(),
-            latest_us,
+            received_moves: AtomicU64::new(0),
+            latest_us: AtomicU64::new(0),
         });
 
         Self {
-            topics,
+            topics: Arc::default(),
             applied_state,
-            base,
+            base: RwLock::default(),
             series: PartitionSeries::new(&dir, series),
             dir,
             remote_log: RwLock::default(),
@@ -296,7 +289,7 @@ impl PartitionStateMachine {
         timestamps: Arc<TimestampGenerator>,
         commits: Arc<watch::Sender<u64>>,
     ) -> Self {
-        let streams = watch::channel(Arc::new(StreamTable::new(1))).1;
+        let (_, streams) = watch::channel(Arc::new(StreamTable::new(1)));
         let dir = BaseDir::local(Arc::new(aklight_log::MemoryDisk::new()), "/".into());
         Self::new(PartitionContext {
             id: PartitionId(0),
@@ -334,9 +327,9 @@ impl PartitionStateMachine {
                 admission.fence_version.fetch_max(version, Ordering::AcqRel);
             }
             PartitionCommand::ReleaseRetained(records) => {
-                records
-                    .iter()
-                    .for_each(|(topic, offset)| retained.release(topic, *offset));
+                for (topic, offset) in &records {
+                    retained.release(topic, *offset);
+                }
             }
             PartitionCommand::Remote(change) => {
                 Arc::make_mut(&mut self.remote_log.write()).apply(index, change)
@@ -378,32 +371,34 @@ impl PartitionStateMachine {
         let mut kinds = TopicKinds::default();
         let mut has_headers = false;
         let mut has_sample_payload = false;
+
         let records = decode_records(entry, &mut corruption, &mut kinds);
         let records = records.map(|(offset, record)| {
             latest_us = latest_us.max(record.time_us);
             if let Some(sequence) = record.sequence {
                 sequenced.push((sequence.producer, sequence.sequence, offset));
-                match (record.attributes.branch(), branches.last_mut()) {
-                    (None, _) => {}
-                    (Some(branch), Some((last, run))) if (branch, offset.0) == (*last, run.end) => {
-                        run.end += 1
+                if let Some(branch) = record.attributes.branch() {
+                    match branches.last_mut() {
+                        Some((last, run)) if *last == branch && run.end == offset.0 => run.end += 1,
+                        _ => branches.push((branch, offset.0..offset.0 + 1)),
                     }
-                    (Some(branch), _) => branches.push((branch, offset.0..offset.0 + 1)),
                 }
             }
 
-            has_headers |=
-                !record.attributes.is_none() && record.attributes.headers().next().is_some();
+            if !record.attributes.is_none() && record.attributes.headers().next().is_some() {
+                has_headers = true;
+            }
             has_sample_payload = has_sample_payload || may_have_samples(record.payload);
             (record.topic, offset, record.time_us)
         });
-
+        // The records are decoded only once: this call consumes the iterator, which fills the variables above.
         self.topics.count(records);
-        if kinds.has_queues
+
+        let has_moves = kinds.has_queues
             && sequenced
                 .iter()
-                .any(|(producer, ..)| producer.starts_with(MOVE_PRODUCER_PREFIX))
-        {
+                .any(|(producer, ..)| producer.starts_with(MOVE_PRODUCER_PREFIX));
+        if has_moves {
             self.applied_state
                 .received_moves
                 .fetch_add(1, Ordering::AcqRel);
@@ -419,22 +414,20 @@ impl PartitionStateMachine {
             branches,
         );
         self.observe_timestamp(latest_us);
-        if kinds.has_samples && has_sample_payload {
-            self.series.observe(
-                Offset(entry.base_offset.0 + u64::from(entry.body.records)),
-                entry.body.bytes.len(),
-            );
-        }
 
+        if kinds.has_samples && has_sample_payload {
+            let end = Offset(entry.base_offset.0 + u64::from(entry.body.records));
+            self.series.observe(end, entry.body.bytes.len());
+        }
         if kinds.has_queues {
             self.applied_state
                 .queues
                 .apply(entry.base_offset, entry.body);
         }
-
         if has_headers {
             self.apply_retained(entry);
         }
+
         match corruption {
             Some(error) => Err(io::Error::new(io::ErrorKind::InvalidData, error)),
             None => Ok(()),
@@ -458,21 +451,22 @@ impl PartitionStateMachine {
     ) -> io::Result<Vec<u8>> {
         let sequences = self.applied_state.sequences.save(below);
         let retained = self.applied_state.retained.save();
+        let fence_version = self
+            .applied_state
+            .admission
+            .fence_version
+            .load(Ordering::Acquire);
+        let series = self.series.tsdb.manifest();
+        let remote = RemoteLog::clone(&self.remote_log.read());
+
         let checkpoint = PartitionCheckpoint {
             topics,
             sequences,
             retained,
-            base: Some(base).filter(|base| base.bounds != BaseBounds::default()),
-            fence_version: Some(
-                self.applied_state
-                    .admission
-                    .fence_version
-                    .load(Ordering::Acquire),
-            )
-            .filter(|version| *version > 0),
-            series: Some(self.series.tsdb.manifest()).filter(|manifest| manifest.next_offset > 0),
-            remote: Some(RemoteLog::clone(&self.remote_log.read()))
-                .filter(|it| *it != RemoteLog::default()),
+            base: (base.bounds != BaseBounds::default()).then_some(base),
+            fence_version: (fence_version > 0).then_some(fence_version),
+            series: (series.next_offset > 0).then_some(series),
+            remote: (remote != RemoteLog::default()).then_some(remote),
             transactions,
         };
         let queue_state = self.applied_state.queues.table().save()?;
@@ -499,20 +493,26 @@ struct TopicKinds {
 /// Returns the records of an entry. Stops at the first corrupt record, and stores the error in `corruption`.
 fn decode_records<'a>(
     entry: &CommittedEntry<'a>,
-    corruption: &mut Option<aklight_common::record::BatchDecodeError>,
+    corruption: &mut Option<BatchDecodeError>,
     kinds: &mut TopicKinds,
 ) -> impl Iterator<Item = (Offset, RawRecord<'a, &'a [u8]>)> {
     let mut records = entry.body.raw_records();
     let records = std::iter::from_fn(move || {
         records.next(|topic| {
             kinds.has_samples = kinds.has_samples || is_sample_topic(topic);
-            kinds.has_queues |=
-                topic.first() == Some(&b'$') && topic.starts_with(TOPIC_PREFIX.as_bytes());
+            if topic.first() == Some(&b'$') && topic.starts_with(TOPIC_PREFIX.as_bytes()) {
+                kinds.has_queues = true;
+            }
             Some(topic)
         })
     });
-    let records =
-        records.map_while(|record| record.map_err(|error| *corruption = Some(error)).ok());
+    let records = records.map_while(|record| match record {
+        Ok(record) => Some(record),
+        Err(error) => {
+            *corruption = Some(error);
+            None
+        }
+    });
     (entry.base_offset.0..).map(Offset).zip(records)
 }
 
@@ -554,16 +554,13 @@ impl ReplicatedStateMachine for PartitionStateMachine {
             let base = self.base.read();
             (self.topics.save(), base.manifest())
         };
-        self.save(
-            topics,
-            base,
-            self.applied_state.transactions.checkpoint(),
-            Offset(u64::MAX),
-        )
+        let transactions = self.applied_state.transactions.checkpoint();
+        self.save(topics, base, transactions, Offset(u64::MAX))
     }
 
     fn restore(&self, next_offset: Offset, checkpoint: &[u8]) -> io::Result<()> {
         let (saved, queue_state) = decode_state(checkpoint)?;
+
         // The base comes first, so that no reader looks for its records in the old log.
         let base = Arc::new(PartitionBase::open(
             &self.dir,
@@ -602,16 +599,10 @@ impl ReplicatedStateMachine for PartitionStateMachine {
 
     fn files(&self) -> Vec<SnapshotFile> {
         let base = self.base.read().clone();
-        let base = base.files.iter().map(|file| file.stored.to_snapshot_file());
-        base.chain(
-            self.series
-                .tsdb
-                .manifest()
-                .blocks
-                .iter()
-                .filter_map(local_block_file),
-        )
-        .collect()
+        let series = self.series.tsdb.manifest();
+        let base_files = base.files.iter().map(|file| file.stored.to_snapshot_file());
+        let block_files = series.blocks.iter().filter_map(local_block_file);
+        base_files.chain(block_files).collect()
     }
 
     fn repairs_file(&self, file: &SnapshotFile) -> bool {

@@ -103,7 +103,11 @@ impl TopicIndex {
                 }
                 // A topic that is not valid UTF-8 is ignored. That should not happen, because topics are checked when
                 // records are accepted.
-                None => std::str::from_utf8(topic).map_or((), |topic| state.insert(topic, newest)),
+                None => {
+                    if let Ok(topic) = std::str::from_utf8(topic) {
+                        state.insert(topic, newest);
+                    }
+                }
             }
         }
         self.total.store(state.stats.len(), Ordering::Relaxed);
@@ -137,15 +141,19 @@ impl TopicIndex {
 
     /// Whether retention has deleted a record at or after `from` whose topic matches a pattern.
     pub(crate) fn has_lost(&self, pattern: &Pattern, from: Offset) -> bool {
-        self.search(pattern)
+        let has_lost_some = self
+            .search(pattern)
             .flatten()
-            .any(|(_, stats)| stats.lost_before > from.0)
-            || self
-                .state
-                .read()
-                .emptied
-                .iter()
-                .any(|(topic, stats)| stats.last >= from.0 && pattern.matches(topic))
+            .any(|(_, stats)| stats.lost_before > from.0);
+        if has_lost_some {
+            return true;
+        }
+
+        let state = self.state.read();
+        state
+            .emptied
+            .iter()
+            .any(|(topic, stats)| stats.last >= from.0 && pattern.matches(topic))
     }
 
     /// Returns the statistics of a topic, even if retention has deleted all its records.
@@ -168,9 +176,11 @@ impl TopicIndex {
     /// statistics.
     pub fn lookup_many(&self, topics: &[&str]) -> Vec<(usize, TopicStats)> {
         let state = self.state.read();
-        let find =
-            |(index, topic): (usize, &&str)| Some((index, *state.stats.get(topic.as_bytes())?));
-        topics.iter().enumerate().filter_map(find).collect()
+        topics
+            .iter()
+            .enumerate()
+            .filter_map(|(index, topic)| Some((index, *state.stats.get(topic.as_bytes())?)))
+            .collect()
     }
 
     /// Returns the topics that match a pattern, with their statistics.
@@ -190,8 +200,9 @@ impl TopicIndex {
             let state = self.state.read();
             let mut found = Vec::new();
             let mut visit = |topic: &str, (): &()| {
-                let stats = state.stats.get(topic.as_bytes());
-                found.extend(stats.map(|stats| (topic.to_owned(), *stats)));
+                if let Some(stats) = state.stats.get(topic.as_bytes()) {
+                    found.push((topic.to_owned(), *stats));
+                }
             };
             let rest =
                 state
@@ -252,9 +263,8 @@ impl TopicIndex {
 
         if state.emptied.len() > EMPTIED_TOPICS_MAX {
             let mut ends: Vec<_> = state.emptied.values().map(|stats| stats.last).collect();
-            let oldest_kept = *ends
-                .select_nth_unstable(state.emptied.len() - EMPTIED_TOPICS_MAX)
-                .1;
+            let excess = state.emptied.len() - EMPTIED_TOPICS_MAX;
+            let (_, &mut oldest_kept, _) = ends.select_nth_unstable(excess);
             state.emptied.retain(|_, stats| stats.last >= oldest_kept);
         }
         state.subtracted_upto = state.subtracted_upto.max(upto);
@@ -266,17 +276,13 @@ impl TopicIndex {
         let state = self.state.read();
         let mut topics = Vec::new();
         state.names.for_each(&mut |topic, ()| {
-            topics.extend(
-                state
-                    .stats
-                    .get(topic.as_bytes())
-                    .map(|stats| (topic.to_owned(), *stats)),
-            );
+            if let Some(stats) = state.stats.get(topic.as_bytes()) {
+                topics.push((topic.to_owned(), *stats));
+            }
         });
 
-        let subtracted_upto = state.subtracted_upto.map(|index| index.0);
         TopicsCheckpoint {
-            subtracted_upto,
+            subtracted_upto: state.subtracted_upto.map(|index| index.0),
             topics,
             emptied: state.emptied.clone(),
         }
@@ -288,33 +294,26 @@ impl TopicIndex {
             subtracted_upto: saved.subtracted_upto.map(RaftIndex),
             ..CountedTopics::default()
         };
-        for (topic, summary) in base
-            .files
-            .iter()
-            .filter(|_| saved.topics.is_empty())
-            .flat_map(|it| it.topics())
-        {
-            let earlier = state
-                .stats
-                .get(topic.as_bytes())
-                .map_or(0, |stats| stats.records);
-            let last = summary.last;
-            let last_time_us = summary.last_time_us;
-            state.insert(
-                topic,
-                TopicStats {
+        if saved.topics.is_empty() {
+            for (topic, summary) in base.files.iter().flat_map(|file| file.topics()) {
+                let earlier = state
+                    .stats
+                    .get(topic.as_bytes())
+                    .map_or(0, |stats| stats.records);
+                let stats = TopicStats {
                     records: earlier + summary.records,
-                    last,
-                    last_time_us,
+                    last: summary.last,
+                    last_time_us: summary.last_time_us,
                     lost_before: 0,
-                },
-            );
+                };
+                state.insert(topic, stats);
+            }
         }
-
         for (topic, stats) in saved.topics {
             state.insert(&topic, stats);
         }
         state.emptied = saved.emptied;
+
         self.total.store(state.stats.len(), Ordering::Relaxed);
         *self.state.write() = state;
     }

@@ -116,8 +116,10 @@ impl PartitionTransactions {
                 _ => offsets.push(run),
             }
         }
-        open.values_mut()
-            .for_each(|branch| branch.unstable_bytes += bytes);
+
+        for branch in open.values_mut() {
+            branch.unstable_bytes += bytes;
+        }
     }
 
     /// Makes the leader refuse the branches that a marker ends. That is right even if the marker is never stored.
@@ -149,11 +151,10 @@ impl PartitionTransactions {
 
     /// Records that an entry is corrupt, and that no replica has it.
     pub(super) fn skip_lost_entry(&self) {
-        self.0
-            .lock()
-            .open
-            .values_mut()
-            .for_each(|branch| branch.is_in_doubt = true);
+        let mut state = self.0.lock();
+        for branch in state.open.values_mut() {
+            branch.is_in_doubt = true;
+        }
     }
 
     /// Returns the offsets in [`Self::aborted`] whose marker may have been lost. They must be reported as lost records.
@@ -173,7 +174,7 @@ impl PartitionTransactions {
         state
             .open
             .values()
-            .map(|it| (RaftIndex(it.index), Offset(it.base_offset)))
+            .map(|branch| (RaftIndex(branch.index), Offset(branch.base_offset)))
             .min()
     }
 
@@ -183,7 +184,7 @@ impl PartitionTransactions {
             .lock()
             .open
             .values()
-            .map(|it| it.unstable_bytes)
+            .map(|branch| branch.unstable_bytes)
             .max()
             .unwrap_or(0)
     }
