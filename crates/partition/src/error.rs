@@ -98,9 +98,10 @@ impl From<PromqlError> for StoreError {
         match error {
             PromqlError::Invalid(text) => Self::Invalid(text),
             PromqlError::Failed(text) => Self::Refused(text),
-            PromqlError::Querier(error) => error
-                .downcast()
-                .map_or_else(|error| Self::Internal(error.to_string()), |error| *error),
+            PromqlError::Querier(error) => match error.downcast::<Self>() {
+                Ok(error) => *error,
+                Err(error) => Self::Internal(error.to_string()),
+            },
         }
     }
 }

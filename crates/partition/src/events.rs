@@ -98,8 +98,8 @@ impl EventLog {
             kind,
             text,
         };
-        let mut buffer = self.buffer.lock();
 
+        let mut buffer = self.buffer.lock();
         // A repeated problem must not evict the events that led to it.
         buffer.pop_back_if(|last| level != EventLevel::Info && last.text == event.text);
         if buffer.len() == EVENT_CAPACITY {

@@ -106,10 +106,10 @@ impl IrregularSamples {
         let host = topic
             .strip_prefix("metrics/docker/")
             .and_then(|rest| rest.split('/').next());
-        let mut source = host.map_or_else(
-            || topic.to_owned(),
-            |host| format!("metrics/docker/{host}/#"),
-        );
+        let mut source = match host {
+            Some(host) => format!("metrics/docker/{host}/#"),
+            None => topic.to_owned(),
+        };
 
         let mut topics = self.topics.lock();
         if topics.len() < Self::TOPICS_MAX {
@@ -126,7 +126,7 @@ impl IrregularSamples {
 
 impl SeriesStats {
     fn register(&self, registry: &mut Registry) {
-        for (name, help, gauge) in [
+        let gauges = [
             (
                 "active",
                 "Series that have had a sample within an hour",
@@ -153,7 +153,8 @@ impl SeriesStats {
                 "Blocks that are missing or corrupt, and not repaired yet",
                 &self.corrupt_blocks,
             ),
-        ] {
+        ];
+        for (name, help, gauge) in gauges {
             registry.register(name, help, gauge.clone());
         }
 
@@ -216,6 +217,7 @@ impl Stats {
             "Sealed segments that the scrubber found corrupt",
             &self.scrub_corrupt,
         );
+
         registry.register(
             "scrub_last_pass_timestamp_seconds",
             "When the last scrub pass finished; 0 if not since the start",
@@ -251,6 +253,7 @@ impl Stats {
             "Connections open now",
             self.connections.clone(),
         );
+
         self.series
             .register(registry.sub_registry_with_prefix("series"));
     }
@@ -269,10 +272,12 @@ pub struct WritePathCounts {
 
 impl std::iter::Sum for WritePathCounts {
     fn sum<I: Iterator<Item = Self>>(counts: I) -> Self {
-        counts.fold(Self::default(), |a, b| Self {
-            mailbox_inline: a.mailbox_inline + b.mailbox_inline,
-            log_inline: a.log_inline + b.log_inline,
-            log_queued: a.log_queued + b.log_queued,
-        })
+        let mut total = Self::default();
+        for count in counts {
+            total.mailbox_inline += count.mailbox_inline;
+            total.log_inline += count.log_inline;
+            total.log_queued += count.log_queued;
+        }
+        total
     }
 }

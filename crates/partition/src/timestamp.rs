@@ -89,15 +89,17 @@ impl TimestampGenerator {
                 .monotonic_us()
                 .saturating_add_signed(cluster_offset_us),
         };
+
         let last_us = self.last_us.load(Ordering::Relaxed);
         if last_us > now_us.saturating_add(CLOCK_SKEW_US_MAX) {
             // The exchange fails if another thread has changed `last_us` in the meantime. That thread's value is newer,
             // so it is kept.
-            let success = Ordering::Relaxed;
-            let failure = Ordering::Relaxed;
-            let _ = self
-                .last_us
-                .compare_exchange(last_us, now_us, success, failure);
+            let _ = self.last_us.compare_exchange(
+                last_us,
+                now_us,
+                Ordering::Relaxed,
+                Ordering::Relaxed,
+            );
         }
         now_us
     }
@@ -131,19 +133,18 @@ impl TimestampGenerator {
     /// Returns the first timestamp for the next batch of a partition. `received_us` is the time at which the batch
     /// was received, according to the broker that accepted it. `newest_us` is the timestamp of the partition's
     /// newest record.
-    pub(crate) fn next_batch_us(&self, received_us: u64, newest_us: u64) -> u64 {
-        let mut times = (received_us, newest_us);
+    pub(crate) fn next_batch_us(&self, mut received_us: u64, mut newest_us: u64) -> u64 {
         // If `received_us` and `newest_us` are close together, both are trusted without a check against the clock.
         if received_us.abs_diff(newest_us) > CLOCK_SKEW_US_MAX {
             let now_us = self.now_us();
             if received_us.abs_diff(now_us) > CLOCK_SKEW_US_MAX {
-                times.0 = now_us;
+                received_us = now_us;
             }
             if newest_us > now_us.saturating_add(CLOCK_SKEW_US_MAX) {
-                times.1 = 0;
+                newest_us = 0;
             }
         }
-        times.0.max(times.1.saturating_add(1))
+        received_us.max(newest_us.saturating_add(1))
     }
 
     /// Returns the time of the monotonic clock, in milliseconds.
@@ -173,14 +174,13 @@ impl TimestampGenerator {
         // times, the one closest to this broker's clock is used. So in a cluster of two brokers, each broker keeps its
         // own time.
         let median = local.clamp(offsets[(offsets.len() - 1) / 2], offsets[offsets.len() / 2]);
-        self.cluster_offset_us.store(
-            if peers.is_empty() {
-                NO_CORRECTION
-            } else {
-                median
-            },
-            Ordering::Relaxed,
-        );
+        let cluster_offset_us = if peers.is_empty() {
+            NO_CORRECTION
+        } else {
+            median
+        };
+        self.cluster_offset_us
+            .store(cluster_offset_us, Ordering::Relaxed);
         local - median
     }
 }

@@ -69,6 +69,7 @@ impl BaseDir {
             .count()
             > files.len()
     }
+
     /// Removes the unfinished files, and the files of a base that are not in `files`.
     pub fn remove_unused(&self, files: &[Arc<BaseFile>]) -> io::Result<()> {
         let used: Vec<_> = files.iter().map(|file| file.stored.name()).collect();
@@ -122,19 +123,24 @@ impl ObjectMeta {
     /// Returns the first offset and the term in the name of an object with records.
     pub fn parse_name(name: &str) -> Option<(u64, u64)> {
         let mut parts = name.strip_suffix(BASE_FILE_SUFFIX)?.split('-');
-        Some((parts.next()?.parse().ok()?, parts.next()?.parse().ok()?))
+        let first = parts.next()?.parse().ok()?;
+        let term = parts.next()?.parse().ok()?;
+        Some((first, term))
     }
 }
 
 impl StoredFile {
     /// Returns the description that the file has if it is stored locally with all its records.
     pub(crate) fn localized(self) -> Self {
-        self.object.map_or(self, |it| Self {
-            bytes: it.bytes,
-            crc: it.crc,
-            object: None,
-            ..self
-        })
+        match self.object {
+            Some(object) => Self {
+                bytes: object.bytes,
+                crc: object.crc,
+                object: None,
+                ..self
+            },
+            None => self,
+        }
     }
 
     /// Returns the name of the object that has the records, if they are not in the local file.
@@ -235,7 +241,7 @@ impl BaseFile {
             let footer = read_footer(&*file, stored.bytes)?;
             let object = stored
                 .object
-                .map(|it| dir.remote.open(&it.name(stored.first), it.bytes));
+                .map(|object| dir.remote.open(&object.name(stored.first), object.bytes));
             io::Result::Ok((object.unwrap_or(file), footer))
         };
 
@@ -282,14 +288,14 @@ impl BaseFile {
             .object
             .ok_or_else(|| invalid_data("the file has no object"))?;
         let name = object.name(stored.first);
-        let footer = dir.remote.get(
-            &name,
-            object.bytes.saturating_sub(stored.bytes)..object.bytes,
-        )?;
-        let is_intact = crc32c::crc32c(&footer) == stored.crc;
-        is_intact
-            .then_some(footer)
-            .ok_or_else(|| invalid_data(format!("the object {name} has a corrupt footer")))
+        let range = object.bytes.saturating_sub(stored.bytes)..object.bytes;
+        let footer = dir.remote.get(&name, range)?;
+        if crc32c::crc32c(&footer) != stored.crc {
+            return Err(invalid_data(format!(
+                "the object {name} has a corrupt footer"
+            )));
+        }
+        Ok(footer)
     }
 
     /// Whether the file exists under its own name, and has a valid footer.
@@ -299,8 +305,9 @@ impl BaseFile {
     pub fn is_intact(dir: &BaseDir, stored: StoredFile) -> io::Result<bool> {
         let file = dir.disk.open_read(&dir.path.join(stored.name()));
         match file.and_then(|file| read_footer(&*file, stored.bytes)) {
+            Ok(_) => Ok(true),
             Err(error) if is_corruption(error.kind()) => Ok(false),
-            result => result.map(|_| true),
+            Err(error) => Err(error),
         }
     }
 
@@ -350,6 +357,7 @@ impl BaseFile {
             .file
             .as_ref()
             .map_err(|cause| error(self.stored.end, copy(cause)))?;
+
         let mut batches = Vec::new();
         let mut bytes = 0;
         for block in self
@@ -396,12 +404,13 @@ impl BaseFile {
         else {
             return Ok(None);
         };
+
         let first = from.max(Offset(block.first));
         let batches = self.read(first, Offset(block.end), 1)?;
-        let mut records = batches
+        let found = batches
             .iter()
-            .flat_map(|it| (it.header.base_offset.0..).zip(it.records()));
-        let found = records.find(|(_, record)| record.is_ok_and(|it| it.time_us >= time_us));
+            .flat_map(|batch| (batch.header.base_offset.0..).zip(batch.records()))
+            .find(|(_, record)| record.is_ok_and(|record| record.time_us >= time_us));
         Ok(Some(found.map_or(first, |(offset, _)| Offset(offset))))
     }
 }
@@ -428,12 +437,13 @@ fn read_footer(file: &dyn DiskFile, file_bytes: u64) -> io::Result<FileFooter> {
     let mut trailer = [0; 8];
     let end = file_bytes.checked_sub(TRAILER_BYTES).ok_or_else(invalid)?;
     read_exact_at(file, &mut trailer, end)?;
+
     let [a, b, c, d, magic @ ..] = trailer;
+    if magic != MAGIC {
+        return Err(invalid());
+    }
     let bytes = u64::from(u32::from_le_bytes([a, b, c, d]));
-    let position = end
-        .checked_sub(bytes)
-        .filter(|_| magic == MAGIC)
-        .ok_or_else(invalid)?;
+    let position = end.checked_sub(bytes).ok_or_else(invalid)?;
     postcard::from_bytes(&read_frame(file, position, bytes)?).map_err(invalid_data)
 }
 
@@ -447,6 +457,7 @@ fn read_block(
     let bytes = read_frame(file, block.position, block.bytes)?;
     let (header, body) = postcard::take_from_bytes::<BlockHeader>(&bytes).map_err(invalid_data)?;
     let mut records = Records::new(body, header.first_time_us);
+
     let mut batches = Vec::new();
     let mut end = block.first;
     for (missing, length) in header.runs {
@@ -558,15 +569,14 @@ pub struct BaseFileWriter<W = PartialFile> {
 
 impl<W: Write> BaseFileWriter<W> {
     fn with_output(output: W, block_bytes: usize) -> Self {
-        let (footer, header, block) = Default::default();
         Self {
             output,
             block_bytes,
             bytes: 0,
             crc: 0,
-            footer,
-            header,
-            block,
+            footer: FileFooter::default(),
+            header: BlockHeader::default(),
+            block: RecordBatchBuilder::default(),
             first: 0,
             end: 0,
             last_time_us: 0,
@@ -608,11 +618,11 @@ impl<W: Write> BaseFileWriter<W> {
         };
         match self.footer.topics.get_mut(record.topic) {
             Some(topic) => *topic = summary(topic.records + 1),
-            None => drop(
+            None => {
                 self.footer
                     .topics
-                    .insert(record.topic.to_owned(), summary(1)),
-            ),
+                    .insert(record.topic.to_owned(), summary(1));
+            }
         }
         Ok(())
     }
@@ -627,18 +637,14 @@ impl<W: Write> BaseFileWriter<W> {
     /// Records that the records at these offsets are lost.
     pub fn push_loss(&mut self, offsets: Range<Offset>) -> io::Result<()> {
         self.finish_block()?;
-        let first = offsets.start.0;
-        let end = offsets.end.0;
-        let last_time_us = self.last_time_us;
-        let position = self.bytes;
         self.footer.blocks.push(BlockIndexEntry {
-            position,
+            position: self.bytes,
             bytes: 0,
-            first,
-            end,
-            last_time_us,
+            first: offsets.start.0,
+            end: offsets.end.0,
+            last_time_us: self.last_time_us,
         });
-        self.end = end;
+        self.end = offsets.end.0;
         Ok(())
     }
 
@@ -646,24 +652,19 @@ impl<W: Write> BaseFileWriter<W> {
         if self.block.is_empty() {
             return Ok(());
         }
+
         let header = std::mem::take(&mut self.header);
         let mut content = postcard::to_allocvec(&header).map_err(io::Error::other)?;
         content.extend_from_slice(&std::mem::take(&mut self.block).finish().bytes);
 
         let position = self.bytes;
         let bytes = self.write_frame(&content)?;
-        let Self {
-            first,
-            end,
-            last_time_us,
-            ..
-        } = *self;
         self.footer.blocks.push(BlockIndexEntry {
             position,
             bytes,
-            first,
-            end,
-            last_time_us,
+            first: self.first,
+            end: self.end,
+            last_time_us: self.last_time_us,
         });
         Ok(())
     }
@@ -671,7 +672,8 @@ impl<W: Write> BaseFileWriter<W> {
     /// Writes a frame, and returns its size.
     fn write_frame(&mut self, content: &[u8]) -> io::Result<u64> {
         let compressed = lz4_flex::compress_prepend_size(content);
-        self.write(&[&crc32c::crc32c(&compressed).to_le_bytes()[..], &compressed].concat())
+        let crc = crc32c::crc32c(&compressed).to_le_bytes();
+        self.write(&[&crc[..], &compressed].concat())
     }
 
     fn write(&mut self, bytes: &[u8]) -> io::Result<u64> {
@@ -681,26 +683,18 @@ impl<W: Write> BaseFileWriter<W> {
         Ok(bytes.len() as u64)
     }
 
-    /// Ends the file, which covers these offsets. Returns its description and the position of the footer.
-    fn write_footer(
-        &mut self,
-        Range { start: first, end }: Range<u64>,
-    ) -> io::Result<(StoredFile, u64)> {
+    /// Ends the file, which covers these offsets. Returns its description.
+    fn write_footer(&mut self, offsets: Range<u64>) -> io::Result<StoredFile> {
         let footer = postcard::to_allocvec(&self.footer).map_err(io::Error::other)?;
-        let position = self.bytes;
         let length = u32::try_from(self.write_frame(&footer)?).map_err(io::Error::other)?;
         self.write(&[length.to_le_bytes(), MAGIC].concat())?;
-        let Self { bytes, crc, .. } = *self;
-        Ok((
-            StoredFile {
-                first,
-                end,
-                bytes,
-                crc,
-                object: None,
-            },
-            position,
-        ))
+        Ok(StoredFile {
+            first: offsets.start,
+            end: offsets.end,
+            bytes: self.bytes,
+            crc: self.crc,
+            object: None,
+        })
     }
 }
 
@@ -713,14 +707,15 @@ impl BaseFileWriter {
     /// Makes the file durable under its final name. Returns `None` if nothing was added.
     pub fn finish(mut self) -> io::Result<Option<Arc<BaseFile>>> {
         self.finish_block()?;
-        let Some(first) = self.footer.blocks.first().map(|it| it.first) else {
+        let Some(first) = self.footer.blocks.first().map(|block| block.first) else {
             return Ok(None);
         };
-        let (stored, _) = self.write_footer(first..self.end)?;
-        let file = Ok(self.output.rename(stored)?);
+
+        let stored = self.write_footer(first..self.end)?;
+        let file = self.output.rename(stored)?;
         Ok(Some(Arc::new(BaseFile {
             stored,
-            file,
+            file: Ok(file),
             footer: self.footer,
         })))
     }
@@ -740,7 +735,9 @@ impl BaseFileWriter<Vec<u8>> {
         term: u64,
     ) -> io::Result<StoredFile> {
         self.finish_block()?;
-        let (whole, position) = self.write_footer(offsets)?;
+        let footer_position = self.bytes;
+        let whole = self.write_footer(offsets)?;
+
         let object = ObjectMeta {
             term,
             bytes: whole.bytes,
@@ -753,12 +750,10 @@ impl BaseFileWriter<Vec<u8>> {
             object.crc,
         )?;
 
-        let footer = &self.output[position as usize..];
-        let bytes = footer.len() as u64;
-        let crc = crc32c::crc32c(footer);
+        let footer = &self.output[footer_position as usize..];
         Ok(StoredFile {
-            bytes,
-            crc,
+            bytes: footer.len() as u64,
+            crc: crc32c::crc32c(footer),
             object: Some(object),
             ..whole
         })
@@ -790,15 +785,8 @@ mod tests {
             writer.push(Offset(offset), &record).expect("written");
         }
 
-        (
-            dir,
-            writer
-                .finish()
-                .expect("written")
-                .expect("has records")
-                .stored,
-            written,
-        )
+        let file = writer.finish().expect("written").expect("has records");
+        (dir, file.stored, written)
     }
 
     fn read(file: &BaseFile, mut from: Offset, to: Offset) -> (Vec<(u64, u64)>, u32) {
@@ -818,7 +806,10 @@ mod tests {
                         from = batch.header.end_offset();
                     }
                 }
-                Err(error) => (from, errors) = (error.resume, errors + 1),
+                Err(error) => {
+                    from = error.resume;
+                    errors += 1;
+                }
             }
         }
     }
@@ -831,7 +822,7 @@ mod tests {
             let expected = written
                 .iter()
                 .copied()
-                .filter(|it| (from..to).contains(&it.0));
+                .filter(|(offset, _)| (from..to).contains(offset));
             assert_eq!(
                 read(&file, Offset(from), Offset(to)),
                 (expected.collect(), 0)

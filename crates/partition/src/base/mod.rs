@@ -21,13 +21,14 @@ use std::sync::Arc;
 
 use aklight_common::Offset;
 use aklight_log::Batch;
-pub(crate) use file::batch_of_run;
-pub use file::{
+use serde::{Deserialize, Serialize};
+
+pub(crate) use self::file::batch_of_run;
+pub use self::file::{
     BaseDir, BaseFile, BaseFileWriter, BaseReadError, ObjectMeta, StoredFile, TopicSummary,
 };
-pub(crate) use remote::UNAVAILABLE;
-pub use remote::{ObjectStorage, RemoteDir, RemoteStorage};
-use serde::{Deserialize, Serialize};
+pub(crate) use self::remote::UNAVAILABLE;
+pub use self::remote::{ObjectStorage, RemoteDir, RemoteStorage};
 
 /// The offsets that describe a base.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -81,7 +82,7 @@ impl PartitionBase {
     pub(crate) fn manifest(&self) -> BaseManifest {
         BaseManifest {
             bounds: self.bounds,
-            files: self.files.iter().map(|it| it.stored).collect(),
+            files: self.files.iter().map(|file| file.stored).collect(),
         }
     }
 
@@ -122,11 +123,10 @@ impl PartitionBase {
 
     /// Rounds an offset down to the start of the object that it lies in, if it lies in one.
     pub fn object_boundary(&self, offset: Offset) -> Offset {
-        let file = self
-            .files_from(offset)
-            .next()
-            .filter(|file| file.stored.object.is_some());
-        file.map_or(offset, |file| offset.min(Offset(file.stored.first)))
+        match self.files_from(offset).next() {
+            Some(file) if file.stored.object.is_some() => offset.min(Offset(file.stored.first)),
+            _ => offset,
+        }
     }
 
     /// Returns the start of the object that has the first record at or after `from` with at least this time, if that record
@@ -135,9 +135,8 @@ impl PartitionBase {
         let file = self
             .files_from(from)
             .find(|file| file.has_record_since(from, time_us))?;
-        file.stored
-            .object
-            .map(|_| from.max(Offset(file.stored.first)))
+        let is_remote = file.stored.object.is_some();
+        is_remote.then_some(from.max(Offset(file.stored.first)))
     }
 
     fn files_from(&self, from: Offset) -> impl Iterator<Item = &Arc<BaseFile>> {
@@ -183,10 +182,12 @@ impl PartitionBase {
         from: Offset,
         time_us: u64,
     ) -> Result<Offset, BaseReadError> {
-        let found = self
-            .files_from(from)
-            .find_map(|file| file.offset_at_time(from, time_us).transpose());
-        found.unwrap_or(Ok(self.end()))
+        for file in self.files_from(from) {
+            if let Some(offset) = file.offset_at_time(from, time_us)? {
+                return Ok(offset);
+            }
+        }
+        Ok(self.end())
     }
 
     /// Returns the summary of a topic in the last file that has it.

@@ -107,10 +107,8 @@ impl RemoteDir {
 
     /// Returns the partition that a directory below that of the cluster belongs to.
     pub fn partition_of(name: &str) -> Option<PartitionId> {
-        name.strip_prefix("partition-")?
-            .parse()
-            .ok()
-            .map(PartitionId)
+        let id = name.strip_prefix("partition-")?.parse().ok()?;
+        Some(PartitionId(id))
     }
 
     fn storage(&self) -> io::Result<&RemoteStorage> {
@@ -141,23 +139,17 @@ impl RemoteDir {
     pub fn verify(&self, name: &str, bytes: u64, crc: u32) -> io::Result<()> {
         let mut actual = 0;
         for start in (0..bytes).step_by(VERIFY_BYTES as usize) {
-            actual = crc32c::crc32c_append(
-                actual,
-                &self.get(name, start..bytes.min(start + VERIFY_BYTES))?,
-            );
+            let chunk = self.get(name, start..bytes.min(start + VERIFY_BYTES))?;
+            actual = crc32c::crc32c_append(actual, &chunk);
         }
 
-        let corrupt = || {
-            io::Error::other(format!(
-                "the object {} has a wrong checksum",
-                self.key(name)
-            ))
-        };
-        if actual == crc {
-            Ok(())
-        } else {
-            Err(corrupt())
+        if actual != crc {
+            let key = self.key(name);
+            return Err(io::Error::other(format!(
+                "the object {key} has a wrong checksum"
+            )));
         }
+        Ok(())
     }
 
     /// Stores an object, and reads it back to verify it.
@@ -175,11 +167,12 @@ impl RemoteDir {
     /// Deletes the objects whose names satisfy `is_unused`.
     pub fn delete_where(&self, is_unused: impl Fn(&str) -> bool) -> io::Result<()> {
         let objects = &self.storage()?.objects;
-        let names = objects.list(&self.path)?;
-        names
-            .iter()
-            .filter(|name| is_unused(name))
-            .try_for_each(|name| objects.delete(&self.key(name)))
+        for name in objects.list(&self.path)? {
+            if is_unused(&name) {
+                objects.delete(&self.key(&name))?;
+            }
+        }
+        Ok(())
     }
 
     /// Returns an object of this size as a read-only file. Makes no request.
@@ -209,6 +202,7 @@ impl DiskFile for RemoteFile {
         if position >= self.bytes {
             return Ok(0);
         }
+
         let start = position - position % CHUNK_BYTES;
         let get = || {
             self.dir
@@ -224,10 +218,9 @@ impl DiskFile for RemoteFile {
 
     /// Called after a checksum error, which may have been caused by the transfer.
     fn evict_cache(&self) {
-        self.dir
-            .storage
-            .iter()
-            .for_each(|storage| storage.cache.retain(|(key, _), _| *key != self.key));
+        if let Some(storage) = &self.dir.storage {
+            storage.cache.retain(|(key, _), _| *key != self.key);
+        }
     }
 
     fn write_at(&self, _: &[IoSlice<'_>], _: u64) -> io::Result<usize> {

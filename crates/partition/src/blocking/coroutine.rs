@@ -30,7 +30,9 @@ struct Coroutine<T> {
 impl<T> Drop for Coroutine<T> {
     fn drop(&mut self) {
         self.polls = None;
-        drop(self.thread.take().map(JoinHandle::join));
+        if let Some(thread) = self.thread.take() {
+            let _ = thread.join();
+        }
     }
 }
 
@@ -49,6 +51,7 @@ pub(super) async fn run<T: Send + 'static>(
         polls: Some(polls),
         thread: Some(thread),
     };
+
     let polls = coroutine.polls.clone();
     let mut is_suspended = suspensions.recv().is_ok();
     poll_fn(move |context| {
@@ -56,7 +59,7 @@ pub(super) async fn run<T: Send + 'static>(
         is_suspended = is_suspended
             && polls
                 .as_ref()
-                .is_some_and(|it| it.send(context.waker().clone()).is_ok())
+                .is_some_and(|sender| sender.send(context.waker().clone()).is_ok())
             && suspensions.recv().is_ok();
         if is_suspended {
             Poll::Pending
