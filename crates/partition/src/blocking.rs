@@ -51,8 +51,8 @@ pub fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
     output.expect("the work has run")
 }
 
-/// Runs blocking work on another thread, where it may call [`block_on`]. Its token is cancelled if the returned future is
-/// dropped.
+/// Runs blocking work on another thread, where it may call [`block_on`]. Its token is cancelled if the returned future
+/// is dropped.
 pub async fn run_cancellable<T: Send + 'static>(
     work: impl FnOnce(CancellationToken) -> T + Send + 'static,
 ) -> Result<T, StoreError> {

@@ -10,11 +10,11 @@
 //!
 //! - Brokers send each other their time. If there are three or more, each uses the median of their clocks
 //!   ([`TimestampGenerator::sync_with_peers`]), so that a single wrong clock has no effect.
-//! - A time that is more than [`CLOCK_SKEW_US_MAX`] ahead of the broker's own time is not accepted, neither from a record
-//!   nor from another broker.
-//! - If the newest record is more than [`CLOCK_SKEW_US_MAX`] ahead, the next timestamps go back to the correct time. The log
-//!   begins a new segment at this point. A search by time handles the records before this point separately from those
-//!   after it (`read/ingest_time.rs`).
+//! - A time that is more than [`CLOCK_SKEW_US_MAX`] ahead of the broker's own time is not accepted, neither from a
+//!   record nor from another broker.
+//! - If the newest record is more than [`CLOCK_SKEW_US_MAX`] ahead, the next timestamps go back to the correct time.
+//!   The log begins a new segment at this point. A search by time handles the records before this point separately from
+//!   those after it (`read/ingest_time.rs`).
 
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
@@ -249,8 +249,8 @@ mod tests {
             (0, [8 * DAY_US + 5, 10 * DAY_US]),
             (0, [9 * DAY_US + 5, 9 * DAY_US - 5]),
         ] {
-            // `local` serves as both the wall clock time and the monotonic time, because a `ManualClock` returns the same
-            // value for both.
+            // `local` serves as both the wall clock time and the monotonic time, because a `ManualClock` returns the
+            // same value for both.
             let local = 9 * DAY_US + offset;
             let timestamps = TimestampGenerator::new(ManualClock::at(local));
             let peers = peers.map(|wall_us| (wall_us, local));

@@ -727,7 +727,8 @@ impl BaseFileWriter<Vec<u8>> {
         Self::with_output(Vec::new(), OBJECT_BLOCK_BYTES)
     }
 
-    /// Uploads and verifies the object for these offsets, as the leader in `term`. Returns the description of its local file.
+    /// Uploads and verifies the object for these offsets, as the leader in `term`. Returns the description of its local
+    /// file.
     pub fn upload(
         mut self,
         dir: &RemoteDir,

@@ -129,8 +129,8 @@ impl PartitionBase {
         }
     }
 
-    /// Returns the start of the object that has the first record at or after `from` with at least this time, if that record
-    /// is in an object. Makes no request.
+    /// Returns the start of the object that has the first record at or after `from` with at least this time, if that
+    /// record is in an object. Makes no request.
     pub fn object_at_time(&self, from: Offset, time_us: u64) -> Option<Offset> {
         let file = self
             .files_from(from)

@@ -18,7 +18,8 @@ use foldhash::fast::FixedState;
 use quick_cache::Weighter;
 use quick_cache::sync::{Cache, DefaultLifecycle};
 
-/// The unit in which objects are read and cached, in bytes. A request to S3 takes about as long as transferring that much.
+/// The unit in which objects are read and cached, in bytes. A request to S3 takes about as long as transferring that
+/// much.
 const CHUNK_BYTES: u64 = 1 << 20;
 
 /// The size of the reads that verify an upload, in bytes.
@@ -123,8 +124,8 @@ impl RemoteDir {
         format!("{}/{name}", self.path)
     }
 
-    /// Reads a range of an object, bypassing the cache. No error has a kind that stands for a corrupt local file, because
-    /// another replica could not repair an object.
+    /// Reads a range of an object, bypassing the cache. No error has a kind that stands for a corrupt local file,
+    /// because another replica could not repair an object.
     pub(crate) fn get(&self, name: &str, range: Range<u64>) -> io::Result<Bytes> {
         let key = self.key(name);
         let length = range.end - range.start;

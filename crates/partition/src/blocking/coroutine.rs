@@ -1,7 +1,7 @@
 //! Lets synchronous work wait for futures on a runtime with one thread, such as that of a simulation.
 //!
-//! The work gets a thread, but that thread runs only while the runtime's is blocked in a poll. So the order of events is
-//! still determined by the runtime alone.
+//! The work gets a thread, but that thread runs only while the runtime's is blocked in a poll. So the order of events
+//! is still determined by the runtime alone.
 
 use std::cell::OnceCell;
 use std::future::poll_fn;

@@ -196,7 +196,8 @@ impl AdmissionControl {
     }
 }
 
-/// Refuses the late records of transactions. They would otherwise stay undecided, or be committed with another transaction.
+/// Refuses the late records of transactions. They would otherwise stay undecided, or be committed with another
+/// transaction.
 fn refuse_ended_transactions(
     batch: PendingBatch,
     marker: &TransactionMarker,

@@ -23,8 +23,8 @@ use super::append_result::{AppendOutcome, AppendResult};
 use super::pending_batch::checked_records;
 use super::sequences::{GAPLESS_SUFFIX, SequenceStatus, SequenceTable};
 
-/// The new sequence numbers in one proposal, as runs of consecutive numbers. For each producer, it maps the first number
-/// of a run to the indexes of its records in the proposal.
+/// The new sequence numbers in one proposal, as runs of consecutive numbers. For each producer, it maps the first
+/// number of a run to the indexes of its records in the proposal.
 #[derive(Debug, Default)]
 pub(super) struct AcceptedSequences(HashMap<Box<str>, BTreeMap<u64, Range<u32>>>);
 

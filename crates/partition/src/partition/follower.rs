@@ -53,8 +53,8 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long this broker waits for outstanding responses from a leader that has lost its role.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// How much longer than its timeout this broker waits for the response to a batch, before it replaces the stream with a new
-/// one. A working leader responds within the timeout, even if only to report that the result is not known.
+/// How much longer than its timeout this broker waits for the response to a batch, before it replaces the stream with a
+/// new one. A working leader responds within the timeout, even if only to report that the result is not known.
 const RESPONSE_MARGIN: Duration = Duration::from_secs(5);
 
 /// A batch that was sent to the leader and has no response yet.

@@ -1,8 +1,8 @@
 //! Replaces a partition of which no copy is left, so that its stream can be used again.
 //!
-//! Nobody knows how many records it had. The new log begins at the time of the loss in Unix microseconds, which no offset
-//! has reached, and which JSON can still represent exactly. All offsets before that are recorded as lost. So a reader
-//! gets an error, and no offset is used twice.
+//! Nobody knows how many records it had. The new log begins at the time of the loss in Unix microseconds, which no
+//! offset has reached, and which JSON can still represent exactly. All offsets before that are recorded as lost. So a
+//! reader gets an error, and no offset is used twice.
 
 use std::io;
 

@@ -225,8 +225,8 @@ impl Partition {
             .deleted_before(self.id)
     }
 
-    /// Whether a reader of `pattern` misses a record if it skips from `from` to the log start offset. The result is exact
-    /// if the pattern is not written to this partition any more. Otherwise it is always true.
+    /// Whether a reader of `pattern` misses a record if it skips from `from` to the log start offset. The result is
+    /// exact if the pattern is not written to this partition any more. Otherwise it is always true.
     pub(crate) fn may_have_lost(&self, pattern: &Pattern, from: Offset) -> bool {
         let streams = self.applied_state.admission.streams.borrow().clone();
         streams.may_have_lost(self.id, pattern, || self.topics.has_lost(pattern, from))
@@ -516,7 +516,8 @@ impl Partition {
         Ok(())
     }
 
-    /// Removes retained records on all replicas. Each is given as its topic and the offset at which it was first stored.
+    /// Removes retained records on all replicas. Each is given as its topic and the offset at which it was first
+    /// stored.
     ///
     /// # Errors
     /// When it is not certain that the command is stored.

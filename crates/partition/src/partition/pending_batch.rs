@@ -25,7 +25,8 @@ type ResponseSender = oneshot::Sender<Result<AppendResult, ProduceError>>;
 /// The channel on which a caller gets its response.
 pub type ResponseReceiver = oneshot::Receiver<Result<AppendResult, ProduceError>>;
 
-/// The first failure among batches that must be stored in their order. Those that are not proposed yet are then refused.
+/// The first failure among batches that must be stored in their order. Those that are not proposed yet are then
+/// refused.
 #[derive(Debug, Clone, Default)]
 pub struct FirstFailure(Arc<OnceLock<ProduceError>>);
 
@@ -265,7 +266,8 @@ impl PendingBatch {
     }
 
     /// Filters a batch that may hold the records of several callers. Each caller for which `predicate` returns false
-    /// gets an error, and that caller's records are removed, as are those that would overtake them. Returns `None` if no caller is left.
+    /// gets an error, and that caller's records are removed, as are those that would overtake them. Returns `None` if
+    /// no caller is left.
     pub(super) fn retain(
         mut self,
         predicate: impl Fn(&BatchWaiter) -> bool,

@@ -1,8 +1,8 @@
 //! A partition as clients use it at any broker: through the local replica if that is complete, or else through another
 //! broker.
 //!
-//! A proxy lives as long as its partition, while the local replica may come and go. So one actor keeps the order of this
-//! broker's records across a reassignment.
+//! A proxy lives as long as its partition, while the local replica may come and go. So one actor keeps the order of
+//! this broker's records across a reassignment.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -161,8 +161,8 @@ impl PartitionProxy {
         self.local.read().is_some()
     }
 
-    /// Returns the state of the local replica, or else the newest one that another broker has reported. That is at least
-    /// as new as the last read barrier.
+    /// Returns the state of the local replica, or else the newest one that another broker has reported. That is at
+    /// least as new as the last read barrier.
     pub fn state(&self) -> PartitionState {
         if let Some(local) = self.local() {
             return local.state();

@@ -5,8 +5,9 @@
 //! response = checksum postcard(result)*        one for each partition, or only for the first ones
 //! ```
 //!
-//! A replica that has not reached the minimum end catches up with its leader first. So a client never sees an older state
-//! than in its previous read, whichever replicas respond. Permissions are checked by the broker that sends the query.
+//! A replica that has not reached the minimum end catches up with its leader first. So a client never sees an older
+//! state than in its previous read, whichever replicas respond. Permissions are checked by the broker that sends the
+//! query.
 //!
 //! The encoding does not name fields. So the types of a query never change; a new form gets a new name.
 //!
@@ -38,7 +39,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a broker waits for a response, unless the query has its own limit.
 const RPC_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A response gets no further partition when it has this size in bytes. A query with a larger result returns it in pages.
+/// A response gets no further partition when it has this size in bytes. A query with a larger result returns it in
+/// pages.
 pub const PAGE_BYTES: usize = 16 << 20;
 
 /// A read that any complete replica can serve.

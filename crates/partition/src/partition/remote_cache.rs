@@ -169,8 +169,9 @@ pub(super) struct RemoteSequences {
 }
 
 impl PartitionProxy {
-    /// Calls `read` with the partition's sequence numbers. They cover the records before the offset `end`, and those that
-    /// were stored before the table of streams had `version`. Returns `None` if this broker does not know them yet.
+    /// Calls `read` with the partition's sequence numbers. They cover the records before the offset `end`, and those
+    /// that were stored before the table of streams had `version`. Returns `None` if this broker does not know them
+    /// yet.
     fn read_sequences<T>(
         self: &Arc<Self>,
         end: u64,

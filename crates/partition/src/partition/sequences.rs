@@ -8,11 +8,10 @@
 //! Consecutive sequences at consecutive offsets form one *run*, which takes 24 bytes whatever its length. Most
 //! producers send several records at once, so a run usually holds several. Limits:
 //!
-//! | of | remembered |
-//! |---|---|
-//! | a producer | its [`SEQUENCE_WINDOW`] highest sequences |
-//! | all producers | `RUNS_MAX` runs: the producer with most of them evicts half of its own first |
-//! | a partition | `PRODUCERS_MAX` producers: of the accounts with most, the one whose newest record is oldest in the log is evicted first |
+//! - Of each producer, the [`SEQUENCE_WINDOW`] highest sequences are remembered.
+//! - All producers together have at most `RUNS_MAX` runs. The producer with most of them evicts half of its own first.
+//! - A partition has at most `PRODUCERS_MAX` producers. Of the accounts with most, the producer whose newest record is
+//!   oldest in the log is evicted first.
 //!
 //! The lowest sequences are evicted first. A record whose sequence is not above the highest evicted one may be a
 //! duplicate, so it is refused. A new sequence above the evicted ones is accepted, even if the producer has already

@@ -46,8 +46,8 @@ pub struct SharedSeriesState {
     pub irregular_samples: IrregularSamples,
     /// The memory of the active series in all stores as last counted, in bytes.
     pub active_bytes: AtomicUsize,
-    /// The disk space that the blocks for all committed records may still need, in bytes. The logs leave it free, because
-    /// they can be purged only after a flush.
+    /// The disk space that the blocks for all committed records may still need, in bytes. The logs leave it free,
+    /// because they can be purged only after a flush.
     pub unflushed_bytes: Arc<AtomicU64>,
     /// Whether the heads have used up their memory, so that writers of samples must wait for a flush.
     pub is_head_full: AtomicBool,

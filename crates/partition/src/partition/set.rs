@@ -1,4 +1,5 @@
-//! The proxies of all partitions, the replicas that are open on this broker, and the table of streams that they belong to.
+//! The proxies of all partitions, the replicas that are open on this broker, and the table of streams that they belong
+//! to.
 //!
 //! The set follows the table with a short delay (`node/streams.rs`). So a partition of the table may not be open yet,
 //! and a partition of a deleted stream may still be open.
@@ -106,8 +107,8 @@ impl Partitions {
         *self.stored_retention.borrow()
     }
 
-    /// Waits until this broker has every change of streams and stored settings that was committed before the call. Returns
-    /// false if a majority has not confirmed that. No data may then be deleted because of a setting.
+    /// Waits until this broker has every change of streams and stored settings that was committed before the call.
+    /// Returns false if a majority has not confirmed that. No data may then be deleted because of a setting.
     pub async fn confirm_settings(&self) -> bool {
         self.metadata_group
             .barrier(self.read_timeout())

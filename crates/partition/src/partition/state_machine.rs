@@ -351,7 +351,8 @@ impl PartitionStateMachine {
         self.ends.borrow().high_watermark
     }
 
-    /// Sets the high watermark, derives the last stable offset, and wakes the readers. Returns the former high watermark.
+    /// Sets the high watermark, derives the last stable offset, and wakes the readers. Returns the former high
+    /// watermark.
     fn publish_ends(&self, high_watermark: Offset) -> Offset {
         let unstable = self.applied_state.transactions.first_unstable();
         let last_stable = unstable.map_or(high_watermark, |(_, offset)| offset);
@@ -590,7 +591,8 @@ impl ReplicatedStateMachine for PartitionStateMachine {
 
     /// The snapshot holds no list of topics and their record counts. The broker that receives the snapshot builds this
     /// list from the files of the base, and from the records that it applies from `start` on. The snapshot holds the
-    /// current state of the queues and the current blocks, and the receiver ignores the records that these already cover.
+    /// current state of the queues and the current blocks, and the receiver ignores the records that these already
+    /// cover.
     fn snapshot(&self, start: Offset) -> Option<io::Result<Vec<u8>>> {
         let base = self.base.read().manifest_at(start);
         let transactions = self.applied_state.transactions.snapshot();

@@ -1,11 +1,11 @@
 //! The transactions of a partition: which of its records are undecided, and which were aborted.
 //!
-//! The records of one transaction in one partition form a *branch*, whose number each of them carries. The number is the
-//! version of the table of transactions (`metadata/transactions.rs`) that added the partition to the transaction.
+//! The records of one transaction in one partition form a *branch*, whose number each of them carries. The number is
+//! the version of the table of transactions (`metadata/transactions.rs`) that added the partition to the transaction.
 //!
 //! A [`TransactionMarker`] is a command in the log, so it takes no offset. It does not end one branch, but states what
-//! some version of that table says about all of them. So markers may be repeated or arrive out of order, and only the newest
-//! one must be kept to refuse the late records of every finished transaction.
+//! some version of that table says about all of them. So markers may be repeated or arrive out of order, and only the
+//! newest one must be kept to refuse the late records of every finished transaction.
 //!
 //! ```text
 //!    base                 Raft log
@@ -14,8 +14,9 @@
 //!               └ log start                   └ last stable offset       └ high watermark
 //! ```
 //!
-//! Invariant: an entry is purged only if it lies before the last stable offset, and its aborted records are then dropped.
-//! So the base and the object store hold only committed records, and a snapshot needs neither branches nor aborted offsets.
+//! Invariant: an entry is purged only if it lies before the last stable offset, and its aborted records are then
+//! dropped. So the base and the object store hold only committed records, and a snapshot needs neither branches nor
+//! aborted offsets.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -30,12 +31,12 @@ use super::offset_ranges::OffsetRanges;
 use super::query::PartitionQuery;
 use crate::error::StoreError;
 
-/// Above this number of ranges of aborted offsets, retention removes the aborted records from the log. The ranges then take
-/// 256 KiB of memory, and twice as much of each checkpoint.
+/// Above this number of ranges of aborted offsets, retention removes the aborted records from the log. The ranges then
+/// take 256 KiB of memory, and twice as much of each checkpoint.
 const ABORTED_RANGES_MAX: usize = 16 << 10;
 
-/// The state of all branches of a partition up to a version of the table of transactions. A branch up to `version` that is
-/// in neither list is aborted, unless an earlier marker has committed it.
+/// The state of all branches of a partition up to a version of the table of transactions. A branch up to `version` that
+/// is in neither list is aborted, unless an earlier marker has committed it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TransactionMarker {
     /// The version of the table of transactions.
@@ -65,8 +66,8 @@ impl PartitionQuery for TransactionMarker {
 /// A branch that has records and no decision.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct OpenBranch {
-    /// The entry with the first record, and the offset at which that entry begins. The last stable offset must not divide
-    /// an entry, because the log is read in whole entries.
+    /// The entry with the first record, and the offset at which that entry begins. The last stable offset must not
+    /// divide an entry, because the log is read in whole entries.
     index: u64,
     base_offset: u64,
     offsets: Vec<Range<u64>>,
@@ -93,7 +94,8 @@ pub(crate) struct TransactionsCheckpoint {
 pub struct PartitionTransactions(Mutex<TransactionsCheckpoint>);
 
 impl PartitionTransactions {
-    /// Adds a committed entry of this many bytes. `runs` has its transactional records, as consecutive offsets of a branch each.
+    /// Adds a committed entry of this many bytes. `runs` has its transactional records, as consecutive offsets of a
+    /// branch each.
     pub(super) fn add(
         &self,
         index: RaftIndex,
@@ -194,8 +196,8 @@ impl PartitionTransactions {
         self.0.lock().open.keys().copied().collect()
     }
 
-    /// Returns the offsets of the aborted records in the Raft log, or `None` if there are none. Call it after reading the
-    /// last stable offset and before reading the log, because purged offsets are removed.
+    /// Returns the offsets of the aborted records in the Raft log, or `None` if there are none. Call it after reading
+    /// the last stable offset and before reading the log, because purged offsets are removed.
     pub fn aborted(&self) -> Option<Arc<OffsetRanges>> {
         let aborted = &self.0.lock().aborted;
         (!aborted.is_empty()).then(|| aborted.clone())
