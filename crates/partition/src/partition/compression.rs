@@ -33,13 +33,14 @@ pub async fn run(
 ) {
     loop {
         let mut pause = IDLE_INTERVAL;
-        for id in partitions
+        // Only the ids are kept, so that a replica that is deleted during the round is closed at once.
+        let ids: Vec<_> = partitions
             .all()
             .iter()
             .filter(|partition| has_sealed_segment(partition))
             .map(|partition| partition.id)
-            .collect::<Vec<_>>()
-        {
+            .collect();
+        for id in ids {
             let Some(partition) = partitions.replica(id) else {
                 continue;
             };
