@@ -195,7 +195,9 @@ impl ObjectStorage for ObjectStoreClient {
         match put_parts() {
             Ok(()) => self.request(async move { upload.complete().await.map(drop) }),
             Err(error) => {
-                self.request(async move { upload.abort().await })?;
+                if let Err(abort_error) = self.request(async move { upload.abort().await }) {
+                    tracing::debug!(%abort_error, "a failed upload cannot be aborted");
+                }
                 Err(error)
             }
         }
