@@ -1,8 +1,10 @@
 //! What brokers and clients exchange: the codec of the line protocol ([`wire`]), the types of the HTTP API ([`api`]),
-//! and the JSON records of jobs, workers and rules. This crate does no I/O.
+//! the topics and records of monitoring ([`monitoring`]), and the JSON records of jobs, workers and rules. This crate
+//! does no I/O.
 
 pub mod api;
 pub mod jobs;
+pub mod monitoring;
 pub mod rule_groups;
 pub mod wire;
 pub mod worker_report;

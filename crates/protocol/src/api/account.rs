@@ -62,3 +62,54 @@ pub struct Session {
     /// The time at which the session ends, in Unix seconds.
     pub until: u64,
 }
+
+/// Roles (`admin`, `viewer`, `producer`, `consumer`) and permissions, such as `write metrics/shop/#` or `machine web1`.
+#[cfg(feature = "openapi")]
+#[derive(utoipa::ToSchema)]
+#[schema(examples("viewer"))]
+pub struct Permissions(pub Vec<String>);
+
+/// A user or a key.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", schema(as = Account))]
+#[expect(missing_docs, reason = "the comments are those of `/openapi.json`")]
+pub struct AccountResponse {
+    pub name: String,
+    #[cfg_attr(feature = "openapi", schema(inline))]
+    pub kind: AccountKind,
+    #[cfg_attr(feature = "openapi", schema(value_type = Permissions))]
+    pub permissions: Vec<String>,
+    pub limits: AccountLimits,
+    pub has_password: bool,
+    /// Whether AKLight's own producer or consumer uses this key. It cannot be deleted, lose its role, or get limits.
+    pub built_in: bool,
+    /// Set if an administrator with limited permissions has created the account.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub created_by: Option<String>,
+    /// Only for a user: the same as `name`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub username: Option<String>,
+    /// Only for a key whose secret is shown: `id.secret`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub key: Option<String>,
+}
+
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[expect(missing_docs, reason = "the comments are those of `/openapi.json`")]
+pub struct LoginLink {
+    pub link: String,
+    /// The lifetime of the link, in seconds.
+    pub expires_in: u64,
+}
+
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[expect(missing_docs, reason = "the comments are those of `/openapi.json`")]
+pub struct JoinTokenResponse {
+    /// The value for `aklight producer --join`. It is a secret until it is used.
+    pub token: String,
+    /// How long it is valid, in seconds.
+    pub expires_in: u64,
+}

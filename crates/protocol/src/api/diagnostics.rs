@@ -1,4 +1,4 @@
-//! The findings of `aklight doctor`.
+//! The findings of `aklight doctor`, and the events of a broker.
 
 use serde::{Deserialize, Serialize};
 
@@ -65,4 +65,17 @@ pub struct DiagnosticsView {
     pub is_consumer_starting: bool,
     /// The findings.
     pub findings: Vec<Finding>,
+}
+
+/// An operational event of this broker.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", schema(as = Event))]
+#[expect(missing_docs, reason = "the comments are those of `/openapi.json`")]
+pub struct EventResponse {
+    #[cfg_attr(feature = "openapi", schema(format = DateTime))]
+    pub at: String,
+    pub level: String,
+    pub kind: String,
+    pub text: String,
 }

@@ -1,4 +1,4 @@
-//! The JSON types of the HTTP API that brokers and other programs share. Those of queues are in
+//! The JSON types of the HTTP API that brokers and other programs share. The description of a queue is in
 //! [`aklight_common::queue`].
 //!
 //! With the feature `openapi`, the types also describe themselves for `/openapi.json`. Their comments appear there.
@@ -7,22 +7,37 @@ mod account;
 mod cluster;
 mod consumer;
 mod diagnostics;
+mod done;
 mod join_token;
+mod overview;
+mod query;
+mod queue;
 mod settings;
 mod severity;
 mod stream;
 mod transaction;
 
-pub use account::{AccountKind, AccountLimits, Session};
+#[cfg(feature = "openapi")]
+pub use account::Permissions;
+pub use account::{
+    AccountKind, AccountLimits, AccountResponse, JoinTokenResponse, LoginLink, Session,
+};
 pub use cluster::{BrokerState, BrokerView, ClusterView, RaftGroupView, ReplicaView};
 pub use consumer::{
     ConsumerKind, ConsumerReset, ConsumerSelector, ConsumerView, PositionView, SubscriptionView,
 };
-pub use diagnostics::{DiagnosticsView, Finding, FindingLevel};
+pub use diagnostics::{DiagnosticsView, EventResponse, Finding, FindingLevel};
+pub use done::DoneResponse;
 pub use join_token::JoinToken;
+pub use overview::{EntityList, MonitoredEntity, Overview, StatusLevel};
+pub use query::{LatestRecords, QueryPoint, QueryResponse, QueryResult, QuerySeries, RecordView};
+pub use queue::{
+    Encoding, PeekedMessage, PeekedMessages, PurgeResponse, Queues, ReceiveResponse,
+    ReceivedMessage, RedriveResponse,
+};
 pub use settings::{
-    AppliedSettings, ChannelSetting, ChartSetting, FieldError, RetentionSetting, SettingKind,
-    SettingView, StorageView, TargetSetting,
+    AppliedSettings, ChannelSetting, ChannelTestResponse, ChartSetting, FieldError,
+    RetentionSetting, SettingKind, SettingView, Settings, StorageView, TargetSetting, TestDelivery,
 };
 pub use severity::Severity;
 pub use stream::{CleanupPolicy, NewStream, StreamPartitionView, StreamSettings, StreamView};

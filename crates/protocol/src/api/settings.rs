@@ -218,3 +218,33 @@ pub struct StorageView {
     /// How many such days fit into `series_bytes_max`.
     pub days_that_fit: Option<u64>,
 }
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[expect(missing_docs, reason = "the comments are those of `/openapi.json`")]
+pub struct Settings {
+    pub settings: Vec<SettingView>,
+}
+
+/// The delivery of a test notification to one recipient.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(default)]
+#[expect(missing_docs, reason = "the comments are those of `/openapi.json`")]
+pub struct TestDelivery {
+    pub id: String,
+    pub to: String,
+    /// `sent`, `delivered`, `failed`; or `queued` if the service has not responded in time.
+    pub status: String,
+    /// Why it has failed.
+    pub reason: Option<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[expect(missing_docs, reason = "the comments are those of `/openapi.json`")]
+pub struct ChannelTestResponse {
+    /// Whether every recipient's service has accepted the notification.
+    pub is_success: bool,
+    pub deliveries: Vec<TestDelivery>,
+}

@@ -1,0 +1,97 @@
+//! The response of `/api/overview`: the hosts and the containers with their status.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+
+/// How much attention something needs. The most urgent level is the lowest.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "lowercase")]
+#[expect(missing_docs, reason = "the comments are those of `/openapi.json`")]
+pub enum StatusLevel {
+    Critical,
+    Warning,
+    Info,
+    #[default]
+    Ok,
+    /// Stopped on purpose, or not known.
+    Off,
+}
+
+impl StatusLevel {
+    /// Returns the level as it is written in JSON.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Critical => "critical",
+            Self::Warning => "warning",
+            Self::Info => "info",
+            Self::Ok => "ok",
+            Self::Off => "off",
+        }
+    }
+}
+
+/// A host or a container.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[expect(missing_docs, reason = "the comments are those of `/openapi.json`")]
+pub struct MonitoredEntity {
+    /// The host, as a topic level.
+    pub host: String,
+    /// The container, as a topic level; empty for a host.
+    pub container: String,
+    /// The most urgent of `state_level` and the levels of the firing alerts that are not muted.
+    pub level: StatusLevel,
+    /// The state in a word, such as `unhealthy`.
+    pub state: String,
+    pub state_level: StatusLevel,
+    /// Details of the state, such as the exit code.
+    pub detail: String,
+    /// When a broker received the last sample, in Unix milliseconds.
+    pub last_seen: u64,
+    /// The payloads of its firing alerts, the most severe first.
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<Object>))]
+    pub alerts: Vec<Value>,
+    /// The newest payload of each metric, with the time of its arrival in `time`. A container's description is `info`.
+    #[cfg_attr(feature = "openapi", schema(value_type = Object))]
+    pub metrics: Map<String, Value>,
+    /// For a host: the number of its containers that run.
+    pub running: usize,
+    /// For a host: the number of its containers whose level is critical or warning.
+    pub problems: usize,
+}
+
+impl MonitoredEntity {
+    /// Returns a field of the newest payload of a metric, or null.
+    #[must_use]
+    pub fn field(&self, metric: &str, name: &str) -> &Value {
+        self.metrics
+            .get(metric)
+            .map_or(&Value::Null, |payload| &payload[name])
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[expect(missing_docs, reason = "the comments are those of `/openapi.json`")]
+pub struct EntityList {
+    pub items: Vec<MonitoredEntity>,
+    /// The number that match the search, by their level.
+    #[cfg_attr(feature = "openapi", schema(value_type = BTreeMap<String, usize>))]
+    pub levels: BTreeMap<StatusLevel, usize>,
+    /// The number before the search.
+    pub total: usize,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[expect(missing_docs, reason = "the comments are those of `/openapi.json`")]
+pub struct Overview {
+    /// The broker's time, in Unix milliseconds.
+    pub now: u64,
+    pub hosts: EntityList,
+    pub containers: EntityList,
+}

@@ -1,0 +1,115 @@
+//! The actions of users on alerts and rules.
+
+use serde::{Deserialize, Serialize};
+
+use super::Payload;
+
+/// The name that stands for every rule.
+pub const ALL_RULES: &str = "+";
+
+/// What a user asks the consumers to do.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "String", into = "String")]
+pub enum ActionKind {
+    /// Send no reminders for the alerts that are firing.
+    Acknowledge,
+    /// Send no notifications for some time.
+    Mute,
+    /// End a mute.
+    Unmute,
+    /// Send a test notification.
+    Test,
+    /// Add a rule.
+    AddRule,
+    /// Remove a rule that was added.
+    RemoveRule,
+    /// Any other name, which a consumer reports as an error.
+    Unknown(String),
+}
+
+impl From<String> for ActionKind {
+    fn from(name: String) -> Self {
+        match name.as_str() {
+            "acknowledge" => Self::Acknowledge,
+            "mute" => Self::Mute,
+            "unmute" => Self::Unmute,
+            "test" => Self::Test,
+            "add_rule" => Self::AddRule,
+            "remove_rule" => Self::RemoveRule,
+            _ => Self::Unknown(name),
+        }
+    }
+}
+
+impl From<ActionKind> for String {
+    fn from(kind: ActionKind) -> Self {
+        let name = match kind {
+            ActionKind::Acknowledge => "acknowledge",
+            ActionKind::Mute => "mute",
+            ActionKind::Unmute => "unmute",
+            ActionKind::Test => "test",
+            ActionKind::AddRule => "add_rule",
+            ActionKind::RemoveRule => "remove_rule",
+            ActionKind::Unknown(name) => return name,
+        };
+        name.to_owned()
+    }
+}
+
+/// The payload of `actions/alerts`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ActionRecord {
+    /// When the action was written, in Unix milliseconds by the writer's clock.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ts: Option<u64>,
+    /// What to do.
+    pub action: ActionKind,
+    /// The name of a rule, or [`ALL_RULES`].
+    pub rule: String,
+    /// The topic pattern of the samples.
+    #[serde(rename = "match")]
+    pub pattern: String,
+    /// The user's name.
+    #[serde(default)]
+    pub by: String,
+    /// The end of a mute, in Unix milliseconds by the writer's clock.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub until: Option<u64>,
+    /// The reason for a mute.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
+    /// The condition of a new rule, as in `> 80`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub fire: Option<String>,
+    /// How long that condition must hold, as in `5m`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub r#for: Option<String>,
+    /// The severity of a new rule.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub severity: Option<String>,
+    /// The name of the only channel to test.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub channel: Option<String>,
+}
+
+impl Payload for ActionRecord {}
+
+impl ActionRecord {
+    /// Returns an action with the fields that every kind has.
+    #[must_use]
+    pub fn new(action: ActionKind, rule: &str, pattern: &str, by: &str, now_ms: u64) -> Self {
+        Self {
+            ts: Some(now_ms),
+            action,
+            rule: rule.to_owned(),
+            pattern: pattern.to_owned(),
+            by: by.to_owned(),
+            until: None,
+            reason: None,
+            fire: None,
+            r#for: None,
+            severity: None,
+            channel: None,
+        }
+    }
+}

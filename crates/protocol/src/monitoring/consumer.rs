@@ -1,0 +1,230 @@
+//! What a consumer reports about itself in `consumers/{id}`.
+//!
+//! One record holds the fields of both [`ConsumerLease`] and [`ConsumerStatus`]. They are separate types because the
+//! lease has no lists, so a broker can read it without a budget.
+
+use std::fmt;
+
+use aklight_common::text::shorten;
+use serde::{Deserialize, Serialize};
+
+use super::{Payload, or_default};
+
+/// A consumer that has written no status record for this many milliseconds counts as inactive. The limit allows for one
+/// or two failed writes.
+pub const STATUS_STALE_AFTER_MS: u64 = 20_000;
+
+/// The message that is shown if no consumer is active.
+pub const NO_CONSUMER_MESSAGE: &str = "No consumer is running or making progress, so no alerts are sent. If one runs, check its log; otherwise start one with: aklight consumer";
+
+/// The maximum number of characters in a warning. It is part of a record that is written every 4 s.
+const WARNING_CHARS_MAX: usize = 500;
+
+/// Whether a consumer runs.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum ConsumerState {
+    /// It held the lease when it wrote the record.
+    Working,
+    /// It has released the lease.
+    Ended,
+    /// A user has removed it.
+    Forgotten,
+    /// The record has another state, or none.
+    #[default]
+    #[serde(other)]
+    Unknown,
+}
+
+/// Which process evaluates the rules under a consumer's name.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ConsumerLease {
+    /// When the record was written, in Unix milliseconds by the consumer's clock.
+    #[serde(deserialize_with = "or_default")]
+    pub ts: Option<u64>,
+    /// 1 while the lease is held, and 0 afterwards. With `unit`, it makes the record a sample.
+    #[serde(deserialize_with = "or_default")]
+    pub value: u8,
+    /// [`Self::UNIT`].
+    #[serde(deserialize_with = "or_default")]
+    pub unit: String,
+    /// Whether the consumer runs.
+    #[serde(deserialize_with = "or_default")]
+    pub state: ConsumerState,
+    /// The id of the process.
+    #[serde(deserialize_with = "or_default")]
+    pub instance: String,
+    /// Tells the attempts of one process to store a record apart.
+    #[serde(deserialize_with = "or_default")]
+    pub attempt: u64,
+    /// The sequence number with which the record was stored.
+    #[serde(deserialize_with = "or_default")]
+    pub sequence: Option<u64>,
+    /// The epoch of the producer id to which the sequence number belongs.
+    #[serde(deserialize_with = "or_default")]
+    pub epoch: u64,
+    /// False until the consumer has evaluated a record after its start.
+    #[serde(deserialize_with = "or_default")]
+    pub evaluating: Option<bool>,
+    /// Whether the consumer has yet to restore the state of its predecessor.
+    #[serde(
+        deserialize_with = "or_default",
+        skip_serializing_if = "std::ops::Not::not"
+    )]
+    pub restoring: bool,
+}
+
+impl Payload for ConsumerLease {}
+
+impl ConsumerLease {
+    /// The unit of the records.
+    pub const UNIT: &str = "consumer";
+
+    /// Whether the consumer has just started, and has not evaluated a record yet.
+    #[must_use]
+    pub fn is_starting(&self) -> bool {
+        self.evaluating == Some(false)
+    }
+}
+
+/// What a consumer monitors, its rules and its channels.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ConsumerStatus {
+    /// The number of hosts whose samples are evaluated.
+    #[serde(deserialize_with = "or_default")]
+    pub hosts: usize,
+    /// The number of containers whose samples are evaluated.
+    #[serde(deserialize_with = "or_default")]
+    pub containers: usize,
+    /// The number of rules in effect.
+    #[serde(deserialize_with = "or_default")]
+    pub rules: usize,
+    /// The names of the rules. A long list is cut short.
+    #[serde(deserialize_with = "or_default")]
+    pub rule_names: Vec<String>,
+    /// Tells the records under `consumers/{id}/rules/` that describe the PromQL rules in effect from older ones.
+    #[serde(deserialize_with = "or_default")]
+    pub rules_version: u32,
+    /// The rules that cannot fire, and why.
+    #[serde(deserialize_with = "or_default")]
+    pub rule_warnings: Vec<RuleWarning>,
+    /// The rules that users added with actions.
+    #[serde(deserialize_with = "or_default")]
+    pub runtime_rules: Vec<RuntimeRule>,
+    /// The kinds of the channels that are configured, such as `email`.
+    #[serde(deserialize_with = "or_default")]
+    pub channels: Vec<String>,
+    /// The mutes in effect.
+    #[serde(deserialize_with = "or_default")]
+    pub mutes: Vec<MuteStatus>,
+    /// The ids of the notifications.
+    #[serde(deserialize_with = "or_default")]
+    pub notifications: NotificationIds,
+    /// The number of the lease's takeovers that this status reflects. Only the consumer itself knows it.
+    #[serde(skip)]
+    pub takeovers: u32,
+}
+
+impl Payload for ConsumerStatus {}
+
+impl ConsumerStatus {
+    /// Whether `self` and `other` have the same numbers of hosts, containers and rules, and the same channels.
+    #[must_use]
+    pub fn has_same_summary(&self, other: &Self) -> bool {
+        self.hosts == other.hosts
+            && self.containers == other.containers
+            && self.rules == other.rules
+            && self.channels == other.channels
+    }
+}
+
+impl fmt::Display for ConsumerStatus {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let count = |number: usize, noun: &str| {
+            let suffix = if number == 1 { "" } else { "s" };
+            format!("{number} {noun}{suffix}")
+        };
+        write!(
+            f,
+            "alerting active: {}, {}, {}; channels: {}",
+            count(self.rules, "rule"),
+            count(self.hosts, "host"),
+            count(self.containers, "container"),
+            self.channels.join(", ")
+        )
+    }
+}
+
+/// Says which notifications are finished, also after retention has deleted the records of their deliveries.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NotificationIds {
+    /// The id of the next notification.
+    pub next: u64,
+    /// The lower ids whose notifications are neither sent nor failed.
+    pub pending: Vec<u64>,
+}
+
+/// A mute in effect. The fields are named as in [`ActionRecord`](super::ActionRecord).
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct MuteStatus {
+    /// The name of a rule, or [`ALL_RULES`](super::ALL_RULES).
+    #[serde(deserialize_with = "or_default")]
+    pub rule: String,
+    /// The topic pattern of the samples.
+    #[serde(deserialize_with = "or_default")]
+    pub r#match: String,
+    /// The user's name.
+    #[serde(deserialize_with = "or_default")]
+    pub by: String,
+    /// The end, in Unix milliseconds.
+    #[serde(deserialize_with = "or_default")]
+    pub until: Option<u64>,
+    /// The reason; may be empty.
+    #[serde(deserialize_with = "or_default")]
+    pub reason: String,
+}
+
+/// The reason why a rule cannot fire, for some or all of its topics.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RuleWarning {
+    /// A sentence that names the rule and says what to do.
+    #[serde(deserialize_with = "or_default")]
+    pub text: String,
+    /// Whether the rule is certainly wrong. Otherwise its source may be idle, or only some topics lack the field.
+    #[serde(deserialize_with = "or_default")]
+    pub is_error: bool,
+}
+
+impl RuleWarning {
+    /// Returns a warning. A long text is shortened.
+    #[must_use]
+    pub fn new(text: &str, is_error: bool) -> Self {
+        Self {
+            text: shorten(text, WARNING_CHARS_MAX, |_| 1).into_owned(),
+            is_error,
+        }
+    }
+}
+
+/// A rule that was added with an action. The fields are named as in [`ActionRecord`](super::ActionRecord).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RuntimeRule {
+    /// The name of the rule.
+    pub rule: String,
+    /// The pattern of the topics that the rule applies to.
+    pub r#match: String,
+    /// The condition under which the rule fires, as in `> 80`.
+    pub fire: String,
+    /// How long the condition must hold, as in `5m`. Without it, the rule fires at once.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub r#for: Option<String>,
+    /// The severity. The default is a warning.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub severity: Option<String>,
+    /// The user's name.
+    pub by: String,
+}
