@@ -40,6 +40,7 @@ use socket2::{Domain, SockRef, Socket, Type};
 
 use super::config::ClientConfig;
 use super::dialer::Dialer;
+use super::disconnect::DisconnectReason;
 use super::dns_cache::DnsCache;
 use super::login::{Credentials, LoginError};
 pub use super::pipeline::WindowFull;
@@ -66,7 +67,7 @@ pub enum ProducerEvent {
     /// A connection was lost, or an attempt to connect failed.
     Disconnected {
         /// The reason.
-        reason: String,
+        reason: DisconnectReason,
         /// The time until the next attempt.
         retry_in_ms: u64,
     },
@@ -173,7 +174,7 @@ impl ProducerLink {
     ///
     /// # Errors
     /// When `id` is not a valid id, or the broker has not yet confirmed the previous id.
-    pub fn set_id(&mut self, id: &str) -> Result<(), String> {
+    pub fn set_id(&mut self, id: &str) -> Result<(), DisconnectReason> {
         self.pipeline.set_id(id, self.clock.monotonic_ms())
     }
 
@@ -288,9 +289,16 @@ impl ProducerLink {
     }
 
     /// Advances the connection by one step. Returns the reason as an error if connecting fails or the connection ends.
-    fn advance(&mut self, now_ms: u64, events: &mut Vec<ProducerEvent>) -> Result<(), String> {
+    fn advance(
+        &mut self,
+        now_ms: u64,
+        events: &mut Vec<ProducerEvent>,
+    ) -> Result<(), DisconnectReason> {
         if matches!(self.state, LinkState::Idle { retry_at_ms } if now_ms >= retry_at_ms) {
-            let broker = self.dialer.broker().ok_or("no broker was given")?;
+            let broker = self
+                .dialer
+                .broker()
+                .ok_or_else(|| DisconnectReason::other("no broker was given"))?;
             let credentials = self.config.login.read()?;
             let addresses = self.dns_cache.addresses(broker, now_ms, resolve)?;
             self.dial(addresses, credentials, now_ms)?;
@@ -315,7 +323,7 @@ impl ProducerLink {
         mut addresses: VecDeque<SocketAddr>,
         credentials: Credentials,
         now_ms: u64,
-    ) -> Result<(), String> {
+    ) -> Result<(), DisconnectReason> {
         let mut reason = "its name has no address".to_owned();
         while let Some(address) = addresses.pop_front() {
             match start_connect(address) {
@@ -332,10 +340,10 @@ impl ProducerLink {
                 Err(error) => reason = format!("{address}: {error}"),
             }
         }
-        Err(reason)
+        Err(DisconnectReason::Other(reason))
     }
 
-    fn check_connecting(&mut self, now_ms: u64) -> Result<(), String> {
+    fn check_connecting(&mut self, now_ms: u64) -> Result<(), DisconnectReason> {
         let idle = LinkState::Idle {
             retry_at_ms: now_ms,
         };
@@ -351,16 +359,19 @@ impl ProducerLink {
 
         let reason = match (socket.take_error(), socket.peer_addr()) {
             (Ok(None), Ok(peer)) => {
-                socket::configure(&SockRef::from(&socket), self.config.request_timeout)
-                    .map_err(|error| format!("the socket cannot be set up: {error}"))?;
-                let peer = peer.as_socket().ok_or("the broker has no IP address")?;
+                socket::configure(&SockRef::from(&socket), self.config.request_timeout).map_err(
+                    |error| {
+                        DisconnectReason::Other(format!("the socket cannot be set up: {error}"))
+                    },
+                )?;
+                let peer = peer
+                    .as_socket()
+                    .ok_or_else(|| DisconnectReason::other("the broker has no IP address"))?;
                 let handshake = self.config.handshake(&credentials, peer.ip())?;
                 let broker = self.dialer.broker().unwrap_or_default();
                 let stream =
                     NonblockingSocket::new(socket.into(), credentials.tls_config(), broker);
-                self.state = LinkState::Connected {
-                    stream: stream.map_err(LoginError)?,
-                };
+                self.state = LinkState::Connected { stream: stream? };
                 return self.pipeline.on_connected(handshake, now_ms);
             }
             (Ok(None), Err(_)) if now_ms < deadline_ms => {
@@ -383,13 +394,13 @@ impl ProducerLink {
 
         // A name may have several addresses (::1 and 127.0.0.1), and the broker may listen on only one of them.
         if remaining.is_empty() {
-            Err(reason)
+            Err(DisconnectReason::Other(reason))
         } else {
             self.dial(remaining, credentials, now_ms)
         }
     }
 
-    fn read(&mut self, now_ms: u64) -> Result<(), String> {
+    fn read(&mut self, now_ms: u64) -> Result<(), DisconnectReason> {
         let LinkState::Connected { stream } = &mut self.state else {
             return Ok(());
         };
@@ -397,7 +408,7 @@ impl ProducerLink {
         let mut total = 0;
         while total < READ_BYTES_MAX || stream.has_unread() {
             match stream.read(&mut chunk) {
-                Ok(0) => return Err(eof_error().to_string()),
+                Ok(0) => return Err(DisconnectReason::other(eof_error())),
                 Ok(read) => {
                     total += read;
                     self.pipeline.on_input(&chunk[..read], now_ms)?;
@@ -406,14 +417,14 @@ impl ProducerLink {
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) => {
                     return Err(LoginError::from_tls_error(&error)
-                        .map_or_else(|| error.to_string(), String::from));
+                        .map_or_else(|| DisconnectReason::other(&error), DisconnectReason::Login));
                 }
             }
         }
         Ok(())
     }
 
-    fn write(&mut self, now_ms: u64) -> Result<(), String> {
+    fn write(&mut self, now_ms: u64) -> Result<(), DisconnectReason> {
         let LinkState::Connected { stream } = &mut self.state else {
             return Ok(());
         };
@@ -430,7 +441,7 @@ impl ProducerLink {
                 Ok(written) => out.advance(written),
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(()),
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                Err(error) => return Err(error.to_string()),
+                Err(error) => return Err(DisconnectReason::other(error)),
             }
         }
     }
@@ -455,10 +466,12 @@ fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX / 2)
 }
 
-fn resolve(broker: &str) -> Result<VecDeque<SocketAddr>, String> {
+fn resolve(broker: &str) -> Result<VecDeque<SocketAddr>, DisconnectReason> {
     match broker.to_socket_addrs() {
         Ok(addresses) => Ok(addresses.collect()),
-        Err(error) => Err(format!("the name of {broker} cannot be resolved: {error}")),
+        Err(error) => Err(DisconnectReason::Other(format!(
+            "the name of {broker} cannot be resolved: {error}"
+        ))),
     }
 }
 

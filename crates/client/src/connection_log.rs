@@ -13,7 +13,7 @@
 //!
 //! A failed login is an exception, because an operator must correct it. It is logged at once, and once for each reason.
 
-use super::login::LoginError;
+use super::disconnect::DisconnectReason;
 
 /// At most this many different login errors are logged until a broker serves a request again. The limit is enough for
 /// an operator who corrects one error after another.
@@ -99,13 +99,17 @@ impl ConnectionLog {
     }
 
     /// Records that a connection was lost or an attempt failed. Returns the line to log, if any.
-    pub(crate) fn on_failure(&mut self, broker: &str, reason: &str) -> Option<ConnectionEvent> {
-        if LoginError::is_login_failure(reason) {
-            return self.on_login_failure(broker, reason);
+    pub(crate) fn on_failure(
+        &mut self,
+        broker: &str,
+        reason: &DisconnectReason,
+    ) -> Option<ConnectionEvent> {
+        if reason.is_login_failure() {
+            return self.on_login_failure(broker, &reason.to_string());
         }
         match self.failed.iter_mut().find(|(failed, _)| failed == broker) {
-            Some((_, last_reason)) => reason.clone_into(last_reason),
-            None => self.failed.push((broker.to_owned(), reason.to_owned())),
+            Some((_, last_reason)) => *last_reason = reason.to_string(),
+            None => self.failed.push((broker.to_owned(), reason.to_string())),
         }
 
         self.failures += 1;
@@ -163,6 +167,7 @@ impl ConnectionLog {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::login::LoginError;
 
     fn info(text: &str) -> Option<ConnectionEvent> {
         Some(ConnectionEvent::Info(text.to_owned()))
@@ -183,8 +188,14 @@ mod tests {
     #[test]
     fn a_failover_logs_one_line() {
         let mut log = connected_to_a();
-        assert_eq!(log.on_failure("a", "closed"), None);
-        assert_eq!(log.on_failure("b", "refused"), None);
+        assert_eq!(
+            log.on_failure("a", &DisconnectReason::other("closed")),
+            None
+        );
+        assert_eq!(
+            log.on_failure("b", &DisconnectReason::other("refused")),
+            None
+        );
         assert_eq!(
             log.on_connected("c"),
             warning("connected to c, because a failed: closed")
@@ -196,9 +207,12 @@ mod tests {
     fn an_outage_logs_two_lines_however_long_it_lasts() {
         let mut log = connected_to_a();
         for _ in 0..3 {
-            assert_eq!(log.on_failure("a", "closed"), None);
+            assert_eq!(
+                log.on_failure("a", &DisconnectReason::other("closed")),
+                None
+            );
         }
-        let outage = log.on_failure("b", "refused");
+        let outage = log.on_failure("b", &DisconnectReason::other("refused"));
         assert_eq!(
             outage,
             warning("no broker is available (a: closed; b: refused); trying again")
@@ -208,7 +222,7 @@ mod tests {
             assert_eq!(
                 (
                     log.on_connected(broker),
-                    log.on_failure(broker, "no leader")
+                    log.on_failure(broker, &DisconnectReason::other("no leader"))
                 ),
                 (None, None)
             );
@@ -218,7 +232,10 @@ mod tests {
             (log.on_connected("b"), log.on_serving("b")),
             (None, info("connected again to b"))
         );
-        assert_eq!(log.on_failure("b", "closed"), None);
+        assert_eq!(
+            log.on_failure("b", &DisconnectReason::other("closed")),
+            None
+        );
         assert_eq!(
             log.on_connected("c"),
             warning("connected to c, because b failed: closed")
@@ -228,13 +245,16 @@ mod tests {
     #[test]
     fn brokers_that_accept_but_do_not_serve_are_not_each_logged() {
         let mut log = connected_to_a();
-        log.on_failure("a", "no leader");
+        log.on_failure("a", &DisconnectReason::other("no leader"));
         assert_eq!(
             log.on_connected("b"),
             warning("connected to b, because a failed: no leader")
         );
         assert_eq!(
-            (log.on_failure("b", "no leader"), log.on_connected("c")),
+            (
+                log.on_failure("b", &DisconnectReason::other("no leader")),
+                log.on_connected("c")
+            ),
             (None, None)
         );
 
@@ -248,7 +268,10 @@ mod tests {
     #[test]
     fn the_first_connection_names_the_skipped_broker() {
         let mut log = ConnectionLog::new(2);
-        assert_eq!(log.on_failure("a", "refused"), None);
+        assert_eq!(
+            log.on_failure("a", &DisconnectReason::other("refused")),
+            None
+        );
         assert_eq!(
             log.on_connected("b"),
             warning("connected to b, because a failed: refused")
@@ -256,7 +279,7 @@ mod tests {
 
         let mut log = ConnectionLog::new(1);
         assert_eq!(
-            log.on_failure("a", "refused"),
+            log.on_failure("a", &DisconnectReason::other("refused")),
             warning("no broker is available (a: refused); trying again")
         );
         assert_eq!(
@@ -268,10 +291,10 @@ mod tests {
     #[test]
     fn a_failed_login_is_logged_once_even_during_an_outage() {
         let mut log = connected_to_a();
-        let login_error = LoginError("wrong key".to_owned()).to_string();
+        let login_error = DisconnectReason::Login(LoginError("wrong key".to_owned()));
         assert_eq!(
             (0..9)
-                .filter_map(|_| log.on_failure("a", "refused"))
+                .filter_map(|_| log.on_failure("a", &DisconnectReason::other("refused")))
                 .count(),
             1
         );
@@ -296,7 +319,7 @@ mod tests {
         let mut log = ConnectionLog::new(1);
         log.on_connected("a");
         log.on_serving("a");
-        log.on_failure("a", "reset");
+        log.on_failure("a", &DisconnectReason::other("reset"));
         assert_eq!(log.on_connected("a"), None);
         assert_eq!(
             log.on_serving("a"),

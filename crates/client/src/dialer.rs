@@ -10,6 +10,7 @@
 
 use super::config::Backoff;
 use super::connection_log::{ConnectionEvent, ConnectionLog};
+use super::disconnect::DisconnectReason;
 
 /// Chooses the broker that a client connects to next, and counts failed attempts.
 #[derive(Debug)]
@@ -68,7 +69,7 @@ impl Dialer {
 
     /// Records that the connection was lost or could not be made. Returns the delay before the next attempt, in
     /// milliseconds.
-    pub(crate) fn on_failure(&mut self, reason: &str) -> u64 {
+    pub(crate) fn on_failure(&mut self, reason: &DisconnectReason) -> u64 {
         let count = u32::try_from(self.brokers.len()).unwrap_or(u32::MAX).max(1);
         let broker = self.broker().unwrap_or("(none)").to_owned();
         self.next = (self.next + 1) % self.brokers.len().max(1);
@@ -79,7 +80,13 @@ impl Dialer {
             0
         };
         let next = self.broker().unwrap_or("(none)");
-        tracing::debug!(broker, reason, next, wait_ms, "no connection");
+        tracing::debug!(
+            broker,
+            reason = reason.to_string(),
+            next,
+            wait_ms,
+            "no connection"
+        );
         log_event(self.log.on_failure(&broker, reason));
         wait_ms
     }
@@ -110,7 +117,7 @@ mod tests {
         for round in 0..3 {
             for broker in ["a:1", "b:1", "c:1"] {
                 assert_eq!(dialer.broker(), Some(broker));
-                let wait_ms = dialer.on_failure("refused");
+                let wait_ms = dialer.on_failure(&DisconnectReason::other("refused"));
                 let ceiling_ms = if broker == "c:1" { 100 << round } else { 0 };
                 assert!(
                     wait_ms <= ceiling_ms,
@@ -145,7 +152,7 @@ mod tests {
                 .map(|_| {
                     let mut dialer = dialer(&["a:1"]);
                     (0..failures)
-                        .map(|_| dialer.on_failure("refused"))
+                        .map(|_| dialer.on_failure(&DisconnectReason::other("refused")))
                         .last()
                         .unwrap_or(0)
                 })
@@ -172,11 +179,11 @@ mod tests {
         let mut dialer = dialer(&["a:1"]);
         for _ in 0..10 {
             dialer.on_connected();
-            dialer.on_failure("closed");
+            dialer.on_failure(&DisconnectReason::other("closed"));
         }
         assert_eq!(dialer.failures, 10);
         dialer.on_connected();
         dialer.on_progress();
-        assert!(dialer.on_failure("closed") <= 100);
+        assert!(dialer.on_failure(&DisconnectReason::other("closed")) <= 100);
     }
 }

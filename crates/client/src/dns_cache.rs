@@ -9,6 +9,8 @@
 use std::collections::{HashMap, VecDeque};
 use std::net::SocketAddr;
 
+use crate::disconnect::DisconnectReason;
+
 /// How long a failing address is still used before the broker's name is resolved again. The time is long
 /// enough for a typical restart of a broker, and short enough that a broker with a new address is found
 /// soon.
@@ -31,8 +33,8 @@ impl DnsCache {
         &mut self,
         broker: &str,
         now_ms: u64,
-        resolve: impl FnOnce(&str) -> Result<VecDeque<SocketAddr>, String>,
-    ) -> Result<VecDeque<SocketAddr>, String> {
+        resolve: impl FnOnce(&str) -> Result<VecDeque<SocketAddr>, DisconnectReason>,
+    ) -> Result<VecDeque<SocketAddr>, DisconnectReason> {
         let is_expired = |since: u64| now_ms.saturating_sub(since) >= FAILING_TTL_MS;
         if let Some(entry) = self.0.get(broker)
             && !entry.failing_since_ms.is_some_and(is_expired)
@@ -88,8 +90,8 @@ mod tests {
     fn a_name_is_resolved_again_only_after_prolonged_failure() {
         let mut cache = DnsCache::default();
         assert_eq!(
-            cache.addresses("b:1", 0, |_| Err("not found".to_owned())),
-            Err("not found".to_owned())
+            cache.addresses("b:1", 0, |_| Err(DisconnectReason::other("not found"))),
+            Err(DisconnectReason::other("not found"))
         );
         assert_eq!(
             cache.addresses("b:1", 0, |_| Ok(localhost(1))),
@@ -110,7 +112,9 @@ mod tests {
         // The resolver reports that the name does not exist. The old address then stays in use for another 30 seconds
         // (`FAILING_TTL_MS`).
         assert_eq!(
-            cache.addresses("b:1", 1_030_000, |_| Err("not found".to_owned())),
+            cache.addresses("b:1", 1_030_000, |_| Err(DisconnectReason::other(
+                "not found"
+            ))),
             Ok(localhost(1))
         );
         assert_eq!(

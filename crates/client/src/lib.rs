@@ -37,6 +37,7 @@ mod connection;
 mod connection_log;
 mod consumer;
 mod dialer;
+mod disconnect;
 mod dns_cache;
 mod error;
 mod failover;
@@ -68,6 +69,7 @@ pub use aklight_protocol::wire::{ErrorCode, HistoryScope, WireError};
 pub use config::{Backoff, ClientBuilder, ClientConfig};
 pub use connection::Client;
 pub use consumer::{Consumer, ConsumerEvent};
+pub use disconnect::DisconnectReason;
 pub use error::ClientError;
 pub use history::{HistoryRequest, QuerySample};
 #[cfg(feature = "clap")]

@@ -38,9 +38,6 @@ const KEY_BYTES_MAX: usize = 2048;
 /// The maximum size of a CA bundle. Even the bundle of all public CAs is four times smaller.
 const CERTIFICATES_BYTES_MAX: usize = 1 << 20;
 
-/// The beginning of the text of every [`LoginError`].
-const ERROR_PREFIX: &str = "cannot log in: ";
-
 /// A key (`id.secret`) or a token. Its `Debug` output is redacted.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct KeyOrToken(pub(crate) String);
@@ -167,12 +164,13 @@ impl Login {
         };
 
         let tls_config = self.ca_source.as_ref().map(|ca_source| match ca_source {
-            CaSource::Pem(pem) => TlsConfig::from_pem(pem.as_bytes()).map_err(LoginError),
+            CaSource::Pem(pem) => TlsConfig::from_pem(pem.as_bytes()),
             CaSource::File(path) => {
-                TlsConfig::from_pem(&read_file("--ca", path, CERTIFICATES_BYTES_MAX)?)
-                    .map_err(|reason| LoginError(format!("--ca {}: {reason}", path.display())))
+                TlsConfig::from_pem(&read_file("--ca", path, CERTIFICATES_BYTES_MAX)?).map_err(
+                    |LoginError(reason)| LoginError(format!("--ca {}: {reason}", path.display())),
+                )
             }
-            CaSource::System => TlsConfig::from_system().map_err(LoginError),
+            CaSource::System => TlsConfig::from_system(),
         });
         Ok(Credentials {
             key,
@@ -262,7 +260,7 @@ impl Credentials {
 
 /// The reason why a client cannot log in, or which permission its account lacks. An operator must correct this.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{ERROR_PREFIX}{0}")]
+#[error("cannot log in: {0}")]
 pub struct LoginError(pub String);
 
 impl LoginError {
@@ -274,18 +272,6 @@ impl LoginError {
     /// Converts the error of a failed TLS handshake. Returns `None` if the cause was the network and not TLS.
     pub(crate) fn from_tls_error(error: &(dyn std::error::Error + 'static)) -> Option<Self> {
         super::tls::describe_error(error).map(Self)
-    }
-
-    /// Whether a connection ended because the login failed. `reason` is the disconnect reason.
-    pub(super) fn is_login_failure(reason: &str) -> bool {
-        reason.starts_with(ERROR_PREFIX)
-    }
-}
-
-/// This conversion exists because the clients that reconnect use a `String` as the disconnect reason.
-impl From<LoginError> for String {
-    fn from(error: LoginError) -> Self {
-        error.to_string()
     }
 }
 

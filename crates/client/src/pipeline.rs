@@ -41,7 +41,7 @@ use aklight_protocol::wire::{
 use bytes::{Bytes, BytesMut};
 
 use super::config::{ClientConfig, Handshake, prefixed};
-use super::login::LoginError;
+use super::disconnect::DisconnectReason;
 use super::types::RecordMetadata;
 
 /// The maximum total size of the unacknowledged records, in bytes. Their number is limited too
@@ -255,12 +255,14 @@ impl ProducerPipeline {
 
     /// Changes the producer id. While there is a connection, all records must have been acknowledged before this call.
     /// Otherwise the unacknowledged records are sent under the new id.
-    pub(crate) fn set_id(&mut self, id: &str, now_ms: u64) -> Result<(), String> {
+    pub(crate) fn set_id(&mut self, id: &str, now_ms: u64) -> Result<(), DisconnectReason> {
         if !matches!(
             self.phase,
             ConnectionPhase::Offline | ConnectionPhase::Ready
         ) {
-            return Err("the broker has not yet confirmed the last registration".to_owned());
+            return Err(DisconnectReason::other(
+                "the broker has not yet confirmed the last registration",
+            ));
         }
 
         id.clone_into(&mut self.config.id);
@@ -276,7 +278,11 @@ impl ProducerPipeline {
     }
 
     /// Starts to log in and to register with the broker on a new connection.
-    pub(super) fn on_connected(&mut self, handshake: Handshake, now_ms: u64) -> Result<(), String> {
+    pub(super) fn on_connected(
+        &mut self,
+        handshake: Handshake,
+        now_ms: u64,
+    ) -> Result<(), DisconnectReason> {
         debug_assert_eq!(
             self.phase,
             ConnectionPhase::Offline,
@@ -293,9 +299,9 @@ impl ProducerPipeline {
         Ok(())
     }
 
-    fn register(&mut self, now_ms: u64) -> Result<(), String> {
+    fn register(&mut self, now_ms: u64) -> Result<(), DisconnectReason> {
         let id = prefixed(&self.id_prefix, &self.config.id);
-        let id = check_client_id(id.as_bytes())?;
+        let id = check_client_id(id.as_bytes()).map_err(DisconnectReason::Other)?;
         let mut line = Vec::new();
         Command::RegisterProducer {
             id,
@@ -322,19 +328,21 @@ impl ProducerPipeline {
     }
 
     /// Processes bytes from the broker. An error ends the connection; its text is the reason.
-    pub(crate) fn on_input(&mut self, bytes: &[u8], now_ms: u64) -> Result<(), String> {
+    pub(crate) fn on_input(&mut self, bytes: &[u8], now_ms: u64) -> Result<(), DisconnectReason> {
         self.decoder.buffer().extend_from_slice(bytes);
         while let Some(line) = self.decoder.next_line() {
             let Line::Complete(line) = line else {
-                return Err("the broker sent a line that is too long to be a reply".to_owned());
+                return Err(DisconnectReason::other(
+                    "the broker sent a line that is too long to be a reply",
+                ));
             };
-            let reply = Reply::decode(&line).map_err(|error| error.to_string())?;
+            let reply = Reply::decode(&line).map_err(DisconnectReason::other)?;
             self.handle_reply(reply, now_ms)?;
         }
         Ok(())
     }
 
-    fn handle_reply(&mut self, reply: Reply<'_>, now_ms: u64) -> Result<(), String> {
+    fn handle_reply(&mut self, reply: Reply<'_>, now_ms: u64) -> Result<(), DisconnectReason> {
         match (self.phase, reply) {
             (ConnectionPhase::Registering | ConnectionPhase::ChangingId, Reply::Ok) => {
                 self.phase = ConnectionPhase::Ready
@@ -344,7 +352,7 @@ impl ProducerPipeline {
                 return Ok(());
             }
             (_, Reply::Err(error)) if error.code == ErrorCode::Unauthorized => {
-                return Err(LoginError::rejected(&error).into());
+                return Err(DisconnectReason::Denied(error));
             }
             (
                 ConnectionPhase::LoggingIn
@@ -353,9 +361,11 @@ impl ProducerPipeline {
                 Reply::Err(error),
             ) => {
                 if error.code.is_auth_error() {
-                    return Err(LoginError::rejected(&error).into());
+                    return Err(DisconnectReason::Denied(error));
                 }
-                return Err(format!("the broker rejected the registration: {error}"));
+                return Err(DisconnectReason::Other(format!(
+                    "the broker rejected the registration: {error}"
+                )));
             }
             (
                 ConnectionPhase::Ready,
@@ -368,15 +378,15 @@ impl ProducerPipeline {
                 let sequence = self
                     .in_flight
                     .pop_front()
-                    .ok_or("the broker sent too many replies")?;
+                    .ok_or_else(|| DisconnectReason::other("the broker sent too many replies"))?;
                 let record = self.take(sequence);
                 if record.line.get(record.topic.clone()) != Some(topic.as_bytes()) {
                     // The ACK names a different topic, so it belongs to another record. This record stays
                     // unacknowledged.
                     self.restore(sequence, record);
-                    return Err(format!(
+                    return Err(DisconnectReason::Other(format!(
                         "the broker acknowledged '{topic}' in the wrong order"
-                    ));
+                    )));
                 }
 
                 self.made_progress = true;
@@ -386,7 +396,7 @@ impl ProducerPipeline {
             }
             (ConnectionPhase::Ready, Reply::Err(error)) => {
                 let Some(sequence) = self.in_flight.pop_front() else {
-                    return Err(format!("the broker ended the connection: {error}"));
+                    return Err(DisconnectReason::Ended(error));
                 };
                 if error.code.is_retryable() {
                     self.unsent.insert(sequence);
@@ -398,7 +408,11 @@ impl ProducerPipeline {
                     self.results.push((sequence, Err(error)));
                 }
             }
-            (_, reply) => return Err(format!("the broker sent an unexpected line: {reply:?}")),
+            (_, reply) => {
+                return Err(DisconnectReason::Other(format!(
+                    "the broker sent an unexpected line: {reply:?}"
+                )));
+            }
         }
         self.waiting_since_ms = (!self.in_flight.is_empty()).then_some(now_ms);
         Ok(())
@@ -422,7 +436,12 @@ impl ProducerPipeline {
 
     /// Returns an error if the broker has kept rejecting a record with `unavailable` for too long. The error ends the
     /// connection, so that the client tries another broker.
-    fn check_stuck(&mut self, sequence: u64, error: &WireError, now_ms: u64) -> Result<(), String> {
+    fn check_stuck(
+        &mut self,
+        sequence: u64,
+        error: &WireError,
+        now_ms: u64,
+    ) -> Result<(), DisconnectReason> {
         if error.code != ErrorCode::Unavailable {
             return Ok(());
         }
@@ -432,9 +451,9 @@ impl ProducerPipeline {
         let (stuck, since_ms) = *self.stuck.get_or_insert((sequence, now_ms));
         if stuck == sequence && now_ms >= since_ms + STUCK_MS_MAX {
             let waited_ms = now_ms - since_ms;
-            return Err(format!(
+            return Err(DisconnectReason::Other(format!(
                 "the broker could not store a record for {waited_ms} ms: {error}"
-            ));
+            )));
         }
         Ok(())
     }
@@ -506,12 +525,12 @@ impl ProducerPipeline {
     }
 
     /// Returns an error, which ends the connection, if the broker has not replied in time.
-    pub(crate) fn check_timeout(&self, now_ms: u64) -> Result<(), String> {
+    pub(crate) fn check_timeout(&self, now_ms: u64) -> Result<(), DisconnectReason> {
         let limit_ms = self.reply_timeout_ms();
         match self.waiting_since_ms {
-            Some(since) if now_ms >= since + limit_ms => {
-                Err(format!("the broker did not respond within {limit_ms} ms"))
-            }
+            Some(since) if now_ms >= since + limit_ms => Err(DisconnectReason::Other(format!(
+                "the broker did not respond within {limit_ms} ms"
+            ))),
             _ => Ok(()),
         }
     }
@@ -631,7 +650,7 @@ mod tests {
         let reason = pipeline
             .on_input(b"ERR|unauthorized|revoked\n", 0)
             .expect_err("the end");
-        assert!(LoginError::is_login_failure(&reason), "{reason}");
+        assert!(reason.is_login_failure(), "{reason}");
         pipeline.on_disconnected();
         assert_eq!((pipeline.unacked(), pipeline.take_results().len()), (2, 0));
     }

@@ -28,6 +28,7 @@ use tokio::task::JoinHandle;
 use super::config::{ClientConfig, Handshake};
 use super::connection::Client;
 use super::dialer::Dialer;
+use super::disconnect::DisconnectReason;
 use super::error::ClientError;
 use super::pipeline::ProducerPipeline;
 use super::stream::{MaybeTlsStream, dial};
@@ -251,7 +252,7 @@ async fn run(shared: Arc<SharedProducerState>, config: ClientConfig, clock: Shar
     loop {
         let broker = dialer.broker().map(str::to_owned);
         let reason = match broker {
-            None => "no broker was given".to_owned(),
+            None => DisconnectReason::other("no broker was given"),
             Some(broker) => match dial(&config, &broker).await {
                 Err(reason) => reason.into(),
                 Ok((stream, handshake)) => {
@@ -273,7 +274,7 @@ async fn serve(
     shared: &SharedProducerState,
     dialer: &mut Dialer,
     clock: &SharedClock,
-) -> Result<std::convert::Infallible, String> {
+) -> Result<std::convert::Infallible, DisconnectReason> {
     shared
         .state
         .lock()
@@ -317,7 +318,7 @@ async fn serve(
 
         tokio::select! {
             done = stream.step(Some(&mut input), &mut out) => {
-                done.map_err(|error| error.to_string())?;
+                done.map_err(DisconnectReason::other)?;
                 if input.is_empty() {
                     continue;
                 }

@@ -11,6 +11,7 @@ use std::time::Duration;
 use rustls::ClientConnection;
 use socket2::{SockRef, TcpKeepalive};
 
+use super::login::LoginError;
 use super::tls::TlsConfig;
 
 /// How long a connection is idle before TCP sends a keepalive probe. The time is short enough that the
@@ -70,12 +71,12 @@ impl NonblockingSocket {
         socket: TcpStream,
         tls_config: Option<&TlsConfig>,
         broker: &str,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, LoginError> {
         let Some(tls_config) = tls_config else {
             return Ok(Self { socket, tls: None });
         };
         let tls = ClientConnection::new(tls_config.config(), tls_config.server_name(broker)?);
-        let mut tls = tls.map_err(|error| error.to_string())?;
+        let mut tls = tls.map_err(|error| LoginError(error.to_string()))?;
         tls.set_buffer_limit(Some(UNSENT_BYTES_MAX));
         Ok(Self {
             socket,

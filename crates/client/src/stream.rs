@@ -16,6 +16,7 @@ use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
 use super::config::{ClientConfig, Handshake};
+use super::disconnect::DisconnectReason;
 use super::login::LoginError;
 use super::socket::{self, eof_error, error_text};
 
@@ -84,9 +85,12 @@ pub(super) enum DialError {
     Other(String),
 }
 
-impl From<DialError> for String {
+impl From<DialError> for DisconnectReason {
     fn from(error: DialError) -> Self {
-        error.to_string()
+        match error {
+            DialError::Login(error) => Self::Login(error),
+            DialError::Other(reason) => Self::Other(reason),
+        }
     }
 }
 
@@ -110,7 +114,7 @@ pub(super) async fn dial(
         return Ok((MaybeTlsStream::new(stream), handshake));
     };
 
-    let name = tls_config.server_name(broker).map_err(LoginError)?;
+    let name = tls_config.server_name(broker)?;
     // The handshake is boxed because its state is large. Otherwise it would enlarge every future that calls `dial`.
     let tls_handshake = Box::pin(TlsConnector::from(tls_config.config()).connect(name, stream));
     let limit = config.handshake_timeout;

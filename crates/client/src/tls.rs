@@ -14,6 +14,8 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{CertificateError, ClientConfig};
 
+use super::login::LoginError;
+
 /// The TLS settings of a client: the certificate authorities that it trusts.
 #[derive(Debug, Clone)]
 pub(crate) struct TlsConfig {
@@ -23,13 +25,13 @@ pub(crate) struct TlsConfig {
 
 impl TlsConfig {
     /// Trusts the certificates in a PEM text. The error is a message for the user.
-    pub(super) fn from_pem(pem: &[u8]) -> Result<Self, String> {
+    pub(super) fn from_pem(pem: &[u8]) -> Result<Self, LoginError> {
         let certificates = CertificateDer::pem_slice_iter(pem).map_while(Result::ok);
         Self::from_certificates(certificates, "it holds no certificate in the PEM format")
     }
 
     /// Trusts the authorities of the operating system. The error is a message for the user.
-    pub(super) fn from_system() -> Result<Self, String> {
+    pub(super) fn from_system() -> Result<Self, LoginError> {
         Self::from_certificates(
             rustls_native_certs::load_native_certs().certs,
             "this system has no certificate authorities: install ca-certificates, or name a file with --ca",
@@ -39,11 +41,11 @@ impl TlsConfig {
     fn from_certificates(
         certificates: impl IntoIterator<Item = CertificateDer<'static>>,
         empty_error: &str,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, LoginError> {
         let verifier = Arc::new(CertificateVerifier::new(certificates.into_iter().collect()));
         let roots = verifier.roots();
         if roots.is_empty() {
-            return Err(empty_error.to_owned());
+            return Err(LoginError(empty_error.to_owned()));
         }
 
         let is_cluster_ca = (roots.roots.iter())
@@ -70,10 +72,10 @@ impl TlsConfig {
     }
 
     /// Returns [`Self::expected_host`] in the form that rustls takes.
-    pub(super) fn server_name(&self, broker: &str) -> Result<ServerName<'static>, String> {
+    pub(super) fn server_name(&self, broker: &str) -> Result<ServerName<'static>, LoginError> {
         let host = self.expected_host(broker).trim_matches(['[', ']']);
         ServerName::try_from(host.to_owned())
-            .map_err(|_| format!("no certificate can have the name {host}"))
+            .map_err(|_| LoginError(format!("no certificate can have the name {host}")))
     }
 }
 

@@ -344,7 +344,7 @@ fn a_key_that_is_revoked_and_replaced_loses_no_record() {
     let key = fixture.renew("shop");
     send(&mut link, RECORDS / 2..RECORDS);
     let is_refusal = |event: &&ProducerEvent| match event {
-        ProducerEvent::Disconnected { reason, .. } => reason.contains("unauthorized"),
+        ProducerEvent::Disconnected { reason, .. } => reason.to_string().contains("unauthorized"),
         _ => false,
     };
     drive(&mut link, &mut events, |events| {

@@ -20,6 +20,7 @@ use super::connection::{ConsumerConnection, ServerMessage};
 use super::progress::DeliveryProgress;
 use super::task::{ConsumerTask, next_message};
 use crate::connection::Client;
+use crate::disconnect::DisconnectReason;
 use crate::error::ClientError;
 
 /// The maximum number of pushed records that a non-persistent consumer buffers while it waits for the replies to its
@@ -39,11 +40,11 @@ impl ConsumerTask {
         connection: &mut ConsumerConnection,
         broker: &str,
         connected: ConsumerEvent,
-    ) -> Result<(), String> {
+    ) -> Result<(), DisconnectReason> {
         if self.connected_before {
             self.catch_up(broker)
                 .await
-                .map_err(|error| error.to_string())?;
+                .map_err(DisconnectReason::other)?;
         }
 
         for pattern in &self.patterns {
@@ -56,7 +57,9 @@ impl ConsumerTask {
                 ServerMessage::Denied(error) => return Err(self.report_denial(error)),
                 ServerMessage::Subscribed => replies += 1,
                 ServerMessage::SubscriptionRejected(error) if error.code.is_retryable() => {
-                    return Err(format!("the broker rejected the subscription: {error}"));
+                    return Err(DisconnectReason::Other(format!(
+                        "the broker rejected the subscription: {error}"
+                    )));
                 }
                 ServerMessage::SubscriptionRejected(error) => {
                     replies += 1;
@@ -65,14 +68,18 @@ impl ConsumerTask {
                 ServerMessage::Message(message) if buffered.len() < BUFFERED_MAX => {
                     buffered.push(message)
                 }
-                other => return Err(format!("the broker replied to SUBSCRIBE with {other:?}")),
+                other => {
+                    return Err(DisconnectReason::Other(format!(
+                        "the broker replied to SUBSCRIBE with {other:?}"
+                    )));
+                }
             }
         }
 
         if self.connected_before {
             self.catch_up(broker)
                 .await
-                .map_err(|error| error.to_string())?;
+                .map_err(DisconnectReason::other)?;
         }
 
         self.pending.push_back(connected);

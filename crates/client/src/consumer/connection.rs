@@ -19,6 +19,7 @@ use bytes::BytesMut;
 use tokio::time::timeout;
 
 use super::acks::AckBatch;
+use crate::disconnect::DisconnectReason;
 use crate::stream::MaybeTlsStream;
 use crate::types::Message;
 
@@ -159,12 +160,14 @@ impl ConsumerConnection {
     }
 
     /// Returns the next message, if one has arrived. An error ends the connection.
-    pub(super) fn next_message(&mut self) -> Result<Option<ServerMessage>, String> {
+    pub(super) fn next_message(&mut self) -> Result<Option<ServerMessage>, DisconnectReason> {
         while let Some(line) = self.decoder.next_line() {
             let Line::Complete(line) = line else {
-                return Err("the broker sent a line that is too long to be a record".to_owned());
+                return Err(DisconnectReason::other(
+                    "the broker sent a line that is too long to be a record",
+                ));
             };
-            let reply = Reply::decode(&line).map_err(|error| error.to_string())?;
+            let reply = Reply::decode(&line).map_err(DisconnectReason::other)?;
             match (self.pending.front(), &reply) {
                 (
                     Some(PendingRequest::HealthCheck),
@@ -172,7 +175,9 @@ impl ConsumerConnection {
                         id, leader: None, ..
                     },
                 ) => {
-                    return Err(format!("the broker knows no leader of partition {id}"));
+                    return Err(DisconnectReason::Other(format!(
+                        "the broker knows no leader of partition {id}"
+                    )));
                 }
                 (
                     Some(PendingRequest::HealthCheck),
@@ -187,7 +192,7 @@ impl ConsumerConnection {
         Ok(None)
     }
 
-    fn classify_reply(&mut self, reply: Reply<'_>) -> Result<ServerMessage, String> {
+    fn classify_reply(&mut self, reply: Reply<'_>) -> Result<ServerMessage, DisconnectReason> {
         let oldest = self.pending.front().copied();
         let message = match (oldest, reply) {
             (_, Reply::Stalled(reason)) => {
@@ -198,7 +203,9 @@ impl ConsumerConnection {
             (_, reply @ Reply::Message { .. }) => {
                 return Message::from_reply(reply)
                     .map(ServerMessage::Message)
-                    .ok_or_else(|| "the broker sent a record that cannot be read".to_owned());
+                    .ok_or_else(|| {
+                        DisconnectReason::other("the broker sent a record that cannot be read")
+                    });
             }
             (_, Reply::Err(error)) if error.code.is_auth_error() => ServerMessage::Denied(error),
             // The oldest pending request is the PING that follows a batch of ACKs (`PendingRequest::Barrier`). This
@@ -221,13 +228,19 @@ impl ConsumerConnection {
             }
             (Some(PendingRequest::HealthCheck), Reply::End { .. }) => ServerMessage::Alive,
             (Some(PendingRequest::HealthCheck), Reply::Err(error)) => {
-                return Err(format!("the broker cannot reach its cluster: {error}"));
+                return Err(DisconnectReason::Other(format!(
+                    "the broker cannot reach its cluster: {error}"
+                )));
             }
             (Some(PendingRequest::Quit), Reply::Bye) => ServerMessage::Bye,
             (_, Reply::Err(error)) => {
-                return Err(format!("the broker ended the connection: {error}"));
+                return Err(DisconnectReason::Ended(error));
             }
-            (_, reply) => return Err(format!("the broker sent an unexpected line: {reply:?}")),
+            (_, reply) => {
+                return Err(DisconnectReason::Other(format!(
+                    "the broker sent an unexpected line: {reply:?}"
+                )));
+            }
         };
         self.pending.pop_front();
         Ok(message)
@@ -235,12 +248,12 @@ impl ConsumerConnection {
 
     /// Waits until bytes were written to the socket or, if `reads` is set, were read from it. Sends a health check if
     /// the connection is idle for too long. Returns an error if the broker does not reply in time. Cancel safe.
-    pub(super) async fn step(&mut self, reads: bool) -> Result<(), String> {
+    pub(super) async fn step(&mut self, reads: bool) -> Result<(), DisconnectReason> {
         let buffer = self.decoder.buffer();
         buffer.reserve(CHUNK_BYTES);
         let io = self.stream.step(reads.then_some(buffer), &mut self.out);
         match timeout(self.reply_timeout, io).await {
-            Ok(done) => done.map_err(|error| error.to_string()),
+            Ok(done) => done.map_err(DisconnectReason::other),
             // Reading is paused (`!reads`) because the caller is slow to take records. So the timeout is not the
             // broker's fault.
             Err(_) if !reads => Ok(()),
@@ -248,10 +261,10 @@ impl ConsumerConnection {
                 self.send(&Command::Cluster, Some(PendingRequest::HealthCheck));
                 Ok(())
             }
-            Err(_) => Err(format!(
+            Err(_) => Err(DisconnectReason::Other(format!(
                 "the broker did not respond within {:?}",
                 self.reply_timeout
-            )),
+            ))),
         }
     }
 }

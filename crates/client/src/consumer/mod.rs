@@ -35,6 +35,7 @@ use super::config::ClientConfig;
 use super::connection::Client;
 use super::error::ClientError;
 use super::types::Message;
+use crate::disconnect::DisconnectReason;
 
 /// The maximum number of events that wait for the caller. This is enough to keep the caller busy until the next packet
 /// arrives. The limit is not higher, because each event may be as long as the longest line of the protocol (1 MiB by
@@ -56,7 +57,7 @@ pub enum ConsumerEvent {
     /// A connection was lost, or an attempt to connect failed.
     Disconnected {
         /// The reason.
-        reason: String,
+        reason: DisconnectReason,
         /// The time until the next attempt.
         retry_in: Duration,
     },
@@ -145,7 +146,9 @@ impl Consumer {
         while failures.len() < brokers {
             match consumer.next().await {
                 Some(ConsumerEvent::Connected { .. }) => return Ok(consumer),
-                Some(ConsumerEvent::Disconnected { reason, .. }) => failures.push(reason),
+                Some(ConsumerEvent::Disconnected { reason, .. }) => {
+                    failures.push(reason.to_string())
+                }
                 Some(ConsumerEvent::Rejected(error)) => return Err(error.into()),
                 Some(ConsumerEvent::Message(_) | ConsumerEvent::Stalled(_)) => {
                     unreachable!("`Connected` precedes every record")

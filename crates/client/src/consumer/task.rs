@@ -27,7 +27,7 @@ use super::progress::{DeliveredOffsets, DeliveryProgress, LivePositions};
 use super::{ConsumerEvent, SharedAcks};
 use crate::config::{ClientConfig, prefixed};
 use crate::dialer::Dialer;
-use crate::login::LoginError;
+use crate::disconnect::DisconnectReason;
 use crate::stream::dial;
 use crate::types::Message;
 
@@ -104,7 +104,7 @@ impl ConsumerTask {
 
     /// Returns whether every acknowledgement is durable if the caller closes the subscription, and the reason as an
     /// error if the connection is lost.
-    async fn run_connection(&mut self) -> Result<bool, String> {
+    async fn run_connection(&mut self) -> Result<bool, DisconnectReason> {
         let mut closing = self.closing.clone();
         let mut connection = tokio::select! {
             opened = self.open() => opened?,
@@ -116,15 +116,15 @@ impl ConsumerTask {
     }
 
     /// Connects to a broker, registers and subscribes.
-    async fn open(&mut self) -> Result<ConsumerConnection, String> {
+    async fn open(&mut self) -> Result<ConsumerConnection, DisconnectReason> {
         let broker = self
             .dialer
             .broker()
-            .ok_or("no broker was given")?
+            .ok_or_else(|| DisconnectReason::other("no broker was given"))?
             .to_owned();
         let (stream, handshake) = dial(&self.config, &broker).await?;
         let id = prefixed(&handshake.id_prefix, &self.config.id);
-        check_client_id(id.as_bytes())?;
+        check_client_id(id.as_bytes()).map_err(DisconnectReason::Other)?;
 
         let mut connection = ConsumerConnection::new(stream, self.config.handshake_timeout);
         connection.log_in(&handshake.auth);
@@ -154,7 +154,7 @@ impl ConsumerTask {
     async fn await_registration(
         &mut self,
         connection: &mut ConsumerConnection,
-    ) -> Result<Vec<(PartitionId, Offset)>, String> {
+    ) -> Result<Vec<(PartitionId, Offset)>, DisconnectReason> {
         match next_message(connection).await? {
             ServerMessage::Registered(positions) => {
                 if let DeliveryProgress::Live(live) = &mut self.progress {
@@ -165,19 +165,19 @@ impl ConsumerTask {
             ServerMessage::RegistrationRejected(error) => {
                 let reason = format!("the broker rejected the registration: {error}");
                 self.report_rejection(error);
-                Err(reason)
+                Err(DisconnectReason::Other(reason))
             }
             ServerMessage::Denied(error) => Err(self.report_denial(error)),
-            other => Err(format!(
+            other => Err(DisconnectReason::Other(format!(
                 "the broker replied to the registration with {other:?}"
-            )),
+            ))),
         }
     }
 
     async fn begin_persistent(
         &mut self,
         connection: &mut ConsumerConnection,
-    ) -> Result<(), String> {
+    ) -> Result<(), DisconnectReason> {
         // The previous connection may have lost acknowledgements. They are sent again before the SUBSCRIBE, so
         // that the broker does not resend the acknowledged records.
         let batch = self.next_batch();
@@ -200,7 +200,10 @@ impl ConsumerTask {
 
     /// Receives records from the broker and passes them to the caller, until the connection breaks or the caller closes
     /// the subscription.
-    async fn stream(&mut self, connection: &mut ConsumerConnection) -> Result<bool, String> {
+    async fn stream(
+        &mut self,
+        connection: &mut ConsumerConnection,
+    ) -> Result<bool, DisconnectReason> {
         let mut closing = self.closing.clone();
         let mut is_closing = false;
         loop {
@@ -252,7 +255,10 @@ impl ConsumerTask {
         batch
     }
 
-    fn handle_server_message(&mut self, server_message: ServerMessage) -> Result<(), String> {
+    fn handle_server_message(
+        &mut self,
+        server_message: ServerMessage,
+    ) -> Result<(), DisconnectReason> {
         match server_message {
             ServerMessage::Message(message) => {
                 if self.pending_subscribes > 0 {
@@ -277,16 +283,18 @@ impl ConsumerTask {
             // The rejection is temporary, so the connection is ended. The task reconnects after a backoff and sends the
             // acknowledgements again.
             ServerMessage::AckRejected(error) if error.code.is_retryable() => {
-                return Err(format!(
+                return Err(DisconnectReason::Other(format!(
                     "the broker could not store an acknowledgement: {error}"
-                ));
+                )));
             }
             ServerMessage::AckRejected(error) => {
                 self.shared.acks.lock().discard();
                 self.report_rejection(error);
             }
             ServerMessage::SubscriptionRejected(error) if error.code.is_retryable() => {
-                return Err(format!("the broker rejected the subscription: {error}"));
+                return Err(DisconnectReason::Other(format!(
+                    "the broker rejected the subscription: {error}"
+                )));
             }
             ServerMessage::SubscriptionRejected(error) => {
                 self.pending_subscribes -= 1;
@@ -300,7 +308,9 @@ impl ConsumerTask {
             }
             ServerMessage::Bye => {}
             ServerMessage::Registered(_) | ServerMessage::RegistrationRejected(_) => {
-                return Err("the broker replied to a registration twice".to_owned());
+                return Err(DisconnectReason::other(
+                    "the broker replied to a registration twice",
+                ));
             }
         }
         Ok(())
@@ -318,10 +328,9 @@ impl ConsumerTask {
 
     /// Reports to the caller that the broker rejected the key, or that the account lacks a permission. Returns the
     /// disconnect reason.
-    pub(super) fn report_denial(&mut self, error: WireError) -> String {
-        let reason = LoginError::rejected(&error).into();
-        self.report_rejection(error);
-        reason
+    pub(super) fn report_denial(&mut self, error: WireError) -> DisconnectReason {
+        self.report_rejection(error.clone());
+        DisconnectReason::Denied(error)
     }
 
     pub(super) fn report_rejection(&mut self, error: WireError) {
@@ -360,7 +369,7 @@ fn send_next(pending: &mut VecDeque<ConsumerEvent>, permit: mpsc::Permit<'_, Con
 /// Waits for the broker's next line, and returns it in decoded form.
 pub(super) async fn next_message(
     connection: &mut ConsumerConnection,
-) -> Result<ServerMessage, String> {
+) -> Result<ServerMessage, DisconnectReason> {
     loop {
         if let Some(server_message) = connection.next_message()? {
             return Ok(server_message);

@@ -523,7 +523,7 @@ async fn a_subscription_fails_over_and_reports_it() {
     match live.next().await {
         Some(ConsumerEvent::Disconnected { reason, .. }) => {
             assert!(
-                reason.contains("closed") || reason.contains("reset"),
+                reason.to_string().contains("closed") || reason.to_string().contains("reset"),
                 "{reason}"
             );
         }
@@ -618,7 +618,7 @@ async fn a_registration_without_a_leader_fails_over() {
     let mut live = Consumer::open(config(&brokers), true, vec![Pattern::all()]);
     match live.next().await {
         Some(ConsumerEvent::Disconnected { reason, .. }) => {
-            assert!(reason.contains("no leader"), "{reason}");
+            assert!(reason.to_string().contains("no leader"), "{reason}");
         }
         other => panic!("{other:?}"),
     }

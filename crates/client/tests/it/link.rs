@@ -269,7 +269,7 @@ fn the_link_fails_over_after_the_request_timeout() {
     drive_until(&mut link, &mut events, |_, link| link.unacked() == 0);
     assert!(started.elapsed() >= SHORT_TIMEOUT);
 
-    let timed_out = |event: &ProducerEvent| matches!(event, ProducerEvent::Disconnected { reason, .. } if reason.contains("did not respond"));
+    let timed_out = |event: &ProducerEvent| matches!(event, ProducerEvent::Disconnected { reason, .. } if reason.to_string().contains("did not respond"));
     assert!(events.iter().any(timed_out), "{events:?}");
     assert_eq!(other.lock().received_sequences.len(), 1);
 }
@@ -328,11 +328,14 @@ fn a_leaderless_broker_is_retried_before_failover() {
 
     let events = advance_until(&mut link, &clock, |link| link.unacked() == 0);
     let reason = events.iter().find_map(|event| match event {
-        ProducerEvent::Disconnected { reason, .. } => Some(reason.clone()),
+        ProducerEvent::Disconnected { reason, .. } => Some(reason),
         _ => None,
     });
     let reason = reason.expect("a disconnect");
-    assert!(reason.contains("unavailable: no leader"), "{reason}");
+    assert!(
+        reason.to_string().contains("unavailable: no leader"),
+        "{reason}"
+    );
 
     let first = partitioned
         .lock()
@@ -545,7 +548,9 @@ fn a_server_of_another_protocol_is_recognized() {
         panic!("{events:?}")
     };
     assert!(
-        reason.contains("not a line of the AKLight protocol"),
+        reason
+            .to_string()
+            .contains("not a line of the AKLight protocol"),
         "{reason}"
     );
     server.join().expect("the server responded");
