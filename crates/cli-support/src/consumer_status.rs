@@ -9,10 +9,13 @@ use aklight_app::format::format_time;
 use aklight_client::{Client, Message};
 use aklight_common::clock::{Clock as _, SystemClock};
 use aklight_common::{Offset, PartitionId, Pattern, boxed};
-pub use aklight_consumer::status::{NO_CONSUMER_MESSAGE, STALE_AFTER_MS};
-use serde_json::Value;
+use aklight_protocol::monitoring::{
+    ALL_RULES, ConsumerLease, ConsumerState, ConsumerStatus, MonitoringTopic, MuteStatus,
+    Payload as _, STATUS_STALE_AFTER_MS, topics,
+};
+use serde::de::IgnoredAny;
 
-use crate::output::{elements, printable, printable_str};
+use crate::output::printable;
 
 /// How long to wait for a new record from a consumer that seems inactive. Its last record may look old only because its
 /// clock is wrong.
@@ -20,37 +23,40 @@ const HEARTBEAT_WAIT: Duration = Duration::from_secs(6);
 
 /// A consumer, as described by its newest record.
 #[derive(Debug, Clone)]
-pub struct ConsumerStatus {
+pub struct ConsumerInfo {
     /// The consumer's name.
     pub id: String,
     /// Whether it evaluates the rules. Otherwise it is a standby.
     pub is_active: bool,
     /// Whether a user has removed the consumer with `aklight forget`.
     pub forgotten: bool,
-    /// The consumer's newest record.
-    pub record: Value,
+    /// The lease in the consumer's newest record.
+    pub lease: ConsumerLease,
+    /// The status in that record.
+    pub status: ConsumerStatus,
     position: (PartitionId, Offset),
 }
 
-impl ConsumerStatus {
+impl ConsumerInfo {
     /// Parses a status record that a consumer wrote to `consumers/{id}`. Returns `None` for any other record.
     pub fn from_message(message: &Message, now_ms: u64) -> Option<Self> {
-        let id = message
-            .topic
-            .as_str()
-            .strip_prefix("consumers/")?
-            .to_owned();
-        let record: Value = serde_json::from_slice(&message.payload).ok()?;
-        let is_recent = record["ts"]
-            .as_u64()
-            .is_some_and(|ts| ts.abs_diff(now_ms) <= STALE_AFTER_MS);
-        let is_active = record["state"] == "working" && is_recent;
-        let forgotten = record["state"] == "forgotten";
+        let MonitoringTopic::ConsumerStatus { consumer } =
+            MonitoringTopic::parse(message.topic.as_str())?
+        else {
+            return None;
+        };
+        // Any JSON counts as the record of a consumer, so that a user can see and remove it.
+        serde_json::from_slice::<IgnoredAny>(&message.payload).ok()?;
+        let lease = ConsumerLease::from_json(&message.payload).unwrap_or_default();
+        let is_recent = lease
+            .ts
+            .is_some_and(|ts| ts.abs_diff(now_ms) <= STATUS_STALE_AFTER_MS);
         Some(Self {
-            id,
-            is_active,
-            forgotten,
-            record,
+            id: consumer.to_owned(),
+            is_active: lease.state == ConsumerState::Working && is_recent,
+            forgotten: lease.state == ConsumerState::Forgotten,
+            lease,
+            status: ConsumerStatus::from_json(&message.payload).unwrap_or_default(),
             position: (message.partition, message.offset),
         })
     }
@@ -58,19 +64,16 @@ impl ConsumerStatus {
     /// Recomputes `is_active`. `has_heartbeat` is whether a status record arrived recently, by the caller's clock. The
     /// record's own timestamp is ignored.
     pub fn with_liveness(self, has_heartbeat: bool) -> Self {
-        let is_active = has_heartbeat && self.record["state"] == "working";
+        let is_active = has_heartbeat && self.lease.state == ConsumerState::Working;
         Self { is_active, ..self }
     }
 
     /// Describes what an active consumer monitors and its notification channels, or since when it has been inactive.
     pub fn describe(&self) -> String {
-        let Self { id, record, .. } = self;
-        let id = printable(id.as_bytes());
+        let id = printable(self.id.as_bytes());
         if !self.is_active {
-            let last = record["ts"]
-                .as_u64()
-                .map_or_else(|| "?".to_owned(), format_time);
-            let status = if record["state"] == "ended" {
+            let last = self.lease.ts.map_or_else(|| "?".to_owned(), format_time);
+            let status = if self.lease.state == ConsumerState::Ended {
                 "has not run"
             } else {
                 "has not reported"
@@ -78,7 +81,7 @@ impl ConsumerStatus {
             return format!("Alerting inactive: {id} {status} since {last}");
         }
 
-        let count = |field: &str, noun: &str| match record[field].as_u64().unwrap_or_default() {
+        let count = |number: usize, noun: &str| match number {
             1 => format!("1 {noun}"),
             count => format!("{count} {noun}s"),
         };
@@ -88,59 +91,56 @@ impl ConsumerStatus {
             .collect();
         format!(
             "Alerting active: {id}, {} on {}, {}; channels: {}",
-            count("containers", "container"),
-            count("hosts", "host"),
-            count("rules", "rule"),
+            count(self.status.containers, "container"),
+            count(self.status.hosts, "host"),
+            count(self.status.rules, "rule"),
             channels.join(", ")
         )
     }
 
     /// Returns the names of the consumer's notification channels.
     pub fn channels(&self) -> impl Iterator<Item = &str> {
-        elements(&self.record["channels"])
-            .iter()
-            .filter_map(Value::as_str)
+        self.status.channels.iter().map(String::as_str)
     }
 
     /// Returns the consumer's mutes (silences, in Alertmanager). Each has a rule, topics, an end time, a user and a
     /// reason.
-    pub fn mutes(&self) -> impl Iterator<Item = &Value> {
-        self.record["mutes"].as_array().into_iter().flatten()
+    pub fn mutes(&self) -> impl Iterator<Item = &MuteStatus> {
+        self.status.mutes.iter()
     }
 }
 
 /// Formats a mute as one line: its end, the user, the rule, the topics and the reason.
-pub fn format_mute(mute: &Value) -> String {
-    let text = |field: &str| printable_str(&mute[field]);
-    let rule = match text("rule") {
-        rule if rule == "+" => "every rule".to_owned(),
-        rule => rule,
+pub fn format_mute(mute: &MuteStatus) -> String {
+    let rule = if mute.rule == ALL_RULES {
+        "every rule"
+    } else {
+        &mute.rule
     };
-    let reason = match text("reason") {
-        reason if reason.is_empty() => reason,
-        reason => format!(" ({reason})"),
-    };
-    let until = mute["until"].as_u64().map(format_time).unwrap_or_default();
-    format!(
-        "Muted until {until} by {}: {rule} for {}{reason}",
-        text("by"),
-        text("match")
-    )
+    let until = mute.until.map(format_time).unwrap_or_default();
+    let mut text = format!(
+        "Muted until {until} by {}: {rule} for {}",
+        mute.by, mute.r#match
+    );
+    if !mute.reason.is_empty() {
+        text += &format!(" ({})", mute.reason);
+    }
+    printable(text.as_bytes())
 }
 
 /// Reads the state of all consumers. If a consumer seems inactive, waits a few seconds for its next record.
 #[boxed]
-pub async fn fetch_consumers(client: &mut Client) -> anyhow::Result<Vec<ConsumerStatus>> {
+pub async fn fetch_consumers(client: &mut Client) -> anyhow::Result<Vec<ConsumerInfo>> {
     let clock = SystemClock::new();
-    let pattern = Pattern::new("consumers/+")?;
+    let pattern = Pattern::new(topics::CONSUMER_STATUSES)?;
     let start_ms = clock.monotonic_ms();
-    let mut first_poll: Option<Vec<ConsumerStatus>> = None;
+    let mut first_poll: Option<Vec<ConsumerInfo>> = None;
     loop {
         let now_ms = clock.wall_ms();
         let messages = client.last(&pattern).await?;
         let mut consumers: Vec<_> = messages
             .iter()
-            .filter_map(|message| ConsumerStatus::from_message(message, now_ms))
+            .filter_map(|message| ConsumerInfo::from_message(message, now_ms))
             .collect();
         for consumer in &mut consumers {
             let before = first_poll
@@ -148,12 +148,12 @@ pub async fn fetch_consumers(client: &mut Client) -> anyhow::Result<Vec<Consumer
                 .flatten()
                 .find(|before| before.id == consumer.id);
             let has_advanced = before.is_some_and(|before| before.position < consumer.position);
-            consumer.is_active |= has_advanced && consumer.record["state"] == "working";
+            consumer.is_active |= has_advanced && consumer.lease.state == ConsumerState::Working;
         }
 
         let may_be_active = consumers
             .iter()
-            .any(|it| !it.is_active && it.record["state"] == "working");
+            .any(|it| !it.is_active && it.lease.state == ConsumerState::Working);
         let waited_ms = clock.monotonic_ms().saturating_sub(start_ms);
         if !may_be_active || u128::from(waited_ms) >= HEARTBEAT_WAIT.as_millis() {
             return Ok(consumers);

@@ -1,8 +1,6 @@
 //! The flags of the commands that use HTTP, and their client.
 
-use std::time::Duration;
-
-use aklight_client::{AdminClient, ClientError, Method};
+use aklight_client::{AdminClient, ClientError};
 use aklight_common::boxed;
 use anyhow::Context;
 use clap::Args;
@@ -101,44 +99,23 @@ impl HttpSession {
         self.admin.address()
     }
 
-    /// Sends a query and returns the response.
+    /// Sends a query for which the [`AdminClient`] has no method, and returns the response.
     #[boxed]
     pub async fn get(&mut self, path: &str) -> anyhow::Result<Value> {
-        let response = self.send(|| self.admin.get(path)).await;
-        self.has_queried = true;
-        response
+        self.query(|admin| admin.get(path)).await
     }
 
-    /// Sends a request that changes something, and returns the response.
-    #[boxed]
-    pub async fn mutate(
-        &self,
-        method: Method,
-        path: &str,
-        body: Option<&Value>,
-    ) -> anyhow::Result<Value> {
-        self.send(|| self.admin.mutate(method.clone(), path, body))
-            .await
-    }
-
-    /// Sends a GET request that receives queue messages. It is not idempotent, so it is never retried. The broker may
-    /// wait up to `wait` before it responds.
-    #[boxed]
-    pub async fn receive(&self, path: &str, wait: Duration) -> anyhow::Result<Value> {
-        self.send(|| self.admin.mutate_with_wait(Method::GET, path, None, wait))
-            .await
-    }
-
-    /// Sends a POST request. Returns the broker's description of the result.
-    #[boxed]
-    pub async fn post(&self, path: &str, body: &Value) -> anyhow::Result<String> {
-        let response = self.mutate(Method::POST, path, Some(body)).await?;
-        response["done"]
-            .as_str()
-            .map(str::to_owned)
-            .with_context(|| {
-                format!("{path} does not report what it did: is this the HTTP port of a broker?")
-            })
+    /// Like [`Self::call`], for a method that changes nothing. Later requests no longer wait for a broker to start.
+    pub async fn query<'a, T, F>(
+        &'a mut self,
+        method: impl Fn(&'a AdminClient) -> F,
+    ) -> anyhow::Result<T>
+    where
+        F: Future<Output = Result<T, ClientError>>,
+    {
+        let has_queried = std::mem::replace(&mut self.has_queried, true);
+        let admin = &self.admin;
+        send(has_queried, || method(admin)).await
     }
 
     /// Calls a method of the [`AdminClient`], and returns its result.
@@ -150,18 +127,18 @@ impl HttpSession {
         F: Future<Output = Result<T, ClientError>>,
     {
         let admin = &self.admin;
-        self.send(|| method(admin)).await
+        send(self.has_queried, || method(admin)).await
     }
+}
 
-    async fn send<T, F>(&self, request: impl Fn() -> F) -> anyhow::Result<T>
-    where
-        F: Future<Output = Result<T, ClientError>>,
-    {
-        let attempt = || async { Ok(request().await?) };
-        if self.has_queried {
-            attempt().await
-        } else {
-            wait_for_broker(attempt).await
-        }
+async fn send<T, F>(has_queried: bool, request: impl Fn() -> F) -> anyhow::Result<T>
+where
+    F: Future<Output = Result<T, ClientError>>,
+{
+    let attempt = || async { Ok(request().await?) };
+    if has_queried {
+        attempt().await
+    } else {
+        wait_for_broker(attempt).await
     }
 }

@@ -215,7 +215,8 @@ pub fn bytes_json(bytes: &[u8]) -> Value {
 }
 
 /// Returns bytes as text that is safe to print on a terminal. Control characters are escaped.
-pub fn printable(bytes: &[u8]) -> String {
+pub fn printable(bytes: impl AsRef<[u8]>) -> String {
+    let bytes = bytes.as_ref();
     let mut escaped = String::with_capacity(bytes.len());
     for c in String::from_utf8_lossy(bytes).chars() {
         if is_control_char(c) {

@@ -13,14 +13,17 @@ use std::process::ExitCode;
 use actions::{ActionArgs, MuteArgs};
 use aklight_app::format::{format_time, format_value};
 use aklight_cli_support::connect::{BrokerListArgs, block_on};
-use aklight_cli_support::consumer_status::{
-    ConsumerStatus, NO_CONSUMER_MESSAGE, fetch_consumers, format_mute,
-};
-use aklight_cli_support::output::{Format, Output, OutputArgs, printable_str};
+use aklight_cli_support::consumer_status::{ConsumerInfo, fetch_consumers, format_mute};
+use aklight_cli_support::output::{Format, Output, OutputArgs, printable};
 use aklight_client::Message;
-use aklight_common::Pattern;
+use aklight_common::{Pattern, Topic};
 use aklight_consumer::RetryArgs;
 use aklight_consumer::removed_hosts::RemovedHosts;
+use aklight_protocol::api::Severity;
+use aklight_protocol::monitoring::{
+    AlertRecord, AlertState, DeliveryRecord, DeliveryStatus, MonitoringTopic, NO_CONSUMER_MESSAGE,
+    Payload, topics,
+};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use test_notification::SendTestArgs;
@@ -104,43 +107,43 @@ pub fn run(args: &AlertsArgs) -> anyhow::Result<ExitCode> {
 async fn list(args: &ListArgs) -> anyhow::Result<()> {
     let mut client = args.brokers.connect().await?;
     let mut consumers = fetch_consumers(&mut client).await?;
-    let mut messages = client.last(&Pattern::new("alerts/#")?).await?;
-    let mut hosts = client.last(&Pattern::new("info/docker/+")?).await?;
-    hosts.extend(client.last(&Pattern::new("metrics/docker/+/+")?).await?);
+    let mut messages = client.last(&Pattern::new(topics::ALL_ALERTS)?).await?;
+    let mut hosts = client.last(&Pattern::new(topics::HOST_INFOS)?).await?;
+    hosts.extend(client.last(&Pattern::new(topics::HOST_SAMPLES)?).await?);
     client.quit().await?;
 
     let forgotten = RemovedHosts::from_records(hosts.iter());
     messages.retain(|message| !forgotten.covers(message.topic.as_str()));
-    let mut alerts: Vec<Value> = messages.iter().filter_map(parse_payload).collect();
-    alerts.retain(|alert| args.all || alert["state"] == "firing");
+    let mut alerts: Vec<Stored<AlertRecord>> = messages.iter().filter_map(Stored::parse).collect();
+    alerts.retain(|alert| args.all || alert.record.is_firing());
     alerts.retain(|alert| {
         !consumers
             .iter()
-            .any(|it| it.forgotten && alert["consumer"] == *it.id)
+            .any(|consumer| consumer.forgotten && alert.record.consumer == consumer.id)
     });
     consumers.retain(|consumer| !consumer.forgotten);
-    alerts.sort_by_key(|alert| alert["since"].as_u64());
+    alerts.sort_by_key(|alert| alert.record.since);
 
-    let row = |alert: &Value| {
-        let value = alert["value"].as_f64().unwrap_or_default();
+    let row = |alert: &AlertRecord| {
         vec![
-            printable_str(&alert["state"]),
-            printable_str(&alert["severity"]),
-            printable_str(&alert["rule"]),
-            printable_str(&alert["topic"]),
-            format_value(value, &printable_str(&alert["unit"])),
-            printable_str(&alert["limit"]),
-            alert["since"].as_u64().map(format_time).unwrap_or_default(),
+            alert.state.map_or("", AlertState::as_str).to_owned(),
+            alert.severity.map_or("", Severity::as_str).to_owned(),
+            printable(&alert.rule),
+            printable(&alert.topic),
+            format_value(alert.value.unwrap_or_default(), &printable(&alert.unit)),
+            printable(&alert.limit),
+            alert.since.map(format_time).unwrap_or_default(),
             handling_status(alert, &consumers),
         ]
     };
-    let rows: Vec<_> = alerts.iter().map(row).collect();
+    let rows: Vec<_> = alerts.iter().map(|alert| row(&alert.record)).collect();
     let header = [
         "STATE", "SEVERITY", "RULE", "TOPIC", "VALUE", "LIMIT", "SINCE", "HANDLED",
     ];
     let mut output = Output::new(&args.output);
     if output.format() == Format::Json {
-        return Ok(output.table(&header, &rows, &alerts.into())?);
+        let json = alerts.into_iter().map(|alert| alert.json).collect();
+        return Ok(output.table(&header, &rows, &json)?);
     }
 
     show_consumers(&mut output, &consumers)?;
@@ -152,7 +155,7 @@ async fn list(args: &ListArgs) -> anyhow::Result<()> {
 }
 
 /// Prints the consumers and their mutes.
-fn show_consumers(output: &mut Output, consumers: &[ConsumerStatus]) -> anyhow::Result<()> {
+fn show_consumers(output: &mut Output, consumers: &[ConsumerInfo]) -> anyhow::Result<()> {
     if !consumers.iter().any(|consumer| consumer.is_active) {
         output.line(NO_CONSUMER_MESSAGE)?;
     }
@@ -162,7 +165,7 @@ fn show_consumers(output: &mut Output, consumers: &[ConsumerStatus]) -> anyhow::
 
     let mutes: BTreeSet<_> = consumers
         .iter()
-        .flat_map(ConsumerStatus::mutes)
+        .flat_map(ConsumerInfo::mutes)
         .map(format_mute)
         .collect();
     for mute in mutes {
@@ -172,55 +175,80 @@ fn show_consumers(output: &mut Output, consumers: &[ConsumerStatus]) -> anyhow::
 }
 
 /// Describes who acknowledged the alert, until when it is muted, and whether its consumer has stopped running.
-fn handling_status(alert: &Value, consumers: &[ConsumerStatus]) -> String {
-    let by = &alert["acknowledged_by"];
-    let by = by.is_string().then(|| format!("by {}", printable_str(by)));
-    let muted = alert["muted_until"]
-        .as_u64()
-        .map(|until| format!("muted until {}", format_time(until)));
-    let is_down = consumers
+fn handling_status(alert: &AlertRecord, consumers: &[ConsumerInfo]) -> String {
+    let mut notes = Vec::new();
+    if let Some(by) = &alert.acknowledged_by {
+        notes.push(format!("by {by}"));
+    }
+    if let Some(until) = alert.muted_until {
+        notes.push(format!("muted until {}", format_time(until)));
+    }
+    if consumers
         .iter()
-        .any(|it| !it.is_active && alert["consumer"] == *it.id);
-    let stale_note = format!(
-        "{} is down: this may be out of date",
-        printable_str(&alert["consumer"])
-    );
-    let stale_note = is_down.then_some(stale_note);
-    [by, muted, stale_note]
-        .into_iter()
-        .flatten()
-        .collect::<Vec<_>>()
-        .join(", ")
+        .any(|consumer| !consumer.is_active && alert.consumer == consumer.id)
+    {
+        notes.push(format!(
+            "{} is down: this may be out of date",
+            alert.consumer
+        ));
+    }
+    printable(notes.join(", "))
 }
 
 async fn list_deliveries(args: &DeliveriesArgs) -> anyhow::Result<()> {
     let mut client = args.brokers.connect().await?;
-    let messages = client.fetch_all(&Pattern::new("deliveries/#")?).await?;
+    let messages = client
+        .fetch_all(&Pattern::new(topics::ALL_DELIVERIES)?)
+        .await?;
     client.quit().await?;
-    let with_topic =
-        |message: &Message| Some((parse_payload(message)?, message.topic.as_str().to_owned()));
-    let mut records: Vec<_> = messages.iter().filter_map(with_topic).collect();
-    records.sort_by_key(|(record, _)| record["ts"].as_u64());
+    let mut deliveries: Vec<Stored<DeliveryRecord>> =
+        messages.iter().filter_map(Stored::parse).collect();
+    deliveries.sort_by_key(|delivery| delivery.record.ts);
 
-    let records = records.split_off(records.len().saturating_sub(args.last));
-    let row = |(record, topic): &(Value, String)| {
-        let mut cells = vec![record["ts"].as_u64().map(format_time).unwrap_or_default()];
-        let levels = [1, 2].map(|level| topic.split('/').nth(level).unwrap_or_default());
-        cells.extend(levels.map(str::to_owned));
-        let fields = ["to", "id", "status", "rule", "topic", "reason"];
-        cells.extend(fields.map(|field| printable_str(&record[field])));
-        cells
+    let deliveries = deliveries.split_off(deliveries.len().saturating_sub(args.last));
+    let row = |Stored { topic, record, .. }: &Stored<DeliveryRecord>| {
+        let (consumer, channel) = match MonitoringTopic::parse(topic.as_str()) {
+            Some(MonitoringTopic::Delivery { consumer, channel }) => (consumer, channel),
+            _ => ("", ""),
+        };
+        vec![
+            record.ts.map(format_time).unwrap_or_default(),
+            consumer.to_owned(),
+            channel.to_owned(),
+            printable(record.to.as_deref().unwrap_or_default()),
+            printable(&record.id),
+            record.status.map_or("", DeliveryStatus::as_str).to_owned(),
+            printable(&record.rule),
+            printable(&record.topic),
+            printable(record.reason.as_deref().unwrap_or_default()),
+        ]
     };
-    let rows: Vec<Vec<String>> = records.iter().map(row).collect();
-    let json: Vec<_> = records.into_iter().map(|(record, _)| record).collect();
+    let rows: Vec<_> = deliveries.iter().map(row).collect();
+    let json: Vec<_> = deliveries
+        .into_iter()
+        .map(|delivery| delivery.json)
+        .collect();
     let header = [
         "AT", "CONSUMER", "CHANNEL", "TO", "MESSAGE", "STATUS", "RULE", "TOPIC", "REASON",
     ];
     Ok(Output::new(&args.output).table(&header, &rows, &json.into())?)
 }
 
-fn parse_payload(message: &Message) -> Option<Value> {
-    serde_json::from_slice(&message.payload)
-        .ok()
-        .filter(Value::is_object)
+/// A record with its parsed payload.
+struct Stored<T> {
+    topic: Topic,
+    record: T,
+    /// The payload for the JSON output, which also shows the fields that `T` lacks.
+    json: Value,
+}
+
+impl<T: Payload> Stored<T> {
+    fn parse(message: &Message) -> Option<Self> {
+        let json = serde_json::from_slice(&message.payload).ok()?;
+        Some(Self {
+            topic: message.topic.clone(),
+            record: T::from_value(&json)?,
+            json,
+        })
+    }
 }

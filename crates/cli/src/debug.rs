@@ -4,10 +4,10 @@ use std::process::ExitCode;
 
 use aklight_cli_support::connect::block_on;
 use aklight_cli_support::http::HttpArgs;
-use aklight_cli_support::output::{Output, OutputArgs, printable_str};
-use anyhow::bail;
+use aklight_cli_support::output::{Output, OutputArgs, printable};
+use aklight_protocol::api::EventResponse;
 use clap::{Args, Subcommand};
-use serde_json::Value;
+use serde_json::json;
 
 use crate::{fault, verify};
 
@@ -45,13 +45,13 @@ pub fn run(args: &DebugArgs) -> anyhow::Result<ExitCode> {
 
 /// Prints the latest events of a broker, which keeps them in a ring buffer.
 fn print_events(args: &EventsArgs) -> anyhow::Result<ExitCode> {
-    let response = block_on(async { args.http.first_broker().get("/debug/events").await })?;
-    let Value::Array(events) = response else {
-        bail!("the response is not a list of events: is this the HTTP port of a broker?")
+    let events = block_on(async { args.http.first_broker().query(|admin| admin.events()).await })?;
+    let row = |event: &EventResponse| {
+        [&event.at, &event.level, &event.kind, &event.text]
+            .map(printable)
+            .to_vec()
     };
-    let fields = ["at", "level", "kind", "text"];
-    let row = |event: &Value| fields.map(|name| printable_str(&event[name])).to_vec();
     let rows: Vec<_> = events.iter().map(row).collect();
-    Output::new(&args.output).table(&["AT", "LEVEL", "KIND", "TEXT"], &rows, &events.into())?;
+    Output::new(&args.output).table(&["AT", "LEVEL", "KIND", "TEXT"], &rows, &json!(events))?;
     Ok(ExitCode::SUCCESS)
 }

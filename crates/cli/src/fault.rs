@@ -9,8 +9,8 @@ use std::process::ExitCode;
 use aklight_app::settings::{EXIT_USAGE, with_default_unit};
 use aklight_cli_support::connect::block_on;
 use aklight_cli_support::http::AdminArgs;
+use aklight_client::{BrokerId, Fault};
 use clap::{Args, ValueEnum};
-use serde_json::json;
 
 use crate::cluster::parse_broker_id;
 
@@ -50,19 +50,25 @@ fn parse_delay_ms(text: &str) -> Result<u64, &'static str> {
 
 /// Instructs the broker to simulate the fault, or to end the simulation.
 pub fn run(args: &FaultArgs) -> anyhow::Result<ExitCode> {
-    let mut request = match args.fault {
-        FaultKind::Dead => json!({ "fault": "dead" }),
-        FaultKind::Alive => json!({ "fault": "alive" }),
-        FaultKind::Isolate => json!({ "fault": "isolate" }),
-        FaultKind::Slow => json!({ "fault": "slow", "ms": args.delay_ms }),
+    let fault = match args.fault {
+        FaultKind::Dead => Fault::Dead,
+        FaultKind::Alive => Fault::Alive,
+        FaultKind::Isolate => Fault::Isolate,
+        // clap requires the delay for this fault.
+        FaultKind::Slow => Fault::Slow {
+            ms: args.delay_ms.unwrap_or_default(),
+        },
     };
     if args.fault != FaultKind::Slow && args.delay_ms.is_some() {
         anstream::eprintln!("aklight: only the fault 'slow' takes a delay: leave it out");
         return Ok(ExitCode::from(EXIT_USAGE));
     }
 
-    request["broker"] = args.broker.into();
-    let result = block_on(async { args.common.http.any_broker().post("/fault", &request).await })?;
-    args.common.output.done(&result)?;
+    let response = block_on(async {
+        let http = args.common.http.any_broker();
+        http.call(|admin| admin.inject_fault(BrokerId(args.broker), fault))
+            .await
+    })?;
+    args.common.output.done(&response.done)?;
     Ok(ExitCode::SUCCESS)
 }

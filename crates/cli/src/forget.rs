@@ -17,10 +17,12 @@ use aklight_client::{Client, ClientError, Message};
 use aklight_common::Pattern;
 use aklight_common::clock::{Clock as _, SystemClock};
 use aklight_consumer::rules::container::host_of;
+use aklight_protocol::monitoring::{
+    AlertRecord, AlertState, MonitoringTopic, Payload as _, Tombstone, topics,
+};
 use aklight_protocol::wire::ErrorCode;
 use anyhow::{Context, bail};
 use clap::Args;
-use serde_json::{Value, json};
 
 #[derive(Debug, Args)]
 pub struct ForgetArgs {
@@ -37,7 +39,7 @@ pub struct ForgetArgs {
 pub async fn run(args: &ForgetArgs) -> anyhow::Result<()> {
     let name = &args.name;
     let mut client = args.brokers.connect().await?;
-    let topics = client.topics(&Pattern::new("metrics/docker/#")?).await?;
+    let topics = client.topics(&Pattern::new(topics::ALL_SAMPLES)?).await?;
     let alerts = unresolved_alerts(&mut client).await?;
     // Retention may have deleted all samples of a host whose alert still fires.
     let topics = topics
@@ -47,7 +49,7 @@ pub async fn run(args: &ForgetArgs) -> anyhow::Result<()> {
     let hosts: BTreeSet<_> = topics.filter_map(|topic| host_of(topic.as_str())).collect();
     let own_alerts: Vec<_> = alerts
         .iter()
-        .filter(|(_, record)| record["consumer"] == **name)
+        .filter(|(_, record)| record.consumer == *name)
         .map(|(it, _)| it)
         .collect();
     let consumers = fetch_consumers(&mut client).await?;
@@ -80,14 +82,14 @@ pub async fn run(args: &ForgetArgs) -> anyhow::Result<()> {
 }
 
 /// Returns the newest record of each pending or firing alert that the account may read, with its parsed payload.
-async fn unresolved_alerts(client: &mut Client) -> anyhow::Result<Vec<(Message, Value)>> {
-    let messages = match client.last(&Pattern::new("alerts/#")?).await {
+async fn unresolved_alerts(client: &mut Client) -> anyhow::Result<Vec<(Message, AlertRecord)>> {
+    let messages = match client.last(&Pattern::new(topics::ALL_ALERTS)?).await {
         Err(error) if error.code() == Some(ErrorCode::Forbidden) => Vec::new(),
         messages => messages?,
     };
     let parse = |message: Message| {
-        let record: Value = serde_json::from_slice(&message.payload).ok()?;
-        (record["state"] != "ok").then_some((message, record))
+        let record = AlertRecord::from_json(&message.payload)?;
+        (record.state != Some(AlertState::Ok)).then_some((message, record))
     };
     Ok(messages.into_iter().filter_map(parse).collect())
 }
@@ -104,9 +106,11 @@ async fn clear_alerts(client: &mut Client, alerts: &[&Message]) -> anyhow::Resul
 }
 
 async fn forget_host(client: &mut Client, producer: &str) -> anyhow::Result<()> {
-    let samples = client
-        .last(&Pattern::new(&format!("metrics/docker/{producer}/+"))?)
-        .await?;
+    let samples = MonitoringTopic::HostSample {
+        host: producer,
+        metric: "+",
+    };
+    let samples = client.last(&samples.pattern()?).await?;
 
     // The tombstone gets the key of the host's samples, so that later samples follow it in the same partition.
     let key = samples
@@ -114,10 +118,10 @@ async fn forget_host(client: &mut Client, producer: &str) -> anyhow::Result<()> 
         .map(|sample| &sample.key[..])
         .find(|key| !key.is_empty());
     let key = key.unwrap_or(producer.as_bytes());
-    let tombstone = json!({ "ts": SystemClock::new().wall_ms(), "value": 0, "unit": "present" });
-    let topic = format!("info/docker/{producer}");
+    let tombstone = Tombstone::host(SystemClock::new().wall_ms());
+    let topic = MonitoringTopic::HostInfo { host: producer }.to_string();
     client
-        .produce(&topic, key, tombstone.to_string().as_bytes())
+        .produce(&topic, key, tombstone.to_json().as_bytes())
         .await?;
     Ok(())
 }
@@ -134,11 +138,11 @@ async fn delete_offsets(client: &mut Client, id: &str) -> anyhow::Result<bool> {
 
 async fn forget_consumer(client: &mut Client, id: &str) -> anyhow::Result<()> {
     let now_ms = SystemClock::new().wall_ms();
-    let tombstone = json!({ "ts": now_ms, "value": 0, "unit": "consumer", "state": "forgotten" });
-    let topic = format!("consumers/{id}");
+    let tombstone = Tombstone::consumer(now_ms);
+    let topic = MonitoringTopic::ConsumerStatus { consumer: id }.to_string();
     // The tombstone gets the key of the consumer's status records, so that it follows them in the same partition.
     client
-        .produce(&topic, topic.as_bytes(), tombstone.to_string().as_bytes())
+        .produce(&topic, topic.as_bytes(), tombstone.to_json().as_bytes())
         .await?;
     Ok(())
 }

@@ -1,12 +1,15 @@
 //! `aklight hosts`: lists the monitored hosts, and creates the join token of a new one.
 
 use aklight_cli_support::http::AdminArgs;
-use aklight_cli_support::output::{Output, elements, format_local_time, printable_str};
-use aklight_client::Method;
+use aklight_cli_support::output::{Output, format_local_time, printable};
+use aklight_protocol::api::MonitoredEntity;
 use clap::{Args, Subcommand};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::forget::{self, ForgetArgs};
+
+/// The most hosts that a broker lists.
+const HOSTS_MAX: usize = 1000;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -46,52 +49,41 @@ pub async fn run(args: &HostsArgs) -> anyhow::Result<()> {
             address,
             common,
         } => {
-            let request = json!({ "host": name, "brokers": address });
             let response = common
                 .http
                 .any_broker()
-                .mutate(Method::POST, "/auth/join-tokens", Some(&request))
+                .call(|admin| admin.create_join_token(name, address))
                 .await?;
-            let hours = response["expires_in"].as_u64().unwrap_or_default() / 3600;
+            let hours = response.expires_in / 3600;
             anstream::eprintln!(
                 "Start the producer on {name} with AKLIGHT_JOIN set to this token. It works once, within {hours} hours."
             );
             common
                 .output
-                .print(&response, &printable_str(&response["token"]))
+                .print(&json!(response), &printable(&response.token))
         }
         HostsCommand::Remove(args) => forget::run(args).await,
     }
 }
 
 async fn list(args: &AdminArgs) -> anyhow::Result<()> {
-    let overview = args
-        .http
-        .any_broker()
-        .get("/api/overview?hosts=1000&containers=0")
-        .await?;
-    let (hosts, total) = (
-        &overview["hosts"]["items"],
-        overview["hosts"]["total"].as_u64(),
-    );
-    let row = |host: &Value| {
-        let mut cells = ["host", "level", "state"]
-            .map(|field| printable_str(&host[field]))
-            .to_vec();
-        cells.extend([
-            elements(&host["alerts"]).len().to_string(),
-            host["running"].to_string(),
-        ]);
-        cells.push(
-            host["last_seen"]
-                .as_u64()
-                .and_then(format_local_time)
-                .unwrap_or_default(),
-        );
-        cells
+    let mut http = args.http.any_broker();
+    let hosts = http
+        .query(|admin| admin.overview(HOSTS_MAX, 0))
+        .await?
+        .hosts;
+    let row = |host: &MonitoredEntity| {
+        vec![
+            printable(&host.host),
+            host.level.as_str().to_owned(),
+            printable(&host.state),
+            host.alerts.len().to_string(),
+            host.running.to_string(),
+            format_local_time(host.last_seen).unwrap_or_default(),
+        ]
     };
 
-    let rows: Vec<_> = elements(hosts).iter().map(row).collect();
+    let rows: Vec<_> = hosts.items.iter().map(row).collect();
     let header = [
         "HOST",
         "STATUS",
@@ -100,9 +92,9 @@ async fn list(args: &AdminArgs) -> anyhow::Result<()> {
         "CONTAINERS",
         "LAST SEEN",
     ];
-    Output::new(&args.output).table(&header, &rows, hosts)?;
+    Output::new(&args.output).table(&header, &rows, &json!(hosts.items))?;
     anyhow::ensure!(
-        total <= Some(rows.len() as u64),
+        hosts.total <= rows.len(),
         "only the first {} hosts are listed",
         rows.len()
     );

@@ -10,11 +10,11 @@ use aklight_auth::ROOT;
 use aklight_cli_support::http::{HttpArgs, HttpSession};
 use aklight_cli_support::login::is_login_error;
 use aklight_cli_support::output::{OutputArgs, printable};
-use aklight_client::Method;
 use aklight_common::clock::{Clock as _, SystemClock};
+use aklight_protocol::api::ClusterView;
 use anyhow::Context;
 use clap::Args;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::accounts;
 
@@ -103,17 +103,11 @@ pub async fn from_broker(
     user: &str,
     public_url_args: &PublicUrlArgs,
 ) -> anyhow::Result<String> {
-    let result = http
-        .mutate(
-            Method::POST,
-            "/auth/links",
-            Some(&json!({ "username": user })),
-        )
-        .await?;
-    let link = result["link"]
-        .as_str()
-        .and_then(|link| link.split_once("/#"));
-    let (url, token) = link.context("the broker's response contains no link")?;
+    let response = http.call(|admin| admin.create_login_link(user)).await?;
+    let (url, token) = response
+        .link
+        .split_once("/#")
+        .context("the broker's response contains no link")?;
     let url = public_url_args.public_url.as_deref().unwrap_or(url);
     Ok(printable(format!("{url}/#{token}").as_bytes()))
 }
@@ -121,14 +115,11 @@ pub async fn from_broker(
 /// Waits until a broker knows a leader of the metadata and of every partition.
 async fn wait_until_ready(http: &mut HttpSession) -> anyhow::Result<()> {
     let clock = SystemClock::new();
-    let is_ready = |cluster: &Value| {
-        let groups = cluster["groups"]
-            .as_array()
-            .filter(|groups| !groups.is_empty());
-        groups.is_some_and(|groups| groups.iter().all(|group| !group["leader"].is_null()))
+    let is_ready = |cluster: &ClusterView| {
+        !cluster.groups.is_empty() && cluster.groups.iter().all(|group| group.leader.is_some())
     };
     loop {
-        let error = match http.get("/cluster").await {
+        let error = match http.query(|admin| admin.cluster()).await {
             Ok(cluster) if is_ready(&cluster) => return Ok(()),
             Ok(_) => anyhow::anyhow!("a leader is missing: see `aklight cluster status`"),
             Err(error) if is_login_error(&error) => return Err(error),

@@ -1,13 +1,16 @@
 //! `aklight query`: evaluates a PromQL expression.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use aklight_cli_support::http::AdminArgs;
 use aklight_cli_support::merge_reader::parse_time;
-use aklight_cli_support::output::{Output, elements, format_local_time, printable, printable_str};
+use aklight_cli_support::output::{Output, format_local_time, printable};
 use aklight_common::clock::{Clock as _, SystemClock};
+use aklight_common::labels::NAME;
+use aklight_protocol::api::{QueryPoint, QueryResult};
 use clap::Args;
-use serde_json::Value;
+use serde_json::json;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -32,99 +35,58 @@ pub struct QueryArgs {
     common: AdminArgs,
 }
 
-/// Returns the query string of a URL.
-pub fn encode(pairs: &[(&str, &str)]) -> String {
-    form_urlencoded::Serializer::new(String::new())
-        .extend_pairs(pairs)
-        .finish()
-}
-
 pub async fn run(args: &QueryArgs) -> anyhow::Result<()> {
-    let seconds = |ms: u64| (ms as f64 / 1000.0).to_string();
-    let query = ("query", args.expr.as_str());
-    let step = args.step.as_secs_f64().to_string();
-    let path = match (args.from, args.to) {
-        (None, None) => format!("query?{}", encode(&[query])),
-        (None, Some(to)) => format!("query?{}", encode(&[query, ("time", &seconds(to))])),
-        (Some(from), to) => {
-            let end = seconds(to.unwrap_or_else(|| SystemClock::new().wall_ms()));
-            format!(
-                "query_range?{}",
-                encode(&[
-                    query,
-                    ("start", &seconds(from)),
-                    ("end", &end),
-                    ("step", &step)
-                ])
-            )
+    let mut http = args.common.http.any_broker();
+    let response = match args.from {
+        None => http.query(|admin| admin.query(&args.expr, args.to)).await?,
+        Some(from) => {
+            let to = args.to.unwrap_or_else(|| SystemClock::new().wall_ms());
+            http.query(|admin| admin.query_range(&args.expr, from..=to, args.step))
+                .await?
         }
     };
-
-    let response = args
-        .common
-        .http
-        .any_broker()
-        .get(&format!("/api/v1/{path}"))
-        .await?;
-    for note in ["warnings", "infos"]
-        .iter()
-        .flat_map(|name| elements(&response[name]))
-    {
-        anstream::eprintln!("{}", printable_str(note));
+    for note in response.warnings.iter().chain(&response.infos) {
+        anstream::eprintln!("{}", printable(note));
     }
 
-    let (data, result) = (&response["data"], &response["data"]["result"]);
-    let row = |series: &str, point: &Value| {
-        let time = point[0].as_f64().and_then(|it| {
-            format_local_time(
-                Duration::try_from_secs_f64(it)
-                    .ok()?
-                    .as_millis()
-                    .try_into()
-                    .ok()?,
-            )
-        });
-        let value = point[1]
-            .as_str()
-            .map_or_else(|| point[1].to_string(), str::to_owned);
-        vec![
-            printable(series.as_bytes()),
-            time.unwrap_or_default(),
-            printable(value.as_bytes()),
-        ]
-    };
-
-    let rows_of = |series: &Value| {
-        let single = ["value", "histogram"]
-            .iter()
-            .filter_map(|name| series.get(name));
-        let points = single.chain(
-            ["values", "histograms"]
-                .iter()
-                .flat_map(|name| elements(&series[name])),
-        );
-        let name = format_series(&series["metric"]);
-        points.map(|point| row(&name, point)).collect::<Vec<_>>()
-    };
-    let rows: Vec<_> = match data["resultType"].as_str() {
-        Some("scalar" | "string") => vec![row("", result)],
-        _ => elements(result).iter().flat_map(rows_of).collect(),
-    };
-    Ok(Output::new(&args.common.output).table(&["SERIES", "TIME", "VALUE"], &rows, data)?)
+    let mut rows = Vec::new();
+    match &response.data {
+        QueryResult::Scalar(point) | QueryResult::String(point) => rows.push(row("", point)),
+        QueryResult::Vector(all_series) | QueryResult::Matrix(all_series) => {
+            for series in all_series {
+                let name = format_series(&series.metric);
+                rows.extend(series.points().map(|point| row(&name, point)));
+            }
+        }
+    }
+    let header = ["SERIES", "TIME", "VALUE"];
+    Ok(Output::new(&args.common.output).table(&header, &rows, &json!(response.data))?)
 }
 
-fn format_series(labels: &Value) -> String {
-    let others = labels
-        .as_object()
-        .into_iter()
-        .flatten()
-        .filter(|(name, _)| *name != "__name__");
-    let others: Vec<_> = others
-        .map(|(name, value)| format!("{name}={value}"))
+fn row(series: &str, point: &QueryPoint) -> Vec<String> {
+    let (seconds, value) = point;
+    let time = seconds.as_f64().and_then(format_seconds);
+    let value = value
+        .as_str()
+        .map_or_else(|| value.to_string(), str::to_owned);
+    vec![
+        printable(series),
+        time.unwrap_or_default(),
+        printable(value),
+    ]
+}
+
+fn format_seconds(unix_seconds: f64) -> Option<String> {
+    let time = Duration::try_from_secs_f64(unix_seconds).ok()?;
+    format_local_time(time.as_millis().try_into().ok()?)
+}
+
+fn format_series(labels: &BTreeMap<String, String>) -> String {
+    let name = labels.get(NAME).map_or("", String::as_str);
+    let others: Vec<_> = labels
+        .iter()
+        .filter(|(label, _)| *label != NAME)
+        .map(|(label, value)| format!("{label}={}", json!(value)))
         .collect();
-    format!(
-        "{}{{{}}}",
-        labels["__name__"].as_str().unwrap_or_default(),
-        others.join(", ")
-    )
+    format!("{name}{{{}}}", others.join(", "))
 }

@@ -2,13 +2,13 @@
 
 use aklight_cli_support::connect::BrokerListArgs;
 use aklight_cli_support::http::AdminArgs;
-use aklight_cli_support::output::{Output, OutputArgs, elements, format_local_time, printable};
+use aklight_cli_support::output::{Output, OutputArgs, format_local_time, printable};
 use aklight_client::Client;
 use aklight_common::{Pattern, Topic};
 use aklight_protocol::api::{NewStream, StreamView};
 use anyhow::{Context, ensure};
 use clap::{Args, Subcommand};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::confirmation::ConfirmationArgs;
 use crate::stream::SettingsArgs;
@@ -173,24 +173,20 @@ impl NameArgs {
 async fn describe(name: &NameArgs) -> anyhow::Result<()> {
     let NameArgs { topic, common } = name;
     let (stream, records) = name.find().await?;
-    let path = format!(
-        "/api/last?{}",
-        crate::query::encode(&[("match", topic.as_str())])
-    );
-    let last = common.http.any_broker().get(&path).await?;
-    let newest = elements(&last["records"]).first().unwrap_or(&Value::Null);
+    let mut http = common.http.any_broker();
+    let latest = http
+        .query(|admin| admin.latest_records(topic.as_str()))
+        .await?;
+    let newest = latest.records.first();
     let mut rows = vec![
         ("topic", topic.to_string()),
         ("records", records.to_string()),
         ("stream", stream.name.clone()),
         ("partitions", stream.partitions.len().to_string()),
     ];
-    rows.extend(
-        newest["time"]
-            .as_u64()
-            .and_then(format_local_time)
-            .map(|time| ("newest record", time)),
-    );
+    if let Some(time) = newest.and_then(|record| format_local_time(record.time)) {
+        rows.push(("newest record", time));
+    }
 
     let row = |(name, value): (&str, String)| vec![name.to_owned(), printable(value.as_bytes())];
     let rows: Vec<_> = rows

@@ -3,8 +3,7 @@
 //! Usage: `admin BROKERS KEY_FILE CA_FILE`
 #![allow(clippy::disallowed_methods, reason = "reads its arguments")]
 
-use aklight_client::{AdminClient, ClientConfig, ClientError, Method};
-use serde_json::{Value, json};
+use aklight_client::{AccountChange, AdminClient, ClientConfig, ClientError, QueueOptions};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -23,10 +22,12 @@ pub async fn run(brokers: &str, key_file: &str, ca_file: &str) -> Result<String,
         .ca_file(ca_file)
         .build()?;
     let admin = AdminClient::new(config);
-    let queue = json!({ "name": "receipts", "max_attempts": 3 });
-    admin
-        .mutate::<Value>(Method::POST, "/messages/queues", Some(&queue))
-        .await?;
+    let options = QueueOptions {
+        max_attempts: Some(Some(3)),
+        ..QueueOptions::default()
+    };
+    let queue = "receipts".parse().expect("a valid name");
+    admin.create_queue(&queue, &options).await?;
 
     let permissions = [
         "read orders/#",
@@ -34,9 +35,10 @@ pub async fn run(brokers: &str, key_file: &str, ca_file: &str) -> Result<String,
         "write $queue/receipts",
         "work receipts",
     ];
-    let account = json!({ "id": "shop", "permissions": permissions });
-    let created: Value = admin
-        .mutate(Method::POST, "/auth/keys", Some(&account))
-        .await?;
-    Ok(created["key"].as_str().unwrap_or_default().to_owned())
+    let account = AccountChange {
+        permissions: Some(permissions.map(String::from).to_vec()),
+        ..AccountChange::default()
+    };
+    let created = admin.create_key("shop", &account).await?;
+    Ok(created.key.unwrap_or_default())
 }

@@ -4,6 +4,12 @@
 //! broker's IP address. So this module resolves the broker's name itself, and sends the key only to the addresses that
 //! it has checked. The same rules apply to a password in the body of a request.
 
+mod accounts;
+mod cluster;
+mod queries;
+mod queues;
+mod settings;
+
 use std::fmt;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -23,6 +29,9 @@ use serde_json::{Value, json};
 use tokio::net::lookup_host;
 use tokio::time::timeout;
 
+pub use self::accounts::AccountChange;
+pub use self::cluster::Fault;
+pub use self::queues::QueueOptions;
 use super::config::{ClientConfig, default_http_address};
 use super::error::{ClientError, STARTING};
 use super::login::{Login, LoginError};
@@ -43,19 +52,18 @@ type LoginFuture = Pin<Box<dyn Future<Output = Result<Login, ClientError>> + Sen
 /// Manages streams, queues, accounts and the cluster through the HTTP API, which each broker describes at
 /// `/openapi.json`.
 ///
-/// Requests begin with the broker that responded last. Responses are decoded from JSON into any type, such as
-/// [`serde_json::Value`]. Tasks can share the client in an `Arc`.
+/// Requests begin with the broker that responded last. Tasks can share the client in an `Arc`. For a route that has no
+/// method here, [`Self::get`] and [`Self::mutate`] decode the response into any type, such as [`serde_json::Value`].
 ///
 /// ```no_run
 /// # async fn run(config: aklight_client::ClientConfig) -> Result<(), aklight_client::ClientError> {
-/// use aklight_client::{AdminClient, Method};
-/// use serde_json::{Value, json};
+/// use aklight_client::AdminClient;
 ///
 /// let admin = AdminClient::new(config);
-/// let queue = json!({ "name": "thumbnails", "max_attempts": 3 });
-/// admin.mutate::<Value>(Method::POST, "/messages/queues", Some(&queue)).await?;
-/// let cluster: Value = admin.get("/cluster").await?;
-/// println!("{}", cluster["brokers"]);
+/// for queue in admin.queues().await? {
+///     println!("{}: {} ready", queue.name, queue.counts.ready);
+/// }
+/// println!("{} brokers", admin.cluster().await?.brokers.len());
 /// # Ok(()) }
 /// ```
 pub struct AdminClient {
@@ -191,9 +199,12 @@ impl AdminClient {
             .await
     }
 
+    async fn post<T: DeserializeOwned>(&self, path: &str, body: &Value) -> Result<T, ClientError> {
+        self.mutate(Method::POST, path, Some(body)).await
+    }
+
     /// Like [`Self::mutate`], for a long poll of up to `wait`.
-    #[doc(hidden)]
-    pub async fn mutate_with_wait<T: DeserializeOwned>(
+    async fn mutate_with_wait<T: DeserializeOwned>(
         &self,
         method: Method,
         path: &str,
@@ -224,8 +235,7 @@ impl AdminClient {
 
     /// Sends a request that changes nothing and has a body to one broker after another, and returns the bytes of the first
     /// response.
-    #[doc(hidden)]
-    pub async fn query_bytes(&self, path: &str, body: &Value) -> Result<Vec<u8>, ClientError> {
+    async fn query_bytes(&self, path: &str, body: &Value) -> Result<Vec<u8>, ClientError> {
         let mut failures = Vec::new();
         let mut rejection = None;
         for n in self.attempt_order() {
@@ -547,6 +557,19 @@ fn stream_path(name: &str, suffix: &str) -> Result<String, ClientError> {
         )));
     }
     Ok(format!("/streams/{name}{suffix}"))
+}
+
+/// Escapes a name, so that it is one segment of a path.
+fn path_segment(name: &str) -> String {
+    let escaped: String = form_urlencoded::byte_serialize(name.as_bytes()).collect();
+    escaped.replace('+', "%20").replace("%40", "@")
+}
+
+fn with_query(path: &str, parameters: &[(&str, &str)]) -> String {
+    let query = form_urlencoded::Serializer::new(String::new())
+        .extend_pairs(parameters)
+        .finish();
+    format!("{path}?{query}")
 }
 
 /// Decodes the body of a response. A response without content counts as null.

@@ -82,7 +82,7 @@ mod tests {
         [SocketAddr::from(([127, 0, 0, 1], port))].into()
     }
 
-    fn must_not_resolve(_: &str) -> Result<VecDeque<SocketAddr>, String> {
+    fn must_not_resolve(_: &str) -> Result<VecDeque<SocketAddr>, DisconnectReason> {
         panic!("the name must not be resolved, which may take five seconds")
     }
 

@@ -56,10 +56,12 @@ mod tls;
 mod types;
 
 #[cfg(feature = "admin")]
-pub use admin::AdminClient;
+pub use admin::{AccountChange, AdminClient, Fault, QueueOptions};
 pub use aklight_common::queue::Receipt;
 pub use aklight_common::record::{RecordAttributes, RecordAttributesBuf};
 pub use aklight_common::{BrokerId, Offset, PartitionId, Pattern, Topic};
+#[cfg(feature = "admin")]
+pub use aklight_protocol::api;
 #[cfg(feature = "admin")]
 pub use aklight_protocol::api::{
     CleanupPolicy, ConsumerKind, ConsumerReset, ConsumerSelector, ConsumerView, NewStream,

@@ -1,17 +1,17 @@
-//! Reads the body of a request, up to a limit, and parses it as JSON. [`DoneResponse`] is the response to a successful
+//! Reads the body of a request, up to a limit, and parses it as JSON. [`done_response`] is the response to a successful
 //! change.
 //!
 //! A JSON body must be declared as JSON. A cross-site page can send a form or plain text to any address, but a
 //! browser sends JSON there only after a preflight request, which the broker does not allow. The routes below
 //! `/messages` are an exception (see `csrf`).
 
+use aklight_protocol::api::DoneResponse;
 use axum::Json;
-use axum::body::{Body, Bytes, HttpBody};
+use axum::body::{Body, Bytes};
 use axum::extract::{FromRequest, Request};
 use axum::http::header::{AsHeaderName, CONTENT_TYPE};
 use axum::http::{HeaderMap, StatusCode};
 use futures_util::StreamExt;
-use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::problem::Problem;
@@ -147,18 +147,9 @@ fn check_content_type(headers: &HeaderMap) -> Result<(), Problem> {
     Err(Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, text))
 }
 
-/// The response to a successful change.
-#[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) struct DoneResponse {
-    /// A human-readable description of the change.
-    done: String,
-}
-
-impl DoneResponse {
-    pub(super) fn json(text: impl Into<String>) -> Json<Self> {
-        Json(Self { done: text.into() })
-    }
+/// Returns the response to a successful change.
+pub(crate) fn done_response(text: impl Into<String>) -> Json<DoneResponse> {
+    Json(DoneResponse { done: text.into() })
 }
 
 #[cfg(test)]

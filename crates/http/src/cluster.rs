@@ -4,7 +4,7 @@
 
 use aklight_auth::AuthError;
 use aklight_common::BrokerId;
-use aklight_protocol::api::ClusterView;
+use aklight_protocol::api::{ClusterView, DoneResponse};
 use aklight_store::backup::BackupRequest;
 use aklight_store::{ClusterChange, StoreError, StoreHandle};
 use axum::Json;
@@ -12,7 +12,7 @@ use axum::response::{IntoResponse, Response};
 use serde::Deserialize;
 
 use super::AuthenticatedStore;
-use super::body::{DoneResponse, JsonBody};
+use super::body::{JsonBody, done_response};
 use super::problem::Problem;
 
 #[derive(Debug, Deserialize)]
@@ -82,7 +82,7 @@ async fn apply_change(store: StoreHandle, change: ClusterChange) -> Result<Respo
             .principal()
             .deny(&action, AuthError::Forbidden(text))
             .into()),
-        result => Ok(DoneResponse::json(result?).into_response()),
+        result => Ok(done_response(result?).into_response()),
     }
 }
 

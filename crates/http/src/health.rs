@@ -1,5 +1,6 @@
 //! Serves health checks and recent events.
 
+use aklight_protocol::api::EventResponse;
 use aklight_store::events::BrokerEvent;
 use aklight_store::{AlertingCheck, ReadinessFailure};
 use axum::Json;
@@ -7,40 +8,26 @@ use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, State};
 use axum::http::StatusCode;
 use jiff::Timestamp;
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 
 use super::SharedState;
 
-/// An operational event of this broker.
-#[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-#[cfg_attr(test, schema(as = Event))]
-pub(super) struct EventResponse {
-    #[cfg_attr(test, schema(format = DateTime))]
-    at: String,
-    level: &'static str,
-    kind: &'static str,
-    text: String,
-}
-
-impl From<BrokerEvent> for EventResponse {
-    fn from(event: BrokerEvent) -> Self {
-        let BrokerEvent {
-            at_ms,
-            level,
-            kind,
-            text,
-        } = event;
-        let time = i64::try_from(at_ms)
-            .ok()
-            .and_then(|ms| Timestamp::from_millisecond(ms).ok());
-        let at = time.map_or_else(String::new, |time| time.to_string());
-        Self {
-            at,
-            level: level.as_str(),
-            kind,
-            text,
-        }
+fn event_response(event: BrokerEvent) -> EventResponse {
+    let BrokerEvent {
+        at_ms,
+        level,
+        kind,
+        text,
+    } = event;
+    let time = i64::try_from(at_ms)
+        .ok()
+        .and_then(|ms| Timestamp::from_millisecond(ms).ok());
+    let at = time.map_or_else(String::new, |time| time.to_string());
+    EventResponse {
+        at,
+        level: level.as_str().to_owned(),
+        kind: kind.to_owned(),
+        text,
     }
 }
 
@@ -139,7 +126,7 @@ pub(super) async fn events(State(state): State<SharedState>) -> Json<Vec<EventRe
             .events
             .recent()
             .into_iter()
-            .map(EventResponse::from)
+            .map(event_response)
             .collect(),
     )
 }

@@ -5,6 +5,7 @@
 
 use aklight_common::record::Record;
 use aklight_common::{Offset, PartitionId};
+use aklight_protocol::api::DoneResponse;
 use aklight_protocol::jobs::{
     COMMANDS, Computation, Job, JobAction, JobCommand, JobDeadLetter, JobState, JobStatus,
     JobsServerLease, KEY, OutputTarget, RowFormat, RunCommit, SERVER, STATUS, check_name,
@@ -22,7 +23,7 @@ use serde_json::json;
 use crate::AuthenticatedStore;
 use crate::api::ReadContext;
 use crate::api::latest::{latest_json, parse_patterns};
-use crate::body::{DoneResponse, read_secret_json};
+use crate::body::{done_response, read_secret_json};
 use crate::problem::Problem;
 
 /// How much of a partition's log one request reads, in bytes.
@@ -169,9 +170,7 @@ pub(crate) async fn stop(
     }
     submit(&store, JobAction::Stop, status.job).await?;
     store.audit(&format!("stop the job {name}"));
-    Ok(DoneResponse::json(format!(
-        "the job {name} is being stopped"
-    )))
+    Ok(done_response(format!("the job {name} is being stopped")))
 }
 
 /// Continues a job that has failed or was stopped, and repeats its runs that have dead letters.
@@ -188,9 +187,7 @@ pub(crate) async fn retry(
         .map_err(|reason| conflict(format!("the job {name} {reason}")))?;
     submit(&store, JobAction::Retry, status.job).await?;
     store.audit(&format!("retry the job {name}"));
-    Ok(DoneResponse::json(format!(
-        "the job {name} is being retried"
-    )))
+    Ok(done_response(format!("the job {name} is being retried")))
 }
 
 #[derive(Deserialize)]
@@ -335,5 +332,5 @@ pub(crate) async fn stop_query(
 ) -> Result<Json<DoneResponse>, Problem> {
     let (job, _) = aklight_store::run_blocking(|| find_query(&store, &id))?;
     submit(&store, JobAction::Stop, job).await?;
-    Ok(DoneResponse::json("the query is being stopped"))
+    Ok(done_response("the query is being stopped"))
 }

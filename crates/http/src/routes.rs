@@ -13,6 +13,7 @@ mod openapi;
 
 use aklight_auth::AuthError;
 use aklight_auth::Permission::{Admin, Consume, Read, Write};
+use aklight_protocol::monitoring::topics::ACTIONS;
 use axum::Router;
 use axum::extract::ConnectInfo;
 use axum::middleware::from_fn_with_state;
@@ -307,7 +308,7 @@ fn broker_routes() -> Vec<Route> {
         get!("/api/live", AnyTopic(Read), live::handler).with_class(Interactive),
         post!(
             "/api/alerts/actions",
-            AllTopics(Write, actions::TOPIC),
+            AllTopics(Write, ACTIONS),
             actions::handler
         )
         .with_class(Interactive),

@@ -82,11 +82,6 @@ pub(super) enum Sample {
     },
 }
 
-/// Roles (`admin`, `viewer`, `producer`, `consumer`) and permissions, such as `write metrics/shop/#` or `machine web1`.
-#[derive(ToSchema)]
-#[schema(examples("viewer"))]
-pub(super) struct Permissions(Vec<String>);
-
 #[derive(ToSchema)]
 pub(super) struct TokenRequest {
     #[schema(inline)]

@@ -12,9 +12,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use aklight_cli_support::consumer_status::{ConsumerStatus, STALE_AFTER_MS};
+use aklight_cli_support::consumer_status::ConsumerInfo;
 use aklight_client::Message;
 use aklight_consumer::rules::container::host_of;
+use aklight_protocol::monitoring::STATUS_STALE_AFTER_MS;
 
 use super::alert::Alert;
 use super::container::{Container, MonitoredHost};
@@ -54,7 +55,7 @@ pub struct MonitoredState {
     /// Alerts, by their topics.
     pub alerts: BTreeMap<String, Alert>,
     /// Maps the name of each consumer to the time of its last record and to its state.
-    consumers: BTreeMap<String, (u64, ConsumerStatus)>,
+    consumers: BTreeMap<String, (u64, ConsumerInfo)>,
     /// The number of visible containers and hosts that had to be dropped because there were too many.
     pub omitted: usize,
     /// For each producer, the number of milliseconds by which its host's clock is behind the broker's. A
@@ -103,8 +104,8 @@ impl MonitoredState {
 
     /// Adds a record. Returns whether the screen shows records of this kind.
     pub fn apply(&mut self, message: &Message, source: RecordSource, now_ms: u64) -> bool {
-        if let Some(consumer) = ConsumerStatus::from_message(message, now_ms) {
-            let written_ms = consumer.record["ts"].as_u64().unwrap_or_default();
+        if let Some(consumer) = ConsumerInfo::from_message(message, now_ms) {
+            let written_ms = consumer.lease.ts.unwrap_or_default();
             let last_seen_ms = if source == RecordSource::Live {
                 now_ms
             } else {
@@ -173,13 +174,13 @@ impl MonitoredState {
     }
 
     /// Returns the consumers, and whether each one is active. Consumers that a user has removed are left out.
-    pub fn consumer_statuses(&self, now_ms: u64) -> impl Iterator<Item = ConsumerStatus> {
+    pub fn consumer_statuses(&self, now_ms: u64) -> impl Iterator<Item = ConsumerInfo> {
         let statuses = self
             .consumers
             .values()
             .filter(|(_, consumer)| !consumer.forgotten);
         statuses.map(move |(last_seen_ms, consumer)| {
-            let has_heartbeat = now_ms.saturating_sub(*last_seen_ms) <= STALE_AFTER_MS;
+            let has_heartbeat = now_ms.saturating_sub(*last_seen_ms) <= STATUS_STALE_AFTER_MS;
             consumer.clone().with_liveness(has_heartbeat)
         })
     }

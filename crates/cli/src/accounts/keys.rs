@@ -3,17 +3,14 @@
 //! A key's secret is not stored. It is derived from the cluster's secret, so `show` can print it at any time.
 
 use aklight_auth::AccountKind::Key;
-use aklight_auth::SHORT_SECRET_CHARS;
+use aklight_auth::{AccountLimits, SHORT_SECRET_CHARS};
 use aklight_cli_support::output::printable;
-use aklight_client::Method;
+use aklight_protocol::api::AccountResponse;
 use anyhow::Context;
 use clap::{ArgGroup, Args, Subcommand};
-use serde_json::{Map, Value, json};
+use serde_json::json;
 
-use super::{
-    AdminArgs, NameArgs, PermissionArgs, RemoveArgs, SetAccountArgs, collection_path, list, remove,
-    set,
-};
+use super::{AdminArgs, NameArgs, PermissionArgs, RemoveArgs, SetAccountArgs, list, remove, set};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -78,40 +75,42 @@ pub async fn run(args: &KeysArgs) -> anyhow::Result<()> {
             key: args @ KeyArgs { key, .. },
             grants,
         })) => {
-            let mut fields = grants.to_request(Map::new());
-            fields["id"] = key.name.clone().into();
+            let settings = grants.to_change(AccountLimits::default());
             let http = key.common.http.any_broker();
             print(
                 args,
-                &http
-                    .mutate(Method::POST, &collection_path(Key), Some(&fields))
+                http.call(|admin| admin.create_key(&key.name, &settings))
                     .await?,
             )
         }
-        Some(KeysCommand::Show(args @ KeyArgs { key, .. })) => print(
-            args,
-            &key.common.http.any_broker().get(&key.path(Key)).await?,
-        ),
+        Some(KeysCommand::Show(args @ KeyArgs { key, .. })) => {
+            let mut http = key.common.http.any_broker();
+            print(args, http.query(|admin| admin.key(&key.name)).await?)
+        }
         Some(KeysCommand::Set(args)) => set(Key, args).await,
         Some(KeysCommand::Renew(args @ KeyArgs { key, .. })) => {
-            print(args, &key.patch(Key, &json!({ "renew": true })).await?)
+            let http = key.common.http.any_broker();
+            print(
+                args,
+                http.call(|admin| admin.renew_account(Key, &key.name))
+                    .await?,
+            )
         }
         Some(KeysCommand::Remove(key)) => remove(Key, key).await,
     }
 }
 
-fn print(args: &KeyArgs, account: &Value) -> anyhow::Result<()> {
-    let key = account["key"].as_str().and_then(|key| key.rsplit_once('.'));
+fn print(args: &KeyArgs, mut account: AccountResponse) -> anyhow::Result<()> {
+    let key = account.key.as_ref().and_then(|key| key.rsplit_once('.'));
     let (id, secret) = key.context("the broker's response contains no key")?;
     let secret = secret
         .get(..SHORT_SECRET_CHARS)
         .filter(|_| args.short)
         .unwrap_or(secret);
     let key = format!("{id}.{secret}");
-    let mut account = account.clone();
-    account["key"] = key.clone().into();
+    account.key = Some(key.clone());
     args.key
         .common
         .output
-        .print(&account, &printable(key.as_bytes()))
+        .print(&json!(account), &printable(key.as_bytes()))
 }

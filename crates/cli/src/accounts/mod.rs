@@ -10,14 +10,17 @@ pub mod keys;
 mod password;
 pub mod users;
 
+use std::num::NonZeroU32;
+
 use aklight_app::settings::parse_size_limit;
-use aklight_auth::{AccountKind, PermissionGrant};
+use aklight_auth::{AccountKind, AccountLimits, PermissionGrant};
 use aklight_cli_support::http::AdminArgs;
-use aklight_cli_support::output::{Output, elements, printable, printable_str};
-use aklight_client::Method;
+use aklight_cli_support::output::{Output, printable};
+use aklight_client::AccountChange;
+use aklight_protocol::api::AccountResponse;
 use anyhow::Context;
 use clap::{ArgGroup, Args};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use crate::confirmation::ConfirmationArgs;
 
@@ -104,46 +107,39 @@ fn parse_permission(text: &str) -> Result<String, String> {
 }
 
 impl PermissionArgs {
-    /// Returns the request fields that these flags set. `limits` holds the account's current limits. They are sent
-    /// again, because a request replaces all limits.
-    fn to_request(&self, mut limits: Map<String, Value>) -> Value {
-        for (name, limit) in [
-            ("requests_per_second", self.requests_per_second),
-            ("bytes_per_second", self.bytes_per_second),
-            ("connections", self.connections),
-        ] {
-            match limit {
-                Some(0) => drop(limits.remove(name)),
-                Some(limit) => drop(limits.insert(name.to_owned(), limit.into())),
-                None => {}
-            }
-        }
-
-        let mut fields = json!({ "limits": limits });
+    /// Returns the change that these flags make. `limits` holds the account's current limits. They are sent again,
+    /// because a request replaces all limits.
+    fn to_change(&self, limits: AccountLimits) -> AccountChange {
+        // The value 0 removes a limit.
+        let limits = AccountLimits {
+            requests_per_second: self
+                .requests_per_second
+                .map_or(limits.requests_per_second, NonZeroU32::new),
+            bytes_per_second: self
+                .bytes_per_second
+                .map_or(limits.bytes_per_second, NonZeroU32::new),
+            connections: self.connections.map_or(limits.connections, NonZeroU32::new),
+        };
         let permissions = [&self.role[..], &self.permission, &self.host].concat();
-        if !permissions.is_empty() {
-            fields["permissions"] = permissions.into();
+        AccountChange {
+            password: None,
+            permissions: (!permissions.is_empty()).then_some(permissions),
+            limits: Some(limits),
         }
-        fields
     }
-}
-
-/// Returns the URL path under which the broker lists all users or all keys.
-fn collection_path(kind: AccountKind) -> String {
-    format!("/auth/{}s", kind.name())
 }
 
 impl NameArgs {
-    fn path(&self, kind: AccountKind) -> String {
-        format!("{}/{}", collection_path(kind), self.name)
-    }
-
     /// Changes the account, and returns it.
-    async fn patch(&self, kind: AccountKind, fields: &Value) -> anyhow::Result<Value> {
+    async fn alter(
+        &self,
+        kind: AccountKind,
+        change: &AccountChange,
+    ) -> anyhow::Result<AccountResponse> {
         self.common
             .http
             .any_broker()
-            .mutate(Method::PATCH, &self.path(kind), Some(fields))
+            .call(|admin| admin.alter_account(kind, &self.name, change))
             .await
     }
 }
@@ -152,23 +148,29 @@ impl NameArgs {
 fn print_table(
     args: &AdminArgs,
     kind: AccountKind,
-    accounts: &[Value],
+    accounts: &[AccountResponse],
     response: &Value,
 ) -> anyhow::Result<()> {
     let header: &[&str] = match kind {
         AccountKind::User => &["NAME", "PERMISSIONS", "LIMITS", "PASSWORD"],
         AccountKind::Key => &["ID", "PERMISSIONS", "LIMITS", "NOTE"],
     };
-    let row = |account: &Value| {
-        let limits = account["limits"].as_object().into_iter().flatten();
-        let limits = limits.map(|(name, limit)| format!("{limit} {}", name.replace('_', " ")));
+    let row = |account: &AccountResponse| {
+        let limits = [
+            (account.limits.bytes_per_second, "bytes per second"),
+            (account.limits.connections, "connections"),
+            (account.limits.requests_per_second, "requests per second"),
+        ];
+        let limits = limits
+            .into_iter()
+            .filter_map(|(limit, unit)| Some(format!("{} {unit}", limit?)));
         let note = match kind {
-            AccountKind::User if account["has_password"] == true => "yes",
+            AccountKind::User if account.has_password => "yes",
             AccountKind::User => "no",
-            AccountKind::Key if account["built_in"] == true => "built-in: used by AKLight",
+            AccountKind::Key if account.built_in => "built-in: used by AKLight",
             AccountKind::Key => "-",
         };
-        let name = printable_str(&account["name"]);
+        let name = printable(&account.name);
         vec![
             name,
             format_permissions(account),
@@ -181,8 +183,12 @@ fn print_table(
 }
 
 async fn list(kind: AccountKind, args: &AdminArgs) -> anyhow::Result<()> {
-    let accounts = args.http.any_broker().get(&collection_path(kind)).await?;
-    print_table(args, kind, elements(&accounts), &accounts)
+    let accounts = args
+        .http
+        .any_broker()
+        .query(|admin| admin.accounts(kind))
+        .await?;
+    print_table(args, kind, &accounts, &json!(accounts))
 }
 
 async fn set(
@@ -194,23 +200,22 @@ async fn set(
         .common
         .http
         .any_broker()
-        .get(&collection_path(kind))
+        .query(|admin| admin.accounts(kind))
         .await?;
-    let old = elements(&accounts)
+    let old = accounts
         .iter()
-        .find(|old| old["name"] == account.name)
+        .find(|old| old.name == account.name)
         .with_context(|| {
             let kind = kind.name();
             let name = &account.name;
             format!("there is no {kind} {name} that you may change: see `aklight {kind}s`")
         })?;
-    let fields = grants.to_request(old["limits"].as_object().cloned().unwrap_or_default());
-    let changed = account.patch(kind, &fields).await?;
+    let changed = account.alter(kind, &grants.to_change(old.limits)).await?;
     print_table(
         &account.common,
         kind,
         std::slice::from_ref(&changed),
-        &changed,
+        &json!(changed),
     )
 }
 
@@ -228,16 +233,16 @@ async fn remove(
         .common
         .http
         .any_broker()
-        .mutate(Method::DELETE, &args.path(kind), None)
+        .call(|admin| admin.delete_account(kind, &args.name))
         .await?;
     args.common.output.print(
-        &response,
+        &json!(response),
         &format!("The {} {} is removed.", kind.name(), args.name),
     )
 }
 
-fn format_permissions(account: &Value) -> String {
-    join_or_dash(elements(&account["permissions"]).iter().map(printable_str))
+fn format_permissions(account: &AccountResponse) -> String {
+    join_or_dash(account.permissions.iter().cloned())
 }
 
 fn join_or_dash(parts: impl Iterator<Item = String>) -> String {

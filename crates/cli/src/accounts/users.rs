@@ -1,19 +1,18 @@
 //! `aklight users`: manages users and their sessions. A session is the login of one browser.
 
 use aklight_auth::AccountKind::User;
-use aklight_auth::ROOT;
-use aklight_cli_support::output::{Output, elements, format_local_time, printable_str};
-use aklight_client::Method;
+use aklight_auth::{AccountLimits, ROOT};
+use aklight_cli_support::output::{Output, format_local_time, printable};
+use aklight_client::AccountChange;
+use aklight_protocol::api::{LoginLink, Session};
 use clap::{Args, Subcommand};
-use serde_json::{Map, Value, json};
+use serde_json::json;
 
 use super::{
     AdminArgs, NameArgs, PermissionArgs, RemoveArgs, SetAccountArgs, format_permissions, list,
     parse_name, password, remove, set,
 };
 use crate::login_link::{self, LoginLinkArgs, PublicUrlArgs};
-
-const SESSIONS_PATH: &str = "/auth/sessions";
 
 const EXAMPLES: &str = "\
 Examples:
@@ -94,8 +93,11 @@ pub async fn run(args: &UsersArgs) -> anyhow::Result<()> {
         Some(UsersCommand::Add(args)) => add(args).await,
         Some(UsersCommand::Set(args)) => set(User, args).await,
         Some(UsersCommand::Password(user)) => {
-            let fields = json!({ "password": password::read(&user.name)? });
-            let changed = user.patch(User, &fields).await?;
+            let change = AccountChange {
+                password: Some(password::read(&user.name)?),
+                ..AccountChange::default()
+            };
+            let changed = json!(user.alter(User, &change).await?);
             user.common
                 .output
                 .print(&changed, &format!("The password of {} is set.", user.name))
@@ -116,22 +118,21 @@ async fn add(
     }: &AddArgs,
 ) -> anyhow::Result<()> {
     let NameArgs { name, common } = user;
-    let mut fields = grants.to_request(Map::new());
-    fields["username"] = name.clone().into();
+    let mut settings = grants.to_change(AccountLimits::default());
     if *with_password {
-        fields["password"] = password::read(name)?.into();
+        settings.password = Some(password::read(name)?);
     }
 
     let http = common.http.any_broker();
-    let mut account = http
-        .mutate(Method::POST, "/auth/register", Some(&fields))
+    let account = http
+        .call(|admin| admin.create_user(name, &settings))
         .await?;
     let added = format!(
         "The user {name} is added, with the permissions: {}.",
         format_permissions(&account)
     );
     if *with_password {
-        return common.output.print(&account, &added);
+        return common.output.print(&json!(account), &added);
     }
 
     anstream::eprintln!("{added}");
@@ -140,27 +141,30 @@ async fn add(
         "{} `aklight users login-link --user {name}` prints another one.",
         login_link::VALIDITY_NOTE
     );
-    account["link"] = link.clone().into();
-    common.output.print(&account, &link)
+    let mut json = json!(account);
+    json["link"] = link.clone().into();
+    common.output.print(&json, &link)
 }
 
 async fn list_sessions(args: &AdminArgs) -> anyhow::Result<()> {
-    let sessions = args.http.any_broker().get(SESSIONS_PATH).await?;
-    let time = |seconds: &Value| {
-        let ms = seconds.as_u64().map(|seconds| seconds.saturating_mul(1000));
-        ms.and_then(format_local_time).unwrap_or_default()
-    };
-    let row = |session: &Value| {
-        let texts = ["id", "name", "from"].map(|field| printable_str(&session[field]));
-        [
-            &texts[..],
-            &["since", "until"].map(|field| time(&session[field])),
+    let sessions = args
+        .http
+        .any_broker()
+        .query(|admin| admin.sessions())
+        .await?;
+    let time = |seconds: u64| format_local_time(seconds.saturating_mul(1000)).unwrap_or_default();
+    let row = |session: &Session| {
+        vec![
+            printable(&session.id),
+            printable(&session.name),
+            session.from.to_string(),
+            time(session.since),
+            time(session.until),
         ]
-        .concat()
     };
-    let rows: Vec<_> = elements(&sessions).iter().map(row).collect();
+    let rows: Vec<_> = sessions.iter().map(row).collect();
     let header = ["SESSION", "USER", "FROM", "SINCE", "UNTIL"];
-    Ok(Output::new(&args.output).table(&header, &rows, &sessions)?)
+    Ok(Output::new(&args.output).table(&header, &rows, &json!(sessions))?)
 }
 
 async fn logout(
@@ -175,24 +179,19 @@ async fn logout(
     match name.as_deref() {
         // The account `root` cannot be changed, so its sessions are ended one by one.
         Some(ROOT) => {
-            let sessions = http.get(SESSIONS_PATH).await?;
-            let root_sessions = elements(&sessions)
-                .iter()
-                .filter(|session| session["name"] == ROOT);
-            ids.extend(root_sessions.map(|session| printable_str(&session["id"])));
+            let sessions = http.query(|admin| admin.sessions()).await?;
+            let root_sessions = sessions.into_iter().filter(|session| session.name == ROOT);
+            ids.extend(root_sessions.map(|session| session.id));
             anyhow::ensure!(!ids.is_empty(), "root has no session that you may see");
         }
         Some(name) => {
-            let path = format!("/auth/users/{name}");
-            let fields = json!({ "renew": true });
-            http.mutate(Method::PATCH, &path, Some(&fields)).await?;
+            http.call(|admin| admin.renew_account(User, name)).await?;
         }
         None => {}
     }
 
     for id in ids {
-        http.mutate(Method::DELETE, &format!("{SESSIONS_PATH}/{id}"), None)
-            .await?;
+        http.call(|admin| admin.end_session(&id)).await?;
     }
     let done = match name {
         Some(name) => format!("All sessions of {name} are ended."),

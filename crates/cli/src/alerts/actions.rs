@@ -9,16 +9,17 @@ use std::time::Duration;
 use aklight_app::format::format_time;
 use aklight_app::settings::nearest;
 use aklight_cli_support::connect::{BrokerListArgs, block_on};
-use aklight_cli_support::consumer_status::{ConsumerStatus, fetch_consumers};
-use aklight_cli_support::output::{OutputArgs, printable, printable_str};
+use aklight_cli_support::consumer_status::{ConsumerInfo, fetch_consumers};
+use aklight_cli_support::output::{OutputArgs, printable};
 use aklight_client::{Client, ErrorCode};
 use aklight_common::clock::{Clock as _, SystemClock};
 use aklight_common::{Pattern, Topic};
-use aklight_consumer::alerts::actions::{self, ALL_RULES};
-use aklight_consumer::rules::container::container_of;
+use aklight_protocol::monitoring::{
+    ALL_RULES, ActionKind, ActionRecord, AlertRecord, MonitoringTopic, MuteStatus, Payload as _,
+    topics,
+};
 use anyhow::{bail, ensure};
 use clap::Args;
-use serde_json::{Value, json};
 
 /// Which alerts to act on, and the name of the user.
 #[derive(Debug, Args)]
@@ -70,54 +71,68 @@ fn parse_mute_duration(text: &str) -> Result<Duration, String> {
 
 /// Notifies the consumers that a user is handling the matching alerts.
 pub fn acknowledge(args: &ActionArgs) -> anyhow::Result<()> {
-    block_on(submit(args, "acknowledge", json!({}), "acknowledged"))
+    block_on(submit(args, ActionKind::Acknowledge, None, "acknowledged"))
 }
 
 /// Suppresses notifications for the matching alerts for some time.
 pub fn mute(args: &MuteArgs) -> anyhow::Result<()> {
     let for_ms = u64::try_from(args.duration.as_millis()).unwrap_or(u64::MAX);
     let until = SystemClock::new().wall_ms().saturating_add(for_ms);
-    let extra_fields = json!({ "until": until, "reason": args.reason });
+    let terms = MuteTerms {
+        until,
+        reason: &args.reason,
+    };
     let confirmation = format!("muted until {}", format_time(until));
-    block_on(submit(&args.action, "mute", extra_fields, &confirmation))
+    block_on(submit(
+        &args.action,
+        ActionKind::Mute,
+        Some(terms),
+        &confirmation,
+    ))
 }
 
 pub fn unmute(args: &ActionArgs) -> anyhow::Result<()> {
-    block_on(submit(args, "unmute", json!({}), "no longer muted"))
+    block_on(submit(args, ActionKind::Unmute, None, "no longer muted"))
 }
 
-/// Stores an action, and prints `confirmation`. `extra` holds the fields that only this action has.
+/// The fields that only a mute has.
+struct MuteTerms<'a> {
+    until: u64,
+    reason: &'a str,
+}
+
+/// Stores an action, and prints `confirmation`.
 async fn submit(
     args: &ActionArgs,
-    action: &str,
-    extra: Value,
+    kind: ActionKind,
+    mute: Option<MuteTerms<'_>>,
     confirmation: &str,
 ) -> anyhow::Result<()> {
     let mut client = args.brokers.connect().await?;
     let pattern = resolve_pattern(&mut client, args).await?;
     let consumers = fetch_consumers(&mut client).await?;
-    match action {
-        "unmute" if is_mute_stored(&mut client, &args.rule, &pattern).await? => {}
-        "unmute" => check_mute(&consumers, &args.rule, &pattern)?,
+    match kind {
+        ActionKind::Unmute if is_mute_stored(&mut client, &args.rule, &pattern).await? => {}
+        ActionKind::Unmute => check_mute(&consumers, &args.rule, &pattern)?,
         _ => check_rule(&mut client, &consumers, &args.rule).await?,
     }
 
-    if action == "acknowledge" && !is_firing(&mut client, &args.rule, &pattern).await? {
+    if kind == ActionKind::Acknowledge && !is_firing(&mut client, &args.rule, &pattern).await? {
         bail!("no matching alert is firing: `aklight alerts list` shows the alerts that are");
     }
-    let mut record = json!({
-        "ts": SystemClock::new().wall_ms(),
-        "action": action,
-        "rule": args.rule,
-        "match": pattern.as_str(),
-        "by": args.by,
-    });
 
-    for (name, value) in extra.as_object().into_iter().flatten() {
-        record[name] = value.clone();
+    let now_ms = SystemClock::new().wall_ms();
+    let mut action = ActionRecord::new(kind, &args.rule, pattern.as_str(), &args.by, now_ms);
+    if let Some(MuteTerms { until, reason }) = mute {
+        action.until = Some(until);
+        action.reason = Some(reason.to_owned());
     }
     client
-        .produce(actions::TOPIC, actions::KEY, record.to_string().as_bytes())
+        .produce(
+            topics::ACTIONS,
+            topics::ACTIONS_KEY,
+            action.to_json().as_bytes(),
+        )
         .await?;
     client.quit().await?;
 
@@ -148,7 +163,12 @@ async fn resolve_pattern(client: &mut Client, args: &ActionArgs) -> anyhow::Resu
             suggestion(name, &names)
         );
     }
-    Ok(Pattern::new(&format!("metrics/docker/+/{name}/#"))?)
+    let samples = MonitoringTopic::ContainerSample {
+        host: "+",
+        container: name,
+        metric: "#",
+    };
+    Ok(samples.pattern()?)
 }
 
 /// Returns the matching topics that have records or alerts. An alert outlives the samples of its topic.
@@ -161,23 +181,33 @@ async fn fetch_topics(client: &mut Client, pattern: &Pattern) -> anyhow::Result<
         .collect();
 
     // If this pattern is too long, so is the topic of every such alert.
-    if let Ok(alerts) = Pattern::new(&format!("alerts/+/{pattern}")) {
+    let alerts = MonitoringTopic::Alert {
+        rule: "+",
+        topic: pattern.as_str(),
+    };
+    if let Ok(alerts) = alerts.pattern() {
         let alerts = match client.topics(&alerts).await {
             Err(error) if error.code() == Some(ErrorCode::Forbidden) => Vec::new(),
             alerts => alerts?,
         };
-        let sample_topics = alerts
-            .iter()
-            .filter_map(|it| it.topic.as_str().splitn(3, '/').nth(2));
-        topics.extend(sample_topics.filter_map(|topic| Topic::new(topic).ok()));
+        for alert in alerts {
+            if let Some(MonitoringTopic::Alert { topic, .. }) =
+                MonitoringTopic::parse(alert.topic.as_str())
+            {
+                topics.extend(Topic::new(topic).ok());
+            }
+        }
     }
     Ok(topics)
 }
 
 /// Returns the names of all containers that are measured or have alerts.
 async fn fetch_container_names(client: &mut Client) -> anyhow::Result<BTreeSet<String>> {
-    let topics = fetch_topics(client, &Pattern::new("metrics/docker/+/+/+")?).await?;
-    let name = |topic: &Topic| Some(container_of(topic)?.rsplit_once('/')?.1.to_owned());
+    let topics = fetch_topics(client, &Pattern::new(topics::CONTAINER_SAMPLES)?).await?;
+    let name = |topic: &Topic| match MonitoringTopic::parse(topic.as_str())? {
+        MonitoringTopic::ContainerSample { container, .. } => Some(container.to_owned()),
+        _ => None,
+    };
     Ok(topics.iter().filter_map(name).collect())
 }
 
@@ -185,19 +215,22 @@ async fn fetch_container_names(client: &mut Client) -> anyhow::Result<BTreeSet<S
 /// its name.
 async fn check_rule(
     client: &mut Client,
-    consumers: &[ConsumerStatus],
+    consumers: &[ConsumerInfo],
     rule: &str,
 ) -> anyhow::Result<()> {
     if rule == ALL_RULES {
         return Ok(());
     }
-    let rule_names = |consumer: &ConsumerStatus| consumer.record["rule_names"].as_array().cloned();
-    let listed = consumers.iter().filter_map(rule_names).flatten();
-    let mut rules: BTreeSet<_> = listed
-        .filter_map(|it| it.as_str().map(str::to_owned))
+    let mut rules: BTreeSet<_> = consumers
+        .iter()
+        .flat_map(|consumer| consumer.status.rule_names.clone())
         .collect();
-    for info in client.topics(&Pattern::new("alerts/#")?).await? {
-        rules.extend(info.topic.as_str().split('/').nth(1).map(str::to_owned));
+    for info in client.topics(&Pattern::new(topics::ALL_ALERTS)?).await? {
+        if let Some(MonitoringTopic::Alert { rule, .. }) =
+            MonitoringTopic::parse(info.topic.as_str())
+        {
+            rules.insert(rule.to_owned());
+        }
     }
 
     if rules.contains(rule) {
@@ -212,14 +245,12 @@ async fn check_rule(
 
 /// Whether a matching alert is firing.
 async fn is_firing(client: &mut Client, rule: &str, pattern: &Pattern) -> anyhow::Result<bool> {
-    let alerts = client
-        .last(&Pattern::new(&format!("alerts/{rule}/#"))?)
-        .await?;
-    Ok(alerts.iter().any(|message| {
-        let record: Value = serde_json::from_slice(&message.payload).unwrap_or_default();
-        let topic = record["topic"].as_str().unwrap_or_default();
-        record["state"] == "firing" && pattern.matches(topic)
-    }))
+    let alerts = MonitoringTopic::Alert { rule, topic: "#" };
+    let messages = client.last(&alerts.pattern()?).await?;
+    Ok(messages
+        .iter()
+        .filter_map(|message| AlertRecord::from_json(&message.payload))
+        .any(|alert| alert.is_firing() && pattern.matches(&alert.topic)))
 }
 
 /// Whether the log holds this mute, and nothing has ended it. Consumers list a mute only after they have read it.
@@ -228,30 +259,33 @@ async fn is_mute_stored(
     rule: &str,
     pattern: &Pattern,
 ) -> anyhow::Result<bool> {
-    let messages = client.fetch_all(&Pattern::new(actions::TOPIC)?).await?;
-    let mut actions = messages
+    let messages = client.fetch_all(&Pattern::new(topics::ACTIONS)?).await?;
+    let newest = messages
         .iter()
-        .flat_map(|it| serde_json::from_slice::<Value>(&it.payload));
-    let newest = actions.rfind(|it| {
-        it["action"] != "acknowledge" && it["rule"] == rule && it["match"] == pattern.as_str()
-    });
+        .filter_map(|message| ActionRecord::from_json(&message.payload))
+        .rfind(|record| {
+            record.action != ActionKind::Acknowledge
+                && record.rule == rule
+                && record.pattern == pattern.as_str()
+        });
     let now_ms = SystemClock::new().wall_ms();
-    Ok(newest.is_some_and(|it| it["action"] == "mute" && it["until"].as_u64() > Some(now_ms)))
+    Ok(newest
+        .is_some_and(|record| record.action == ActionKind::Mute && record.until > Some(now_ms)))
 }
 
 /// Fails if no consumer lists a mute with exactly this rule and this pattern.
-fn check_mute(consumers: &[ConsumerStatus], rule: &str, pattern: &Pattern) -> anyhow::Result<()> {
-    let mutes: Vec<_> = consumers.iter().flat_map(ConsumerStatus::mutes).collect();
+fn check_mute(consumers: &[ConsumerInfo], rule: &str, pattern: &Pattern) -> anyhow::Result<()> {
+    let mutes: Vec<_> = consumers.iter().flat_map(ConsumerInfo::mutes).collect();
     if mutes
         .iter()
-        .any(|mute| mute["rule"] == rule && mute["match"] == pattern.as_str())
+        .any(|mute| mute.rule == rule && mute.r#match == pattern.as_str())
     {
         return Ok(());
     }
 
-    let commands = |mute: &&Value| {
-        let rule = printable_str(&mute["rule"]);
-        let pattern = printable_str(&mute["match"]);
+    let commands = |mute: &&MuteStatus| {
+        let rule = printable(&mute.rule);
+        let pattern = printable(&mute.r#match);
         format!("\n  aklight alerts unmute {rule} '{pattern}'")
     };
     let commands: BTreeSet<_> = mutes.iter().map(commands).collect();

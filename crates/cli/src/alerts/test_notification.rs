@@ -10,17 +10,21 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use aklight_cli_support::connect::{BrokerListArgs, block_on};
-use aklight_cli_support::consumer_status::{ConsumerStatus, NO_CONSUMER_MESSAGE, fetch_consumers};
-use aklight_cli_support::output::{Output, OutputArgs, printable, printable_str};
-use aklight_client::{Client, Message};
+use aklight_cli_support::consumer_status::{ConsumerInfo, fetch_consumers};
+use aklight_cli_support::output::{Output, OutputArgs, printable};
+use aklight_client::Client;
 use aklight_common::Pattern;
 use aklight_common::clock::{Clock as _, SystemClock};
-use aklight_consumer::alerts::actions::{self, ALL_RULES};
 use aklight_consumer::manual_send::{ChannelTestResult, test_channels};
 use aklight_consumer::notify::ChannelArgs;
 use aklight_consumer::rules::Channel;
+use aklight_protocol::monitoring::{
+    ALL_RULES, ActionKind, ActionRecord, DeliveryRecord, DeliveryStatus, MonitoringTopic,
+    NO_CONSUMER_MESSAGE, Payload as _, topics,
+};
 use clap::Args;
-use serde_json::{Value, json};
+use serde::Serialize;
+use serde_json::json;
 
 /// The timeout is long, because a mail server
 /// may scan a message for viruses first.
@@ -40,6 +44,82 @@ pub struct SendTestArgs {
     output: OutputArgs,
     #[command(flatten)]
     channels: ChannelArgs,
+}
+
+/// The result of one test notification.
+#[derive(Serialize)]
+#[serde(untagged)]
+enum TestResult {
+    /// A consumer has sent it.
+    Consumer {
+        consumer: String,
+        channel: String,
+        #[serde(flatten)]
+        delivery: Box<DeliveryRecord>,
+    },
+    /// This command has sent it.
+    Local {
+        consumer: &'static str,
+        channel: &'static str,
+        to: String,
+        status: DeliveryStatus,
+        reason: Option<String>,
+    },
+}
+
+impl TestResult {
+    fn local(ChannelTestResult { channel, to, error }: ChannelTestResult) -> Self {
+        let status = if error.is_none() {
+            DeliveryStatus::Sent
+        } else {
+            DeliveryStatus::Failed
+        };
+        Self::Local {
+            consumer: "this command",
+            channel: channel.as_str(),
+            to,
+            status,
+            reason: error,
+        }
+    }
+
+    fn status(&self) -> Option<DeliveryStatus> {
+        match self {
+            Self::Consumer { delivery, .. } => delivery.status,
+            Self::Local { status, .. } => Some(*status),
+        }
+    }
+
+    fn row(&self) -> Vec<String> {
+        let status = self.status().map_or("", DeliveryStatus::as_str);
+        let cells = match self {
+            Self::Consumer {
+                consumer,
+                channel,
+                delivery,
+            } => [
+                consumer.as_str(),
+                channel,
+                delivery.to.as_deref().unwrap_or_default(),
+                status,
+                delivery.reason.as_deref().unwrap_or_default(),
+            ],
+            Self::Local {
+                consumer,
+                channel,
+                to,
+                reason,
+                ..
+            } => [
+                *consumer,
+                channel,
+                to,
+                status,
+                reason.as_deref().unwrap_or_default(),
+            ],
+        };
+        cells.map(printable).to_vec()
+    }
 }
 
 /// Sends the test notifications and shows their results. The exit code is 1 in any of these cases:
@@ -69,28 +149,17 @@ pub fn run(args: &SendTestArgs) -> anyhow::Result<ExitCode> {
         .iter()
         .map(|result| result.channel.as_str())
         .collect();
-    let local_json = local_results
-        .iter()
-        .map(|ChannelTestResult { channel, to, error }| {
-            json!({
-                "consumer": "this command", "channel": channel.as_str(), "to": to,
-                "status": if error.is_none() { "sent" } else { "failed" },
-                "reason": error,
-            })
-        });
 
-    results.extend(local_json);
-    let fields = ["consumer", "channel", "to", "status", "reason"];
-    let row = |result: &Value| fields.map(|field| printable_str(&result[field])).to_vec();
-    let rows: Vec<_> = results.iter().map(row).collect();
+    results.extend(local_results.into_iter().map(TestResult::local));
+    let rows: Vec<_> = results.iter().map(TestResult::row).collect();
     let is_delivered =
-        |result: &Value| result["status"] == "sent" || result["status"] == "delivered";
+        |result: &TestResult| result.status().is_some_and(DeliveryStatus::is_accepted);
     let mut is_success = results.iter().all(is_delivered)
         && channels_without_consumer.is_empty()
         && !consumers.is_empty();
     let header = ["FROM", "CHANNEL", "TO", "STATUS", "REASON"];
     if !rows.is_empty() {
-        Output::new(&args.output).table(&header, &rows, &results.into())?;
+        Output::new(&args.output).table(&header, &rows, &json!(results))?;
     }
 
     if consumers.is_empty() {
@@ -106,7 +175,7 @@ pub fn run(args: &SendTestArgs) -> anyhow::Result<ExitCode> {
         anstream::eprintln!(
             "No consumer has responded within {} s: check that its patterns include {}, and see its log",
             DELIVERY_TIMEOUT.as_secs(),
-            actions::TOPIC
+            topics::ACTIONS
         );
     } else if rows.is_empty() {
         is_success = false;
@@ -123,14 +192,14 @@ pub fn run(args: &SendTestArgs) -> anyhow::Result<ExitCode> {
 }
 
 /// Returns the consumers that are running. If there are none, or one is just starting, waits for a while.
-async fn wait_for_consumers(client: &mut Client) -> anyhow::Result<Vec<ConsumerStatus>> {
+async fn wait_for_consumers(client: &mut Client) -> anyhow::Result<Vec<ConsumerInfo>> {
     let clock = SystemClock::new();
     let mut has_logged = false;
     loop {
         let mut consumers = fetch_consumers(client).await?;
         consumers.retain(|consumer| consumer.is_active);
         // A new consumer writes its first status before it subscribes, and would miss a request in between.
-        let has_subscribed = |it: &ConsumerStatus| it.record["evaluating"] != false;
+        let has_subscribed = |consumer: &ConsumerInfo| !consumer.lease.is_starting();
         if !consumers.is_empty() && consumers.iter().all(has_subscribed)
             || u128::from(clock.monotonic_ms()) > CONSUMER_START_TIMEOUT.as_millis()
         {
@@ -145,26 +214,28 @@ async fn wait_for_consumers(client: &mut Client) -> anyhow::Result<Vec<ConsumerS
 }
 
 /// Counts a consumer's channels without `console`, to which no test notification is sent.
-fn external_channels(consumer: &ConsumerStatus) -> usize {
+fn external_channels(consumer: &ConsumerInfo) -> usize {
     consumer
         .channels()
-        .filter(|name| *name != "console")
+        .filter(|name| *name != Channel::Console.as_str())
         .count()
 }
 
 /// Requests test notifications from the consumers, and waits for each result.
 async fn request_tests(
     client: &mut Client,
-    consumers: &[ConsumerStatus],
+    consumers: &[ConsumerInfo],
     by: &str,
-) -> anyhow::Result<Vec<Value>> {
+) -> anyhow::Result<Vec<TestResult>> {
     let clock = SystemClock::new();
     let earlier_deliveries = fetch_deliveries(client).await?;
-    let record = json!({
-        "ts": clock.wall_ms(), "action": "test", "rule": ALL_RULES, "match": "#", "by": by,
-    });
+    let action = ActionRecord::new(ActionKind::Test, ALL_RULES, "#", by, clock.wall_ms());
     client
-        .produce(actions::TOPIC, actions::KEY, record.to_string().as_bytes())
+        .produce(
+            topics::ACTIONS,
+            topics::ACTIONS_KEY,
+            action.to_json().as_bytes(),
+        )
         .await?;
 
     let expected: usize = consumers.iter().map(external_channels).sum();
@@ -172,16 +243,18 @@ async fn request_tests(
     loop {
         let mut deliveries = fetch_deliveries(client).await?;
         deliveries.retain(|id, _| !earlier_deliveries.contains_key(id));
-        let is_final = |record: &Value| record["status"] != "queued";
+        let is_final = |result: &TestResult| result.status() != Some(DeliveryStatus::Queued);
         let waited = Duration::from_millis(clock.monotonic_ms().saturating_sub(start_ms));
         let is_complete = deliveries.len() >= expected && deliveries.values().all(is_final);
         if is_complete || waited > DELIVERY_TIMEOUT {
             let mut results: Vec<_> = deliveries.into_values().collect();
-            for queued in results
-                .iter_mut()
-                .filter(|result| result["status"] == "queued")
-            {
-                queued["reason"] = json!("no response yet, still retrying: is the address right?");
+            for result in &mut results {
+                if let TestResult::Consumer { delivery, .. } = result
+                    && delivery.status == Some(DeliveryStatus::Queued)
+                {
+                    let reason = "no response yet, still retrying: is the address right?";
+                    delivery.reason = Some(reason.to_owned());
+                }
             }
             return Ok(results);
         }
@@ -190,15 +263,25 @@ async fn request_tests(
 }
 
 /// Returns a map from the id of each test notification to the newest record about its delivery.
-async fn fetch_deliveries(client: &mut Client) -> anyhow::Result<BTreeMap<String, Value>> {
-    let messages = client.fetch_all(&Pattern::new("deliveries/#")?).await?;
-    let parse_delivery = |message: &Message| {
-        let mut record: Value = serde_json::from_slice(&message.payload).ok()?;
-        let mut levels = message.topic.as_str().split('/').skip(1);
-        record["consumer"] = json!(levels.next()?);
-        record["channel"] = json!(levels.next()?);
-        (record["topic"] == actions::TOPIC)
-            .then(|| Some((record["id"].as_str()?.to_owned(), record.clone())))?
-    };
-    Ok(messages.iter().filter_map(parse_delivery).collect())
+async fn fetch_deliveries(client: &mut Client) -> anyhow::Result<BTreeMap<String, TestResult>> {
+    let mut results = BTreeMap::new();
+    for message in client
+        .fetch_all(&Pattern::new(topics::ALL_DELIVERIES)?)
+        .await?
+    {
+        if let Some(MonitoringTopic::Delivery { consumer, channel }) =
+            MonitoringTopic::parse(message.topic.as_str())
+            && let Some(delivery) = DeliveryRecord::from_json(&message.payload)
+            && delivery.topic == topics::ACTIONS
+        {
+            let id = delivery.id.clone();
+            let result = TestResult::Consumer {
+                consumer: consumer.to_owned(),
+                channel: channel.to_owned(),
+                delivery: Box::new(delivery),
+            };
+            results.insert(id, result);
+        }
+    }
+    Ok(results)
 }

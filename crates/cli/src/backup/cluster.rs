@@ -14,7 +14,6 @@ use anyhow::bail;
 use clap::Args;
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use serde_json::json;
 use tar::{Builder, Entry, Header};
 
 use super::pack::BackupSummary;
@@ -70,10 +69,7 @@ pub fn pack<W: Write>(http: &HttpArgs, writer: W) -> anyhow::Result<(BackupSumma
     let report = super::block_on(async {
         let http = http.any_broker();
         let fetch = async |request: &BackupRequest| {
-            let body = json!(request);
-            let part = http
-                .call(|admin| admin.query_bytes("/cluster/backup", &body))
-                .await;
+            let part = http.call(|admin| admin.backup_part(request)).await;
             part.map(Into::into).map_err(|error| {
                 // A partition is tried for minutes, and the user may want to start its brokers meanwhile.
                 anstream::eprintln!("warning: a request has failed: {error:#}");

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use aklight_cli_support::login;
+use aklight_common::BrokerId;
 use aklight_protocol::api::{ClusterView, RaftGroupView};
 use anyhow::{Context, bail, ensure};
 use clap::Args;
-use serde_json::json;
 use tokio::time::Instant;
 
 use super::parse_broker_id;
@@ -57,15 +57,12 @@ pub async fn run(args: &DecommissionArgs) -> anyhow::Result<()> {
     }
 
     let mut http = common.http.any_broker();
-    let (_, before) = fetch_status(&mut http).await?;
+    let before = fetch_status(&mut http).await?;
     let started = http
-        .post(
-            "/cluster/decommission",
-            &json!({ "id": broker, "cancel": cancel }),
-        )
+        .call(|admin| admin.decommission_broker(BrokerId(*broker), *cancel))
         .await?;
     if *no_wait || *cancel {
-        return common.output.done(&started);
+        return common.output.done(&started.done);
     }
 
     // The removed broker stops by itself, and may be the only one that the user has named.
@@ -99,7 +96,7 @@ async fn wait_until_removed(
             Err(error) => format!(
                 "{error:#}. The cluster continues; if only broker {broker} is named, add another to --brokers"
             ),
-            Ok((_, view)) => {
+            Ok(view) => {
                 check_cluster(http, &view, cluster)?;
                 let Some(member) = view.brokers.iter().find(|it| it.id == broker) else {
                     return Ok(());
@@ -133,7 +130,7 @@ async fn wait_until_unused(
     };
     let started = Instant::now();
     loop {
-        let (_, view) = fetch_status(http).await?;
+        let view = fetch_status(http).await?;
         check_cluster(http, &view, cluster)?;
         let Some(group) = view.groups.iter().find(is_member) else {
             return Ok(());

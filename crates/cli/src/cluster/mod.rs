@@ -7,8 +7,8 @@ mod decommission;
 mod status;
 
 use aklight_cli_support::http::AdminArgs;
+use aklight_common::BrokerId;
 use clap::{Args, Subcommand};
-use serde_json::json;
 use status::StatusArgs;
 
 use crate::confirmation::ConfirmationArgs;
@@ -80,46 +80,51 @@ struct NewMember {
 }
 
 pub async fn run(args: &ClusterArgs) -> anyhow::Result<()> {
-    let (path, request, common) = match &args.command {
-        None => return status::run(&args.status).await,
-        Some(ClusterCommand::Status(args)) => return status::run(args).await,
-        Some(ClusterCommand::Decommission(args)) => return decommission::run(args).await,
-        Some(ClusterCommand::Add { broker, common }) => (
-            "/cluster/add",
-            json!({ "id": broker.id, "peer": broker.peer }),
-            common,
-        ),
+    match &args.command {
+        None => status::run(&args.status).await,
+        Some(ClusterCommand::Status(args)) => status::run(args).await,
+        Some(ClusterCommand::Decommission(args)) => decommission::run(args).await,
+        Some(ClusterCommand::Add { broker, common }) => {
+            let http = common.http.any_broker();
+            let response = http
+                .call(|admin| admin.add_broker(BrokerId(broker.id), &broker.peer))
+                .await?;
+            common.output.done(&response.done)
+        }
         Some(ClusterCommand::Remove {
             broker,
             confirmation,
             common,
         }) => {
-            confirmation
-                .ask(async {
-                    Ok(format!(
-                        "Remove broker {broker} and its replicas permanently?"
-                    ))
-                })
+            let prompt = format!("Remove broker {broker} and its replicas permanently?");
+            confirmation.ask(async { Ok(prompt) }).await?;
+            let http = common.http.any_broker();
+            let response = http
+                .call(|admin| admin.remove_broker(BrokerId(*broker)))
                 .await?;
-            ("/cluster/remove", json!({ "id": broker }), common)
+            common.output.done(&response.done)
         }
         Some(ClusterCommand::Replace {
             dead,
             broker,
             common,
         }) => {
-            let request = json!({ "dead": dead, "id": broker.id, "peer": broker.peer });
-            ("/cluster/replace", request, common)
+            let http = common.http.any_broker();
+            let response = http
+                .call(|admin| {
+                    admin.replace_broker(BrokerId(*dead), BrokerId(broker.id), &broker.peer)
+                })
+                .await?;
+            common.output.done(&response.done)
         }
-        Some(ClusterCommand::TransferLeader { group, to, common }) => (
-            "/cluster/transfer-leader",
-            json!({ "group": group, "to": to }),
-            common,
-        ),
-    };
-    common
-        .output
-        .done(&common.http.any_broker().post(path, &request).await?)
+        Some(ClusterCommand::TransferLeader { group, to, common }) => {
+            let http = common.http.any_broker();
+            let response = http
+                .call(|admin| admin.transfer_leader(group, BrokerId(*to)))
+                .await?;
+            common.output.done(&response.done)
+        }
+    }
 }
 
 /// Parses a broker id, written as `2` or as `broker2`. The second form is the broker's name in containers and in

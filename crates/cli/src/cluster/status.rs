@@ -13,10 +13,8 @@ use aklight_cli_support::http::{HttpArgs, HttpSession};
 use aklight_cli_support::login;
 use aklight_cli_support::output::{Format, Output, OutputArgs};
 use aklight_protocol::api::ClusterView;
-use anyhow::Context;
 use clap::Args;
-use serde::Deserialize;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::time::{MissedTickBehavior, interval};
 
 /// How often `--watch` polls the state. The interval matches the duration of an election, which is
@@ -41,9 +39,9 @@ pub async fn run(args: &StatusArgs) -> anyhow::Result<()> {
     if args.watch {
         return watch(&mut http, &mut output).await;
     }
-    let (value, view) = fetch_status(&mut http).await?;
+    let view = fetch_status(&mut http).await?;
     match output.format() {
-        Format::Json => Ok(output.line(&format!("{value:#}"))?),
+        Format::Json => Ok(output.line(&format!("{:#}", json!(view)))?),
         Format::Table => print_tables(&view, &mut output),
     }
 }
@@ -54,7 +52,7 @@ async fn watch(http: &mut HttpSession, output: &mut Output) -> anyhow::Result<()
     let mut before: Option<ClusterView> = None;
     loop {
         ticks.tick().await;
-        let (value, view) = match fetch_status(http).await {
+        let view = match fetch_status(http).await {
             Ok(status) => status,
             Err(error) if login::is_login_error(&error) => return Err(error),
             Err(error) => {
@@ -64,7 +62,7 @@ async fn watch(http: &mut HttpSession, output: &mut Output) -> anyhow::Result<()
         };
         match output.format() {
             // Each snapshot of the cluster is printed as one line, so that programs can read the output line by line.
-            Format::Json => output.line(&value.to_string())?,
+            Format::Json => output.line(&json!(view).to_string())?,
             Format::Table => {
                 if let Some(before) = &before {
                     output.line("")?;
@@ -79,11 +77,8 @@ async fn watch(http: &mut HttpSession, output: &mut Output) -> anyhow::Result<()
     }
 }
 
-pub(super) async fn fetch_status(http: &mut HttpSession) -> anyhow::Result<(Value, ClusterView)> {
-    let value = http.get("/cluster").await?;
-    let view = ClusterView::deserialize(&value)
-        .context("the response is not a cluster status: does the broker have another version?")?;
-    Ok((value, view))
+pub(super) async fn fetch_status(http: &mut HttpSession) -> anyhow::Result<ClusterView> {
+    http.query(|admin| admin.cluster()).await
 }
 
 fn print_tables(view: &ClusterView, output: &mut Output) -> anyhow::Result<()> {

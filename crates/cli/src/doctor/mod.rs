@@ -81,7 +81,7 @@ pub fn run(args: &DoctorArgs) -> anyhow::Result<ExitCode> {
 }
 
 async fn collect(http: &mut HttpSession) -> anyhow::Result<Vec<Finding>> {
-    let cluster = serde_json::from_value(http.get("/cluster").await?)?;
+    let cluster = http.query(|admin| admin.cluster()).await?;
     let mut view = fetch_diagnostics(http).await?;
     for _ in 0..CONSUMER_START_SECONDS {
         if !view.is_consumer_starting {
@@ -101,9 +101,10 @@ async fn collect(http: &mut HttpSession) -> anyhow::Result<Vec<Finding>> {
 async fn fetch_diagnostics(http: &mut HttpSession) -> anyhow::Result<DiagnosticsView> {
     let now_ms = SystemClock::new().wall_ms();
     let version = env!("CARGO_PKG_VERSION");
-    let path = format!("/api/diagnostics?client_ms={now_ms}&client_version={version}");
     let started = tokio::time::Instant::now();
-    let mut view: DiagnosticsView = serde_json::from_value(http.get(&path).await?)?;
+    let mut view = http
+        .query(|admin| admin.diagnostics(now_ms, version))
+        .await?;
     discount_latency(&mut view.findings, started.elapsed());
     Ok(view)
 }

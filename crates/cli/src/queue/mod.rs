@@ -7,13 +7,13 @@ mod receive;
 mod send;
 
 use aklight_cli_support::http::HttpArgs;
-use aklight_cli_support::output::{Output, OutputArgs, elements, format_local_time, printable_str};
-use aklight_client::Method;
+use aklight_cli_support::output::{Output, OutputArgs, format_local_time, printable};
+use aklight_client::QueueOptions;
 use aklight_common::queue::{QueueCounts, QueueName, QueueView, header};
-use anyhow::{Context, bail};
+use aklight_protocol::api::PeekedMessage;
+use anyhow::bail;
 use clap::{Args, Subcommand};
-use serde::Deserialize;
-use serde_json::{Map, Value, json};
+use serde_json::json;
 
 use crate::confirmation::ConfirmationArgs;
 
@@ -25,8 +25,6 @@ Examples:
   aklight queue list
   aklight queue peek jobs.dead
   aklight queue redrive jobs.dead";
-
-const QUEUES_PATH: &str = "/messages/queues";
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
@@ -146,34 +144,26 @@ pub async fn run(args: &QueueArgs) -> anyhow::Result<()> {
         QueueCommand::Redrive(args) => redrive(args).await,
         QueueCommand::Purge(DeleteArgs { name, confirmation }) => {
             confirmation.ask(name.prompt("all messages of")).await?;
-            let response = name
-                .request(Method::POST, "/purge", Some(&json!({})))
-                .await?;
-            name.output.print(
-                &response,
-                &format!(
-                    "Messages deleted from {}: {}",
-                    name.queue, response["deleted"]
-                ),
-            )
+            let http = name.http.any_broker();
+            let response = http.call(|admin| admin.purge_queue(&name.queue)).await?;
+            let text = format!("Messages deleted from {}: {}", name.queue, response.deleted);
+            name.output.print(&json!(response), &text)
         }
         QueueCommand::Delete(DeleteArgs { name, confirmation }) => {
             confirmation.ask(name.prompt("the queue")).await?;
-            let response = name.request(Method::DELETE, "", None).await?;
-            name.output
-                .print(&response, &format!("The queue {} is deleted.", name.queue))
+            let http = name.http.any_broker();
+            let response = http.call(|admin| admin.delete_queue(&name.queue)).await?;
+            name.output.print(
+                &json!(response),
+                &format!("The queue {} is deleted.", name.queue),
+            )
         }
     }
 }
 
 impl NameArgs {
     async fn prompt(&self, what: &str) -> anyhow::Result<String> {
-        let view = self
-            .http
-            .any_broker()
-            .get(&format!("{QUEUES_PATH}/{}", self.queue))
-            .await?;
-        let QueueCounts { sent, done, .. } = QueueView::deserialize(view)?.counts;
+        let QueueCounts { sent, done, .. } = self.fetch().await?.counts;
         Ok(format!(
             "Delete {what} {} (messages: {})?",
             self.queue,
@@ -181,19 +171,10 @@ impl NameArgs {
         ))
     }
 
-    async fn request(
-        &self,
-        method: Method,
-        action: &str,
-        body: Option<&Value>,
-    ) -> anyhow::Result<Value> {
+    async fn fetch(&self) -> anyhow::Result<QueueView> {
         self.http
             .any_broker()
-            .mutate(
-                method,
-                &format!("{QUEUES_PATH}/{}{action}", self.queue),
-                body,
-            )
+            .query(|admin| admin.queue(&self.queue))
             .await
     }
 }
@@ -207,106 +188,85 @@ async fn create(args: &CreateArgs) -> anyhow::Result<()> {
         attempts,
         dead_letter_queue,
     } = args;
-    let fields = [
-        ("name", Some(json!(name.queue))),
-        ("visibility_timeout_ms", visibility_timeout.map(Value::from)),
-        ("delay_ms", delay.map(Value::from)),
-        ("ttl_ms", ttl.map(Value::from)),
-        (
-            "max_attempts",
-            attempts.map(|n| json!((n > 0).then_some(n))),
-        ),
-        (
-            "dead_letter_queue",
-            dead_letter_queue.as_ref().map(|queue| json!(queue)),
-        ),
-    ];
+    let options = QueueOptions {
+        visibility_timeout_ms: *visibility_timeout,
+        delay_ms: *delay,
+        ttl_ms: *ttl,
+        max_attempts: attempts.map(|attempts| (attempts > 0).then_some(attempts)),
+        dead_letter_queue: dead_letter_queue.clone(),
+    };
 
-    let fields: Map<_, _> = fields
-        .into_iter()
-        .filter_map(|(field, value)| Some((field.to_owned(), value?)))
-        .collect();
-    let response = name
-        .http
-        .any_broker()
-        .mutate(Method::POST, QUEUES_PATH, Some(&fields.into()))
+    let http = name.http.any_broker();
+    let view = http
+        .call(|admin| admin.create_queue(&name.queue, &options))
         .await?;
-    name.output
-        .print(&response, &format!("The queue {} is created.", name.queue))
+    name.output.print(
+        &json!(view),
+        &format!("The queue {} is created.", name.queue),
+    )
 }
 
 async fn redrive(RedriveArgs { name, to, id }: &RedriveArgs) -> anyhow::Result<()> {
     let queue = &name.queue;
-    let mut request = json!({ "to": to });
-    if let Some(id) = id {
-        request["id"] = (*id).into();
-    }
-
-    let response = name
-        .request(Method::POST, "/redrive", Some(&request))
+    let http = name.http.any_broker();
+    let response = http
+        .call(|admin| admin.redrive_queue(queue, to.as_ref(), *id))
         .await?;
-    let mut text = format!("Messages moved from {queue}: {}", response["moved"]);
+    let mut text = format!("Messages moved from {queue}: {}", response.moved);
 
     // An error in reading the counts is ignored, because the redrive has already succeeded.
-    let view = name
-        .http
-        .any_broker()
-        .get(&format!("{QUEUES_PATH}/{queue}"))
-        .await;
-    let view = view.ok().and_then(|view| QueueView::deserialize(view).ok());
-    if let Some(QueueView {
+    if let Ok(QueueView {
         counts, settings, ..
-    }) = view.filter(|_| id.is_none())
+    }) = name.fetch().await
+        && id.is_none()
     {
         if counts.in_flight > 0 {
             text += &format!(
                 "\nNot moved, because they are in flight: {}",
                 counts.in_flight
             );
-        } else if response["moved"] == 0
+        } else if response.moved == 0
             && let Some(dead) = settings.dead_letter_queue_for(queue)
         {
             text += &format!("\nThe dead letters of {queue} are in {dead}: redrive that queue.");
         }
     }
-    name.output.print(&response, &text)
+    name.output.print(&json!(response), &text)
 }
 
 async fn peek(PeekArgs { name, max, from }: &PeekArgs) -> anyhow::Result<()> {
-    let path = format!(
-        "{QUEUES_PATH}/{}/messages?from={from}&limit={max}",
-        name.queue
-    );
-    let page = name.http.any_broker().get(&path).await?;
-    let row = |message: &Value| {
+    let mut http = name.http.any_broker();
+    let page = http
+        .query(|admin| admin.peek_messages(&name.queue, *from, *max))
+        .await?;
+    let row = |message: &PeekedMessage| {
         vec![
-            message["id"].to_string(),
-            message["sent_ms"]
-                .as_u64()
-                .and_then(format_local_time)
+            message.id.to_string(),
+            format_local_time(message.sent_ms).unwrap_or_default(),
+            message.attempts.to_string(),
+            message
+                .attributes
+                .get(header::REASON)
+                .map(printable)
                 .unwrap_or_default(),
-            message["attempts"].to_string(),
-            printable_str(&message["attributes"][header::REASON]),
-            printable_str(&message["data"]),
+            printable(&message.data),
         ]
     };
 
-    let rows: Vec<_> = elements(&page["messages"]).iter().map(row).collect();
+    let rows: Vec<_> = page.messages.iter().map(row).collect();
     Output::new(&name.output).table(
         &["ID", "SENT", "ATTEMPTS", "REASON", "DATA"],
         &rows,
-        &page["messages"],
+        &json!(page.messages),
     )?;
-    if let Some(next) = page["next"].as_u64() {
+    if let Some(next) = page.next {
         anstream::eprintln!("There are more messages: add --from {next}");
     }
     Ok(())
 }
 
 async fn stats(args: &StatsArgs) -> anyhow::Result<()> {
-    let response = args.http.any_broker().get(QUEUES_PATH).await?;
-    let mut views = Vec::<QueueView>::deserialize(&response["queues"])
-        .context("the broker's response contains no list of queues")?;
+    let mut views = args.http.any_broker().query(|admin| admin.queues()).await?;
     if let Some(queue) = &args.queue {
         views.retain(|view| view.name == *queue);
         if views.is_empty() {

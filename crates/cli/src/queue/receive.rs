@@ -9,11 +9,13 @@ use std::time::Duration;
 use aklight_app::settings::nearest;
 use aklight_cli_support::connect::wait_for_broker;
 use aklight_cli_support::http::HttpArgs;
-use aklight_cli_support::output::{Format, Output, OutputArgs, bytes_json, elements, printable};
+use aklight_cli_support::output::{Format, Output, OutputArgs, bytes_json, printable};
 use aklight_client::{QueueClient, QueueMessage};
 use aklight_common::queue::{QueueName, RECEIVE_MAX, header};
+use aklight_protocol::api::{Encoding, ReceivedMessage};
 use anyhow::Context;
 use clap::Args;
+use serde::Serialize;
 use serde_json::{Map, Value, json};
 
 use super::parse_duration_ms;
@@ -47,26 +49,20 @@ pub(super) struct ReceiveArgs {
 pub(super) async fn run(args: &ReceiveArgs) -> anyhow::Result<()> {
     let queue = args.queue.as_str();
     let max = args.max;
-    let wait_ms = u32::try_from(args.wait.as_millis())?;
     let mut output = Output::new(&args.output);
     if args.no_ack {
-        let timeout_param = args
-            .visibility_timeout
-            .map(|ms| format!("&hold={ms}ms"))
-            .unwrap_or_default();
-        let path =
-            format!("/messages/messages/queue/{queue}?max={max}&wait={wait_ms}ms{timeout_param}");
-        let response = args.http.any_broker().receive(&path, args.wait).await?;
-        let messages = response["messages"]
-            .as_array()
-            .context("the broker's response contains no messages")?;
+        let timeout = args.visibility_timeout.map(Duration::from_millis);
+        let http = args.http.any_broker();
+        let messages = http
+            .call(|admin| admin.receive_messages(&args.queue, max, args.wait, timeout))
+            .await?;
         if messages.is_empty() {
             check_exists(args).await?;
         }
 
         return messages
-            .iter()
-            .try_for_each(|message| print(&mut output, message));
+            .into_iter()
+            .try_for_each(|message| print(&mut output, &message.into()));
     }
 
     let connect =
@@ -79,7 +75,7 @@ pub(super) async fn run(args: &ReceiveArgs) -> anyhow::Result<()> {
 
     messages
         .iter()
-        .try_for_each(|message| print(&mut output, &message_json(message)))?;
+        .try_for_each(|message| print(&mut output, &message.into()))?;
     let receipts: Vec<_> = messages.iter().map(|message| message.receipt).collect();
     client
         .ack(&receipts)
@@ -89,13 +85,10 @@ pub(super) async fn run(args: &ReceiveArgs) -> anyhow::Result<()> {
 
 /// Fails if the broker says that the queue does not exist. Its HTTP port need not be reachable for this command.
 async fn check_exists(args: &ReceiveArgs) -> anyhow::Result<()> {
-    let Ok(response) = args.http.polling().get(super::QUEUES_PATH).await else {
+    let Ok(queues) = args.http.polling().query(|admin| admin.queues()).await else {
         return Ok(());
     };
-    let names: Vec<_> = elements(&response["queues"])
-        .iter()
-        .filter_map(|it| it["name"].as_str())
-        .collect();
+    let names: Vec<_> = queues.iter().map(|view| view.name.as_str()).collect();
     let queue = args.queue.as_str();
     let hint = nearest(queue, &names).map_or_else(
         || "its first message creates it".to_owned(),
@@ -105,43 +98,81 @@ async fn check_exists(args: &ReceiveArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Converts a queue message to JSON, with the same field names as the broker's HTTP API uses.
-fn message_json(message: &QueueMessage) -> Value {
-    let attributes = message.attributes.get().headers();
-    let attributes: Map<_, _> = attributes
-        .map(|(name, value)| (name.to_owned(), bytes_json(value)))
-        .collect();
-    json!({
-        "id": message.receipt.id,
-        "receipt": message.receipt,
-        "attempt": message.receipt.attempt,
-        "group": bytes_json(&message.group),
-        "data": bytes_json(&message.payload),
-        "attributes": attributes,
-    })
+/// A message from either protocol, with the same field names as the broker's HTTP API uses. Bytes are a string, or a list
+/// of numbers if they came over the line protocol and are not UTF-8.
+#[derive(Serialize)]
+struct PrintedMessage {
+    id: u64,
+    receipt: String,
+    attempt: u32,
+    group: Value,
+    data: Value,
+    attributes: Map<String, Value>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    sent_ms: Option<u64>,
+    #[serde(skip_serializing_if = "Encoding::is_text")]
+    encoding: Encoding,
 }
 
-fn print(output: &mut Output, message: &Value) -> anyhow::Result<()> {
+impl From<&QueueMessage> for PrintedMessage {
+    fn from(message: &QueueMessage) -> Self {
+        let attributes = message.attributes.get().headers();
+        Self {
+            id: message.receipt.id,
+            receipt: message.receipt.to_string(),
+            attempt: message.receipt.attempt,
+            group: bytes_json(&message.group),
+            data: bytes_json(&message.payload),
+            attributes: attributes
+                .map(|(name, value)| (name.to_owned(), bytes_json(value)))
+                .collect(),
+            sent_ms: None,
+            encoding: Encoding::Text,
+        }
+    }
+}
+
+impl From<ReceivedMessage> for PrintedMessage {
+    fn from(message: ReceivedMessage) -> Self {
+        let attributes = message.attributes.into_iter();
+        Self {
+            id: message.id,
+            receipt: message.receipt,
+            attempt: message.attempt,
+            group: message.group.into(),
+            data: message.data.into(),
+            attributes: attributes
+                .map(|(name, value)| (name, value.into()))
+                .collect(),
+            sent_ms: Some(message.sent_ms),
+            encoding: message.encoding,
+        }
+    }
+}
+
+fn print(output: &mut Output, message: &PrintedMessage) -> anyhow::Result<()> {
     if output.format() == Format::Json {
-        return Ok(output.line(&message.to_string())?);
+        return Ok(output.line(&json!(message).to_string())?);
     }
     let text = |value: &Value| {
         value
             .as_str()
             .map_or_else(|| value.to_string(), str::to_owned)
     };
-    let mut cells = ["receipt", "group", "data"]
-        .map(|field| text(&message[field]))
-        .to_vec();
-    cells.extend(
-        message
-            .get("encoding")
-            .map(|encoding| format!("({})", text(encoding))),
-    );
+    let mut cells = vec![
+        message.receipt.clone(),
+        text(&message.group),
+        text(&message.data),
+    ];
+    if message.encoding == Encoding::Base64 {
+        cells.push("(base64)".to_owned());
+    }
 
     // The history attribute is left out, because it is too long for one line. The JSON output includes it.
-    let attributes = message["attributes"].as_object().into_iter().flatten();
-    let attributes = attributes.filter(|(name, _)| *name != header::HISTORY);
+    let attributes = message
+        .attributes
+        .iter()
+        .filter(|(name, _)| *name != header::HISTORY);
     cells.extend(attributes.map(|(name, value)| format!("{name}={}", text(value))));
     cells.retain(|cell| !cell.is_empty());
     Ok(output.line(&printable(cells.join("  ").as_bytes()))?)

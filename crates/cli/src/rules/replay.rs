@@ -13,6 +13,7 @@ use aklight_common::{PartitionOffsets, Pattern, Topic, series};
 use aklight_consumer::backtest::{Backtest, BacktestAlert};
 use aklight_consumer::rules::RuleSet;
 use aklight_consumer::rules::query::{QueryRule, RuleGroup, recording_dependencies};
+use aklight_protocol::monitoring::topics;
 use aklight_protocol::wire::HistoryScope;
 use anyhow::{anyhow, bail};
 
@@ -23,7 +24,7 @@ const WINDOW_MS: u64 = 600_000;
 const STEPS_PER_QUERY: u64 = 500;
 
 /// The topics whose records the series store represents completely.
-const STORED_PREFIXES: [&str; 2] = ["metrics/docker/", series::PREFIX];
+const STORED_PREFIXES: [&str; 2] = [topics::SAMPLES_PREFIX, series::PREFIX];
 
 /// The result of a backtest.
 #[derive(Default)]
@@ -145,7 +146,7 @@ pub async fn replay(
 fn row_patterns(rules: &RuleSet, scope: &Pattern) -> anyhow::Result<Vec<Pattern>> {
     let metrics = Pattern::new("metrics/#")?;
     let mut patterns = Vec::<Pattern>::new();
-    for pattern in [&Pattern::new("metrics/docker/#")?]
+    for pattern in [&Pattern::new(topics::ALL_SAMPLES)?]
         .into_iter()
         .chain(rules.list.iter().map(|rule| &rule.pattern))
     {

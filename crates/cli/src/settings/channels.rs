@@ -1,15 +1,13 @@
 //! `aklight channels`: manages and tests notification channels.
 
 use std::path::PathBuf;
-use std::time::Duration;
 
 use aklight_cli_support::http::AdminArgs;
-use aklight_cli_support::output::{Output, elements, printable_str};
-use aklight_client::Method;
-use aklight_protocol::api::ChannelSetting;
+use aklight_cli_support::output::{Output, printable};
 use aklight_protocol::api::SettingKind::Channels;
+use aklight_protocol::api::{ChannelSetting, TestDelivery};
 use clap::{Args, Subcommand};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::{NameArgs, NewNameArgs, list, read_secret};
 
@@ -19,9 +17,6 @@ Examples:
   aklight channels add mail --type email --server smtps://mail.example.org --from aklight@example.org \\
       --to ada@example.org --username aklight --password-file password.txt
   aklight channels test phone";
-
-/// The broker waits up to 23 seconds for the result of a test.
-const TEST_WAIT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
@@ -109,22 +104,21 @@ pub async fn run(args: ChannelsArgs) -> anyhow::Result<()> {
         }
         ChannelsCommand::Test(NameArgs { name, common }) => {
             let http = common.http.any_broker();
-            let request = json!({ "channel": name });
-            let test = http.call(|admin| {
-                admin.mutate_with_wait(Method::POST, "/api/alerts/test", Some(&request), TEST_WAIT)
-            });
-            let result: Value = test.await?;
-            let row = |it: &Value| {
-                ["to", "status", "reason"]
-                    .map(|field| printable_str(&it[field]))
-                    .to_vec()
+            let result = http.call(|admin| admin.test_channel(&name)).await?;
+            let row = |delivery: &TestDelivery| {
+                vec![
+                    printable(&delivery.to),
+                    printable(&delivery.status),
+                    printable(delivery.reason.as_deref().unwrap_or_default()),
+                ]
             };
-            let rows: Vec<_> = elements(&result["deliveries"]).iter().map(row).collect();
-            Output::new(&common.output).table(&["TO", "STATUS", "REASON"], &rows, &result)?;
-            anyhow::ensure!(
-                result["is_success"] == true,
-                "the test notification was not delivered"
-            );
+            let rows: Vec<_> = result.deliveries.iter().map(row).collect();
+            Output::new(&common.output).table(
+                &["TO", "STATUS", "REASON"],
+                &rows,
+                &json!(result),
+            )?;
+            anyhow::ensure!(result.is_success, "the test notification was not delivered");
             Ok(())
         }
         ChannelsCommand::Remove(name) => name.remove(Channels).await,

@@ -8,11 +8,9 @@ use std::path::Path;
 
 use aklight_cli_support::http::AdminArgs;
 use aklight_cli_support::output::{Output, printable};
-use aklight_client::Method;
 use aklight_protocol::api::{SettingKind, SettingView};
 use anyhow::Context;
 use clap::Args;
-use serde::Deserialize;
 use serde_json::{Value, json};
 
 /// The arguments that name a setting.
@@ -35,17 +33,12 @@ pub struct NewNameArgs {
 }
 
 impl NameArgs {
-    fn path(&self, kind: SettingKind) -> String {
-        let name = form_urlencoded::byte_serialize(self.name.as_bytes()).collect::<String>();
-        format!("/settings/{}/{}", kind.as_str(), name.replace('+', "%20"))
-    }
-
     /// Deletes the setting.
     pub async fn remove(&self, kind: SettingKind) -> anyhow::Result<()> {
         self.common
             .http
             .any_broker()
-            .mutate(Method::DELETE, &self.path(kind), None)
+            .call(|admin| admin.delete_setting(kind, &self.name))
             .await?;
         self.common
             .output
@@ -57,11 +50,11 @@ impl NewNameArgs {
     /// Stores the setting. The broker ignores fields that are null.
     pub async fn add(&self, kind: SettingKind, fields: &Value) -> anyhow::Result<()> {
         let NameArgs { name, common } = &self.name;
-        let path = self.name.path(kind) + if self.replace { "" } else { "?revision=0" };
+        let revision = if self.replace { None } else { Some(0) };
         common
             .http
             .any_broker()
-            .mutate(Method::PUT, &path, Some(fields))
+            .call(|admin| admin.put_setting(kind, name, fields, revision))
             .await?;
         common
             .output
@@ -70,12 +63,10 @@ impl NewNameArgs {
 }
 
 async fn fetch(args: &AdminArgs, kind: SettingKind) -> anyhow::Result<Vec<SettingView>> {
-    let response = args
-        .http
+    args.http
         .any_broker()
-        .get(&format!("/settings/{}", kind.as_str()))
-        .await?;
-    Vec::deserialize(&response["settings"]).context("the broker's response contains no settings")
+        .query(|admin| admin.settings(kind))
+        .await
 }
 
 /// Prints the settings of a kind.

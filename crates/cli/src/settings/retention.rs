@@ -5,8 +5,7 @@ use std::time::Duration;
 use aklight_app::format::format_duration_in_words;
 use aklight_cli_support::http::AdminArgs;
 use aklight_cli_support::output::Output;
-use aklight_client::Method;
-use aklight_protocol::api::{RetentionSetting, SettingKind, StorageView};
+use aklight_protocol::api::{RetentionSetting, SettingKind};
 use bytesize::ByteSize;
 use clap::{ArgGroup, Args, Subcommand};
 use serde_json::{Value, json};
@@ -78,21 +77,27 @@ async fn set(args: &SetArgs) -> anyhow::Result<()> {
     args.confirmation
         .ask(async { Ok("Data beyond the new limits will be deleted. Continue?".to_owned()) })
         .await?;
-    let path = format!(
-        "/settings/retention/{}?revision={revision}",
-        RetentionSetting::NAME
-    );
     args.common
         .http
         .any_broker()
-        .mutate(Method::PUT, &path, Some(&fields))
+        .call(|admin| {
+            admin.put_setting(
+                SettingKind::Retention,
+                RetentionSetting::NAME,
+                &fields,
+                Some(revision),
+            )
+        })
         .await?;
     args.common.output.done("The retention is changed.")
 }
 
 async fn show(args: &AdminArgs) -> anyhow::Result<()> {
-    let view: StorageView =
-        serde_json::from_value(args.http.any_broker().get("/api/storage").await?)?;
+    let view = args
+        .http
+        .any_broker()
+        .query(|admin| admin.storage())
+        .await?;
     let age = |ms: Option<u64>| ms.map(|ms| format_duration_in_words(Duration::from_millis(ms)));
     let size = |bytes: Option<u64>| bytes.map(|bytes| ByteSize(bytes).to_string());
     let rows = [

@@ -5,18 +5,15 @@
 
 use aklight_common::Pattern;
 use aklight_common::topic::check_topic;
-use aklight_protocol::api::Severity;
+use aklight_protocol::api::{DoneResponse, Severity};
+use aklight_protocol::monitoring::{ALL_RULES, ActionKind, ActionRecord, Payload as _, topics};
 use aklight_store::StoreHandle;
 use axum::Json;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 
 use super::{AuthenticatedStore, UnixMillis};
-use crate::body::{DoneResponse, JsonBody};
+use crate::body::{JsonBody, done_response};
 use crate::problem::Problem;
-
-pub(crate) const TOPIC: &str = "actions/alerts";
-const KEY: &[u8] = b"alerts";
 
 /// The maximum length of an alert rule's name that consumers accept, in bytes.
 const RULE_BYTES_MAX: usize = 64;
@@ -75,7 +72,7 @@ fn default_user() -> String {
 impl Action {
     fn check(&self) -> Result<(), String> {
         self.check_rule()?;
-        if self.rule != "+"
+        if self.rule != ALL_RULES
             && (self.rule.contains('/') || check_topic(self.rule.as_bytes()).is_err())
         {
             return Err("rule must be the name of a rule, or + for all rules".into());
@@ -120,7 +117,7 @@ impl Action {
                 "a rule's name must have at most {RULE_BYTES_MAX} bytes: write this rule into a rules file, with a shorter name"
             ));
         }
-        if rule == "+" {
+        if rule == ALL_RULES {
             return Err("a rule that is added needs a name, not +".into());
         }
 
@@ -145,7 +142,7 @@ impl Action {
             AlertAction::AddRule => "added",
             AlertAction::RemoveRule => "removed",
         };
-        let rule = if self.rule == "+" {
+        let rule = if self.rule == ALL_RULES {
             "every rule"
         } else {
             &self.rule
@@ -154,13 +151,51 @@ impl Action {
     }
 }
 
-/// Stores an action that applies to all topics. `fields` is a JSON object.
-pub(crate) async fn write(store: &StoreHandle, mut fields: Value) -> Result<(), Problem> {
-    fields["ts"] = (store.now_us() / 1000).into();
-    fields["match"] = "#".into();
-    fields["by"] = default_user().into();
+impl From<Action> for ActionRecord {
+    fn from(request: Action) -> Self {
+        let action = match request.action {
+            AlertAction::Acknowledge => ActionKind::Acknowledge,
+            AlertAction::Mute => ActionKind::Mute,
+            AlertAction::Unmute => ActionKind::Unmute,
+            AlertAction::Test => ActionKind::Test,
+            AlertAction::AddRule => ActionKind::AddRule,
+            AlertAction::RemoveRule => ActionKind::RemoveRule,
+        };
+        Self {
+            ts: Some(request.ts),
+            action,
+            rule: request.rule,
+            pattern: request.r#match,
+            by: request.by,
+            until: request.until.map(|until| until.0),
+            reason: request.reason,
+            fire: request.fire,
+            r#for: request.r#for,
+            severity: request
+                .severity
+                .map(|severity| severity.as_str().to_owned()),
+            channel: None,
+        }
+    }
+}
+
+/// Stores an action that applies to all topics. `channel` is the only channel to test.
+pub(crate) async fn write(
+    store: &StoreHandle,
+    kind: ActionKind,
+    rule: &str,
+    channel: Option<&str>,
+) -> Result<(), Problem> {
+    let action = ActionRecord {
+        channel: channel.map(str::to_owned),
+        ..ActionRecord::new(kind, rule, "#", &default_user(), store.now_us() / 1000)
+    };
     store
-        .write(TOPIC, KEY, fields.to_string().as_bytes())
+        .write(
+            topics::ACTIONS,
+            topics::ACTIONS_KEY,
+            action.to_json().as_bytes(),
+        )
         .await?;
     Ok(())
 }
@@ -176,9 +211,12 @@ pub(crate) async fn handler(
 ) -> Result<Json<DoneResponse>, Problem> {
     action.ts = store.now_us() / 1000;
     action.check().map_err(Problem::bad_request)?;
-    let payload = serde_json::to_vec(&action).map_err(Problem::bad_request)?;
-    store.write(TOPIC, KEY, &payload).await?;
-    Ok(DoneResponse::json(action.summary()))
+    let summary = action.summary();
+    let payload = serde_json::to_vec(&ActionRecord::from(action)).map_err(Problem::bad_request)?;
+    store
+        .write(topics::ACTIONS, topics::ACTIONS_KEY, &payload)
+        .await?;
+    Ok(done_response(summary))
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use aklight_common::topic::check_topic;
+use aklight_protocol::api::DoneResponse;
 use aklight_store::TIME_WINDOW_MS;
 use axum::body::Bytes;
 use axum::extract::Path;
@@ -15,7 +16,7 @@ use serde_json::json;
 use serde_json::value::RawValue;
 
 use super::AuthenticatedStore;
-use crate::body::DoneResponse;
+use crate::body::done_response;
 use crate::problem::Problem;
 #[cfg(test)]
 use crate::schemas::Sample;
@@ -45,7 +46,7 @@ pub(crate) async fn handler(
         .await?;
 
     // The response ends with a line break, because users read it in a terminal.
-    let done = json!(*DoneResponse::json(format!("stored: {topic} is {value}")));
+    let done = json!(*done_response(format!("stored: {topic} is {value}")));
     Ok(([(CONTENT_TYPE, "application/json")], format!("{done}\n")).into_response())
 }
 

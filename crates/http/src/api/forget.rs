@@ -4,15 +4,18 @@
 //! forget` stores the same record.
 
 use aklight_common::Pattern;
+use aklight_protocol::api::DoneResponse;
+use aklight_protocol::monitoring::{
+    AlertRecord, AlertState, MonitoringTopic, Payload as _, Tombstone, topics,
+};
 use aklight_protocol::wire::command::check_client_id;
 use aklight_store::reading::ReadScope;
 use aklight_store::{ClusterChange, StoreError, StoreHandle};
 use axum::Json;
 use serde::Deserialize;
-use serde_json::json;
 
 use super::AuthenticatedStore;
-use crate::body::{DoneResponse, JsonBody};
+use crate::body::{JsonBody, done_response};
 use crate::problem::Problem;
 
 /// Either `{"producer": "…"}` or `{"consumer": "…"}`.
@@ -41,19 +44,22 @@ pub(crate) async fn handler(
     check_client_id(name.as_bytes())
         .map_err(|rule| Problem::bad_request(format!("'{name}' is not a valid name: {rule}")))?;
     let ts = store.now_us() / 1000;
-    let (topic, key, tombstone, pattern) = match &forget {
-        ForgetRequest::Producer(name) => (
-            format!("info/docker/{name}"),
-            name.clone(),
-            json!({ "ts": ts, "value": 0, "unit": "present" }),
-            format!("metrics/docker/{name}/+"),
+    let (topic, key, tombstone, earlier) = match &forget {
+        ForgetRequest::Producer(host) => (
+            MonitoringTopic::HostInfo { host }.to_string(),
+            host.clone(),
+            Tombstone::host(ts),
+            MonitoringTopic::HostSample { host, metric: "+" },
         ),
-        ForgetRequest::Consumer(name) => (
-            format!("consumers/{name}"),
-            format!("consumers/{name}"),
-            json!({ "ts": ts, "value": 0, "unit": "consumer", "state": "forgotten" }),
-            format!("consumers/{name}"),
-        ),
+        ForgetRequest::Consumer(consumer) => {
+            let status = MonitoringTopic::ConsumerStatus { consumer };
+            (
+                status.to_string(),
+                status.to_string(),
+                Tombstone::consumer(ts),
+                status,
+            )
+        }
     };
 
     // Write permission is checked first. Otherwise a consumer could lose its positions and still be shown.
@@ -71,24 +77,24 @@ pub(crate) async fn handler(
 
     // The tombstone must come after the sender's last record.
     // Records are ordered only within a partition, so `write_after` puts it in the same partition as that record.
-    let pattern = Pattern::new(&pattern).map_err(Problem::bad_request)?;
+    let pattern = earlier.pattern().map_err(Problem::bad_request)?;
     store
         .write_after(
             &pattern,
             &topic,
             key.as_bytes(),
-            tombstone.to_string().as_bytes(),
+            tombstone.to_json().as_bytes(),
         )
         .await?;
     if let ForgetRequest::Consumer(name) = &forget {
         clear_alerts(&store, name).await?;
     }
-    Ok(DoneResponse::json(format!("forgotten: {name}")))
+    Ok(done_response(format!("forgotten: {name}")))
 }
 
 /// Clears the pending and firing alerts of a consumer. Nobody else would end them, so they would be kept forever.
 async fn clear_alerts(store: &StoreHandle, consumer: &str) -> Result<(), Problem> {
-    let alerts = Pattern::new("alerts/#").map_err(Problem::bad_request)?;
+    let alerts = Pattern::new(topics::ALL_ALERTS).map_err(Problem::bad_request)?;
     if !store.may_read_any(&alerts) {
         return Ok(());
     }
@@ -101,15 +107,16 @@ async fn clear_alerts(store: &StoreHandle, consumer: &str) -> Result<(), Problem
         .await?
         .into_iter()
         .collect();
-    let mut topics = Vec::new();
+    let mut unresolved = Vec::new();
     store.blocking_read_latest(&latest, &mut |_, _, record| {
-        let field = |name| aklight_common::json::text_field(record.payload, name);
-        if field("consumer").as_deref() == Some(consumer) && field("state").as_deref() != Some("ok")
+        let alert = AlertRecord::from_json(record.payload);
+        if alert
+            .is_some_and(|alert| alert.consumer == consumer && alert.state != Some(AlertState::Ok))
         {
-            topics.push(record.topic.to_owned());
+            unresolved.push(record.topic.to_owned());
         }
     })?;
-    for topic in topics {
+    for topic in unresolved {
         let earlier = Pattern::new(&topic).map_err(Problem::bad_request)?;
         store
             .write_after(&earlier, &topic, topic.as_bytes(), b"")

@@ -3,10 +3,12 @@
 use aklight_common::Pattern;
 use aklight_common::budget::Budget;
 use aklight_common::json::{parse_value, value_bytes};
-use aklight_consumer::status::STALE_AFTER_MS;
+use aklight_protocol::monitoring::{
+    ConsumerLease, ConsumerState, MonitoringTopic, Payload as _, STATUS_STALE_AFTER_MS, topics,
+};
 use aklight_store::reading::{LatestRecord, ReadScope};
 use aklight_store::{StoreError, StoreHandle};
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::problem::Problem;
 
@@ -24,21 +26,15 @@ pub(crate) struct JsonRecord {
 }
 
 impl JsonRecord {
-    /// Returns an object with the three fields. Unlike serializing, it does not copy the payload.
-    pub(crate) fn into_value(self) -> Value {
-        let mut value = json!({ "topic": self.topic, "time": self.time });
-        value["payload"] = self.payload;
-        value
-    }
-
-    /// Returns level `n` of the topic.
-    pub(crate) fn level(&self, n: usize) -> &str {
-        self.topic.split('/').nth(n).unwrap_or_default()
-    }
-
-    /// Whether this record of `consumers/{id}` is that of a consumer that works at `now_ms`.
-    pub(crate) fn is_active_consumer(&self, now_ms: u64) -> bool {
-        self.payload["state"] == "working" && now_ms.saturating_sub(self.time) <= STALE_AFTER_MS
+    /// Returns the name of the consumer, if this is the status of one that works at `now_ms`.
+    pub(crate) fn active_consumer(&self, now_ms: u64) -> Option<&str> {
+        let MonitoringTopic::ConsumerStatus { consumer } = MonitoringTopic::parse(&self.topic)?
+        else {
+            return None;
+        };
+        let is_working = ConsumerLease::from_value(&self.payload)?.state == ConsumerState::Working;
+        let is_recent = now_ms.saturating_sub(self.time) <= STATUS_STALE_AFTER_MS;
+        (is_working && is_recent).then_some(consumer)
     }
 }
 
@@ -49,13 +45,14 @@ pub(crate) fn parse_patterns(patterns: &[&str]) -> Result<Vec<Pattern>, Problem>
         .collect()
 }
 
-/// Returns the name of the host or the consumer that has written a topic.
+/// Returns the name of the host or the consumer that has written a topic. A source can also write topics that
+/// [`MonitoringTopic`] does not know, and those count too.
 fn source_of(topic: &str) -> Option<&str> {
     let prefixes = [
-        "metrics/docker/",
-        "info/docker/",
-        "consumers/",
-        "deliveries/",
+        topics::SAMPLES_PREFIX,
+        topics::INFO_PREFIX,
+        topics::CONSUMERS_PREFIX,
+        topics::DELIVERIES_PREFIX,
     ];
     prefixes
         .iter()

@@ -3,6 +3,7 @@
 use aklight_common::Pattern;
 use aklight_common::labels::Labels;
 use aklight_common::record::Record;
+use aklight_protocol::api::DoneResponse;
 use axum::Json;
 use axum::extract::Query;
 use axum::response::Response;
@@ -10,7 +11,7 @@ use serde::Deserialize;
 
 use super::record_json::{PayloadFormat, RecordList};
 use super::{AuthenticatedStore, Patterns, ReadContext, UnixMillis};
-use crate::body::DoneResponse;
+use crate::body::done_response;
 use crate::problem::Problem;
 #[cfg(test)]
 use crate::schemas::Records;
@@ -123,7 +124,5 @@ pub(crate) async fn flush(
     store
         .flush_series(query.compact.unwrap_or_default())
         .await?;
-    Ok(DoneResponse::json(
-        "the samples of this broker are in blocks",
-    ))
+    Ok(done_response("the samples of this broker are in blocks"))
 }

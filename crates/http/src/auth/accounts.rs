@@ -6,18 +6,19 @@
 use aklight_auth::{
     Account, AccountEdit, AccountKind, AccountLimits, LINK_SECONDS, PermissionGrant, ROOT,
 };
+#[cfg(test)]
+use aklight_protocol::api::Permissions;
+use aklight_protocol::api::{AccountResponse, DoneResponse, LoginLink};
 use aklight_store::StoreHandle;
 use axum::Json;
 use axum::body::Bytes;
 use axum::extract::{ConnectInfo, Path, State};
 use axum::http::{HeaderMap, StatusCode, header};
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 
-use crate::body::{DoneResponse, JsonBody, header_text, read_secret_json};
+use crate::body::{JsonBody, done_response, header_text, read_secret_json};
 use crate::limits::ConnectionContext;
 use crate::problem::Problem;
-#[cfg(test)]
-use crate::schemas::Permissions;
 use crate::{AuthenticatedStore, SharedState};
 
 /// The role of a user who is registered without permissions.
@@ -71,39 +72,6 @@ struct AccountUpdate {
 pub(crate) struct CreateLoginLinkRequest {
     /// The user. The default is the current user.
     username: Option<String>,
-}
-
-#[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) struct LoginLink {
-    link: String,
-    /// The lifetime of the link, in seconds.
-    expires_in: u64,
-}
-
-/// A user or a key.
-#[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-#[cfg_attr(test, schema(as = Account))]
-pub(crate) struct AccountResponse {
-    name: String,
-    #[cfg_attr(test, schema(inline))]
-    kind: AccountKind,
-    #[cfg_attr(test, schema(value_type = Permissions))]
-    permissions: Vec<PermissionGrant>,
-    limits: AccountLimits,
-    has_password: bool,
-    /// Whether AKLight's own producer or consumer uses this key. It cannot be deleted, lose its role, or get limits.
-    built_in: bool,
-    /// Set if an administrator with limited permissions has created the account.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    created_by: Option<String>,
-    /// Only for a user: the same as `name`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    username: Option<String>,
-    /// Only for a key whose secret is shown: `id.secret`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    key: Option<String>,
 }
 
 /// Creates a user.
@@ -275,7 +243,7 @@ pub(crate) async fn delete_user(
     Path(name): Path<String>,
 ) -> Result<Json<DoneResponse>, Problem> {
     store.delete_account(AccountKind::User, &name).await?;
-    Ok(DoneResponse::json(format!("deleted: the user {name}")))
+    Ok(done_response(format!("deleted: the user {name}")))
 }
 
 /// Deletes a key.
@@ -287,7 +255,7 @@ pub(crate) async fn delete_key(
     Path(id): Path<String>,
 ) -> Result<Json<DoneResponse>, Problem> {
     store.delete_account(AccountKind::Key, &id).await?;
-    Ok(DoneResponse::json(format!("deleted: the key {id}")))
+    Ok(done_response(format!("deleted: the key {id}")))
 }
 
 /// Creates a single-use login link that expires after an hour.
@@ -345,7 +313,7 @@ fn account_response(account: &Account) -> AccountResponse {
     AccountResponse {
         name: account.name.clone(),
         kind: account.kind,
-        permissions: account.grants.clone(),
+        permissions: account.grants.iter().cloned().map(String::from).collect(),
         limits: account.limits,
         has_password: account.has_password(),
         built_in: account.is_built_in(),

@@ -1,12 +1,12 @@
 //! `POST /auth/join-tokens`: issues the token with which a new host gets a key for itself alone.
 
 use aklight_auth::{AuthError, JOIN_SECONDS};
-use aklight_protocol::api::{FieldError, JoinToken};
+use aklight_protocol::api::{FieldError, JoinToken, JoinTokenResponse};
 use aklight_store::StoreError;
 use axum::Json;
 use axum::extract::State;
 use axum::http::uri::Authority;
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 
 use crate::body::JsonBody;
 use crate::problem::Problem;
@@ -22,15 +22,6 @@ pub(crate) struct NewJoinToken {
     /// The addresses at which the host reaches the brokers: `host:port`, separated by commas.
     #[cfg_attr(test, schema(example = "192.168.1.10:7000"))]
     brokers: String,
-}
-
-#[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) struct JoinTokenResponse {
-    /// The value for `aklight producer --join`. It is a secret until it is used.
-    token: String,
-    /// How long it is valid, in seconds.
-    expires_in: u64,
 }
 
 /// Returns a token with which a host gets its key, once.

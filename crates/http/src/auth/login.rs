@@ -4,6 +4,7 @@
 //! read, and a secret for the web UI's storage.
 
 use aklight_auth::NewSession;
+use aklight_protocol::api::DoneResponse;
 use axum::Json;
 use axum::body::Bytes;
 use axum::extract::{ConnectInfo, State};
@@ -13,7 +14,7 @@ use serde::Deserialize;
 
 use super::{Token, token_for};
 use crate::SharedState;
-use crate::body::{DoneResponse, read_secret_json};
+use crate::body::{done_response, read_secret_json};
 use crate::credential::{session_header, set_cookie};
 use crate::limits::ConnectionContext;
 use crate::problem::Problem;
@@ -136,7 +137,7 @@ pub(crate) async fn change_password(
         .handle(principal)
         .set_own_password(new_password)
         .await?;
-    Ok(DoneResponse::json(
+    Ok(done_response(
         "the password is changed, and all sessions are ended: log in again",
     ))
 }

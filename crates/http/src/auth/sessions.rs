@@ -1,25 +1,26 @@
 //! Returns the current account, and lists and ends sessions.
 
 use aklight_auth::{PermissionGrant, Principal, Session};
+use aklight_protocol::api::DoneResponse;
+#[cfg(test)]
+use aklight_protocol::api::Permissions;
 use axum::Json;
 use axum::extract::{ConnectInfo, Extension, Path, State};
 use axum::http::HeaderMap;
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 
-use crate::body::DoneResponse;
+use crate::body::done_response;
 use crate::credential::set_cookie;
 use crate::limits::ConnectionContext;
 use crate::problem::Problem;
-#[cfg(test)]
-use crate::schemas;
 use crate::{AuthenticatedStore, SharedState};
 
 #[derive(Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct CurrentAccount {
     name: String,
-    #[cfg_attr(test, schema(value_type = schemas::Permissions))]
+    #[cfg_attr(test, schema(value_type = Permissions))]
     permissions: Vec<PermissionGrant>,
     /// True for root, and when authentication is off.
     unlimited: bool,
@@ -67,7 +68,7 @@ pub(crate) async fn log_out(
         None => "there is no session to end: a key or a token stays valid",
     };
     let cookie = set_cookie(state.store()?, &headers, None, state.is_https(&conn));
-    Ok((cookie, DoneResponse::json(text)).into_response())
+    Ok((cookie, done_response(text)).into_response())
 }
 
 /// Lists the current account's sessions. With the permission `admin #`, lists all sessions.
@@ -87,5 +88,5 @@ pub(crate) async fn end(
     Path(id): Path<String>,
 ) -> Result<Json<DoneResponse>, Problem> {
     store.end_session(&id).await?;
-    Ok(DoneResponse::json("the session is ended"))
+    Ok(done_response("the session is ended"))
 }

@@ -1,11 +1,12 @@
 //! Derives findings about hosts, disks, consumers and notifications from their newest records. Does no I/O.
 
 use aklight_app::format::format_time;
-use aklight_consumer::status::{NO_CONSUMER_MESSAGE, STALE_AFTER_MS as CONSUMER_STALE_AFTER_MS};
 use aklight_protocol::api::{BrokerState, ClusterView, Finding, FindingLevel};
+use aklight_protocol::monitoring::{
+    ConsumerLease, ConsumerState, ConsumerStatus, DeliveryRecord, DeliveryStatus, DiskSample,
+    MonitoringTopic, NO_CONSUMER_MESSAGE, Payload as _, STATUS_STALE_AFTER_MS, UsageSample,
+};
 use serde_json::Value;
-
-use super::{elements, text_of};
 
 /// The time without records from a host after which a problem is reported. Hosts normally send
 /// records once a second.
@@ -21,25 +22,65 @@ const DISK_STALE_AFTER_MS: u64 = 600_000;
 /// The smallest percentage of used space at which a disk is reported as full.
 const DISK_FULL_PERCENT: f64 = 95.0;
 
-/// What the findings are derived from. The records have the form of a response to `/api/last`.
+/// The newest record of a topic.
+#[derive(Debug)]
+pub struct Report<T> {
+    pub topic: String,
+    /// When the broker stored the record, in Unix milliseconds.
+    pub stored_ms: u64,
+    pub payload: T,
+}
+
+impl<T> Report<T> {
+    /// Returns the name of the host or the consumer that has written the record.
+    fn source(&self) -> &str {
+        MonitoringTopic::parse(&self.topic)
+            .and_then(MonitoringTopic::source)
+            .unwrap_or_default()
+    }
+
+    fn age_ms(&self, now_ms: u64) -> u64 {
+        now_ms.saturating_sub(self.stored_ms)
+    }
+}
+
+/// Both parts of the payload of `consumers/{id}`.
+#[derive(Debug)]
+pub struct ConsumerReport {
+    lease: ConsumerLease,
+    status: ConsumerStatus,
+}
+
+impl ConsumerReport {
+    pub fn from_value(payload: &Value) -> Option<Self> {
+        Some(Self {
+            lease: ConsumerLease::from_value(payload)?,
+            status: ConsumerStatus::from_value(payload)?,
+        })
+    }
+}
+
+/// What the findings are derived from.
 #[derive(Debug, Default)]
 pub struct Diagnostics {
     /// The brokers and the leaders.
     pub cluster: ClusterView,
     /// Whether the broker runs with `--insecure`.
     pub is_insecure: bool,
+    /// The broker's time, in Unix milliseconds.
+    pub now_ms: u64,
     /// The client's time when the broker was queried, in Unix milliseconds.
     pub requested_ms: Option<u64>,
     /// For each host, the newest record about the CPU and memory use of its producer.
-    pub usage: Value,
+    pub usage: Vec<Report<UsageSample>>,
     /// The newest records in which users marked hosts as removed (`aklight forget`).
-    pub host_infos: Value,
+    pub host_infos: Vec<Report<()>>,
     /// The newest record of each disk.
-    pub disks: Value,
+    pub disks: Vec<Report<DiskSample>>,
     /// The newest record of each consumer.
-    pub consumers: Value,
+    pub consumers: Vec<Report<ConsumerReport>>,
     /// For each notification channel (such as e-mail), the newest record about the delivery of a notification.
-    pub deliveries: Value,
+    pub deliveries: Vec<Report<DeliveryRecord>>,
 }
 
 /// Returns the findings. `version` is that of the client.
@@ -47,14 +88,11 @@ pub fn examine(diagnostics: &Diagnostics, version: &str) -> Vec<Finding> {
     let mut findings = check_brokers(&diagnostics.cluster, version);
     findings.extend(check_insecure(diagnostics.is_insecure));
     findings.extend(check_clock(diagnostics));
-    findings.extend(check_hosts(&diagnostics.usage, &diagnostics.host_infos));
-    findings.extend(check_disks(&diagnostics.disks));
-    findings.extend(check_consumers(&diagnostics.consumers));
-    findings.extend(check_rules(&diagnostics.consumers));
-    findings.extend(check_deliveries(
-        &diagnostics.deliveries,
-        &diagnostics.consumers,
-    ));
+    findings.extend(check_hosts(diagnostics));
+    findings.extend(check_disks(diagnostics));
+    findings.extend(check_consumers(diagnostics));
+    findings.extend(check_rules(diagnostics));
+    findings.extend(check_deliveries(diagnostics));
     findings
 }
 
@@ -147,7 +185,7 @@ fn check_insecure(is_insecure: bool) -> Option<Finding> {
 
 /// Compares the client's clock with the time in the broker's response.
 fn check_clock(diagnostics: &Diagnostics) -> Option<Finding> {
-    let remote = diagnostics.usage["now"].as_u64()?;
+    let remote = diagnostics.now_ms;
     let skew_ms = remote.abs_diff(diagnostics.requested_ms?);
     Some(if skew_ms < CLOCK_SKEW_MAX_MS {
         Finding::ok("clock", "this host and the broker agree".to_owned())
@@ -165,14 +203,15 @@ fn check_clock(diagnostics: &Diagnostics) -> Option<Finding> {
     })
 }
 
-fn check_hosts(usage: &Value, host_infos: &Value) -> Vec<Finding> {
-    let now = usage["now"].as_u64().unwrap_or_default();
-    let is_forgotten = |record: &&Value| {
-        let host_infos = elements(&host_infos["records"]).iter();
-        let mut matching = host_infos.filter(|info| topic_level(info, 2) == topic_level(record, 2));
-        matching.any(|info| info["time"].as_u64() >= record["time"].as_u64())
+fn check_hosts(diagnostics: &Diagnostics) -> Vec<Finding> {
+    let is_forgotten = |record: &Report<UsageSample>| {
+        diagnostics
+            .host_infos
+            .iter()
+            .any(|info| info.source() == record.source() && info.stored_ms >= record.stored_ms)
     };
-    let records: Vec<_> = elements(&usage["records"])
+    let records: Vec<_> = diagnostics
+        .usage
         .iter()
         .filter(|record| !is_forgotten(record))
         .collect();
@@ -184,11 +223,11 @@ fn check_hosts(usage: &Value, host_infos: &Value) -> Vec<Finding> {
 
     let mut findings = Vec::new();
     for record in &records {
-        let name = topic_level(record, 2);
-        let time = stored_ms(record);
-        let sample = &record["payload"];
-        let is_stale = now.saturating_sub(time) > STALE_AFTER_MS;
-        let skew_ms = sample["ts"].as_u64().map_or(0, |ts| time.abs_diff(ts));
+        let name = record.source();
+        let time = record.stored_ms;
+        let sample = &record.payload;
+        let is_stale = record.age_ms(diagnostics.now_ms) > STALE_AFTER_MS;
+        let skew_ms = sample.ts.map_or(0, |ts| time.abs_diff(ts));
         if is_stale {
             let text = format!(
                 "{name} has sent nothing since {}: does its producer run, and reach the broker? If the host was \
@@ -196,7 +235,7 @@ fn check_hosts(usage: &Value, host_infos: &Value) -> Vec<Finding> {
                 format_time(time)
             );
             findings.push(Finding::problem("hosts", text));
-        } else if skew_ms > CLOCK_SKEW_MAX_MS && sample["late"] != true {
+        } else if skew_ms > CLOCK_SKEW_MAX_MS && !sample.late {
             let text = format!(
                 "the clock of {name} is wrong by {} s: timedatectl set-ntp true",
                 skew_ms / 1000
@@ -204,7 +243,7 @@ fn check_hosts(usage: &Value, host_infos: &Value) -> Vec<Finding> {
             findings.push(Finding::note("clock", text));
         }
 
-        if let (false, Some(error)) = (is_stale, sample["engine_error"].as_str()) {
+        if !is_stale && let Some(error) = &sample.engine_error {
             let text = format!("{name} reports no containers: {error}");
             findings.push(Finding::problem("containers", text));
         }
@@ -214,10 +253,7 @@ fn check_hosts(usage: &Value, host_infos: &Value) -> Vec<Finding> {
         .iter()
         .any(|finding| finding.level == FindingLevel::Problem)
     {
-        let names: Vec<_> = records
-            .iter()
-            .map(|record| topic_level(record, 2))
-            .collect();
+        let names: Vec<_> = records.iter().map(|record| record.source()).collect();
         let verb = if names.len() == 1 {
             "is reporting"
         } else {
@@ -228,19 +264,23 @@ fn check_hosts(usage: &Value, host_infos: &Value) -> Vec<Finding> {
     findings
 }
 
-fn check_disks(disks: &Value) -> Vec<Finding> {
+fn check_disks(diagnostics: &Diagnostics) -> Vec<Finding> {
     // Disks without a recent record are skipped, because they have been removed.
-    let records: Vec<_> = recent_records(disks, DISK_STALE_AFTER_MS).collect();
+    let records: Vec<_> = diagnostics
+        .disks
+        .iter()
+        .filter(|record| record.age_ms(diagnostics.now_ms) <= DISK_STALE_AFTER_MS)
+        .collect();
     let full = records.iter().filter_map(|record| {
-        let sample = &record["payload"];
-        let mount = sample["mount"].as_str().unwrap_or("/");
-        let name = topic_level(record, 2);
-        let text = if sample["fs_read_only"] == 1 {
+        let sample = &record.payload;
+        let mount = sample.mount.as_deref().unwrap_or("/");
+        let name = record.source();
+        let text = if sample.fs_read_only == 1 {
             format!("{mount} of {name} has become read-only: look for disk errors with dmesg")
         } else {
-            let percent = sample["fs_used_percent"]
-                .as_f64()
-                .filter(|it| *it >= DISK_FULL_PERCENT)?;
+            let percent = sample
+                .fs_used_percent
+                .filter(|percent| *percent >= DISK_FULL_PERCENT)?;
             format!("{mount} of {name} is {percent:.0} % full: delete or move something")
         };
         Some(Finding::problem("disk", text))
@@ -253,35 +293,38 @@ fn check_disks(disks: &Value) -> Vec<Finding> {
     full
 }
 
-/// Whether a consumer has just started, and has not evaluated a record yet. `consumers` holds their newest records.
-pub fn is_consumer_starting(consumers: &Value) -> bool {
-    active_consumers(consumers).any(|record| record["payload"]["evaluating"] == false)
+/// Whether a consumer has just started, and has not evaluated a record yet.
+pub fn is_consumer_starting(diagnostics: &Diagnostics) -> bool {
+    active_consumers(diagnostics).any(|record| record.payload.lease.is_starting())
 }
 
-fn check_consumers(consumers: &Value) -> Vec<Finding> {
-    let is_evaluating = |record: &&Value| record["payload"]["evaluating"] != false;
-    let active: Vec<_> = active_consumers(consumers).filter(is_evaluating).collect();
+fn check_consumers(diagnostics: &Diagnostics) -> Vec<Finding> {
+    let active: Vec<_> = active_consumers(diagnostics)
+        .filter(|record| !record.payload.lease.is_starting())
+        .collect();
     if active.is_empty() {
         // A consumer records that it has ended. Without that record, it may still be running.
-        let unresponsive = elements(&consumers["records"]).iter().filter(|record| {
-            record["payload"]["state"] != "ended" && record["payload"]["state"] != "forgotten"
+        let unresponsive = diagnostics.consumers.iter().filter(|record| {
+            !matches!(
+                record.payload.lease.state,
+                ConsumerState::Ended | ConsumerState::Forgotten
+            )
         });
-        let text = match unresponsive.max_by_key(|record| record["time"].as_u64()) {
+        let text = match unresponsive.max_by_key(|record| record.stored_ms) {
             None => NO_CONSUMER_MESSAGE.to_owned(),
             Some(record) => format!(
                 "alerting is down: {} has not evaluated rules since {}. It has crashed or hangs, or the broker \
                  refuses its key or its records: check its log",
-                topic_level(record, 1),
-                format_time(stored_ms(record))
+                record.source(),
+                format_time(record.stored_ms)
             ),
         };
         return vec![Finding::problem("alerts", text)];
     }
 
-    let finding = |record: &Value| {
-        let name = topic_level(record, 1);
-        let channels = elements(&record["payload"]["channels"]);
-        let channels: Vec<_> = channels.iter().map(text_of).collect();
+    let finding = |record: &Report<ConsumerReport>| {
+        let name = record.source();
+        let channels = &record.payload.status.channels;
         if channels.iter().all(|channel| channel == "console") {
             let text = format!(
                 "{name} writes alerts to its own log only: to get notifications, add a channel under Settings or with `aklight channels add`"
@@ -298,70 +341,60 @@ fn check_consumers(consumers: &Value) -> Vec<Finding> {
 }
 
 /// Returns the warnings of the active consumers about rules that cannot fire.
-fn check_rules(consumers: &Value) -> Vec<Finding> {
-    let findings = active_consumers(consumers).flat_map(|record| {
-        elements(&record["payload"]["rule_warnings"])
-            .iter()
-            .map(move |warning| {
-                let finding = if warning["is_error"] == true {
-                    Finding::problem
-                } else {
-                    Finding::note
-                };
-                let text = text_of(&warning["text"]);
-                finding("rules", format!("{}: {text}", topic_level(record, 1)))
-            })
-    });
-    findings.collect()
+fn check_rules(diagnostics: &Diagnostics) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for record in active_consumers(diagnostics) {
+        for warning in &record.payload.status.rule_warnings {
+            let text = format!("{}: {}", record.source(), warning.text);
+            findings.push(if warning.is_error {
+                Finding::problem("rules", text)
+            } else {
+                Finding::note("rules", text)
+            });
+        }
+    }
+    findings
 }
 
-fn check_deliveries(deliveries: &Value, consumers: &Value) -> Vec<Finding> {
-    // A channel that no consumer uses any more is ignored.
-    let is_used = |record: &&Value| {
-        elements(&consumers["records"]).iter().any(|consumer| {
-            let channels = elements(&consumer["payload"]["channels"]);
-            topic_level(consumer, 1) == topic_level(record, 1)
-                && channels
+fn check_deliveries(diagnostics: &Diagnostics) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for record in &diagnostics.deliveries {
+        let Some(MonitoringTopic::Delivery { consumer, channel }) =
+            MonitoringTopic::parse(&record.topic)
+        else {
+            continue;
+        };
+        // A channel that no consumer uses any more is ignored.
+        let is_used = diagnostics.consumers.iter().any(|report| {
+            report.source() == consumer
+                && report
+                    .payload
+                    .status
+                    .channels
                     .iter()
-                    .any(|channel| text_of(channel) == topic_level(record, 2))
-        })
-    };
-    let failed = elements(&deliveries["records"]).iter().filter(is_used).filter_map(|record| {
-        let status = &record["payload"]["status"];
-        let reason = text_of(&record["payload"]["reason"]);
-        (status == "failed" || status == "delayed").then(|| {
-            let time = format_time(stored_ms(record));
+                    .any(|name| name == channel)
+        });
+        let has_failed = matches!(
+            record.payload.status,
+            Some(DeliveryStatus::Failed | DeliveryStatus::Delayed)
+        );
+        if is_used && has_failed {
+            let time = format_time(record.stored_ms);
+            let reason = record.payload.reason.as_deref().unwrap_or_default();
             let text = format!(
-                "the last notification via {} did not arrive ({time}): {reason}. Try again: aklight alerts test",
-                topic_level(record, 2)
+                "the last notification via {channel} did not arrive ({time}): {reason}. Try again: aklight alerts test"
             );
-            Finding::problem("delivery", text)
-        })
-    });
-    failed.collect()
+            findings.push(Finding::problem("delivery", text));
+        }
+    }
+    findings
 }
 
-/// Returns the time at which the broker stored a record, in Unix milliseconds.
-fn stored_ms(record: &Value) -> u64 {
-    record["time"].as_u64().unwrap_or_default()
-}
-
-/// Returns the records in a response to `/api/last` that are at most `age_ms_max` old.
-fn recent_records(response: &Value, age_ms_max: u64) -> impl Iterator<Item = &Value> {
-    let now = response["now"].as_u64().unwrap_or_default();
-    let records = elements(&response["records"]).iter();
-    records.filter(move |record| now.saturating_sub(stored_ms(record)) <= age_ms_max)
-}
-
-fn active_consumers(consumers: &Value) -> impl Iterator<Item = &Value> {
-    let records = recent_records(consumers, CONSUMER_STALE_AFTER_MS);
-    records.filter(|record| record["payload"]["state"] == "working")
-}
-
-/// Returns level `n` of a record's topic.
-fn topic_level(record: &Value, n: usize) -> String {
-    let topic = record["topic"].as_str().unwrap_or_default();
-    topic.split('/').nth(n).unwrap_or_default().to_owned()
+fn active_consumers(diagnostics: &Diagnostics) -> impl Iterator<Item = &Report<ConsumerReport>> {
+    diagnostics.consumers.iter().filter(|record| {
+        record.age_ms(diagnostics.now_ms) <= STATUS_STALE_AFTER_MS
+            && record.payload.lease.state == ConsumerState::Working
+    })
 }
 
 #[cfg(test)]
@@ -372,9 +405,17 @@ mod tests {
 
     const NOW: u64 = 1_795_229_527_000;
 
+    fn record<T>(topic: &str, payload: Option<T>) -> Vec<Report<T>> {
+        vec![Report {
+            topic: topic.to_owned(),
+            stored_ms: NOW - 900,
+            payload: payload.expect("a payload"),
+        }]
+    }
+
     fn diagnostics() -> Diagnostics {
-        let record = |topic: &str, payload: Value| json!({ "now": NOW, "records": [{ "topic": topic, "time": NOW - 900, "payload": payload }] });
         Diagnostics {
+            now_ms: NOW,
             is_insecure: false,
             cluster: serde_json::from_value(json!({
                 "version": "1.2.3",
@@ -383,19 +424,24 @@ mod tests {
             }))
             .expect("a cluster"),
             requested_ms: Some(NOW - 5),
-            usage: record("metrics/docker/nas/cost", json!({ "ts": NOW - 950 })),
-            host_infos: json!({ "now": NOW, "records": [] }),
+            usage: record(
+                "metrics/docker/nas/cost",
+                UsageSample::from_value(&json!({ "ts": NOW - 950 })),
+            ),
+            host_infos: Vec::new(),
             disks: record(
                 "metrics/docker/nas/disk",
-                json!({ "fs_used_percent": 41.5 }),
+                DiskSample::from_value(&json!({ "fs_used_percent": 41.5 })),
             ),
             consumers: record(
                 "consumers/consumer1",
-                json!({ "state": "working", "channels": ["console", "webhook"] }),
+                ConsumerReport::from_value(
+                    &json!({ "state": "working", "channels": ["console", "webhook"] }),
+                ),
             ),
             deliveries: record(
                 "deliveries/consumer1/webhook",
-                json!({ "status": "delivered" }),
+                DeliveryRecord::from_value(&json!({ "status": "delivered" })),
             ),
         }
     }
@@ -444,49 +490,47 @@ mod tests {
                 |it| it.requested_ms = Some(NOW + 180_000),
                 "180 s ahead of the broker's",
             ),
-            (|it| it.usage["records"] = json!([]), "no host is reporting"),
+            (|it| it.usage.clear(), "no host is reporting"),
             (
                 |it| {
-                    it.host_infos["records"] = json!([{ "topic": "info/docker/nas", "time": NOW }])
+                    it.host_infos = record("info/docker/nas", Some(()));
+                    it.host_infos[0].stored_ms = NOW;
                 },
                 "no host is reporting",
             ),
             (
-                |it| it.usage["records"][0]["time"] = json!(NOW - 200_000),
+                |it| it.usage[0].stored_ms = NOW - 200_000,
                 "nas has sent nothing since",
             ),
             (
-                |it| it.usage["records"][0]["payload"]["engine_error"] = json!("no"),
+                |it| it.usage[0].payload.engine_error = Some("no".into()),
                 "reports no containers",
             ),
             (
-                |it| it.disks["records"][0]["payload"]["fs_used_percent"] = json!(99),
+                |it| it.disks[0].payload.fs_used_percent = Some(99.0),
                 "is 99 % full",
             ),
+            (|it| it.disks[0].payload.fs_read_only = 1, "read-only"),
             (
-                |it| it.disks["records"][0]["payload"]["fs_read_only"] = json!(1),
-                "read-only",
-            ),
-            (
-                |it| it.consumers["records"][0]["time"] = json!(NOW - 30_000),
+                |it| it.consumers[0].stored_ms = NOW - 30_000,
                 "consumer1 has not evaluated rules since",
             ),
             (
-                |it| it.consumers["records"][0]["payload"]["evaluating"] = json!(false),
+                |it| it.consumers[0].payload.lease.evaluating = Some(false),
                 "consumer1 has not evaluated rules since",
             ),
             (
-                |it| it.consumers["records"][0]["payload"]["state"] = json!("ended"),
+                |it| it.consumers[0].payload.lease.state = ConsumerState::Ended,
                 "No consumer is running",
             ),
             (
-                |it| it.consumers["records"][0]["payload"]["channels"] = json!(["console"]),
+                |it| it.consumers[0].payload.status.channels = vec!["console".into()],
                 "its own log only",
             ),
             (
                 |it| {
-                    it.deliveries["records"][0]["payload"] =
-                        json!({ "status": "failed", "reason": "404" })
+                    it.deliveries[0].payload.status = Some(DeliveryStatus::Failed);
+                    it.deliveries[0].payload.reason = Some("404".into());
                 },
                 "did not arrive",
             ),

@@ -2,11 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use aklight_auth::Account;
 use aklight_common::series;
 use aklight_protocol::api::Finding;
-use serde_json::Value;
-
-use super::{elements, text_of};
 
 /// The size of a day is estimated only from this many days on, because the first and the last one are incomplete.
 const DAYS_MIN: f64 = 3.0;
@@ -85,21 +83,27 @@ pub(super) fn describe_irregular(source: &str, reason: &str, count: f64) -> Find
 }
 
 /// Finds the permissions for single metrics. One record holds a whole scrape, so they no longer have an effect.
-pub(super) fn check_permissions(accounts: &Value) -> Vec<Finding> {
-    let narrow = elements(accounts).iter().flat_map(|account| {
-        let is_narrow = |permission: &String| {
-            let levels = permission.split_once(' ').and_then(|(_, pattern)| pattern.strip_prefix(series::PREFIX));
-            levels.is_some_and(|levels| levels.split('/').nth(2).is_some_and(|name| name != "#"))
-        };
-        elements(&account["permissions"]).iter().map(text_of).filter(is_narrow).map(|permission| {
-            let text = format!(
-                "the permission '{permission}' of {} has no effect: permissions for series end at the instance, as in metrics/series/JOB/INSTANCE/#",
-                text_of(&account["name"])
-            );
-            Finding::problem("security", text)
-        })
-    });
-    narrow.collect()
+pub(super) fn check_permissions(accounts: &[Account]) -> Vec<Finding> {
+    let is_narrow = |permission: &str| {
+        let levels = permission
+            .split_once(' ')
+            .and_then(|(_, pattern)| pattern.strip_prefix(series::PREFIX));
+        levels.is_some_and(|levels| levels.split('/').nth(2).is_some_and(|name| name != "#"))
+    };
+
+    let mut findings = Vec::new();
+    for account in accounts {
+        for permission in account.grants.iter().cloned().map(String::from) {
+            if is_narrow(&permission) {
+                let text = format!(
+                    "the permission '{permission}' of {} has no effect: permissions for series end at the instance, as in metrics/series/JOB/INSTANCE/#",
+                    account.name
+                );
+                findings.push(Finding::problem("security", text));
+            }
+        }
+    }
+    findings
 }
 
 #[cfg(test)]

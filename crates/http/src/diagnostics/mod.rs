@@ -8,13 +8,18 @@ use aklight_common::labels::NAME;
 use aklight_common::sample::Value as SampleValue;
 use aklight_promql::{Annotations, EvalSteps, Query as PromqlQuery};
 use aklight_protocol::api::{BrokerState, DiagnosticsView, Finding, TransactionView};
+use aklight_protocol::monitoring::{
+    DeliveryRecord, DiskSample, MonitoringTopic, Payload as _, UsageSample, topics,
+};
 use aklight_store::{AlertingCheck, ReadinessFailure, StoreHandle};
 use axum::Json;
 use axum::extract::{Query, State};
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::Value;
 
-use self::findings::{Diagnostics, check_brokers, examine, is_consumer_starting};
+use self::findings::{
+    ConsumerReport, Diagnostics, Report, check_brokers, examine, is_consumer_starting,
+};
 use crate::api::latest::{JsonRecord, latest_json};
 use crate::problem::Problem;
 use crate::{AuthenticatedStore, SharedState};
@@ -68,25 +73,47 @@ pub(crate) async fn handler(
 
     let permit = state.api.acquire_read(&store).await;
     let budget = store.request_budget();
-    let last = async |patterns: &[&str]| {
-        let records = latest_json(&store, patterns, &budget).await?;
-        let mut last = json!({ "now": now });
-        last["records"] = records.into_iter().map(JsonRecord::into_value).collect();
-        Ok::<_, Problem>(last)
-    };
+    let last = async |patterns: &[&str]| latest_json(&store, patterns, &budget).await;
+    let usage = MonitoringTopic::HostSample {
+        host: "+",
+        metric: "cost",
+    }
+    .to_string();
+    let disks = MonitoringTopic::HostSample {
+        host: "+",
+        metric: "disk",
+    }
+    .to_string();
+    let file_systems = MonitoringTopic::FileSystemSample {
+        host: "+",
+        mount: "+",
+    }
+    .to_string();
+    let deliveries = MonitoringTopic::Delivery {
+        consumer: "+",
+        channel: "+",
+    }
+    .to_string();
     let diagnostics = Diagnostics {
         cluster: cluster.clone(),
         is_insecure: state.config.is_insecure,
+        now_ms: now,
         requested_ms: query.client_ms,
-        usage: last(&["metrics/docker/+/cost"]).await?,
-        host_infos: last(&["info/docker/+"]).await?,
-        disks: last(&["metrics/docker/+/disk", "metrics/docker/+/disk/fs/+"]).await?,
-        consumers: last(&["consumers/+"]).await?,
-        deliveries: last(&["deliveries/+/+"]).await?,
+        usage: reports(last(&[&usage]).await?, UsageSample::from_value),
+        host_infos: reports(last(&[topics::HOST_INFOS]).await?, |_| Some(())),
+        disks: reports(
+            last(&[&disks, &file_systems]).await?,
+            DiskSample::from_value,
+        ),
+        consumers: reports(
+            last(&[topics::CONSUMER_STATUSES]).await?,
+            ConsumerReport::from_value,
+        ),
+        deliveries: reports(last(&[&deliveries]).await?, DeliveryRecord::from_value),
     };
 
     findings.extend(examine(&diagnostics, &version));
-    let is_consumer_starting = is_consumer_starting(&diagnostics.consumers);
+    let is_consumer_starting = is_consumer_starting(&diagnostics);
     drop(diagnostics);
     drop(permit);
 
@@ -109,10 +136,7 @@ pub(crate) async fn handler(
     {
         for kind in [AccountKind::Key, AccountKind::User] {
             let accounts = store.accounts(kind).await.unwrap_or_default();
-            let accounts = accounts
-                .iter()
-                .map(|it| json!({ "name": it.name, "permissions": it.grants }));
-            findings.extend(history::check_permissions(&accounts.collect()));
+            findings.extend(history::check_permissions(&accounts));
         }
     }
 
@@ -215,12 +239,14 @@ async fn irregular_samples(store: &StoreHandle) -> Result<Vec<Finding>, Problem>
     read.await
 }
 
-/// Returns the elements of a JSON array. Any other value has none.
-fn elements(value: &Value) -> &[Value] {
-    value.as_array().map_or(&[], Vec::as_slice)
-}
-
-/// Returns a JSON string. The text is empty for any other value.
-fn text_of(value: &Value) -> String {
-    value.as_str().unwrap_or_default().to_owned()
+/// Reads the payloads of records with `read`, and leaves out those for which it fails.
+fn reports<T>(records: Vec<JsonRecord>, read: fn(&Value) -> Option<T>) -> Vec<Report<T>> {
+    let report = |record: JsonRecord| {
+        Some(Report {
+            payload: read(&record.payload)?,
+            topic: record.topic,
+            stored_ms: record.time,
+        })
+    };
+    records.into_iter().filter_map(report).collect()
 }

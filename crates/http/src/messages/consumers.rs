@@ -1,7 +1,9 @@
 //! `/messages/consumers`: shows the consumers of all protocols with their lag, and resets and deletes them.
 
 use aklight_common::{Offset, PartitionId, Pattern};
-use aklight_protocol::api::{ConsumerKind, ConsumerReset, ConsumerSelector, ConsumerView};
+use aklight_protocol::api::{
+    ConsumerKind, ConsumerReset, ConsumerSelector, ConsumerView, DoneResponse,
+};
 use aklight_store::StartPosition;
 use axum::Json;
 use axum::body::Bytes;
@@ -11,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::content::parse_object;
 use super::times::{NumberOrText, StartTime};
 use crate::AuthenticatedStore;
-use crate::body::DoneResponse;
+use crate::body::done_response;
 use crate::problem::Problem;
 
 #[derive(Serialize)]
@@ -136,7 +138,7 @@ pub(crate) async fn delete(
     Path(path): Path<ConsumerPath>,
     Query(query): Query<ConsumerQuery>,
 ) -> Result<Json<DoneResponse>, Problem> {
-    Ok(DoneResponse::json(
+    Ok(done_response(
         store.delete_consumer(&selector(path, query)).await?,
     ))
 }

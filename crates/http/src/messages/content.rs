@@ -11,10 +11,11 @@ use std::borrow::Cow;
 use aklight_common::limits::{HEADER_NAME_BYTES_MAX, LINE_BYTES_MAX};
 use aklight_common::queue::RECEIVE_MAX;
 use aklight_common::record::{RecordAttributes, RecordAttributesBuf};
+use aklight_protocol::api::Encoding;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use crate::problem::Problem;
@@ -22,52 +23,38 @@ use crate::problem::Problem;
 /// The maximum number of messages that one request may send. It equals the number that a worker may receive at once.
 const MESSAGES_MAX: usize = RECEIVE_MAX as usize;
 
-/// How the data of a message, its key or group, and the values of its headers or attributes are written.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-#[serde(rename_all = "lowercase")]
-pub(super) enum Encoding {
-    #[default]
-    Text,
-    Base64,
+/// Returns the encoding that can hold all parts of a message.
+pub(super) fn encoding_for(
+    key: &[u8],
+    payload: &[u8],
+    attributes: RecordAttributes<'_>,
+) -> Encoding {
+    let is_text = |bytes: &[u8]| std::str::from_utf8(bytes).is_ok();
+    let is_utf8 = is_text(key) && is_text(payload) && attributes.headers().all(|(_, v)| is_text(v));
+    if is_utf8 {
+        Encoding::Text
+    } else {
+        Encoding::Base64
+    }
 }
 
-impl Encoding {
-    /// Returns the encoding that can hold all parts of a message.
-    pub(super) fn for_message(
-        key: &[u8],
-        payload: &[u8],
-        attributes: RecordAttributes<'_>,
-    ) -> Self {
-        let is_text = |bytes: &[u8]| std::str::from_utf8(bytes).is_ok();
-        let is_utf8 =
-            is_text(key) && is_text(payload) && attributes.headers().all(|(_, v)| is_text(v));
-        if is_utf8 { Self::Text } else { Self::Base64 }
+/// Converts one part of a message, such as its key, to text. `encoding` must be the result of [`encoding_for`] for
+/// that message.
+pub(super) fn encode(encoding: Encoding, bytes: &[u8]) -> Cow<'_, str> {
+    match encoding {
+        Encoding::Text => String::from_utf8_lossy(bytes),
+        Encoding::Base64 => STANDARD.encode(bytes).into(),
     }
+}
 
-    pub(super) fn is_text(&self) -> bool {
-        *self == Self::Text
-    }
-
-    /// Converts one part of a message, such as its key, to text. `self` must be the result of [`Self::for_message`] for
-    /// that message.
-    pub(super) fn encode(self, bytes: &[u8]) -> Cow<'_, str> {
-        match self {
-            Self::Text => String::from_utf8_lossy(bytes),
-            Self::Base64 => STANDARD.encode(bytes).into(),
-        }
-    }
-
-    fn decode(self, text: String) -> Result<Vec<u8>, Problem> {
-        match self {
-            Self::Text => Ok(text.into_bytes()),
-            Self::Base64 => STANDARD.decode(text).map_err(|error| {
+fn decode(encoding: Encoding, text: String) -> Result<Vec<u8>, Problem> {
+    match encoding { Encoding::Text => Ok(text.into_bytes()),
+            Encoding::Base64 => STANDARD.decode(text).map_err(|error| {
                 Problem::bad_request(format!(
                     "with \"encoding\": \"base64\", the data, the key or group, and all values must be Base64 with padding: {error}"
                 ))
             }),
         }
-    }
 }
 
 /// The bytes of a message that a client has sent.
@@ -86,11 +73,11 @@ impl MessageContent {
         headers: impl IntoIterator<Item = (String, String)>,
     ) -> Result<Self, Problem> {
         let payload = match data.get() {
-            text if text.starts_with('"') => encoding.decode(parse(text.as_bytes())?)?,
+            text if text.starts_with('"') => decode(encoding, parse(text.as_bytes())?)?,
             json if encoding.is_text() => json.into(),
             _ => return Err(Problem::bad_request("data in Base64 must be a string")),
         };
-        let key = encoding.decode(key.unwrap_or_default())?;
+        let key = decode(encoding, key.unwrap_or_default())?;
         let mut attributes = RecordAttributesBuf::default();
         let mut bytes = key.len() + payload.len();
         for (name, value) in headers {
@@ -99,7 +86,7 @@ impl MessageContent {
                     "a header or attribute name must have 1 to {HEADER_NAME_BYTES_MAX} bytes"
                 )));
             }
-            let value = encoding.decode(value)?;
+            let value = decode(encoding, value)?;
             bytes += name.len() + value.len();
             attributes.push(&name, &value);
         }

@@ -17,13 +17,14 @@ use std::io::Write;
 use aklight_common::record::RawRecord;
 use aklight_common::{Offset, PartitionId, PartitionOffsets};
 use aklight_net::fanout_cache::{BatchLines, FanoutCache};
+use aklight_protocol::api::Encoding;
 use aklight_store::reading::{Batch, PendingRecords, SubscriptionSet};
 use aklight_store::{StoreError, StoreHandle};
 use bytes::Bytes;
 use serde::Serialize;
 use serde_json::Value;
 
-use super::content::Encoding;
+use super::content::{encode, encoding_for};
 
 /// One read of the log produces about this many bytes of events, for all partitions together. If a client stops
 /// reading, the broker holds at most this much for it, plus one long record, plus hyper's write buffer of 8 KiB.
@@ -68,17 +69,17 @@ fn put_data<T>(
         time_us,
         ..
     } = *record;
-    let encoding = Encoding::for_message(key, payload, attributes);
+    let encoding = encoding_for(key, payload, attributes);
     let event = RecordEvent {
         topic: String::from_utf8_lossy(topic),
         partition: partition.0,
         offset: offset.0,
         time: time_us / 1000,
-        key: (!attributes.has_null_key()).then(|| encoding.encode(key)),
-        data: (!attributes.has_null_payload()).then(|| encoding.encode(payload)),
+        key: (!attributes.has_null_key()).then(|| encode(encoding, key)),
+        data: (!attributes.has_null_payload()).then(|| encode(encoding, payload)),
         headers: attributes
             .headers()
-            .map(|(name, value)| (name, encoding.encode(value)))
+            .map(|(name, value)| (name, encode(encoding, value)))
             .collect(),
         encoding,
     };

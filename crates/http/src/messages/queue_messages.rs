@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 use aklight_auth::AuthError;
 use aklight_common::limits::HEADERS_MAX;
 use aklight_common::queue::{QueueName, Receipt, header};
+use aklight_protocol::api::{DoneResponse, Encoding, ReceiveResponse, ReceivedMessage};
 use aklight_store::{DeliveredMessage, OutgoingMessage, ReceiveRequest};
 use axum::Json;
 use axum::body::Bytes;
@@ -22,12 +23,12 @@ use axum::response::{IntoResponse, Response};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
-use super::content::{Encoding, MessageContent, one_or_many, parse_object};
+use super::content::{MessageContent, encode, encoding_for, one_or_many, parse_object};
 use super::queues::QueuePath;
 use super::times::DurationMillis;
 #[cfg(test)]
 use super::times::NumberOrText;
-use crate::body::DoneResponse;
+use crate::body::done_response;
 use crate::limits::ConnectionContext;
 use crate::problem::Problem;
 use crate::{AuthenticatedStore, SharedState, csrf};
@@ -172,50 +173,22 @@ enum AckMode {
     Manual,
 }
 
-#[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-struct ReceiveResponse {
-    messages: Vec<ReceivedMessage>,
-}
-
-#[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-struct ReceivedMessage {
-    id: u64,
-    /// Needed to acknowledge or nack the message, or to extend its visibility timeout.
-    receipt: String,
-    /// The delivery count, including this delivery.
-    attempt: u32,
-    /// Empty if the message has no group.
-    group: String,
-    data: String,
-    /// Names that begin with `$` are the queue's, such as `$reason` on a dead letter.
-    attributes: BTreeMap<String, String>,
-    /// When the message was sent, in Unix milliseconds.
-    sent_ms: u64,
-    /// Omitted for `text`.
-    #[serde(default, skip_serializing_if = "Encoding::is_text")]
-    encoding: Encoding,
-}
-
-impl From<DeliveredMessage<'_>> for ReceivedMessage {
-    fn from(delivery: DeliveredMessage<'_>) -> Self {
-        let encoding = Encoding::for_message(delivery.group, delivery.payload, delivery.attributes);
-        let encode = |bytes| encoding.encode(bytes).into_owned();
-        let attributes = delivery
-            .attributes
-            .headers()
-            .map(|(name, value)| (name.to_owned(), encode(value)));
-        Self {
-            id: delivery.receipt.id,
-            receipt: delivery.receipt.to_string(),
-            attempt: delivery.receipt.attempt,
-            group: encode(delivery.group),
-            data: encode(delivery.payload),
-            attributes: attributes.collect(),
-            sent_ms: delivery.sent_ms,
-            encoding,
-        }
+fn received_message(delivery: DeliveredMessage<'_>) -> ReceivedMessage {
+    let encoding = encoding_for(delivery.group, delivery.payload, delivery.attributes);
+    let text = |bytes| encode(encoding, bytes).into_owned();
+    let attributes = delivery
+        .attributes
+        .headers()
+        .map(|(name, value)| (name.to_owned(), text(value)));
+    ReceivedMessage {
+        id: delivery.receipt.id,
+        receipt: delivery.receipt.to_string(),
+        attempt: delivery.receipt.attempt,
+        group: text(delivery.group),
+        data: text(delivery.payload),
+        attributes: attributes.collect(),
+        sent_ms: delivery.sent_ms,
+        encoding,
     }
 }
 
@@ -270,7 +243,7 @@ pub(crate) async fn receive(
     }
 
     let response = ReceiveResponse {
-        messages: deliveries.iter().map(Into::into).collect(),
+        messages: deliveries.iter().map(received_message).collect(),
     };
     let json = serde_json::to_vec(&response).map_err(Problem::internal)?;
     Ok((
@@ -296,7 +269,7 @@ pub(crate) struct ReceiptPath {
 /// receipt was valid. `verb` is shown in the response.
 fn respond(applied: &[bool], receipt: Receipt, verb: &str) -> Result<Json<DoneResponse>, Problem> {
     if applied == [true] {
-        return Ok(DoneResponse::json(format!("{verb}: {receipt}")));
+        return Ok(done_response(format!("{verb}: {receipt}")));
     }
     let text = format!(
         "the receipt {receipt} is not valid: there is no such queue, the message has left it, or this is not its current attempt"

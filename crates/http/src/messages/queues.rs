@@ -2,19 +2,20 @@
 //!
 //! A queue is shown in the JSON form of [`QueueView`], which AKLight's own programs read.
 
-use std::collections::BTreeMap;
-
 use aklight_common::queue::{QueueName, QueueSettings, QueueView};
+use aklight_protocol::api::{
+    DoneResponse, PeekedMessage, PeekedMessages, PurgeResponse, Queues, RedriveResponse,
+};
 use aklight_store::StoreError;
 use axum::Json;
 use axum::body::Bytes;
 use axum::extract::{Path, Query};
 use axum::http::StatusCode;
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Deserializer};
 
-use super::content::{Encoding, parse_object};
+use super::content::{encode, encoding_for, parse_object};
 use crate::AuthenticatedStore;
-use crate::body::DoneResponse;
+use crate::body::done_response;
 use crate::problem::Problem;
 
 #[derive(Deserialize)]
@@ -78,12 +79,6 @@ impl QueueChange {
     }
 }
 
-#[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) struct Queues {
-    queues: Vec<QueueView>,
-}
-
 #[derive(Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -93,22 +88,6 @@ struct RedriveRequest {
     to: Option<QueueName>,
     /// The id of the only message to move. It may be in flight.
     id: Option<u64>,
-}
-
-#[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) struct RedriveResponse {
-    /// The number of messages that have begun to move.
-    moved: u64,
-}
-
-#[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) struct PurgeResponse {
-    /// A human-readable description of the change.
-    done: String,
-    /// The number of messages that were deleted.
-    deleted: u64,
 }
 
 /// The default and the maximum number of messages in a page, and the bytes after which a page ends.
@@ -126,31 +105,6 @@ pub(crate) struct PeekQuery {
     /// The maximum number of messages.
     #[cfg_attr(test, param(minimum = 1, maximum = 100, default = 20))]
     limit: Option<usize>,
-}
-
-#[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-struct PeekedMessage {
-    id: u64,
-    /// How often this queue has delivered the message.
-    attempts: u32,
-    in_flight: bool,
-    /// When the message was sent, in Unix milliseconds.
-    sent_ms: u64,
-    /// Empty if the message has no group.
-    group: String,
-    data: String,
-    /// Names that begin with `$` are the queue's, such as `$reason` on a dead letter.
-    attributes: BTreeMap<String, String>,
-    encoding: Encoding,
-}
-
-#[derive(Default, Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) struct PeekedMessages {
-    messages: Vec<PeekedMessage>,
-    /// The value of `from` for the next page, if there is one.
-    next: Option<u64>,
 }
 
 async fn view_response(queue: &aklight_store::QueueHandle) -> Result<Json<QueueView>, Problem> {
@@ -235,7 +189,7 @@ pub(crate) async fn delete(
     Path(QueuePath { name }): Path<QueuePath>,
 ) -> Result<Json<DoneResponse>, Problem> {
     store.queue(name.clone()).delete().await?;
-    Ok(DoneResponse::json(format!("the queue '{name}' is deleted")))
+    Ok(done_response(format!("the queue '{name}' is deleted")))
 }
 
 /// Deletes all messages of a queue.
@@ -280,8 +234,8 @@ pub(crate) async fn peek(
             }
 
             bytes += record.payload.len() + record.attributes.size();
-            let encoding = Encoding::for_message(record.key, record.payload, record.attributes);
-            let text = |bytes| encoding.encode(bytes).into_owned();
+            let encoding = encoding_for(record.key, record.payload, record.attributes);
+            let text = |bytes| encode(encoding, bytes).into_owned();
             page.messages.push(PeekedMessage {
                 id: receipt.id,
                 attempts: receipt.attempt,

@@ -7,7 +7,7 @@
 use aklight_common::limits::HEADERS_MAX;
 use aklight_common::record::Record;
 use aklight_common::{Pattern, Topic};
-use aklight_protocol::api::NewStream;
+use aklight_protocol::api::{DoneResponse, Encoding, NewStream};
 use axum::Json;
 use axum::body::Bytes;
 use axum::extract::{Path, Query};
@@ -15,9 +15,9 @@ use axum::http::StatusCode;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
-use super::content::{Encoding, MessageContent, one_or_many, parse_object};
+use super::content::{MessageContent, one_or_many, parse_object};
 use crate::AuthenticatedStore;
-use crate::body::DoneResponse;
+use crate::body::done_response;
 use crate::problem::Problem;
 
 /// The maximum number of topics in a list. The response then has at most 16 MiB, like those of `/api`.
@@ -140,7 +140,7 @@ pub(crate) async fn delete(
             format!("there is no topic '{name}'"),
         ));
     }
-    Ok(DoneResponse::json(format!(
+    Ok(done_response(format!(
         "the topic '{name}' is deleted; any records of it in a shared stream stay there until retention removes them"
     )))
 }

@@ -1,6 +1,6 @@
 //! `/messages/transactions`: lists the open transactions of Kafka producers, and aborts them.
 
-use aklight_protocol::api::{TransactionSelector, TransactionView};
+use aklight_protocol::api::{DoneResponse, TransactionSelector, TransactionView};
 use axum::Json;
 use axum::body::Bytes;
 use axum::http::StatusCode;
@@ -8,7 +8,7 @@ use serde::Serialize;
 
 use super::content::parse_object;
 use crate::AuthenticatedStore;
-use crate::body::DoneResponse;
+use crate::body::done_response;
 use crate::problem::Problem;
 
 #[derive(Serialize)]
@@ -50,7 +50,7 @@ pub(crate) async fn abort(
             format!("'{shown}' has no open transaction: `aklight transactions list` shows all");
         return Err(Problem::new(StatusCode::NOT_FOUND, text));
     }
-    Ok(DoneResponse::json(format!(
+    Ok(done_response(format!(
         "The transaction of '{shown}' is aborted."
     )))
 }

@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use aklight_common::metrics::number;
 use aklight_common::record::Record;
+use aklight_protocol::monitoring::topics;
 use aklight_store::history::container_metrics::{
     CONTAINER_METRICS, ContainerInfo, ContainerKey, INFO, container_of, labels,
 };
@@ -32,7 +33,7 @@ const MAX_AGE_US: u64 = 3600 * 1_000_000;
 const PAYLOADS_BYTES_MAX: usize = 64 << 20;
 
 /// The topics of the containers' samples.
-pub(super) const SAMPLES_PATTERN: &str = "metrics/docker/+/+/+";
+pub(super) const SAMPLES_PATTERN: &str = topics::CONTAINER_SAMPLES;
 
 /// The newest records of one container. The key is the kind of record, such as `cpu` or `info`. The value is the time
 /// at which the record was received, and its payload.

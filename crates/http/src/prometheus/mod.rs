@@ -40,6 +40,7 @@ use std::io::{self, Write};
 
 use aklight_common::Pattern;
 use aklight_promql::Error;
+use aklight_protocol::monitoring::topics;
 use aklight_store::history::HistoryReader;
 use aklight_store::{StoreError, StoreHandle};
 use axum::Json;
@@ -139,7 +140,7 @@ impl PrometheusRequest {
     /// Responds with data from the records of alerts and consumers.
     async fn respond_with_records(self, data: DataWriter<StoreHandle>) -> Response {
         let Self { context, params } = self;
-        let topics = ["alerts/#", "consumers/#"]
+        let topics = [topics::ALL_ALERTS, topics::ALL_CONSUMER_REPORTS]
             .into_iter()
             .flat_map(Pattern::new)
             .collect();

@@ -8,6 +8,10 @@ use std::collections::BTreeMap;
 use aklight_common::labels::Labels;
 use aklight_common::sample::format_float;
 use aklight_promql::Error;
+use aklight_protocol::api::Severity;
+use aklight_protocol::monitoring::{
+    AlertRecord, AlertState, ConsumerState, MonitoringTopic, topics,
+};
 use aklight_protocol::rule_groups::{
     ALERT_TOPIC_PREFIX, GroupDefinition, GroupStatus, RuleDefinition,
 };
@@ -42,28 +46,48 @@ pub(crate) async fn alerts(request: super::PrometheusRequest) -> axum::response:
     request.respond_with_records(put_alerts).await
 }
 
+/// A part of a consumer's record. The other lists in its status could take far more memory than `BYTES_MAX` counts.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct ConsumerRecord {
-    state: String,
+    state: ConsumerState,
     rule_names: Vec<String>,
     rules_version: u32,
 }
 
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct AlertRecord {
-    state: String,
+/// The part of an [`AlertRecord`] that a request keeps in memory.
+#[derive(Deserialize)]
+#[serde(from = "AlertRecord")]
+struct ListedAlert {
+    state: Option<AlertState>,
     rule: String,
     topic: String,
-    severity: String,
+    severity: Option<Severity>,
     consumer: String,
     text: String,
-    since: Option<i64>,
+    since: Option<u64>,
     value: Option<f64>,
     non_finite_value: Option<String>,
     labels: Labels,
     annotations: Labels,
+}
+
+impl From<AlertRecord> for ListedAlert {
+    fn from(record: AlertRecord) -> Self {
+        Self {
+            state: record.state,
+            rule: record.rule,
+            topic: record.topic,
+            severity: record.severity,
+            consumer: record.consumer,
+            text: record.text,
+            since: record.since,
+            value: record.value,
+            non_finite_value: record.non_finite_value,
+            labels: record.labels.unwrap_or_default(),
+            annotations: record.annotations.unwrap_or_default(),
+        }
+    }
 }
 
 /// Returns the newest payload of each readable topic of a pattern, if it was stored since `from_us` and passes `filter`.
@@ -97,15 +121,15 @@ fn latest<T: DeserializeOwned>(
     Ok(payloads)
 }
 
-fn active_alerts(store: &StoreHandle) -> Result<Vec<AlertRecord>, Error> {
-    Ok(latest(store, "alerts/#", 0, |it: &AlertRecord| {
-        it.state == "firing" || it.state == "pending"
+fn active_alerts(store: &StoreHandle) -> Result<Vec<ListedAlert>, Error> {
+    Ok(latest(store, topics::ALL_ALERTS, 0, |it: &ListedAlert| {
+        matches!(it.state, Some(AlertState::Firing | AlertState::Pending))
     })?
     .into_values()
     .collect())
 }
 
-impl AlertRecord {
+impl ListedAlert {
     /// Returns the id of the alert's rule if that is a PromQL rule.
     fn rule_id(&self) -> Option<&str> {
         self.topic
@@ -119,11 +143,11 @@ impl AlertRecord {
         let (labels, annotations) = match self.rule_id() {
             Some(_) => (json!(self.labels), json!(self.annotations)),
             None => (
-                json!({ "alertname": self.rule, "severity": self.severity, "topic": self.topic }),
+                json!({ "alertname": self.rule, "severity": self.severity.map_or("", Severity::as_str), "topic": self.topic }),
                 json!({ "summary": self.text }),
             ),
         };
-        let since = format_time(self.since.unwrap_or_default());
+        let since = format_time(self.since.unwrap_or_default().cast_signed());
         let value = self
             .non_finite_value
             .clone()
@@ -135,7 +159,7 @@ impl AlertRecord {
 fn put_alerts(store: &StoreHandle, _: &QueryParams, out: &mut Vec<u8>) -> Result<(), Error> {
     put(
         out,
-        &json!({ "alerts": active_alerts(store)?.iter().map(AlertRecord::to_json).collect::<Value>() }),
+        &json!({ "alerts": active_alerts(store)?.iter().map(ListedAlert::to_json).collect::<Value>() }),
     );
     Ok(())
 }
@@ -153,12 +177,17 @@ fn put_rules(store: &StoreHandle, params: &QueryParams, out: &mut Vec<u8>) -> Re
     };
     let consumers = latest(
         store,
-        "consumers/+",
+        topics::CONSUMER_STATUSES,
         store.now_us().saturating_sub(STATUS_TTL_US),
-        |it: &ConsumerRecord| it.state == "working",
+        |it: &ConsumerRecord| it.state == ConsumerState::Working,
     )?;
     let alerts = active_alerts(store)?;
-    let statuses = latest::<GroupStatus>(store, "consumers/+/rules/+/status", 0, |_| true)?;
+    let pattern = MonitoringTopic::RuleGroupStatus {
+        consumer: "+",
+        group: "+",
+    }
+    .to_string();
+    let statuses = latest::<GroupStatus>(store, &pattern, 0, |_| true)?;
 
     // The alerts by the id of a PromQL rule and its consumer, or else by the name of their rule.
     let mut by_rule = BTreeMap::<_, Vec<_>>::new();
@@ -175,17 +204,34 @@ fn put_rules(store: &StoreHandle, params: &QueryParams, out: &mut Vec<u8>) -> Re
 
     let mut groups = Vec::new();
     let unknown = GroupStatus::default();
-    for (topic, group) in latest::<GroupDefinition>(store, "consumers/+/rules/+", 0, |_| true)? {
-        let consumer = topic.split('/').nth(1).unwrap_or_default().to_owned();
+    let pattern = MonitoringTopic::RuleGroup {
+        consumer: "+",
+        group: "+",
+    }
+    .to_string();
+    for (topic, group) in latest::<GroupDefinition>(store, &pattern, 0, |_| true)? {
+        let Some(MonitoringTopic::RuleGroup {
+            consumer,
+            group: index,
+        }) = MonitoringTopic::parse(&topic)
+        else {
+            continue;
+        };
         if consumers
-            .get(&format!("consumers/{consumer}"))
+            .get(&MonitoringTopic::ConsumerStatus { consumer }.to_string())
             .is_some_and(|it| it.rules_version == group.version)
         {
             let status = statuses
-                .get(&format!("{topic}/status"))
+                .get(
+                    &MonitoringTopic::RuleGroupStatus {
+                        consumer,
+                        group: index,
+                    }
+                    .to_string(),
+                )
                 .filter(|it| it.version == group.version)
                 .unwrap_or(&unknown);
-            groups.push((consumer, group, status));
+            groups.push((consumer.to_owned(), group, status));
         }
     }
 
@@ -254,7 +300,7 @@ fn put_rules(store: &StoreHandle, params: &QueryParams, out: &mut Vec<u8>) -> Re
 fn rule_json(
     rule: &RuleDefinition,
     (status, index): (&GroupStatus, usize),
-    alerts: &[&AlertRecord],
+    alerts: &[&ListedAlert],
 ) -> Value {
     let error = status.errors.get(&index);
     let health = if error.is_some() {
@@ -271,11 +317,11 @@ fn rule_json(
     error.inspect(|error| json["lastError"] = json!(error));
 
     if rule.alert_id.is_some() {
-        let state = ["firing", "pending"]
+        let state = [AlertState::Firing, AlertState::Pending]
             .into_iter()
-            .find(|state| alerts.iter().any(|it| it.state == *state));
+            .find(|state| alerts.iter().any(|it| it.state == Some(*state)));
         json["type"] = json!("alerting");
-        json["state"] = json!(state.unwrap_or("inactive"));
+        json["state"] = json!(state.map_or("inactive", AlertState::as_str));
         json["annotations"] = json!(rule.annotations);
         json["duration"] = json!(rule.for_ms as f64 / 1000.0);
         json["keepFiringFor"] = json!(rule.keep_firing_for_ms as f64 / 1000.0);

@@ -6,13 +6,15 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use aklight_common::record::Record;
-use aklight_protocol::api::SettingKind;
+use aklight_protocol::api::{ChannelTestResponse, SettingKind, TestDelivery};
+use aklight_protocol::monitoring::{
+    ALL_RULES, ActionKind, DeliveryRecord, DeliveryStatus, Payload as _, topics,
+};
 use aklight_store::StoreHandle;
 use aklight_store::reading::{ReadScope, SubscriptionSet};
 use axum::Json;
 use axum::http::StatusCode;
-use serde::{Deserialize, Serialize};
-use serde_json::json;
+use serde::Deserialize;
 use tokio::time::{Instant, sleep};
 
 use crate::AuthenticatedStore;
@@ -33,30 +35,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 pub(crate) struct ChannelTest {
     /// The name of the channel.
     channel: String,
-}
-
-/// The delivery of a test notification to one recipient.
-#[derive(Default, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-#[serde(default)]
-struct TestDelivery {
-    id: String,
-    to: String,
-    /// `sent`, `delivered`, `failed`; or `queued` if the service has not responded in time.
-    status: String,
-    /// Why it has failed.
-    reason: Option<String>,
-    /// The name of the channel, which only a test notification has.
-    #[serde(skip_serializing)]
-    tested: Option<String>,
-}
-
-#[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) struct ChannelTestResponse {
-    /// Whether every recipient's service has accepted the notification.
-    is_success: bool,
-    deliveries: Vec<TestDelivery>,
 }
 
 /// Returns the number of consumers that use the current revision of a channel, as soon as there is one.
@@ -97,19 +75,16 @@ pub(crate) async fn handler(
     JsonBody(ChannelTest { channel }): JsonBody<ChannelTest>,
 ) -> Result<Json<ChannelTestResponse>, Problem> {
     let consumers = wait_until_applied(&store, &channel).await?;
-    let patterns = parse_patterns(&["deliveries/#"])?;
+    let patterns = parse_patterns(&[topics::ALL_DELIVERIES])?;
     let mut subscriptions = SubscriptionSet::default();
     store.read_barrier(ReadScope::Patterns(&patterns)).await?;
     store.subscribe(&mut subscriptions, &patterns[0], store.ends(&patterns))?;
-    actions::write(
-        &store,
-        json!({ "action": "test", "rule": "+", "channel": channel }),
-    )
-    .await?;
+    actions::write(&store, ActionKind::Test, ALL_RULES, Some(&channel)).await?;
 
     let deadline = Instant::now() + DELIVERY_TIMEOUT;
-    let mut deliveries = BTreeMap::<String, TestDelivery>::new();
-    let is_accepted = |it: &TestDelivery| matches!(it.status.as_str(), "sent" | "delivered");
+    let mut deliveries = BTreeMap::<String, DeliveryRecord>::new();
+    let is_accepted =
+        |delivery: &DeliveryRecord| delivery.status.is_some_and(DeliveryStatus::is_accepted);
     while Instant::now() < deadline
         && (deliveries.len() < consumers
             || !deliveries
@@ -118,7 +93,7 @@ pub(crate) async fn handler(
     {
         sleep(POLL_INTERVAL).await;
         let mut add = |_, _, record: &Record<'_>| {
-            let delivery: TestDelivery = serde_json::from_slice(record.payload).unwrap_or_default();
+            let delivery = DeliveryRecord::from_json(record.payload).unwrap_or_default();
             if delivery.tested.as_ref() == Some(&channel) || deliveries.contains_key(&delivery.id) {
                 deliveries.insert(delivery.id.clone(), delivery);
             }
@@ -131,6 +106,15 @@ pub(crate) async fn handler(
     let is_success = !deliveries.is_empty() && deliveries.values().all(is_accepted);
     Ok(Json(ChannelTestResponse {
         is_success,
-        deliveries: deliveries.into_values().collect(),
+        deliveries: deliveries.into_values().map(test_delivery).collect(),
     }))
+}
+
+fn test_delivery(record: DeliveryRecord) -> TestDelivery {
+    TestDelivery {
+        id: record.id,
+        to: record.to.unwrap_or_default(),
+        status: record.status.map_or("", DeliveryStatus::as_str).to_owned(),
+        reason: record.reason,
+    }
 }

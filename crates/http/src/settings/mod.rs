@@ -10,8 +10,11 @@ use std::collections::BTreeMap;
 
 use aklight_common::Pattern;
 use aklight_protocol::api::{
-    AppliedSettings, ChannelSetting, ChartSetting, FieldError, RetentionSetting, SettingKind,
-    SettingView, TargetSetting,
+    AppliedSettings, ChannelSetting, ChartSetting, DoneResponse, FieldError, RetentionSetting,
+    SettingKind, SettingView, Settings, TargetSetting,
+};
+use aklight_protocol::monitoring::{
+    ActionKind, ConsumerStatus, MonitoringTopic, Payload as _, RuntimeRule, topics,
 };
 use aklight_store::StoreHandle;
 use axum::Json;
@@ -19,11 +22,11 @@ use axum::body::Bytes;
 use axum::extract::{Path, Query, State};
 use axum::http::{HeaderMap, StatusCode};
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value, json};
+use serde_json::{Map, Value};
 
 use crate::api::actions;
 use crate::api::latest::latest_json;
-use crate::body::{DoneResponse, read_secret_json};
+use crate::body::{done_response, read_secret_json};
 use crate::problem::Problem;
 use crate::{AuthenticatedStore, SharedState};
 
@@ -58,12 +61,6 @@ pub(crate) struct ChangeQuery {
     revision: Option<u64>,
 }
 
-#[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) struct Settings {
-    settings: Vec<SettingView>,
-}
-
 /// The fields of a setting. A rule has the keys of a rules file except `name`, as `aklight rules defaults` explains them.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
@@ -83,18 +80,22 @@ async fn reported(
     store: &StoreHandle,
     kind: SettingKind,
 ) -> Result<Vec<(String, SettingView)>, Problem> {
-    let is_readable = Pattern::new("consumers/#").is_ok_and(|it| store.may_read_any(&it));
+    let is_readable =
+        Pattern::new(topics::ALL_CONSUMER_REPORTS).is_ok_and(|it| store.may_read_any(&it));
     if !matches!(kind, SettingKind::Channels | SettingKind::Rules) || !is_readable {
         return Ok(Vec::new());
     }
 
-    let patterns = ["consumers/+", "consumers/+/settings"];
+    let settings = MonitoringTopic::ConsumerSettings { consumer: "+" }.to_string();
+    let patterns = [topics::CONSUMER_STATUSES, &settings];
     let records = latest_json(store, &patterns, &store.request_budget()).await?;
     let now_ms = store.now_us() / 1000;
     let mut views = Vec::new();
-    for status in records.iter().filter(|it| it.is_active_consumer(now_ms)) {
-        let id = status.level(1);
-        let topic = format!("{}/settings", status.topic);
+    for record in &records {
+        let Some(id) = record.active_consumer(now_ms) else {
+            continue;
+        };
+        let topic = MonitoringTopic::ConsumerSettings { consumer: id }.to_string();
         let report = records
             .iter()
             .find(|it| it.topic == topic)
@@ -102,20 +103,12 @@ async fn reported(
         let listed = report
             .and_then(|mut it| it.settings.remove(kind.as_str()))
             .unwrap_or_default();
-        let added = status.payload["runtime_rules"]
-            .as_array()
-            .filter(|_| kind == SettingKind::Rules)
-            .into_iter()
-            .flatten();
-        let added = added.map(|rule| SettingView {
-            name: rule["rule"].as_str().unwrap_or_default().to_owned(),
-            source: ACTION_SOURCE.to_owned(),
-            value: ["match", "fire", "for", "severity"]
-                .into_iter()
-                .filter_map(|key| Some((key, rule.get(key)?.clone())))
-                .collect(),
-            ..SettingView::default()
-        });
+        let mut added = Vec::new();
+        if kind == SettingKind::Rules
+            && let Some(status) = ConsumerStatus::from_value(&record.payload)
+        {
+            added.extend(status.runtime_rules.into_iter().map(runtime_rule_view));
+        }
 
         views.extend(
             listed
@@ -125,6 +118,24 @@ async fn reported(
         );
     }
     Ok(views)
+}
+
+fn runtime_rule_view(rule: RuntimeRule) -> SettingView {
+    let fields = [
+        ("match", Some(rule.r#match)),
+        ("fire", Some(rule.fire)),
+        ("for", rule.r#for),
+        ("severity", rule.severity),
+    ];
+    SettingView {
+        name: rule.rule,
+        source: ACTION_SOURCE.to_owned(),
+        value: fields
+            .into_iter()
+            .filter_map(|(name, value)| Some((name, value?)))
+            .collect(),
+        ..SettingView::default()
+    }
 }
 
 /// Returns the stored settings of a kind, and those that consumers have from elsewhere, ordered by name.
@@ -211,7 +222,7 @@ async fn remove_added_rule(
         .iter()
         .any(|(_, it)| it.name == name && it.source == ACTION_SOURCE);
     if is_added {
-        actions::write(store, json!({ "action": "remove_rule", "rule": name })).await?;
+        actions::write(store, ActionKind::RemoveRule, name, None).await?;
     }
     Ok(is_added)
 }
@@ -251,8 +262,18 @@ pub(crate) async fn put(
             .and_then(Value::as_str)
             .unwrap_or_default();
         let _permit = state.api.acquire_read(&store).await;
-        let hosts = latest_json(&store, &["metrics/docker/+/cpu"], &store.request_budget()).await?;
-        if !hosts.iter().any(|record| record.level(2) == host) {
+        let pattern = MonitoringTopic::HostSample {
+            host: "+",
+            metric: "cpu",
+        }
+        .to_string();
+        let hosts = latest_json(&store, &[&pattern], &store.request_budget()).await?;
+        let topic = MonitoringTopic::HostSample {
+            host,
+            metric: "cpu",
+        }
+        .to_string();
+        if !hosts.iter().any(|record| record.topic == topic) {
             return Err(FieldError::new(
                 "host",
                 "no host of this name has reported: `aklight hosts list` shows the names",
@@ -266,7 +287,7 @@ pub(crate) async fn put(
         .change_setting((kind, &name), replaces, Some(fields))
         .await?;
     remove_added_rule(&store, kind, &name).await?;
-    Ok(DoneResponse::json(format!(
+    Ok(done_response(format!(
         "the {} {name} is saved",
         kind.noun()
     )))
@@ -299,7 +320,7 @@ pub(crate) async fn delete(
         ));
     }
 
-    Ok(DoneResponse::json(format!(
+    Ok(done_response(format!(
         "the {} {name} is deleted",
         kind.noun()
     )))

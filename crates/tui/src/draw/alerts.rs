@@ -4,7 +4,8 @@
 use std::collections::BTreeSet;
 
 use aklight_app::format::compact::duration;
-use aklight_cli_support::consumer_status::{ConsumerStatus, NO_CONSUMER_MESSAGE, format_mute};
+use aklight_cli_support::consumer_status::{ConsumerInfo, format_mute};
+use aklight_protocol::monitoring::NO_CONSUMER_MESSAGE;
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::style::Modifier;
@@ -172,7 +173,7 @@ fn consumer_lines(app: &App, theme: Theme) -> Vec<Line<'static>> {
 
     let active = consumers.iter().filter(|consumer| consumer.is_active);
     let mutes: BTreeSet<_> = active
-        .flat_map(ConsumerStatus::mutes)
+        .flat_map(ConsumerInfo::mutes)
         .map(format_mute)
         .collect();
     lines.extend(

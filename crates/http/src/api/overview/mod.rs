@@ -10,14 +10,16 @@ use std::collections::BTreeMap;
 use aklight_common::Pattern;
 use aklight_common::budget::Budget;
 use aklight_common::topic::unescape;
+use aklight_protocol::api::{EntityList, MonitoredEntity, Overview, StatusLevel};
+use aklight_protocol::monitoring::{AlertRecord, MonitoringTopic, Payload as _, topics};
 use aklight_store::StoreHandle;
 use aklight_store::reading::LatestRecord;
 use axum::extract::Query;
 use axum::response::Response;
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use serde_json::Value;
 
-use self::status::{MonitoredEntity, StatusLevel};
+use self::status::{evaluate, is_running};
 use super::ReadContext;
 use super::latest::{JsonRecord, parse_patterns, read_json};
 use crate::problem::Problem;
@@ -91,26 +93,6 @@ pub(crate) struct OverviewQuery {
     containers: Option<usize>,
 }
 
-#[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-struct EntityList {
-    items: Vec<MonitoredEntity>,
-    /// The number that match the search, by their level.
-    #[cfg_attr(test, schema(value_type = BTreeMap<String, usize>))]
-    levels: BTreeMap<StatusLevel, usize>,
-    /// The number before the search.
-    total: usize,
-}
-
-#[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-struct Overview {
-    /// The broker's time, in Unix milliseconds.
-    now: u64,
-    hosts: EntityList,
-    containers: EntityList,
-}
-
 /// Returns the hosts and the containers with their status and their newest samples, those with problems first.
 #[cfg_attr(test, utoipa::path(get, path = "/api/overview", params(OverviewQuery),
     responses((status = 200, description = "The hosts and the containers", body = Overview))))]
@@ -126,10 +108,13 @@ pub(crate) async fn handler(
 
     super::search_words(query.search.as_deref())?;
     let host = query.host.as_deref().unwrap_or("+");
-    let patterns = parse_patterns(&[
-        &format!("metrics/docker/{host}/#"),
-        &format!("info/docker/{host}/#"),
-    ])?;
+    let samples = MonitoringTopic::HostSample { host, metric: "#" }.to_string();
+    let infos = MonitoringTopic::ContainerInfo {
+        host,
+        container: "#",
+    }
+    .to_string();
+    let patterns = parse_patterns(&[&samples, &infos])?;
     let read = context.read(patterns.clone(), move |store, _| {
         serde_json::to_vec(&build(store, &patterns, &query)?).map_err(Problem::internal)
     });
@@ -138,17 +123,22 @@ pub(crate) async fn handler(
 
 /// Splits a topic into its host, its container and its metric. The container is empty for a host's own topics.
 fn split_topic(topic: &str) -> Option<(&str, &str, &str)> {
-    let (kind, rest) = topic.split_once("/docker/")?;
-    let (host, rest) = rest.split_once('/').unwrap_or((rest, ""));
-    match (kind, rest.split_once('/')) {
-        ("info", None) => Some((host, rest, "info")),
-        ("metrics", None) if !rest.is_empty() => Some((host, "", rest)),
-        ("metrics", Some(("disk", file_system))) if file_system.starts_with("fs/") => {
-            Some((host, "", rest))
+    match MonitoringTopic::parse(topic)? {
+        MonitoringTopic::HostInfo { host } => Some((host, "", "info")),
+        MonitoringTopic::ContainerInfo { host, container } => Some((host, container, "info")),
+        MonitoringTopic::HostSample { host, metric } if !metric.is_empty() => {
+            Some((host, "", metric))
         }
-        ("metrics", Some((container, metric))) if !metric.contains('/') => {
-            Some((host, container, metric))
+        MonitoringTopic::FileSystemSample { host, .. } => {
+            // The name of the metric is `disk/fs/{mount}`.
+            let metric = &topic[topics::SAMPLES_PREFIX.len() + host.len() + 1..];
+            Some((host, "", metric))
         }
+        MonitoringTopic::ContainerSample {
+            host,
+            container,
+            metric,
+        } => Some((host, container, metric)),
         _ => None,
     }
 }
@@ -200,7 +190,10 @@ fn build(
     });
 
     let mut last_seen = foldhash::HashMap::<_, u64>::default();
-    for it in latest.iter().filter(|it| it.topic.starts_with("metrics/")) {
+    for it in latest
+        .iter()
+        .filter(|it| it.topic.starts_with(topics::METRICS_PREFIX))
+    {
         if let Some((host, container, _)) = split_topic(&it.topic) {
             let time = last_seen.entry((host, container)).or_default();
             *time = (it.time_us / 1000).max(*time);
@@ -234,9 +227,9 @@ fn build(
     load(store, &first, &mut entities, &budget)?;
     remove_deleted(&mut entities);
     add_alerts(store, &mut entities, &budget)?;
-    entities
-        .values_mut()
-        .for_each(|entity| entity.evaluate(now));
+    for entity in entities.values_mut() {
+        evaluate(entity, now);
+    }
     count_containers(&mut entities);
 
     let search = query.search.as_deref().unwrap_or_default().trim();
@@ -270,7 +263,7 @@ fn build(
     load(store, &others, &mut selected, &budget)?;
 
     for mut entity in keys.iter().filter_map(|key| selected.remove(key)) {
-        entity.evaluate(now);
+        evaluate(&mut entity, now);
         if entity.container.is_empty() {
             &mut hosts
         } else {
@@ -309,30 +302,34 @@ fn add_alerts(
     entities: &mut Entities,
     budget: &Budget,
 ) -> Result<(), Problem> {
-    let patterns = parse_patterns(&["alerts/#"])?;
+    let patterns = parse_patterns(&[topics::ALL_ALERTS])?;
     if !patterns.iter().any(|pattern| store.may_read_any(pattern)) {
         return Ok(());
     }
 
-    let alerts = read_json(
+    let records = read_json(
         store,
         &store.blocking_latest(&patterns)?,
         PAYLOAD_BYTES_MAX,
         budget,
-    )?
-    .into_iter();
-    for alert in alerts
-        .map(|record| record.payload)
-        .filter(|alert| alert["state"] == "firing")
-    {
+    )?;
+    for record in records {
+        let Some(alert) = AlertRecord::from_value(&record.payload).filter(AlertRecord::is_firing)
+        else {
+            continue;
+        };
+
         // The alert of a PromQL rule names its host and its container in labels. An exporter's instance has a port.
-        let label = |name: &str| alert["labels"][name].as_str().unwrap_or_default();
         let labelled = (
-            label("instance").split(':').next().unwrap_or_default(),
-            label("name"),
+            alert
+                .label("instance")
+                .split(':')
+                .next()
+                .unwrap_or_default(),
+            alert.label("name"),
         );
-        let (host, container) = split_topic(alert["topic"].as_str().unwrap_or_default())
-            .map_or(labelled, |it| (it.0, it.1));
+        let (host, container) =
+            split_topic(&alert.topic).map_or(labelled, |(host, container, _)| (host, container));
         let keys = [container, ""].map(|container| (host.to_owned(), container.to_owned()));
         let is_labelled = (host, container) == labelled;
         let key = keys
@@ -343,7 +340,7 @@ fn add_alerts(
             .and_then(|key| entities.get_mut(&key))
             .filter(|it| it.alerts.len() < ALERTS_MAX)
         {
-            entity.alerts.push(alert);
+            entity.alerts.push(record.payload);
         }
     }
     Ok(())
@@ -356,7 +353,7 @@ fn count_containers(entities: &mut Entities) {
         if entity.container.is_empty() {
             host = Some(entity);
         } else if let Some(host) = host.as_mut().filter(|host| host.host == entity.host) {
-            host.running += usize::from(entity.is_running());
+            host.running += usize::from(is_running(entity));
             host.problems += usize::from(entity.level <= StatusLevel::Warning);
         }
     }
@@ -399,7 +396,7 @@ fn select(
             let number = |it: &MonitoredEntity| {
                 it.field(metric, field)
                     .as_f64()
-                    .filter(|_| it.is_running() || metric == "restarts")
+                    .filter(|_| is_running(it) || metric == "restarts")
             };
             let key =
                 |it: &MonitoredEntity| number(it).map_or(f64::INFINITY, |number| sign * number);
@@ -423,7 +420,7 @@ fn matches(entity: &MonitoredEntity, search: &str) -> bool {
         detail,
         ..
     } = entity;
-    if search.contains(['+', '#']) || search.starts_with("metrics/") {
+    if search.contains(['+', '#']) || search.starts_with(topics::METRICS_PREFIX) {
         let levels = ["metrics", "docker", host, container]
             .into_iter()
             .filter(|level| !level.is_empty());

@@ -1,0 +1,72 @@
+//! The requests about stored settings, such as channels and rules.
+
+use std::time::Duration;
+
+use aklight_protocol::api::{
+    ChannelTestResponse, DoneResponse, SettingKind, SettingView, Settings,
+};
+use reqwest::Method;
+use serde_json::{Value, json};
+
+use super::{AdminClient, path_segment};
+use crate::error::ClientError;
+
+/// The broker waits up to 23 seconds for the result of a test.
+const TEST_WAIT: Duration = Duration::from_secs(30);
+
+fn setting_path(kind: SettingKind, name: &str) -> String {
+    format!("/settings/{}/{}", kind.as_str(), path_segment(name))
+}
+
+impl AdminClient {
+    /// Returns the settings of a kind, without their secrets.
+    ///
+    /// # Errors
+    /// Fails in the same cases as [`Self::get`].
+    pub async fn settings(&self, kind: SettingKind) -> Result<Vec<SettingView>, ClientError> {
+        let response: Settings = self.get(&format!("/settings/{}", kind.as_str())).await?;
+        Ok(response.settings)
+    }
+
+    /// Stores a setting, whose `fields` depend on its kind. With `revision`, it does so only if the setting has that
+    /// revision; 0 means that it must not be stored yet.
+    ///
+    /// # Errors
+    /// Fails in the same cases as [`Self::mutate`].
+    pub async fn put_setting(
+        &self,
+        kind: SettingKind,
+        name: &str,
+        fields: &Value,
+        revision: Option<u64>,
+    ) -> Result<DoneResponse, ClientError> {
+        let mut path = setting_path(kind, name);
+        if let Some(revision) = revision {
+            path += &format!("?revision={revision}");
+        }
+        self.mutate(Method::PUT, &path, Some(fields)).await
+    }
+
+    /// Deletes a setting.
+    ///
+    /// # Errors
+    /// Fails in the same cases as [`Self::mutate`].
+    pub async fn delete_setting(
+        &self,
+        kind: SettingKind,
+        name: &str,
+    ) -> Result<DoneResponse, ClientError> {
+        self.mutate(Method::DELETE, &setting_path(kind, name), None)
+            .await
+    }
+
+    /// Sends a test notification through a channel, and waits for the result for each recipient.
+    ///
+    /// # Errors
+    /// Fails in the same cases as [`Self::mutate`].
+    pub async fn test_channel(&self, name: &str) -> Result<ChannelTestResponse, ClientError> {
+        let body = json!({ "channel": name });
+        self.mutate_with_wait(Method::POST, "/api/alerts/test", Some(&body), TEST_WAIT)
+            .await
+    }
+}
