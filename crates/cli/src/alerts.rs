@@ -18,12 +18,12 @@ use aklight_cli_support::output::{Format, Output, OutputArgs, printable};
 use aklight_client::Message;
 use aklight_common::{Pattern, Topic};
 use aklight_consumer::RetryArgs;
-use aklight_consumer::removed_hosts::RemovedHosts;
 use aklight_protocol::api::Severity;
 use aklight_protocol::monitoring::{
     AlertRecord, AlertState, DeliveryRecord, DeliveryStatus, MonitoringTopic, NO_CONSUMER_MESSAGE,
     Payload, topics,
 };
+use aklight_rules::removed_hosts::RemovedHosts;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use test_notification::SendTestArgs;

@@ -16,11 +16,11 @@ use aklight_cli_support::output::{OutputArgs, printable};
 use aklight_client::{Client, ClientError, Message};
 use aklight_common::Pattern;
 use aklight_common::clock::{Clock as _, SystemClock};
-use aklight_consumer::rules::container::host_of;
 use aklight_protocol::monitoring::{
     AlertRecord, AlertState, MonitoringTopic, Payload as _, Tombstone, topics,
 };
 use aklight_protocol::wire::ErrorCode;
+use aklight_rules::container::host_of;
 use anyhow::{Context, bail};
 use clap::Args;
 

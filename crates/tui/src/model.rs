@@ -14,8 +14,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use aklight_cli_support::consumer_status::ConsumerInfo;
 use aklight_client::Message;
-use aklight_consumer::rules::container::host_of;
 use aklight_protocol::monitoring::STATUS_STALE_AFTER_MS;
+use aklight_rules::container::host_of;
 
 use super::alert::Alert;
 use super::container::{Container, MonitoredHost};

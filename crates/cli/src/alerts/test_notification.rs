@@ -16,12 +16,12 @@ use aklight_client::Client;
 use aklight_common::Pattern;
 use aklight_common::clock::{Clock as _, SystemClock};
 use aklight_consumer::manual_send::{ChannelTestResult, test_channels};
-use aklight_consumer::notify::ChannelArgs;
-use aklight_consumer::rules::Channel;
+use aklight_notify::ChannelArgs;
 use aklight_protocol::monitoring::{
     ALL_RULES, ActionKind, ActionRecord, DeliveryRecord, DeliveryStatus, MonitoringTopic,
     NO_CONSUMER_MESSAGE, Payload as _, topics,
 };
+use aklight_rules::Channel;
 use clap::Args;
 use serde::Serialize;
 use serde_json::json;

@@ -31,8 +31,8 @@ pub(super) fn is_running(entity: &MonitoredEntity) -> bool {
 /// Sets the state and the levels.
 pub(super) fn evaluate(entity: &mut MonitoredEntity, now_ms: u64) {
     let (level, state, detail) = describe(entity, now_ms);
-    entity.state_level = level;
     entity.state = state.to_owned();
+    entity.state_level = level;
     entity.detail = detail;
     entity
         .alerts
