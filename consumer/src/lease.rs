@@ -48,12 +48,15 @@ use std::time::Duration;
 use aklight_client::{Backoff, Client, ClientConfig, ClientError, FetchRequest, Message, Producer};
 use aklight_common::clock::SharedClock;
 use aklight_common::{Offset, PartitionId, Pattern};
+use aklight_protocol::monitoring::{
+    ConsumerLease, ConsumerStatus, LeaseState, MonitoringTopic, Payload as _,
+};
 use aklight_protocol::wire::{ErrorCode, WireError};
 use serde_json::{Value, json};
 use tokio::sync::{oneshot, watch};
 use tracing::{debug, info, warn};
 
-use crate::status::{ConsumerStatus, INHERITED_FIELDS};
+use crate::status::INHERITED_FIELDS;
 use crate::watchdog::{EvalProgress, FailureSource};
 
 /// How often the active consumer renews its lease.
@@ -176,7 +179,7 @@ impl Lease {
         clock: SharedClock,
         status: watch::Receiver<ConsumerStatus>,
     ) -> Result<Self, aklight_common::PatternError> {
-        let topic = format!("consumers/{consumer}");
+        let topic = MonitoringTopic::ConsumerStatus { consumer }.to_string();
         let prefix: String = consumer.chars().take(ID_CHARS_MAX).collect();
         // The hash distinguishes consumers whose ids have the same prefix.
         let hash = crc32c::crc32c(consumer.as_bytes());
@@ -354,17 +357,23 @@ impl Lease {
         releasing: bool,
         predecessor: Option<&Message>,
     ) -> Result<Option<LeaseRecord>, LeaseError> {
-        let mut payload = json!({
-            "ts": self.clock.wall_ms(),
-            "value": u8::from(!releasing),
-            "unit": "consumer",
-            "instance": self.instance,
-            "attempt": attempt,
-            "sequence": sequence,
-            "epoch": epoch,
-            "evaluating": self.has_evaluated,
-            "state": if releasing { "ended" } else { "working" },
-        });
+        let lease = ConsumerLease {
+            ts: Some(self.clock.wall_ms()),
+            value: u8::from(!releasing),
+            unit: ConsumerLease::UNIT.to_owned(),
+            state: if releasing {
+                LeaseState::Ended
+            } else {
+                LeaseState::Working
+            },
+            instance: self.instance.clone(),
+            attempt,
+            sequence: Some(sequence),
+            epoch,
+            evaluating: Some(self.has_evaluated),
+            restoring: predecessor.is_some(),
+        };
+        let mut payload = json!(lease);
         if let (Some(payload), Ok(Value::Object(status))) = (
             payload.as_object_mut(),
             serde_json::to_value(&*self.status.borrow_and_update()),
@@ -379,7 +388,6 @@ impl Lease {
                         None => payload.remove(name),
                     };
                 }
-                payload.insert("restoring".to_owned(), true.into());
             }
         }
 
@@ -459,27 +467,18 @@ fn parse_record(message: &Message) -> LeaseRecord {
     let Message {
         partition, offset, ..
     } = *message;
-    let record: Value = serde_json::from_slice(&message.payload).unwrap_or_default();
-    let instance = record["instance"].as_str().unwrap_or_default().to_owned();
-    let released = instance.is_empty() || record["state"] == "ended";
-    let attempt = record["attempt"].as_u64().unwrap_or_default();
-    let sequence = record["sequence"]
-        .as_u64()
-        .unwrap_or(u64::MAX)
-        .min(offset.0 + 1);
-    let epoch = record["epoch"].as_u64().unwrap_or_default();
-    let evaluating = !released && record["evaluating"] == true;
-    let restoring = record["restoring"] == true;
+    let lease = ConsumerLease::from_json(&message.payload).unwrap_or_default();
+    let released = lease.instance.is_empty() || lease.state == LeaseState::Ended;
     LeaseRecord {
         partition,
         offset,
-        sequence,
-        epoch,
-        evaluating,
-        instance,
-        attempt,
+        sequence: lease.sequence.unwrap_or(u64::MAX).min(offset.0 + 1),
+        epoch: lease.epoch,
+        evaluating: !released && lease.evaluating == Some(true),
+        instance: lease.instance,
+        attempt: lease.attempt,
         released,
-        restoring,
+        restoring: lease.restoring,
     }
 }
 

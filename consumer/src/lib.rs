@@ -24,7 +24,7 @@ pub mod lease;
 pub mod manual_send;
 mod run;
 mod settings;
-pub mod status;
+mod status;
 mod stored_settings;
 mod takeover;
 mod user_files;

@@ -31,6 +31,7 @@ use aklight_common::{Offset, PartitionId, Pattern, Topic};
 use aklight_notify::NOTIFICATIONS_MAX;
 use aklight_notify::console::Console;
 use aklight_notify::sender::DeliveryEvent;
+use aklight_protocol::monitoring::ConsumerStatus;
 use aklight_protocol::wire::{ErrorCode, WireError};
 use aklight_rules::RuleEvaluator;
 use aklight_rules::query::RuleGroup;
@@ -52,7 +53,6 @@ use crate::alerts::{ConsumerState, DeadLetterFile, StateFile, state_file};
 use crate::engine::{Engine, EngineParts};
 use crate::lease::{Lease, LeaseStatus, run_lease_task};
 use crate::settings::{ConsumerSettings, warn_unconfigured_channels};
-use crate::status::ConsumerStatus;
 use crate::user_files::load_rules;
 use crate::watchdog::EvalProgress;
 
@@ -366,7 +366,11 @@ impl MainLoop {
                 self.engine.set_receiving_since(Some(now_ms));
             }
             ConsumerEvent::Disconnected { reason, retry_in } => {
-                debug!(reason, retry_in_ms = retry_in.as_millis(), "not connected");
+                debug!(
+                    reason = reason.to_string(),
+                    retry_in_ms = retry_in.as_millis(),
+                    "not connected"
+                );
                 self.connected = false;
                 self.engine.set_receiving_since(None);
             }

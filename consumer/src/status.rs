@@ -3,14 +3,10 @@
 //! status to show whether a consumer is active. A consumer that takes over restores the added rules and the mutes from
 //! it, because retention deletes the actions that created them.
 
-use std::fmt;
-
 use aklight_common::Pattern;
 use aklight_common::text::shorten;
-use aklight_rules::Channel;
-use aklight_rules::evaluator::warnings::RuleWarning;
-use aklight_rules::runtime_rules::RuntimeRule;
-use serde::{Deserialize, Serialize};
+use aklight_protocol::monitoring::{MuteStatus, NotificationIds, RuntimeRule};
+use serde::Deserialize;
 
 use crate::alerts::actions::Mute;
 
@@ -36,100 +32,15 @@ pub(crate) struct InheritedStatus {
     pub notifications: NotificationIds,
 }
 
-/// Says which notifications are finished, also after retention has deleted the records of their deliveries.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NotificationIds {
-    /// The id of the next notification.
-    pub next: u64,
-    /// The lower ids whose notifications are neither sent nor failed.
-    pub pending: Vec<u64>,
-}
-
-/// The status that a consumer reports about itself: what it monitors, its rules and its channels.
-#[derive(Debug, Clone, Default, PartialEq, Serialize)]
-pub struct ConsumerStatus {
-    /// The number of hosts whose samples are evaluated.
-    pub hosts: usize,
-    /// The number of containers whose samples are evaluated.
-    pub containers: usize,
-    /// The number of rules in effect.
-    pub rules: usize,
-    /// The names of the rules, at most `NAMES_MAX`.
-    pub rule_names: Vec<String>,
-    /// Tells the records under `consumers/{id}/rules/` that describe the PromQL rules in effect from older ones.
-    pub rules_version: u32,
-    /// The rules that cannot fire, and why.
-    pub rule_warnings: Vec<RuleWarning>,
-    /// The rules that users added on the web UI.
-    pub runtime_rules: Vec<RuntimeRule>,
-    /// The channels that are configured.
-    pub channels: Vec<Channel>,
-    /// The mutes in effect.
-    pub mutes: Vec<MuteStatus>,
-    /// The ids of the notifications.
-    pub notifications: NotificationIds,
-    /// The number of the lease's takeovers that this status reflects.
-    #[serde(skip)]
-    pub takeovers: u32,
-}
-
-impl ConsumerStatus {
-    /// Whether `self` and `other` have the same numbers of hosts, containers and rules, and the same channels.
-    pub(crate) fn has_same_summary(&self, other: &Self) -> bool {
-        let summary = |it: &Self| (it.hosts, it.containers, it.rules, it.channels.clone());
-        summary(self) == summary(other)
-    }
-}
-
-impl fmt::Display for ConsumerStatus {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let count = |number: usize, noun: &str| {
-            let suffix = if number == 1 { "" } else { "s" };
-            format!("{number} {noun}{suffix}")
-        };
-        let channels: Vec<_> = self
-            .channels
-            .iter()
-            .map(|channel| channel.as_str())
-            .collect();
-        write!(
-            f,
-            "alerting active: {}, {}, {}; channels: {}",
-            count(self.rules, "rule"),
-            count(self.hosts, "host"),
-            count(self.containers, "container"),
-            channels.join(", ")
-        )
-    }
-}
-
-/// A user's request to mute alerts. The field names are the same as in the records of the topic `actions/alerts`.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct MuteStatus {
-    rule: String,
-    r#match: String,
-    by: String,
-    until: u64,
-    reason: String,
-}
-
-impl MuteStatus {
-    pub(crate) fn into_mute(self) -> Option<Mute> {
-        let Self {
-            rule,
-            r#match,
-            by,
-            until,
-            reason,
-        } = self;
-        Some(Mute {
-            rule,
-            pattern: Pattern::new(&r#match).ok()?,
-            by,
-            until_ms: until,
-            reason,
-        })
-    }
+/// Converts a mute from the status of a predecessor. Returns `None` if it is not valid.
+pub(crate) fn inherited_mute(status: MuteStatus) -> Option<Mute> {
+    Some(Mute {
+        rule: status.rule,
+        pattern: Pattern::new(&status.r#match).ok()?,
+        by: status.by,
+        until_ms: status.until?,
+        reason: status.reason,
+    })
 }
 
 /// Converts mutes for the consumer's status report. If there are more than `MUTES_MAX`, those that expire last are
@@ -142,7 +53,7 @@ pub(crate) fn mute_statuses(mutes: &[Mute]) -> Vec<MuteStatus> {
         rule: short(&mute.rule),
         r#match: mute.pattern.to_string(),
         by: short(&mute.by),
-        until: mute.until_ms,
+        until: Some(mute.until_ms),
         reason: short(&mute.reason),
     });
     statuses.collect()

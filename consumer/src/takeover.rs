@@ -4,10 +4,10 @@
 use aklight_client::{Client, ClientConfig, ClientError, HistoryRequest};
 use aklight_common::series::{PREFIX, split_pattern};
 use aklight_common::{Pattern, PatternError};
+use aklight_protocol::monitoring::{MonitoringTopic, topics};
 use aklight_protocol::wire::{ErrorCode, HistoryScope};
 use aklight_rules::sample::Sample;
 
-use crate::alerts::actions;
 use crate::engine::failover::PredecessorState;
 
 /// The reason why the records of another consumer with the same id cannot be read. The caller retries.
@@ -22,7 +22,11 @@ pub(crate) enum TakeoverError {
 /// The pattern of the containers' `state` topics. A label on a container can define an alert that fires when samples
 /// stop arriving in that container's `state` topic. To check such alerts, a consumer that takes over from another one
 /// reads the newest record of each `state` topic.
-const STATE_PATTERN: &str = "metrics/docker/+/+/state";
+const STATE_PATTERN: MonitoringTopic<'_> = MonitoringTopic::ContainerSample {
+    host: "+",
+    container: "+",
+    metric: "state",
+};
 
 /// A series is still expected to get samples if it had one within this time. It allows for a daily job.
 const SERIES_AGE_MS_MAX: u64 = 25 * 3_600_000;
@@ -37,10 +41,10 @@ pub(crate) async fn read_predecessor_state(
     subscribed: &[Pattern],
 ) -> Result<PredecessorState, TakeoverError> {
     let mut client = Client::connect(config.clone()).await?;
-    let infos = client.last(&Pattern::new("info/docker/#")?).await?;
+    let infos = client.last(&Pattern::new(topics::ALL_INFOS)?).await?;
     let mut last_samples = Vec::new();
     let mut series = Vec::new();
-    absence_patterns.push(Pattern::new(STATE_PATTERN)?);
+    absence_patterns.push(STATE_PATTERN.pattern()?);
 
     for pattern in absence_patterns {
         match client.last(&pattern).await {
@@ -77,16 +81,20 @@ pub(crate) async fn read_predecessor_state(
     });
     series.retain(|topic| subscribed.iter().any(|it| it.matches(topic.as_str())));
 
-    let alerts = client.last(&Pattern::new("alerts/#")?).await?;
+    let alerts = client.last(&Pattern::new(topics::ALL_ALERTS)?).await?;
     let status = client
-        .last(&Pattern::new(&format!("consumers/{consumer}"))?)
+        .last(&MonitoringTopic::ConsumerStatus { consumer }.pattern()?)
         .await?
         .pop();
 
     // Fetches all records about users' actions and about notification deliveries. There are few such records, because
     // each one is either written by a user or describes a notification.
-    let actions = client.fetch_all(&Pattern::new(actions::TOPIC)?).await?;
-    let deliveries = Pattern::new(&format!("deliveries/{consumer}/#"))?;
+    let actions = client.fetch_all(&Pattern::new(topics::ACTIONS)?).await?;
+    let deliveries = MonitoringTopic::Delivery {
+        consumer,
+        channel: "#",
+    }
+    .pattern()?;
     let deliveries = client.fetch_all(&deliveries).await?;
     Ok(PredecessorState {
         infos,

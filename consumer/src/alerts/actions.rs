@@ -8,18 +8,8 @@
 
 use aklight_common::limits::ACTION_BYTES_MAX;
 use aklight_common::{Pattern, Topic};
-use aklight_rules::monitoring::ACTIONS_TOPIC;
-use aklight_rules::runtime_rules::RuntimeRule;
+use aklight_protocol::monitoring::{ALL_RULES, ActionKind, ActionRecord, RuntimeRule};
 use serde::{Deserialize, Serialize};
-
-/// The topic of the action records.
-pub const TOPIC: &str = ACTIONS_TOPIC;
-
-/// The record key of all actions. They share one key so that they keep their order.
-pub const KEY: &[u8] = b"alerts";
-
-/// The wildcard that matches every rule.
-pub const ALL_RULES: &str = "+";
 
 /// The maximum number of active mutes.
 pub(crate) const MUTES_MAX: usize = 1_000;
@@ -107,24 +97,6 @@ pub(crate) enum ActionError {
     Unknown(String),
 }
 
-#[derive(Deserialize)]
-struct ActionRecord {
-    action: String,
-    rule: String,
-    #[serde(rename = "match")]
-    pattern: String,
-    #[serde(default)]
-    by: String,
-    ts: Option<u64>,
-    until: Option<u64>,
-    #[serde(default)]
-    reason: String,
-    fire: Option<String>,
-    r#for: Option<String>,
-    severity: Option<String>,
-    channel: Option<String>,
-}
-
 impl AlertAction {
     /// Parses an action from the payload of a record. `now_ms` is the current time if the record has just arrived, and
     /// `None` if it is older.
@@ -154,9 +126,9 @@ impl AlertAction {
 
         let pattern =
             Pattern::new(&pattern).map_err(|error| ActionError::Pattern(error.to_string()))?;
-        match action.as_str() {
-            "acknowledge" => Ok(Self::Acknowledge { rule, pattern, by }),
-            "mute" => {
+        match action {
+            ActionKind::Acknowledge => Ok(Self::Acknowledge { rule, pattern, by }),
+            ActionKind::Mute => {
                 let until_ms = until.ok_or(ActionError::MissingUntil)?;
                 let until_ms = match (now_ms, ts) {
                     (Some(now_ms), Some(ts)) => now_ms.saturating_add(until_ms.saturating_sub(ts)),
@@ -167,12 +139,12 @@ impl AlertAction {
                     pattern,
                     by,
                     until_ms,
-                    reason,
+                    reason: reason.unwrap_or_default(),
                 }))
             }
-            "unmute" => Ok(Self::Unmute { rule, pattern }),
-            "test" => Ok(Self::Test { by, channel }),
-            "add_rule" => {
+            ActionKind::Unmute => Ok(Self::Unmute { rule, pattern }),
+            ActionKind::Test => Ok(Self::Test { by, channel }),
+            ActionKind::AddRule => {
                 let fire = fire.ok_or(ActionError::MissingFire)?;
                 let r#match = pattern.to_string();
                 Ok(Self::AddRule(RuntimeRule {
@@ -184,8 +156,8 @@ impl AlertAction {
                     by,
                 }))
             }
-            "remove_rule" => Ok(Self::RemoveRule { rule }),
-            other => Err(ActionError::Unknown(other.to_owned())),
+            ActionKind::RemoveRule => Ok(Self::RemoveRule { rule }),
+            ActionKind::Unknown(name) => Err(ActionError::Unknown(name)),
         }
     }
 }

@@ -194,10 +194,10 @@ pub(crate) fn has_other_version(content: &[u8]) -> bool {
 pub(super) mod tests {
     use aklight_common::Pattern;
     use aklight_notify::{Destination, PendingNotification};
+    use aklight_protocol::monitoring::RuntimeRule;
     use aklight_rules::alert::{Alert, ValueKind};
     use aklight_rules::container_names::ContainerNames;
     use aklight_rules::evaluator::ContainerLabels;
-    use aklight_rules::runtime_rules::RuntimeRule;
     use aklight_rules::sample::Sample;
     use aklight_rules::state_machine::{AlertInstanceState, AlertPhase};
     use aklight_rules::{ChangeKind, Channel, Container, CounterIncrease, WindowMean};

@@ -8,11 +8,11 @@ use std::collections::{BTreeMap, VecDeque};
 
 use aklight_common::{Offset, PartitionId, Topic};
 use aklight_notify::PendingNotification;
+use aklight_protocol::monitoring::RuntimeRule;
 use aklight_rules::Channel;
 use aklight_rules::alert::Alert;
 use aklight_rules::container_names::NamedContainer;
 use aklight_rules::evaluator::ContainerLabels;
-use aklight_rules::runtime_rules::RuntimeRule;
 use aklight_rules::state_machine::AlertInstanceState;
 use serde::{Deserialize, Serialize};
 

@@ -22,19 +22,19 @@ use std::io;
 use aklight_common::Topic;
 use aklight_notify::console::Console;
 use aklight_notify::{Destination, PendingNotification};
+use aklight_protocol::monitoring::{DeliveryStatus, NotificationIds};
 use aklight_rules::alert::Alert;
 use aklight_rules::{AlertTransition, ChangeKind, Channel, Container, NotifyScope, QuietHours};
 use event_queue::AlertEventQueue;
-use serde_json::json;
 use suppressions::Suppressions;
 use tokio::sync::mpsc;
 use tracing::{info, warn};
 
+use self::publish::DeliveryDetails;
 use super::NotifierHandle;
 use super::evaluator::AlertEvaluator;
 use crate::alerts::state::FallbackDelivery;
 use crate::alerts::{AlertEvent, ConsumerState, DeadLetterFile};
-use crate::status::NotificationIds;
 
 /// Where the dispatcher sends notifications and alert events. [`EngineParts`](super::EngineParts) describes the fields.
 pub(super) struct DispatcherOutputs {
@@ -315,8 +315,11 @@ impl Dispatcher {
             let id = self.add_immediate(destination, &alert);
             self.publish_delivery(
                 id,
-                "queued",
-                name.map_or(json!({}), |name| json!({ "tested": name })),
+                DeliveryStatus::Queued,
+                DeliveryDetails {
+                    tested: name.map(str::to_owned),
+                    ..DeliveryDetails::default()
+                },
                 now_ms,
             );
         }

@@ -8,14 +8,15 @@ use std::mem::take;
 use std::sync::Arc;
 
 use aklight_common::{Pattern, Topic};
+use aklight_protocol::monitoring::{ALL_RULES, RuleWarning, RuntimeRule, topics};
 use aklight_rules::alert::Alert;
 use aklight_rules::alert_context::AlertContext;
 use aklight_rules::container::{host_of, with_prefix};
 use aklight_rules::container_names::ContainerNames;
-use aklight_rules::evaluator::warnings::{RuleWarning, WARNINGS_MAX};
+use aklight_rules::evaluator::warnings::WARNINGS_MAX;
 use aklight_rules::evaluator::{CONTAINERS_MAX, ContainerLabels, EvalResult};
 use aklight_rules::query::RuleEvaluation;
-use aklight_rules::runtime_rules::{RUNTIME_RULES_MAX, RuntimeRule};
+use aklight_rules::runtime_rules::{self, RUNTIME_RULES_MAX};
 use aklight_rules::sample::{Sample, SampleError};
 use aklight_rules::series::{SeriesExpander, source_patterns};
 use aklight_rules::state_machine::AlertInstanceState;
@@ -26,7 +27,6 @@ use aklight_rules::{
 use tracing::{info, warn};
 
 use crate::alerts::ConsumerState;
-use crate::alerts::actions::ALL_RULES;
 use crate::alerts::state::AlertState;
 
 /// The maximum number of topics for which invalid payloads are counted. One warning is logged for each such topic. The
@@ -195,7 +195,7 @@ impl AlertEvaluator {
     pub(super) fn on_invalid_sample(&mut self, topic: &Topic, error: &SampleError) {
         if matches!(error, SampleError::Stale) {
             self.rules.mark_stale(topic);
-        } else if topic.as_str().starts_with("metrics/") || self.rules.matches(topic) {
+        } else if topic.as_str().starts_with(topics::METRICS_PREFIX) || self.rules.matches(topic) {
             if let Some(count) = self.invalid_payloads.get_mut(topic) {
                 *count += 1;
             } else if self.invalid_payloads.len() < INVALID_TOPICS_MAX {
@@ -424,7 +424,7 @@ impl AlertEvaluator {
         let is_full = (others >= RUNTIME_RULES_MAX).then(|| {
             format!("there are already {RUNTIME_RULES_MAX} added rules: write it in a rules file")
         });
-        let reason = added.parse().err().or(is_full);
+        let reason = runtime_rules::parse(&added).err().or(is_full);
         self.rejection =
             reason.map(|reason| format!("rule {} was not added: {reason}", added.rule));
         if let Some(text) = &self.rejection {
@@ -459,7 +459,7 @@ impl AlertEvaluator {
         let added: Vec<_> = self
             .runtime_rules
             .iter()
-            .filter_map(|added| added.parse().ok())
+            .filter_map(|added| runtime_rules::parse(added).ok())
             .collect();
         let is_kept = |rule: &&Rule| added.iter().all(|added| added.name != rule.name);
         let mut rules: Vec<_> = self.file_rules.iter().filter(is_kept).cloned().collect();

@@ -25,6 +25,9 @@ use std::sync::Arc;
 
 use aklight_client::Message;
 use aklight_common::Topic;
+use aklight_protocol::monitoring::{
+    AlertRecord, AlertState, DeliveryRecord, DeliveryStatus, NotificationIds, Payload as _, topics,
+};
 use aklight_rules::alert::{Alert, ValueKind};
 use aklight_rules::query::AlertDetails;
 use aklight_rules::removed_hosts::RemovedHosts;
@@ -32,11 +35,9 @@ use aklight_rules::sample::{SERIES_INTERVAL_MS_DEFAULT, Sample};
 use aklight_rules::state_machine::{AlertInstanceState, AlertPhase};
 use aklight_rules::subject::describe_subject;
 use aklight_rules::{ChangeKind, Channel, Container, Severity, TopicSubject};
-use serde::Deserialize;
-use serde_json::{Value, json};
 
 use crate::alerts::AlertEvent;
-use crate::status::{InheritedStatus, NotificationIds};
+use crate::status::InheritedStatus;
 
 /// The stored records from which the state of an earlier consumer is restored.
 #[derive(Debug, Default)]
@@ -107,9 +108,9 @@ impl PredecessorState {
     }
 
     /// Returns the newest record of each alert of `consumer`, with the topic of the alert's samples.
-    pub(super) fn alert_records(&self, consumer: &str) -> Vec<(Topic, AlertRecord)> {
+    pub(super) fn alert_records(&self, consumer: &str) -> Vec<(Topic, RestoredAlert)> {
         let records = self.alerts.iter().filter_map(|message| {
-            let record: AlertRecord = serde_json::from_slice(&message.payload).ok()?;
+            let record = RestoredAlert::from_record(AlertRecord::from_json(&message.payload)?)?;
             (record.consumer == consumer).then_some((Topic::new(&record.topic).ok()?, record))
         });
         records.collect()
@@ -139,70 +140,98 @@ impl PredecessorState {
 /// Returns a key for the alert or the notification that a record is about. The key of an alert is the record's topic.
 /// The key of a notification is its reference, from the payload's field `reference`.
 fn record_key(topic: &str, payload: &str) -> Option<String> {
-    if topic.starts_with("alerts/") {
+    if topic.starts_with(topics::ALERTS_PREFIX) {
         return Some(topic.to_owned());
     }
-    let record: Value = serde_json::from_str(payload).ok()?;
-    record["reference"].as_str().map(str::to_owned)
+    let reference = DeliveryRecord::from_json(payload.as_bytes())?.reference;
+    (!reference.is_empty()).then_some(reference)
 }
 
 /// Returns a new payload for an unsent record about an alert or a notification. The new payload reports the alert as
 /// resolved (`ok`), or the waiting notification as `failed`. Used when the broker's log has no record of that alert or
 /// notification.
 fn cancelled_payload(alert_event: &AlertEvent) -> String {
-    let Ok(mut record) = serde_json::from_str::<Value>(&alert_event.payload) else {
-        return alert_event.payload.clone();
-    };
-    if alert_event.topic.starts_with("alerts/") {
-        record["state"] = json!("ok");
-        record["firing_notified"] = json!(false);
-        record["messages"] = json!([]);
-    } else if matches!(record["status"].as_str(), Some("queued" | "delayed")) {
-        record["status"] = json!("failed");
-        record["reason"] = json!("another consumer of this name took over");
+    let payload = alert_event.payload.as_bytes();
+    if alert_event.topic.starts_with(topics::ALERTS_PREFIX) {
+        if let Some(mut alert) = AlertRecord::from_json(payload) {
+            alert.state = Some(AlertState::Ok);
+            alert.firing_notified = false;
+            alert.messages = Some(Vec::new());
+            return alert.to_json();
+        }
+    } else if let Some(mut delivery) = DeliveryRecord::from_json(payload)
+        && delivery.status.is_some_and(DeliveryStatus::is_pending)
+    {
+        delivery.status = Some(DeliveryStatus::Failed);
+        delivery.reason = Some("another consumer of this name took over".to_owned());
+        return delivery.to_json();
     }
-    record.to_string()
+    alert_event.payload.clone()
 }
 
-/// The fields of an alert's record that are needed here.
-#[derive(Deserialize)]
-pub(super) struct AlertRecord {
+/// An alert of the predecessor, from an [`AlertRecord`] that has a time and a state.
+pub(super) struct RestoredAlert {
     ts: u64,
-    state: String,
+    state: AlertState,
     pub(super) rule: String,
     topic: String,
-    #[serde(default)]
     value: f64,
     severity: Option<Severity>,
-    #[serde(default)]
     unit: String,
-    #[serde(default)]
     limit: String,
-    #[serde(default)]
     text: String,
-    #[serde(default)]
     pub(super) messages: Vec<String>,
     since: Option<u64>,
     /// The time of the newest sample, by the clock of the host that measured it. Missing if there was no sample.
     sample_ts: Option<u64>,
-    #[serde(default)]
     late: bool,
     /// Whether users were last notified that the alert is firing.
-    #[serde(default)]
     firing_notified: bool,
-    #[serde(default)]
     consumer: String,
     pub(super) acknowledged_by: Option<String>,
     /// The fallback channels that have reported the alert.
-    #[serde(default)]
     pub(super) notified_via: Vec<Channel>,
-    #[serde(flatten)]
     details: Option<Arc<AlertDetails>>,
 }
 
-impl AlertRecord {
+impl RestoredAlert {
+    fn from_record(record: AlertRecord) -> Option<Self> {
+        let details = match (record.labels, record.annotations) {
+            (Some(labels), Some(annotations)) => Some(Arc::new(AlertDetails {
+                labels,
+                annotations,
+                non_finite_value: record.non_finite_value,
+            })),
+            _ => None,
+        };
+        Some(Self {
+            ts: record.ts?,
+            state: record.state?,
+            rule: record.rule,
+            topic: record.topic,
+            value: record.value.unwrap_or_default(),
+            severity: record.severity,
+            unit: record.unit,
+            limit: record.limit,
+            text: record.text,
+            messages: record.messages.unwrap_or_default(),
+            since: record.since,
+            sample_ts: record.sample_ts,
+            late: record.late,
+            firing_notified: record.firing_notified,
+            consumer: record.consumer,
+            acknowledged_by: record.acknowledged_by,
+            notified_via: record
+                .notified_via
+                .iter()
+                .filter_map(|name| channel_named(name))
+                .collect(),
+            details,
+        })
+    }
+
     pub(super) fn is_firing(&self) -> bool {
-        self.state == "firing"
+        self.state == AlertState::Firing
     }
 
     /// Returns whether users may still have to be notified of the alert.
@@ -216,17 +245,17 @@ impl AlertRecord {
         let at_ms = self.ts.min(now_ms);
         let since_ms = self.since.unwrap_or(at_ms).min(at_ms);
         let sample_ms = self.sample_ts.unwrap_or(at_ms);
-        let phase = match self.state.as_str() {
-            "firing" => AlertPhase::Firing {
+        let phase = match self.state {
+            AlertState::Firing => AlertPhase::Firing {
                 since_ms,
                 notified_ms: at_ms,
             },
             // Convert `since_ms` from the consumer's clock to the measured host's clock, which `AlertPhase::Pending`
             // uses. `at_ms` and `sample_ms` are about the same time on these two clocks.
-            "pending" => AlertPhase::Pending {
+            AlertState::Pending => AlertPhase::Pending {
                 since_ms: sample_ms.saturating_sub(at_ms - since_ms),
             },
-            _ => AlertPhase::Ok,
+            AlertState::Ok => AlertPhase::Ok,
         };
 
         AlertInstanceState {
@@ -254,7 +283,7 @@ impl AlertRecord {
         // Here, `pending` means that an alert has resolved and that the value has since crossed the limit again. The
         // next alert has not fired yet, so users are notified only that the previous one has resolved. The notification
         // omits the record's value and times, because they describe the next alert.
-        let is_pending_again = self.state == "pending";
+        let is_pending_again = self.state == AlertState::Pending;
         Alert {
             kind,
             rule: self.rule.clone(),
@@ -284,16 +313,11 @@ impl AlertRecord {
     }
 }
 
-#[derive(Deserialize)]
-struct DeliveryRecord {
-    id: String,
-    status: String,
-    #[serde(default)]
-    reference: String,
-    #[serde(default)]
-    recipient: usize,
-    #[serde(default)]
-    fallback_references: Vec<String>,
+fn channel_named(name: &str) -> Option<Channel> {
+    let (_, channel) = Channel::BY_NAME
+        .into_iter()
+        .find(|(known, _)| *known == name)?;
+    Some(channel)
 }
 
 /// The delivery state of a notification, rebuilt from the delivery records that are stored at the broker.
@@ -326,7 +350,10 @@ impl DeliveryLog {
             highest_id,
         };
         for Message { topic, payload, .. } in records {
-            let Ok(record) = serde_json::from_slice::<DeliveryRecord>(payload) else {
+            let Some(record) = DeliveryRecord::from_json(payload) else {
+                continue;
+            };
+            let Some(status) = record.status else {
                 continue;
             };
             let id_text = record
@@ -339,8 +366,7 @@ impl DeliveryLog {
 
             log.highest_id = log.highest_id.max(id);
             let last = topic.as_str().rsplit('/').next().unwrap_or_default();
-            let by_name = Channel::BY_NAME.iter().find(|(name, _)| *name == last);
-            let Some((_, channel)) = by_name else {
+            let Some(channel) = channel_named(last) else {
                 continue;
             };
             let delivery =
@@ -348,15 +374,15 @@ impl DeliveryLog {
                     .entry(record.reference)
                     .or_insert_with(|| DeliveryState {
                         id,
-                        channel: *channel,
+                        channel,
                         recipient: record.recipient,
                         done: false,
                         fell_back: false,
                         fallback_references: Vec::new(),
                     });
 
-            delivery.done |= !matches!(record.status.as_str(), "queued" | "delayed");
-            delivery.fell_back |= record.status == "delayed";
+            delivery.done |= !status.is_pending();
+            delivery.fell_back |= status == DeliveryStatus::Delayed;
             delivery
                 .fallback_references
                 .extend(record.fallback_references);

@@ -30,11 +30,10 @@ use aklight_common::{Offset, PartitionId, PartitionOffsets, Pattern, Topic};
 use aklight_notify::Destination;
 use aklight_notify::console::Console;
 use aklight_notify::sender::{DeliveryEvent, SendRequest};
-use aklight_rules::container::{
-    BROKERS, EVENTS_PREFIX, INFO_PREFIX, SAMPLES_PREFIX, belongs_to_host,
-};
+use aklight_protocol::monitoring::topics::{ACTIONS, EVENTS_PREFIX, INFO_PREFIX, SAMPLES_PREFIX};
+use aklight_protocol::monitoring::{ALL_RULES, ConsumerStatus, LeaseState};
+use aklight_rules::container::{BROKERS, belongs_to_host};
 use aklight_rules::container_names::ContainerUpdate;
-use aklight_rules::monitoring::STATE_REMOVED;
 use aklight_rules::query::RuleEvaluation;
 use aklight_rules::sample::Sample;
 use aklight_rules::{
@@ -50,9 +49,8 @@ use serde_json::json;
 use tokio::sync::mpsc;
 use tracing::{info, warn};
 
-use crate::alerts::actions::{self, ALL_RULES};
 use crate::alerts::{AlertAction, AlertEvent, ConsumerState, DeadLetterFile, StateFile};
-use crate::status::{ConsumerStatus, InheritedStatus, MuteStatus, NAMES_MAX, mute_statuses};
+use crate::status::{InheritedStatus, NAMES_MAX, inherited_mute, mute_statuses};
 
 /// The smallest jump of the system clock, in milliseconds, that is treated as a step. Normal drift and its correction
 /// stay below one second between two checks. Smaller jumps can be ignored, because hardly any rule uses such a short
@@ -170,7 +168,7 @@ impl Engine {
         }
 
         // Mutes are applied before the descriptions of containers, so that a rename extends them to the new name.
-        for mute in mutes.into_iter().filter_map(MuteStatus::into_mute) {
+        for mute in mutes.into_iter().filter_map(inherited_mute) {
             self.dispatcher.suppressions.mute(mute, now_ms);
         }
         for message in &predecessor.actions {
@@ -241,7 +239,7 @@ impl Engine {
             .record_error(topic, sample.as_ref().ok());
 
         match (sample, TopicSubject::from_topic(topic)) {
-            _ if topic.as_str() == actions::TOPIC => self.on_action(payload, delayed, now_ms),
+            _ if topic.as_str() == ACTIONS => self.on_action(payload, delayed, now_ms),
             (Ok(sample), Some(TopicSubject::Info(container))) => {
                 self.removals.on_info(message, &sample);
                 self.on_info(container, &sample, now_ms)
@@ -253,7 +251,7 @@ impl Engine {
                 }
             }
             (Ok(sample), Some(TopicSubject::Consumer(_)))
-                if sample.text("state") == Some(STATE_REMOVED) =>
+                if sample.text("state") == Some(LeaseState::Forgotten.as_str()) =>
             {
                 let transitions = self.evaluator.rules.remove_consumer(topic, now_ms);
                 self.on_transitions(&transitions, now_ms);
@@ -488,7 +486,10 @@ impl Engine {
                 .map(|rule| rule.name.clone())
                 .collect(),
             rule_warnings: self.evaluator.rule_warnings(&channels),
-            channels,
+            channels: channels
+                .iter()
+                .map(|channel| channel.as_str().to_owned())
+                .collect(),
             runtime_rules: self.evaluator.runtime_rules().to_vec(),
             mutes: mute_statuses(self.dispatcher.suppressions.mutes()),
             notifications: self.dispatcher.notification_ids(),
@@ -553,7 +554,7 @@ impl Engine {
     /// Handles the record of a user's action. `delayed` is true if it was stored while no consumer was running.
     fn on_action(&mut self, payload: &[u8], delayed: bool, now_ms: u64) {
         match AlertAction::parse(payload, (!delayed).then_some(now_ms)) {
-            Err(error) => warn!(%error, "a record of {} is ignored", actions::TOPIC),
+            Err(error) => warn!(%error, "a record of {ACTIONS} is ignored"),
             // The user is no longer waiting for the test notification.
             Ok(AlertAction::Test { .. }) if delayed => {}
             Ok(AlertAction::Test { by, channel }) => {

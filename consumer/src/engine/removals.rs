@@ -8,7 +8,8 @@ use std::collections::HashMap;
 
 use aklight_client::Message;
 use aklight_common::PartitionId;
-use aklight_rules::container::{INFO_PREFIX, SAMPLES_PREFIX, source_prefix};
+use aklight_protocol::monitoring::topics::{INFO_PREFIX, SAMPLES_PREFIX};
+use aklight_rules::container::source_prefix;
 use aklight_rules::evaluator::CONTAINERS_MAX;
 use aklight_rules::sample::Sample;
 

@@ -5,12 +5,13 @@ use std::time::Duration;
 use aklight_app::format::format_duration;
 use aklight_common::{Pattern, Topic};
 use aklight_notify::render::whatsapp_list;
+use aklight_protocol::monitoring::ALL_RULES;
 use aklight_rules::Channel;
 use aklight_rules::alert::Alert;
 
 use super::Engine;
 use crate::alerts::AlertAction;
-use crate::alerts::actions::{ALL_RULES, Mute};
+use crate::alerts::actions::Mute;
 
 const USAGE: &str = "Reply with: ack, mute 2h (at most 30d), or status.";
 

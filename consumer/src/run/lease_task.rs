@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use aklight_client::{Client, ClientError, Consumer, FetchRequest};
 use aklight_common::{Offset, Pattern, series};
+use aklight_protocol::monitoring::{ConsumerStatus, MonitoringTopic};
 use aklight_protocol::wire::ErrorCode;
 use aklight_rules::container::BROKERS;
 use aklight_rules::evaluator::warnings::WARNINGS_MAX;
@@ -15,7 +16,6 @@ use tracing::{error, info, warn};
 
 use super::MainLoop;
 use crate::lease::{LeaseStatus, TAKEOVER_TIMEOUT};
-use crate::status::ConsumerStatus;
 use crate::takeover::read_predecessor_state;
 
 /// The delay between a consumer's start and its first status log line. By then, the consumer has received samples from
@@ -116,7 +116,11 @@ impl MainLoop {
         let rule_patterns = rule_patterns.filter(|pattern| {
             !self.args.has_custom_patterns() && !pattern.as_str().starts_with(BROKERS)
         });
-        let lease = Pattern::new(&format!("consumers/{}", self.args.id)).ok();
+        let lease = MonitoringTopic::ConsumerStatus {
+            consumer: &self.args.id,
+        }
+        .pattern()
+        .ok();
         let named_series = self
             .args
             .patterns

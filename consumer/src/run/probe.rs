@@ -11,6 +11,7 @@ use aklight_client::{Client, ClientError, PartitionInfo};
 use aklight_common::clock::SharedClock;
 use aklight_common::partitioner::Partitioner;
 use aklight_common::{Offset, PartitionId, Pattern};
+use aklight_protocol::monitoring::MonitoringTopic;
 use aklight_protocol::wire::ErrorCode;
 
 use crate::ConsumerArgs;
@@ -33,7 +34,8 @@ pub(super) struct PartitionProbe {
 
 impl PartitionProbe {
     pub(super) fn new(args: &ConsumerArgs, clock: SharedClock) -> Self {
-        let topic = Pattern::new(&format!("consumers/{}/probe", args.id))
+        let topic = MonitoringTopic::ConsumerProbe { consumer: &args.id }
+            .pattern()
             .ok()
             .filter(|_| args.persistent);
         let idle_max = args.watchdog_timeout / TIMEOUT_DIVISOR;

@@ -14,6 +14,7 @@ use aklight_common::Pattern;
 use aklight_common::clock::SharedClock;
 use aklight_notify::mask_number;
 use aklight_notify::whatsapp::{InboundMessage, MessageContent, TwilioClient};
+use aklight_protocol::monitoring::MonitoringTopic;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep};
@@ -69,11 +70,12 @@ impl ReplyPoller {
             "{} {} {:?}",
             settings.account_sid, settings.from, settings.to
         );
-        let topic = format!(
-            "consumers/{}/replies/{:08x}",
-            context.args.id,
-            crc32c::crc32c(identity.as_bytes())
-        );
+        let id = format!("{:08x}", crc32c::crc32c(identity.as_bytes()));
+        let topic = MonitoringTopic::ConsumerReply {
+            consumer: &context.args.id,
+            id: &id,
+        }
+        .to_string();
         let pool = ConnectionPool::with_retries(context.config.clone(), RETRIES_MAX);
         Self {
             twilio,

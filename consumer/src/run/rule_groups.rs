@@ -15,8 +15,8 @@ use aklight_common::budget::Budget;
 use aklight_common::clock::SharedClock;
 use aklight_common::sample::STALE;
 use aklight_common::series::{self, RecordHeader, RecordWriter};
+use aklight_protocol::monitoring::{MonitoringTopic, RuleWarning};
 use aklight_protocol::rule_groups::GroupStatus;
-use aklight_rules::evaluator::warnings::RuleWarning;
 use aklight_rules::query::{
     QueryRule, RULE_BYTES_MAX, RuleEvaluation, RuleGroup, limit_alerts, recording_dependencies,
 };
@@ -175,7 +175,17 @@ pub(super) async fn next_evaluation(runner: &mut Option<GroupRunner>) -> Option<
 impl RunnerState {
     async fn run_group(self: Arc<Self>, index: usize) {
         let group = &self.groups[index];
-        let topic = format!("consumers/{}/rules/{index}", self.consumer);
+        let level = index.to_string();
+        let topic = MonitoringTopic::RuleGroup {
+            consumer: &self.consumer,
+            group: &level,
+        }
+        .to_string();
+        let status_topic = MonitoringTopic::RuleGroupStatus {
+            consumer: &self.consumer,
+            group: &level,
+        }
+        .to_string();
         let dependencies: Vec<_> = group
             .rules
             .iter()
@@ -239,7 +249,7 @@ impl RunnerState {
                 if is_due && self.publish(&topic, &group.definition(self.version)).await {
                     published_ms = at_ms;
                 }
-                self.publish(&format!("{topic}/status"), &status).await;
+                self.publish(&status_topic, &status).await;
                 last_ms = at_ms;
                 is_slow = self.clock.monotonic_ms() - start_ms > SLOW_GROUP_MS;
             }

@@ -11,9 +11,9 @@ use aklight_client::{Client, ClientConfig, ClientError};
 use aklight_notify::sender::{DeliveryEvent, NotificationSender};
 use aklight_notify::{NOTIFICATIONS_MAX, Notifier, RetryPolicy};
 use aklight_protocol::api::{AppliedSettings, SettingKind, SettingView};
+use aklight_protocol::monitoring::{MonitoringTopic, RuleWarning};
 use aklight_protocol::rule_groups::rule_name;
 use aklight_protocol::wire::ErrorCode;
-use aklight_rules::evaluator::warnings::RuleWarning;
 use aklight_rules::{RuleSet, stored};
 use serde_json::json;
 use tokio::sync::{mpsc, watch};
@@ -421,7 +421,7 @@ impl SettingsPoller {
             let payload = json!(*self.report.borrow_and_update()).to_string();
             match client
                 .produce(
-                    &format!("consumers/{id}/settings"),
+                    &MonitoringTopic::ConsumerSettings { consumer: id }.to_string(),
                     id.as_bytes(),
                     payload.as_bytes(),
                 )

@@ -32,6 +32,7 @@ use aklight_notify::console::Console;
 use aklight_notify::sender::{DeliveryEvent, NotificationSender, SendRequest};
 use aklight_notify::{Destination, NOTIFICATIONS_MAX, Notifier, RetryPolicy};
 use aklight_protocol::api::{SettingKind, SettingView};
+use aklight_protocol::monitoring::MonitoringTopic;
 use aklight_protocol::wire::command::check_client_id;
 use aklight_rules::alert::Alert;
 use aklight_rules::{ChangeKind, Severity};
@@ -301,7 +302,7 @@ impl Watchdog {
         let elapsed = format_duration(for_ms - for_ms % 1000);
         Some(Alert {
             rule: rule.to_owned(),
-            topic: format!("consumers/{id}"),
+            topic: MonitoringTopic::ConsumerStatus { consumer: id }.to_string(),
             severity: Severity::Critical,
             value: (for_ms / 1000) as f64,
             unit: "s".to_owned(),

@@ -6,7 +6,7 @@ use aklight_client::{ClientConfig, Producer};
 use aklight_common::clock::SystemClock;
 use aklight_consumer::lease::LeaseOutcome::{Acquired, HeldByOther};
 use aklight_consumer::lease::{Lease, LeaseOutcome};
-use aklight_consumer::status::ConsumerStatus;
+use aklight_protocol::monitoring::ConsumerStatus;
 
 use crate::support::{ConsumerProcess, FakeBroker, broker_and_dir, now_ms, until};
 

@@ -805,7 +805,9 @@ fn a_promql_alert_waits_for_its_for_and_keep_firing_for() {
                     &Budget::unlimited(),
                 )
                 .expect("few");
-            alerts.first().map_or(".", |it| &it.alert.state()[..1])
+            alerts
+                .first()
+                .map_or(".", |it| &it.alert.state().as_str()[..1])
         })
         .collect();
     assert_eq!(changes, ".....f....o..f..o");

@@ -10,7 +10,7 @@ use aklight_client::{Client, Message};
 use aklight_common::clock::{Clock as _, SystemClock};
 use aklight_common::{Offset, PartitionId, Pattern, boxed};
 use aklight_protocol::monitoring::{
-    ALL_RULES, ConsumerLease, ConsumerState, ConsumerStatus, MonitoringTopic, MuteStatus,
+    ALL_RULES, ConsumerLease, ConsumerStatus, LeaseState, MonitoringTopic, MuteStatus,
     Payload as _, STATUS_STALE_AFTER_MS, topics,
 };
 use serde::de::IgnoredAny;
@@ -53,8 +53,8 @@ impl ConsumerInfo {
             .is_some_and(|ts| ts.abs_diff(now_ms) <= STATUS_STALE_AFTER_MS);
         Some(Self {
             id: consumer.to_owned(),
-            is_active: lease.state == ConsumerState::Working && is_recent,
-            forgotten: lease.state == ConsumerState::Forgotten,
+            is_active: lease.state == LeaseState::Working && is_recent,
+            forgotten: lease.state == LeaseState::Forgotten,
             lease,
             status: ConsumerStatus::from_json(&message.payload).unwrap_or_default(),
             position: (message.partition, message.offset),
@@ -64,7 +64,7 @@ impl ConsumerInfo {
     /// Recomputes `is_active`. `has_heartbeat` is whether a status record arrived recently, by the caller's clock. The
     /// record's own timestamp is ignored.
     pub fn with_liveness(self, has_heartbeat: bool) -> Self {
-        let is_active = has_heartbeat && self.lease.state == ConsumerState::Working;
+        let is_active = has_heartbeat && self.lease.state == LeaseState::Working;
         Self { is_active, ..self }
     }
 
@@ -73,7 +73,7 @@ impl ConsumerInfo {
         let id = printable(self.id.as_bytes());
         if !self.is_active {
             let last = self.lease.ts.map_or_else(|| "?".to_owned(), format_time);
-            let status = if self.lease.state == ConsumerState::Ended {
+            let status = if self.lease.state == LeaseState::Ended {
                 "has not run"
             } else {
                 "has not reported"
@@ -148,12 +148,12 @@ pub async fn fetch_consumers(client: &mut Client) -> anyhow::Result<Vec<Consumer
                 .flatten()
                 .find(|before| before.id == consumer.id);
             let has_advanced = before.is_some_and(|before| before.position < consumer.position);
-            consumer.is_active |= has_advanced && consumer.lease.state == ConsumerState::Working;
+            consumer.is_active |= has_advanced && consumer.lease.state == LeaseState::Working;
         }
 
         let may_be_active = consumers
             .iter()
-            .any(|it| !it.is_active && it.lease.state == ConsumerState::Working);
+            .any(|it| !it.is_active && it.lease.state == LeaseState::Working);
         let waited_ms = clock.monotonic_ms().saturating_sub(start_ms);
         if !may_be_active || u128::from(waited_ms) >= HEARTBEAT_WAIT.as_millis() {
             return Ok(consumers);

@@ -2,7 +2,6 @@
 
 use aklight_client::{AdminClient, ClientError};
 use aklight_common::boxed;
-use anyhow::Context;
 use clap::Args;
 use serde_json::Value;
 

@@ -228,16 +228,6 @@ pub fn printable(bytes: impl AsRef<[u8]>) -> String {
     escaped
 }
 
-/// Returns a JSON string as [`printable`] text. The text is empty for any other value.
-pub fn printable_str(value: &Value) -> String {
-    printable(value.as_str().unwrap_or_default().as_bytes())
-}
-
-/// Returns the elements of a JSON array. Any other value has none.
-pub fn elements(value: &Value) -> &[Value] {
-    value.as_array().map_or(&[], Vec::as_slice)
-}
-
 /// Formats a time in the time zone of this host, as in `2026-12-17 22:00:00`.
 pub fn format_local_time(unix_ms: u64) -> Option<String> {
     Some(to_local_time(unix_ms)?.strftime("%F %T").to_string())

@@ -7,7 +7,7 @@
 
 use aklight_protocol::api::DoneResponse;
 use axum::Json;
-use axum::body::{Body, Bytes};
+use axum::body::{Body, Bytes, HttpBody};
 use axum::extract::{FromRequest, Request};
 use axum::http::header::{AsHeaderName, CONTENT_TYPE};
 use axum::http::{HeaderMap, StatusCode};

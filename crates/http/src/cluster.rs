@@ -4,7 +4,9 @@
 
 use aklight_auth::AuthError;
 use aklight_common::BrokerId;
-use aklight_protocol::api::{ClusterView, DoneResponse};
+use aklight_protocol::api::ClusterView;
+#[cfg(test)]
+use aklight_protocol::api::DoneResponse;
 use aklight_store::backup::BackupRequest;
 use aklight_store::{ClusterChange, StoreError, StoreHandle};
 use axum::Json;

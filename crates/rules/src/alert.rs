@@ -6,11 +6,12 @@ use aklight_app::format::{format_duration, format_duration_in_words, format_valu
 use aklight_common::metrics::Metric;
 use aklight_common::text::{one_line, shorten};
 use aklight_common::{Topic, TopicError};
+use aklight_protocol::monitoring::{
+    AlertRecord, AlertState, MonitoringTopic, Payload as _, topics,
+};
 use serde::{Deserialize, Serialize};
-use serde_json::json;
 
 use crate::fields::{describe_condition, describe_equality, describe_field};
-use crate::monitoring::ACTIONS_TOPIC;
 use crate::query::AlertDetails;
 use crate::sample::VALUE;
 use crate::state_machine::AlertInstanceState;
@@ -136,7 +137,7 @@ impl Alert {
         let custom_text =
             format!("Test notification from AKLight (consumer {consumer}, requested by {by})");
         let rule = "test".to_owned();
-        let topic = ACTIONS_TOPIC.to_owned();
+        let topic = topics::ACTIONS.to_owned();
         let severity = Severity::Info;
         let at_ms = now_ms;
         Self {
@@ -153,7 +154,7 @@ impl Alert {
     /// Whether this is a test notification. A test notification is recognized by its special topic, to which no rule
     /// applies.
     pub fn is_test(&self) -> bool {
-        self.topic == ACTIONS_TOPIC
+        self.topic == topics::ACTIONS
     }
 
     /// Whether both alerts have the same rule and the same topic.
@@ -181,16 +182,22 @@ impl Alert {
     /// # Errors
     /// If this topic would be too long or have too many levels.
     pub fn record_topic(&self) -> Result<Topic, TopicError> {
-        Topic::new(&format!("alerts/{}/{}", self.rule, self.topic))
+        Topic::new(
+            &MonitoringTopic::Alert {
+                rule: &self.rule,
+                topic: &self.topic,
+            }
+            .to_string(),
+        )
     }
 
     /// Returns the state of the alert after this change, as it is written in records.
     #[must_use]
-    pub const fn state(&self) -> &'static str {
+    pub const fn state(&self) -> AlertState {
         match self.kind {
-            ChangeKind::Pending => "pending",
-            ChangeKind::Fired | ChangeKind::Reminder => "firing",
-            ChangeKind::Cancelled | ChangeKind::Resolved => "ok",
+            ChangeKind::Pending => AlertState::Pending,
+            ChangeKind::Fired | ChangeKind::Reminder => AlertState::Firing,
+            ChangeKind::Cancelled | ChangeKind::Resolved => AlertState::Ok,
         }
     }
 
@@ -204,47 +211,35 @@ impl Alert {
         state: Option<&AlertInstanceState>,
         references: &[String],
     ) -> String {
-        let firing_notified = state.is_some_and(|state| state.firing_notified);
-        let mut record = json!({
-            "ts": self.at_ms,
-            "state": self.state(),
-            "rule": self.rule,
-            "topic": self.topic,
-            "severity": self.severity,
-            "value": self.value,
-            "unit": self.unit,
-            "limit": self.limit,
-            "since": self.since_ms,
-            "late": self.late,
-            "firing_notified": firing_notified,
-            "consumer": consumer,
-            "text": describe(self),
-        });
-
-        if let Some(sample_ms) = state.map(|state| state.sample_ms).filter(|ms| *ms > 0) {
-            record["sample_ts"] = json!(sample_ms);
-        }
-        if let Some(details) = &self.details {
-            record["labels"] = json!(details.labels);
-            record["annotations"] = json!(details.annotations);
-            if let Some(text) = &details.non_finite_value {
-                record["non_finite_value"] = json!(text);
-            }
-        }
-
-        if let Some(by) = &actions.acknowledged_by {
-            record["acknowledged_by"] = json!(by);
-        }
-        if let Some(until_ms) = actions.muted_until_ms {
-            record["muted_until"] = json!(until_ms);
-        }
-        if !actions.notified_via.is_empty() {
-            record["notified_via"] = json!(actions.notified_via);
-        }
-        if !references.is_empty() {
-            record["messages"] = json!(references);
-        }
-        record.to_string()
+        let details = self.details.as_ref();
+        let record = AlertRecord {
+            ts: Some(self.at_ms),
+            state: Some(self.state()),
+            rule: self.rule.clone(),
+            topic: self.topic.clone(),
+            severity: Some(self.severity),
+            value: Some(self.value),
+            unit: self.unit.clone(),
+            limit: self.limit.clone(),
+            since: self.since_ms,
+            late: self.late,
+            firing_notified: state.is_some_and(|state| state.firing_notified),
+            consumer: consumer.to_owned(),
+            text: describe(self),
+            sample_ts: state.map(|state| state.sample_ms).filter(|ms| *ms > 0),
+            labels: details.map(|details| details.labels.clone()),
+            annotations: details.map(|details| details.annotations.clone()),
+            non_finite_value: details.and_then(|details| details.non_finite_value.clone()),
+            acknowledged_by: actions.acknowledged_by.clone(),
+            muted_until: actions.muted_until_ms,
+            notified_via: actions
+                .notified_via
+                .iter()
+                .map(|channel| channel.as_str().to_owned())
+                .collect(),
+            messages: (!references.is_empty()).then(|| references.to_vec()),
+        };
+        record.to_json()
     }
 
     /// Returns an example alert, for validating templates.

@@ -11,12 +11,12 @@ use std::collections::BTreeMap;
 use aklight_client::QuerySample;
 use aklight_common::budget::Budget;
 use aklight_common::{Topic, series};
+use aklight_protocol::monitoring::LeaseState;
 
 use crate::alert::Alert;
 use crate::alert_context::AlertContext;
 use crate::container_names::{ContainerNames, ContainerUpdate};
 use crate::evaluator::{ContainerLabels, EvalResult};
-use crate::monitoring::STATE_REMOVED;
 use crate::query::{QueryRule, RULE_BYTES_MAX, RuleGroup};
 use crate::sample::{Sample, SampleError};
 use crate::series::SeriesExpander;
@@ -129,7 +129,9 @@ impl Backtest {
                 self.context.remove(|other| other.producer == producer);
                 self.evaluator.remove_host(producer, now_ms)
             }
-            Some(TopicSubject::Consumer(_)) if sample.text("state") == Some(STATE_REMOVED) => {
+            Some(TopicSubject::Consumer(_))
+                if sample.text("state") == Some(LeaseState::Forgotten.as_str()) =>
+            {
                 self.evaluator.remove_consumer(topic, now_ms)
             }
             subject => {

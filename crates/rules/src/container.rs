@@ -10,15 +10,12 @@ use std::fmt;
 use std::ops::Bound;
 
 use aklight_common::{Pattern, Topic};
+use aklight_protocol::monitoring::MonitoringTopic;
+use aklight_protocol::monitoring::topics::{
+    ALERTS_PREFIX, EVENTS_PREFIX, INFO_PREFIX, SAMPLES_PREFIX,
+};
 use serde::{Deserialize, Serialize};
 
-/// The prefix of the topics that hold the samples of containers.
-pub const SAMPLES_PREFIX: &str = "metrics/docker/";
-/// The prefix of the topics that hold the descriptions of hosts and containers.
-pub const INFO_PREFIX: &str = "info/docker/";
-/// The prefix of the topics that hold the events of containers.
-pub const EVENTS_PREFIX: &str = "events/docker/";
-const CONSUMERS_PREFIX: &str = "consumers/";
 /// The prefix of the topics of the brokers' states. The consumer creates their samples itself.
 pub const BROKERS: &str = "cluster/brokers/";
 
@@ -51,36 +48,22 @@ impl<'a> TopicSubject<'a> {
     /// for the samples that a host sends about itself.
     #[must_use]
     pub fn from_topic(topic: &'a Topic) -> Option<Self> {
-        let text = topic.as_str();
-        if let Some(rest) = text.strip_prefix(SAMPLES_PREFIX) {
-            let mut levels = rest.split('/');
-            let producer = levels.next()?;
-            let name = levels.next()?;
-            let metric = levels.next()?;
-            let is_last = levels.next().is_none();
-            return is_last.then(|| Self::Sample(Container::new(producer, name), metric));
+        match MonitoringTopic::parse(topic.as_str())? {
+            MonitoringTopic::ContainerSample {
+                host,
+                container,
+                metric,
+            } => Some(Self::Sample(Container::new(host, container), metric)),
+            MonitoringTopic::ContainerInfo { host, container } => {
+                Some(Self::Info(Container::new(host, container)))
+            }
+            MonitoringTopic::ContainerEvents { host, container } => {
+                Some(Self::Event(Container::new(host, container)))
+            }
+            MonitoringTopic::HostInfo { host } => Some(Self::Host(host)),
+            MonitoringTopic::ConsumerStatus { consumer } => Some(Self::Consumer(consumer)),
+            _ => None,
         }
-        if let Some(id) = text.strip_prefix(CONSUMERS_PREFIX) {
-            return (!id.contains('/')).then_some(Self::Consumer(id));
-        }
-
-        let (rest, is_info) = match text.strip_prefix(INFO_PREFIX) {
-            Some(rest) => (rest, true),
-            None => (text.strip_prefix(EVENTS_PREFIX)?, false),
-        };
-        let Some((producer, name)) = rest.split_once('/') else {
-            return is_info.then_some(Self::Host(rest));
-        };
-        if name.contains('/') {
-            return None;
-        }
-
-        let container = Container::new(producer, name);
-        Some(if is_info {
-            Self::Info(container)
-        } else {
-            Self::Event(container)
-        })
     }
 }
 
@@ -140,7 +123,7 @@ pub fn with_prefix<'a, T>(
 /// containers, or alerts about samples.
 #[must_use]
 pub fn host_of(topic: &str) -> Option<&str> {
-    let samples = match topic.strip_prefix("alerts/") {
+    let samples = match topic.strip_prefix(ALERTS_PREFIX) {
         Some(alert) => alert.split_once('/')?.1.strip_prefix(SAMPLES_PREFIX),
         None => [SAMPLES_PREFIX, INFO_PREFIX, EVENTS_PREFIX]
             .iter()

@@ -21,10 +21,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use aklight_common::{Pattern, Topic};
+use aklight_protocol::monitoring::topics::{
+    ACTIONS_PREFIX, ALERTS_PREFIX, DELIVERIES_PREFIX, SAMPLES_PREFIX,
+};
 use serde::{Deserialize, Serialize};
 
 use self::quota::SampleSource;
-use crate::container::{BROKERS, SAMPLES_PREFIX, container_of, host_of, with_prefix};
+use crate::container::{BROKERS, container_of, host_of, with_prefix};
 use crate::duplicate_ids::DuplicateIdDetector;
 use crate::labels::{self, LabelRules};
 use crate::sample::Sample;
@@ -44,7 +47,7 @@ pub const CONTAINERS_MAX: usize = TOPICS_MAX / 9;
 
 /// The prefixes of the topics that consumers and users write to. Rules do not evaluate these topics, because an alert
 /// about an alert would cause an endless chain of alerts.
-const INTERNAL_PREFIXES: [&str; 3] = ["alerts/", "deliveries/", "actions/"];
+const INTERNAL_PREFIXES: [&str; 3] = [ALERTS_PREFIX, DELIVERIES_PREFIX, ACTIONS_PREFIX];
 
 // The reasons why an alert ends, as notifications show them.
 const RENAMED: &str = "the container was renamed";

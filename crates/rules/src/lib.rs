@@ -31,7 +31,6 @@ mod fields;
 pub mod file;
 mod inline_rule;
 mod labels;
-pub mod monitoring;
 pub mod preview;
 pub mod prometheus_file;
 pub mod query;

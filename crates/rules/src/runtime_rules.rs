@@ -2,31 +2,13 @@
 
 use std::path::Path;
 
-use serde::{Deserialize, Serialize};
+use aklight_protocol::monitoring::RuntimeRule;
+use serde::Serialize;
 
 use crate::{Rule, file};
 
 /// The maximum number of rules that can be added on the web UI. Users who need more write a rules file.
 pub const RUNTIME_RULES_MAX: usize = 100;
-
-/// A rule that was added on the web UI. Its fields are named as in the JSON records of the topic `actions/alerts`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RuntimeRule {
-    /// The name of the rule.
-    pub rule: String,
-    /// The pattern of the topics that the rule applies to.
-    pub r#match: String,
-    /// The condition under which the rule fires, as in `> 80`.
-    pub fire: String,
-    /// How long the condition must hold, as in `5m`. Without it, the rule fires at once.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub r#for: Option<String>,
-    /// The severity. The default is a warning.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub severity: Option<String>,
-    /// The user who added the rule.
-    pub by: String,
-}
 
 /// An added rule, in the form of the TOML table that would define it in a rules file.
 #[derive(Serialize)]
@@ -45,36 +27,33 @@ struct RulesFile<'a> {
     rule: [RuleTable<'a>; 1],
 }
 
-impl RuntimeRule {
-    /// Returns the rule, or its errors as for a rules file.
-    pub fn parse(&self) -> Result<Rule, String> {
-        let Self {
-            rule,
-            r#match,
-            fire,
-            r#for,
-            severity,
-            ..
-        } = self;
-        let r#for = r#for.as_deref();
-        let severity = severity.as_deref();
-        let table = RuleTable {
-            name: rule,
-            r#match,
-            fire,
-            r#for,
-            severity,
-        };
+/// Returns the rule, or its errors as for a rules file.
+pub fn parse(added: &RuntimeRule) -> Result<Rule, String> {
+    let RuntimeRule {
+        rule,
+        r#match,
+        fire,
+        r#for,
+        severity,
+        ..
+    } = added;
+    let r#for = r#for.as_deref();
+    let severity = severity.as_deref();
+    let table = RuleTable {
+        name: rule,
+        r#match,
+        fire,
+        r#for,
+        severity,
+    };
 
-        let text =
-            toml::to_string(&RulesFile { rule: [table] }).map_err(|error| error.to_string())?;
-        let rules = file::parse(Path::new(rule), &text).map_err(|errors| errors.to_string())?;
-        rules
-            .list
-            .into_iter()
-            .next()
-            .ok_or_else(|| "it contains no rule".to_owned())
-    }
+    let text = toml::to_string(&RulesFile { rule: [table] }).map_err(|error| error.to_string())?;
+    let rules = file::parse(Path::new(rule), &text).map_err(|errors| errors.to_string())?;
+    rules
+        .list
+        .into_iter()
+        .next()
+        .ok_or_else(|| "it contains no rule".to_owned())
 }
 
 #[cfg(test)]
@@ -92,7 +71,7 @@ mod tests {
             severity: Some("critical".to_owned()),
             by: "anna".to_owned(),
         };
-        let rule = added.parse().expect("a rule");
+        let rule = parse(&added).expect("a rule");
         assert_eq!(
             (rule.name.as_str(), rule.severity),
             ("shop-orders", Severity::Critical)
@@ -108,6 +87,6 @@ mod tests {
             fire: "about 100".to_owned(),
             ..added
         };
-        assert!(invalid.parse().expect_err("refused").contains("about 100"));
+        assert!(parse(&invalid).expect_err("refused").contains("about 100"));
     }
 }

@@ -6,6 +6,7 @@
 
 use aklight_common::metrics::is_unix_ms;
 use aklight_common::{Topic, series};
+use aklight_protocol::monitoring::topics;
 use serde_json::{Map, Value};
 
 /// The maximum length of a unit, in characters. A channel refuses a notification that is too long, together with the
@@ -24,10 +25,10 @@ pub(crate) const INTERVAL_MS_DEFAULT: u64 = 1_000;
 
 /// The prefixes of the topics whose payloads have the format of docs/reference/monitoring.md.
 const NATIVE_PREFIXES: [&str; 4] = [
-    "metrics/docker/",
-    "info/docker/",
-    "events/docker/",
-    "consumers/",
+    topics::SAMPLES_PREFIX,
+    topics::INFO_PREFIX,
+    topics::EVENTS_PREFIX,
+    topics::CONSUMERS_PREFIX,
 ];
 
 /// The same for a series. It is the default of OpenTelemetry and of Prometheus.
@@ -87,7 +88,7 @@ impl Sample {
         {
             let sample = Self::parse(payload)?;
             // A producer always states its interval, but a script may write to these topics too.
-            let irregular = topic.as_str().starts_with("metrics/")
+            let irregular = topic.as_str().starts_with(topics::METRICS_PREFIX)
                 && !sample.fields.contains_key("interval_ms");
             return Ok(Self {
                 irregular,

@@ -169,7 +169,7 @@ impl App {
             ConsumerEvent::Disconnected { reason, retry_in } => {
                 let retry_ms = u64::try_from(retry_in.as_millis()).unwrap_or(u64::MAX);
                 self.connection =
-                    ConnectionState::Lost(reason, self.now_ms.saturating_add(retry_ms));
+                    ConnectionState::Lost(reason.to_string(), self.now_ms.saturating_add(retry_ms));
             }
             ConsumerEvent::Stalled(Some(reason)) => {
                 self.show_message(format!("some samples are delayed: {reason}"), true)

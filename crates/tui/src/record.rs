@@ -174,7 +174,7 @@ impl JsonPayload {
 
 /// Decodes a name that was escaped for use in a topic. Control characters are made visible.
 pub fn unescape(level: &str) -> String {
-    printable(&aklight_common::topic::unescape(level))
+    printable(aklight_common::topic::unescape(level))
 }
 
 #[cfg(test)]

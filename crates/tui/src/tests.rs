@@ -3,7 +3,9 @@
 
 use std::time::Duration;
 
-use aklight_client::{BrokerInfo, ClusterInfo, ConsumerEvent, Message, PartitionInfo};
+use aklight_client::{
+    BrokerInfo, ClusterInfo, ConsumerEvent, DisconnectReason, Message, PartitionInfo,
+};
 use aklight_common::{BrokerId, Offset, PartitionId, Topic};
 use bytes::Bytes;
 use ratatui::Terminal;
@@ -856,7 +858,7 @@ fn a_failed_request_is_retried() {
 fn disconnects_and_reconnects_are_shown() {
     let mut app = sample_app();
     app.on_event(ConsumerEvent::Disconnected {
-        reason: "connection refused".to_owned(),
+        reason: DisconnectReason::Other("connection refused".to_owned()),
         retry_in: Duration::from_millis(2_300),
     });
 

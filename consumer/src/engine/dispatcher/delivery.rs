@@ -3,10 +3,11 @@
 use aklight_app::format::format_time;
 use aklight_notify::sender::{DeliveryEvent, SendRequest};
 use aklight_notify::{Destination, PendingNotification};
+use aklight_protocol::monitoring::DeliveryStatus;
 use aklight_rules::alert::describe;
-use serde_json::json;
 use tracing::{error, info};
 
+use super::publish::DeliveryDetails;
 use super::{DirtyState, Dispatcher};
 use crate::alerts::DeadLetter;
 use crate::engine::NotifierHandle;
@@ -92,10 +93,10 @@ impl Dispatcher {
                 if let Some(notification) = self.notifications.iter_mut().find(|it| it.id == id) {
                     notification.sid = Some(sid);
                 }
-                self.publish_delivery(id, "sent", json!({}), now_ms);
+                self.publish_delivery(id, DeliveryStatus::Sent, DeliveryDetails::default(), now_ms);
             }
             DeliveryEvent::Delayed { id, reason } => {
-                self.on_failure(evaluator, id, "delayed", &reason, now_ms);
+                self.on_failure(evaluator, id, DeliveryStatus::Delayed, &reason, now_ms);
             }
             DeliveryEvent::Changed { id, alerts } => self.update_notification(id, alerts, now_ms),
             DeliveryEvent::Delivered { id, confirmed } => {
@@ -110,8 +111,12 @@ impl Dispatcher {
                     );
                     // The status `sent` was already reported if the notification has a `sid`.
                     if confirmed || notification.sid.is_none() {
-                        let status = if confirmed { "delivered" } else { "sent" };
-                        self.publish_delivery(id, status, json!({}), now_ms);
+                        let status = if confirmed {
+                            DeliveryStatus::Delivered
+                        } else {
+                            DeliveryStatus::Sent
+                        };
+                        self.publish_delivery(id, status, DeliveryDetails::default(), now_ms);
                     }
                 }
                 self.remove(id);
@@ -143,7 +148,7 @@ impl Dispatcher {
                 error!(error = %cause, "cannot append a dead letter to alerts.dead");
             }
         }
-        self.on_failure(evaluator, id, "failed", reason, now_ms);
+        self.on_failure(evaluator, id, DeliveryStatus::Failed, reason, now_ms);
         self.remove(id);
     }
 
@@ -153,7 +158,7 @@ impl Dispatcher {
         &mut self,
         evaluator: &AlertEvaluator,
         id: u64,
-        status: &str,
+        status: DeliveryStatus,
         reason: &str,
         now_ms: u64,
     ) {
@@ -161,7 +166,7 @@ impl Dispatcher {
             return;
         };
         let (outcome, next_step) = match status {
-            "delayed" => ("is delayed", "The consumer keeps trying"),
+            DeliveryStatus::Delayed => ("is delayed", "The consumer keeps trying"),
             _ => (
                 "failed",
                 "It is kept in alerts.dead; `aklight alerts retry` sends it again",
@@ -181,11 +186,11 @@ impl Dispatcher {
         let note = format!("{channel}{to} {outcome} ({reason}): [{rule}] {text}. {next_step}");
         self.print(|console| console.print_note(&note));
 
-        let mut fields = json!({ "reason": reason });
-        let fallback_references = self.fall_back(evaluator, &notification, now_ms);
-        if !fallback_references.is_empty() {
-            fields["fallback_references"] = json!(fallback_references);
-        }
-        self.publish_delivery(id, status, fields, now_ms);
+        let details = DeliveryDetails {
+            reason: Some(reason.to_owned()),
+            fallback_references: Vec::from_iter(self.fall_back(evaluator, &notification, now_ms)),
+            tested: None,
+        };
+        self.publish_delivery(id, status, details, now_ms);
     }
 }

@@ -6,11 +6,13 @@
 use std::collections::HashMap;
 
 use aklight_notify::{Destination, GROUP_MAX, PendingNotification};
+use aklight_protocol::monitoring::DeliveryStatus;
 use aklight_rules::alert::Alert;
 use aklight_rules::evaluator::quota::SampleSource;
 use aklight_rules::{ChangeKind, Channel};
 
 use super::Dispatcher;
+use super::publish::DeliveryDetails;
 
 /// The number of alerts that are sent with their details. They fill two notifications.
 const WAITING_MAX: usize = 2 * GROUP_MAX;
@@ -107,7 +109,12 @@ impl Dispatcher {
                     unsent: true,
                     ..new
                 });
-                self.publish_delivery(id, "queued", serde_json::json!({}), now_ms);
+                self.publish_delivery(
+                    id,
+                    DeliveryStatus::Queued,
+                    DeliveryDetails::default(),
+                    now_ms,
+                );
                 id
             }
         });

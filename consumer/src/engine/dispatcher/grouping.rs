@@ -10,10 +10,11 @@
 //! not send it. A notification that the delivery service may already have is never changed.
 
 use aklight_notify::{Destination, GROUP_MAX, NOTIFICATIONS_MAX, PendingNotification};
+use aklight_protocol::monitoring::DeliveryStatus;
 use aklight_rules::alert::Alert;
 use aklight_rules::{ChangeKind, Channel, Rule};
-use serde_json::json;
 
+use super::publish::DeliveryDetails;
 use super::{DirtyState, Dispatcher};
 use crate::engine::evaluator::AlertEvaluator;
 
@@ -94,7 +95,12 @@ impl Dispatcher {
             unsent: true,
             ..new
         });
-        self.publish_delivery(id, "queued", json!({}), now_ms);
+        self.publish_delivery(
+            id,
+            DeliveryStatus::Queued,
+            DeliveryDetails::default(),
+            now_ms,
+        );
         if is_full {
             self.dead_letter(evaluator, id, "too many notifications are pending", now_ms);
         }
@@ -139,7 +145,12 @@ impl Dispatcher {
         if let Some(changed) = notification.with_alerts(alerts, &self.consumer) {
             *notification = changed;
         } else {
-            self.publish_delivery(id, "withdrawn", json!({}), now_ms);
+            self.publish_delivery(
+                id,
+                DeliveryStatus::Withdrawn,
+                DeliveryDetails::default(),
+                now_ms,
+            );
             self.remove(id);
         }
         self.mark_dirty(DirtyState::Dirty);

@@ -2,12 +2,20 @@
 
 use aklight_common::{Pattern, Topic};
 use aklight_notify::{Destination, PendingNotification};
+use aklight_protocol::monitoring::{DeliveryRecord, DeliveryStatus, MonitoringTopic, Payload as _};
 use aklight_rules::alert::{Alert, AlertHandlingState};
-use serde_json::{Value, json};
 use tracing::warn;
 
 use super::Dispatcher;
 use crate::engine::evaluator::AlertEvaluator;
+
+/// The fields of a [`DeliveryRecord`] that only some changes have.
+#[derive(Default)]
+pub(super) struct DeliveryDetails {
+    pub reason: Option<String>,
+    pub fallback_references: Vec<String>,
+    pub tested: Option<String>,
+}
 
 impl Dispatcher {
     /// Queues an alert event with the current state of an alert.
@@ -67,7 +75,13 @@ impl Dispatcher {
     }
 
     /// Queues an alert event with the delivery status of a notification, such as `queued`.
-    pub(super) fn publish_delivery(&mut self, id: u64, status: &str, extra: Value, now_ms: u64) {
+    pub(super) fn publish_delivery(
+        &mut self,
+        id: u64,
+        status: DeliveryStatus,
+        details: DeliveryDetails,
+        now_ms: u64,
+    ) {
         let Some(notification) = self.notification(id) else {
             return;
         };
@@ -76,29 +90,29 @@ impl Dispatcher {
         } = notification;
         let destinations = self.destinations(|channel| channel == destination.channel());
         let recipient = destinations.iter().position(|other| other == destination);
-        let mut record = json!({
-            "ts": now_ms,
-            "id": format!("{}-{id}", self.consumer),
-            "reference": notification.reference(&self.consumer),
-            "recipient": recipient.unwrap_or_default(),
-            "status": status,
-            "rule": alert.rule,
-            "topic": alert.topic,
-            "state": alert.state(),
-            "alerts": notification.alerts().count(),
-        });
+        let record = DeliveryRecord {
+            ts: Some(now_ms),
+            id: format!("{}-{id}", self.consumer),
+            reference: notification.reference(&self.consumer),
+            recipient: recipient.unwrap_or_default(),
+            status: Some(status),
+            rule: alert.rule.clone(),
+            topic: alert.topic.clone(),
+            state: Some(alert.state()),
+            alerts: notification.alerts().count(),
+            to: destination.recipient(),
+            reason: details.reason,
+            fallback_references: details.fallback_references,
+            tested: details.tested,
+        };
 
-        if let Some(to) = destination.recipient() {
-            record["to"] = json!(to);
-        }
-        if let (Some(record), Value::Object(extra)) = (record.as_object_mut(), extra) {
-            record.extend(extra);
-        }
-
-        let channel = destination.channel().as_str();
+        let topic = MonitoringTopic::Delivery {
+            consumer: &self.consumer,
+            channel: destination.channel().as_str(),
+        };
         // A consumer's id contains no slash and no wildcard, so this is a valid topic.
-        if let Ok(topic) = Topic::new(&format!("deliveries/{}/{channel}", self.consumer)) {
-            self.events.push(&topic, record.to_string());
+        if let Ok(topic) = Topic::new(&topic.to_string()) {
+            self.events.push(&topic, record.to_json());
         }
     }
 }

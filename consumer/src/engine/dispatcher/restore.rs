@@ -7,7 +7,7 @@ use aklight_notify::{Destination, PendingNotification};
 
 use super::Dispatcher;
 use crate::engine::evaluator::AlertEvaluator;
-use crate::engine::failover::{AlertRecord, DeliveryLog, PredecessorState};
+use crate::engine::failover::{DeliveryLog, PredecessorState, RestoredAlert};
 
 impl Dispatcher {
     /// Called at a takeover. Discards everything that the other consumer's records supersede, and updates the unsent
@@ -31,7 +31,7 @@ impl Dispatcher {
     pub(in crate::engine) fn restore(
         &mut self,
         evaluator: &AlertEvaluator,
-        records: &[(Topic, AlertRecord)],
+        records: &[(Topic, RestoredAlert)],
         deliveries: &DeliveryLog,
         now_ms: u64,
     ) -> usize {

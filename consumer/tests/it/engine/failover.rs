@@ -128,7 +128,9 @@ fn a_successor_resends_unconfirmed_notifications() {
                  notification,
                  maybe_sent,
              }| {
-                let alerts = notification.alerts().map(|a| (a.topic.as_str(), a.state()));
+                let alerts = notification
+                    .alerts()
+                    .map(|a| (a.topic.as_str(), a.state().as_str()));
                 (
                     notification.destination.channel(),
                     *maybe_sent,

@@ -4,7 +4,7 @@ use aklight_auth::AccountKind::User;
 use aklight_auth::{AccountLimits, ROOT};
 use aklight_cli_support::output::{Output, format_local_time, printable};
 use aklight_client::AccountChange;
-use aklight_protocol::api::{LoginLink, Session};
+use aklight_protocol::api::Session;
 use clap::{Args, Subcommand};
 use serde_json::json;
 

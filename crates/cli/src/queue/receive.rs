@@ -98,8 +98,8 @@ async fn check_exists(args: &ReceiveArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A message from either protocol, with the same field names as the broker's HTTP API uses. Bytes are a string, or a list
-/// of numbers if they came over the line protocol and are not UTF-8.
+/// A message from either protocol, with the same field names as the broker's HTTP API uses. Bytes are a string, or a
+/// list of numbers if they came over the line protocol and are not UTF-8.
 #[derive(Serialize)]
 struct PrintedMessage {
     id: u64,

@@ -14,6 +14,7 @@ use aklight_client::ConnectionPool;
 use aklight_common::Pattern;
 use aklight_notify::render::format_line;
 use aklight_protocol::api::SettingKind::Rules;
+use aklight_protocol::monitoring::AlertState;
 use aklight_rules::DEFAULTS;
 use aklight_rules::backtest::BacktestAlert;
 use clap::{ArgGroup, Args, Subcommand};
@@ -175,7 +176,7 @@ fn run_backtest(args: &BacktestArgs) -> anyhow::Result<ExitCode> {
         let resolved = report
             .alerts
             .iter()
-            .filter(|it| it.alert.state() == "ok")
+            .filter(|event| event.alert.state() == AlertState::Ok)
             .count();
         let records = report.records;
         let fired = report.alerts.len() - resolved;

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use aklight_common::topic::check_topic;
+#[cfg(test)]
 use aklight_protocol::api::DoneResponse;
 use aklight_store::TIME_WINDOW_MS;
 use axum::body::Bytes;

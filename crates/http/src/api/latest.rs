@@ -4,7 +4,7 @@ use aklight_common::Pattern;
 use aklight_common::budget::Budget;
 use aklight_common::json::{parse_value, value_bytes};
 use aklight_protocol::monitoring::{
-    ConsumerLease, ConsumerState, MonitoringTopic, Payload as _, STATUS_STALE_AFTER_MS, topics,
+    ConsumerLease, LeaseState, MonitoringTopic, Payload as _, STATUS_STALE_AFTER_MS, topics,
 };
 use aklight_store::reading::{LatestRecord, ReadScope};
 use aklight_store::{StoreError, StoreHandle};
@@ -32,7 +32,7 @@ impl JsonRecord {
         else {
             return None;
         };
-        let is_working = ConsumerLease::from_value(&self.payload)?.state == ConsumerState::Working;
+        let is_working = ConsumerLease::from_value(&self.payload)?.state == LeaseState::Working;
         let is_recent = now_ms.saturating_sub(self.time) <= STATUS_STALE_AFTER_MS;
         (is_working && is_recent).then_some(consumer)
     }

@@ -3,7 +3,7 @@
 use aklight_app::format::format_time;
 use aklight_protocol::api::{BrokerState, ClusterView, Finding, FindingLevel};
 use aklight_protocol::monitoring::{
-    ConsumerLease, ConsumerState, ConsumerStatus, DeliveryRecord, DeliveryStatus, DiskSample,
+    ConsumerLease, ConsumerStatus, DeliveryRecord, DeliveryStatus, DiskSample, LeaseState,
     MonitoringTopic, NO_CONSUMER_MESSAGE, Payload as _, STATUS_STALE_AFTER_MS, UsageSample,
 };
 use serde_json::Value;
@@ -307,7 +307,7 @@ fn check_consumers(diagnostics: &Diagnostics) -> Vec<Finding> {
         let unresponsive = diagnostics.consumers.iter().filter(|record| {
             !matches!(
                 record.payload.lease.state,
-                ConsumerState::Ended | ConsumerState::Forgotten
+                LeaseState::Ended | LeaseState::Forgotten
             )
         });
         let text = match unresponsive.max_by_key(|record| record.stored_ms) {
@@ -393,7 +393,7 @@ fn check_deliveries(diagnostics: &Diagnostics) -> Vec<Finding> {
 fn active_consumers(diagnostics: &Diagnostics) -> impl Iterator<Item = &Report<ConsumerReport>> {
     diagnostics.consumers.iter().filter(|record| {
         record.age_ms(diagnostics.now_ms) <= STATUS_STALE_AFTER_MS
-            && record.payload.lease.state == ConsumerState::Working
+            && record.payload.lease.state == LeaseState::Working
     })
 }
 
@@ -520,7 +520,7 @@ mod tests {
                 "consumer1 has not evaluated rules since",
             ),
             (
-                |it| it.consumers[0].payload.lease.state = ConsumerState::Ended,
+                |it| it.consumers[0].payload.lease.state = LeaseState::Ended,
                 "No consumer is running",
             ),
             (

@@ -1,6 +1,7 @@
 //! Checks the series stores, by the metrics that the brokers store about them, and the permissions for series.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use aklight_auth::Account;
 use aklight_common::series;
@@ -83,7 +84,7 @@ pub(super) fn describe_irregular(source: &str, reason: &str, count: f64) -> Find
 }
 
 /// Finds the permissions for single metrics. One record holds a whole scrape, so they no longer have an effect.
-pub(super) fn check_permissions(accounts: &[Account]) -> Vec<Finding> {
+pub(super) fn check_permissions(accounts: &[Arc<Account>]) -> Vec<Finding> {
     let is_narrow = |permission: &str| {
         let levels = permission
             .split_once(' ')

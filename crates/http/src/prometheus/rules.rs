@@ -9,9 +9,7 @@ use aklight_common::labels::Labels;
 use aklight_common::sample::format_float;
 use aklight_promql::Error;
 use aklight_protocol::api::Severity;
-use aklight_protocol::monitoring::{
-    AlertRecord, AlertState, ConsumerState, MonitoringTopic, topics,
-};
+use aklight_protocol::monitoring::{AlertRecord, AlertState, LeaseState, MonitoringTopic, topics};
 use aklight_protocol::rule_groups::{
     ALERT_TOPIC_PREFIX, GroupDefinition, GroupStatus, RuleDefinition,
 };
@@ -50,7 +48,7 @@ pub(crate) async fn alerts(request: super::PrometheusRequest) -> axum::response:
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct ConsumerRecord {
-    state: ConsumerState,
+    state: LeaseState,
     rule_names: Vec<String>,
     rules_version: u32,
 }
@@ -179,7 +177,7 @@ fn put_rules(store: &StoreHandle, params: &QueryParams, out: &mut Vec<u8>) -> Re
         store,
         topics::CONSUMER_STATUSES,
         store.now_us().saturating_sub(STATUS_TTL_US),
-        |it: &ConsumerRecord| it.state == ConsumerState::Working,
+        |it: &ConsumerRecord| it.state == LeaseState::Working,
     )?;
     let alerts = active_alerts(store)?;
     let pattern = MonitoringTopic::RuleGroupStatus {

@@ -23,7 +23,7 @@ const WARNING_CHARS_MAX: usize = 500;
 /// Whether a consumer runs.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum ConsumerState {
+pub enum LeaseState {
     /// It held the lease when it wrote the record.
     Working,
     /// It has released the lease.
@@ -34,6 +34,19 @@ pub enum ConsumerState {
     #[default]
     #[serde(other)]
     Unknown,
+}
+
+impl LeaseState {
+    /// Returns the state as it is written in a record.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Working => "working",
+            Self::Ended => "ended",
+            Self::Forgotten => "forgotten",
+            Self::Unknown => "unknown",
+        }
+    }
 }
 
 /// Which process evaluates the rules under a consumer's name.
@@ -51,7 +64,7 @@ pub struct ConsumerLease {
     pub unit: String,
     /// Whether the consumer runs.
     #[serde(deserialize_with = "or_default")]
-    pub state: ConsumerState,
+    pub state: LeaseState,
     /// The id of the process.
     #[serde(deserialize_with = "or_default")]
     pub instance: String,

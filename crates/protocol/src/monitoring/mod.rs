@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 pub use action::{ALL_RULES, ActionKind, ActionRecord};
 pub use alert::{AlertRecord, AlertState, DeliveryRecord, DeliveryStatus};
 pub use consumer::{
-    ConsumerLease, ConsumerState, ConsumerStatus, MuteStatus, NO_CONSUMER_MESSAGE, NotificationIds,
+    ConsumerLease, ConsumerStatus, LeaseState, MuteStatus, NO_CONSUMER_MESSAGE, NotificationIds,
     RuleWarning, RuntimeRule, STATUS_STALE_AFTER_MS,
 };
 pub use sample::{DiskSample, Tombstone, UsageSample};

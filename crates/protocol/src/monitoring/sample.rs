@@ -5,7 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{ConsumerLease, ConsumerState, Payload, or_default};
+use super::{ConsumerLease, LeaseState, Payload, or_default};
 
 /// The payload of `metrics/docker/{host}/cost`, in which a producer reports on itself.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,7 +57,7 @@ pub struct Tombstone {
     value: u8,
     unit: String,
     #[serde(skip_serializing_if = "Option::is_none")]
-    state: Option<ConsumerState>,
+    state: Option<LeaseState>,
 }
 
 impl Payload for Tombstone {}
@@ -81,7 +81,7 @@ impl Tombstone {
             ts: now_ms,
             value: 0,
             unit: ConsumerLease::UNIT.to_owned(),
-            state: Some(ConsumerState::Forgotten),
+            state: Some(LeaseState::Forgotten),
         }
     }
 }

@@ -6,50 +6,29 @@
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
-use aklight_common::text::shorten;
 use aklight_common::{Pattern, Topic};
-use serde::Serialize;
+use aklight_protocol::monitoring::{RuleWarning, topics};
 
 use super::RuleEvaluator;
 use crate::{Condition, Predicate, Rule, defaults};
 
 /// The topics to which no rule applies: the consumer's own output, and the descriptions and events of containers.
 const EXCLUDED: [&str; 5] = [
-    "alerts/#",
-    "deliveries/#",
-    "actions/#",
-    "info/docker/#",
-    "events/docker/#",
+    topics::ALL_ALERTS,
+    topics::ALL_DELIVERIES,
+    topics::ALL_ACTIONS,
+    topics::ALL_INFOS,
+    topics::ALL_EVENTS,
 ];
 
 /// A topic that a rule could evaluate before is reported after this many consecutive samples without the rule's field.
 /// Some devices alternate between payloads with different fields.
 const SKIPPED_MAX: u32 = 10;
 
-/// The maximum number of warnings, and of characters in each. They are part of a record that is written every 4 s.
+/// The maximum number of warnings. They are part of a record that is written every 4 s.
 pub const WARNINGS_MAX: usize = 20;
-const TEXT_CHARS_MAX: usize = 500;
 
 static BUILT_IN: LazyLock<Vec<Rule>> = LazyLock::new(|| defaults().list);
-
-/// The reason why a rule cannot fire, for some or all of its topics.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct RuleWarning {
-    /// A sentence that names the rule and says what to do.
-    pub text: String,
-    /// Whether the rule is certainly wrong. Otherwise its source may be idle, or only some topics lack the field.
-    pub is_error: bool,
-}
-
-impl RuleWarning {
-    /// Creates a warning. A long `text` is shortened.
-    pub fn new(text: &str, is_error: bool) -> Self {
-        Self {
-            text: shorten(text, TEXT_CHARS_MAX, |_| 1).into_owned(),
-            is_error,
-        }
-    }
-}
 
 /// The topics that a rule has matched.
 struct RuleMatches<'a> {
