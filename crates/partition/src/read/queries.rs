@@ -469,6 +469,7 @@ pub struct RetainedPosition {
     pub offset: u64,
     /// When the record was received, in microseconds since the Unix epoch.
     pub time_us: u64,
+    /// Whether the record has cleared the topic.
     pub is_cleared: bool,
 }
 
