@@ -32,8 +32,9 @@ class SlowReceiver(Receiver):
 class Attacker:
     def __init__(self, broker):
         permissions = ["write hog/#", "write $queue/hog", "write metrics/series/hog/#", "admin hog/#", "machine web1"]
-        self.key = broker.cluster.add_key("hog", *(f"--permission={it}" for it in permissions))
-        self.broker, self.numbers = broker, itertools.count()
+        self.key = broker.cluster.add_key("hog", *(f"--permission={permission}" for permission in permissions))
+        self.broker = broker
+        self.numbers = itertools.count()
 
     def send_until_refused(self, line, batch=500):
         """Sends the lines that `line` returns for new numbers, and returns the first error."""
@@ -41,7 +42,7 @@ class Attacker:
             while True:
                 connection.send(*(line(next(self.numbers)) for _ in range(batch)))
                 responses = [connection.receive() for _ in range(batch)]
-                if error := next((it for it in responses if it.startswith("ERR")), None):
+                if error := next((response for response in responses if response.startswith("ERR")), None):
                     return error
 
     def report_containers(self, count, is_down):
@@ -98,13 +99,16 @@ class Victim:
             "read #",
             "machine db1",
         ]
-        self.key = broker.cluster.add_key("shop", *(f"--permission={it}" for it in permissions))
-        self.broker, self.receiver, self.numbers = broker, receiver, itertools.count()
+        self.key = broker.cluster.add_key("shop", *(f"--permission={permission}" for permission in permissions))
+        self.broker = broker
+        self.receiver = receiver
+        self.numbers = itertools.count()
         self.longest_request = self.longest_alert = 0
 
     def work(self):
         """Writes new topics and a new series, queries, uses a queue, and fires an alert."""
-        n, started = next(self.numbers), time.time()
+        n = next(self.numbers)
+        started = time.time()
         topic = f"metrics/docker/db1/c{n}/down"
         with Connection(self.broker.port, self.key) as connection:
             for line in [
@@ -118,7 +122,9 @@ class Victim:
             assert connection.request(f"DONE|mails|{receipt}").startswith("OK")
         assert results(api(self.broker.url, "query", key=self.key, query=f'aklight_value{{topic="metrics/shop/{n}"}}'))
         self.longest_request = max(self.longest_request, time.time() - started)
-        request = wait_for(lambda: next((it for it in self.receiver.requests if topic in it.text), None), what=topic)
+        request = wait_for(
+            lambda: next((received for received in self.receiver.requests if topic in received.text), None), what=topic
+        )
         self.longest_alert = max(self.longest_alert, request.time - started)
 
 
@@ -137,7 +143,8 @@ def test_a_host_with_too_many_topics_does_not_silence_another(start_cluster, pro
     broker = start_cluster(1, auth=True)[1]
     with Receiver("127.0.0.1") as receiver:
         start_consumer(broker, processes, aklight, receiver)
-        attacker, victim = Attacker(broker), Victim(broker, receiver)
+        attacker = Attacker(broker)
+        victim = Victim(broker, receiver)
         attacker.report_containers(101_000, is_down=False)
         victim.work()
         wait_for(lambda: any("alert-state-quota" in text and "web1" in text for text in receiver.texts("")))
@@ -160,11 +167,13 @@ def test_one_account_cannot_hurt_another(start_cluster, processes, aklight, scal
     broker = start_cluster(1, "--self-scrape-interval=1s", *flags, auth=True)[1]
     with SlowReceiver("127.0.0.1") as receiver, ThreadPoolExecutor(1) as pool:
         start_consumer(broker, processes, aklight, receiver)
-        attacker, victim = Attacker(broker), Victim(broker, receiver)
+        attacker = Attacker(broker)
+        victim = Victim(broker, receiver)
         victim.work()
         attacker.report_containers(3000, is_down=True)
         victim.work()
-        refusals, deadline = {"connections": attacker.connections(victim.work)}, time.time() + scaled(seconds)
+        refusals = {"connections": attacker.connections(victim.work)}
+        deadline = time.time() + scaled(seconds)
         for count, resource in enumerate(itertools.cycle(resources)):
             if count >= len(resources) and time.time() > deadline:
                 break
@@ -181,9 +190,9 @@ def test_one_account_cannot_hurt_another(start_cluster, processes, aklight, scal
         for resource in ("connections", *resources):
             expected = "queue hog holds" if resource == "queue_bytes" else "hog has used its quota of the"
             assert expected in refusals[resource]
-        wait_for(lambda: any(it["rule"] == "quota-exceeded" and "hog" in it["text"] for it in alerts()))
-        assert any("a flood of alerts from web1" in it["text"] for it in alerts())
-        assert sum("/web1/" in it["topic"] for it in alerts()) < 1000
+        wait_for(lambda: any(alert["rule"] == "quota-exceeded" and "hog" in alert["text"] for alert in alerts()))
+        assert any("a flood of alerts from web1" in alert["text"] for alert in alerts())
+        assert sum("/web1/" in alert["topic"] for alert in alerts()) < 1000
     memory = broker.process.memory("VmHWM") >> 20
     print(f"requests {victim.longest_request:.2f} s, alerts {victim.longest_alert:.2f} s, broker {memory} MiB")
     # Times are compared only with optimized programs.

@@ -1,24 +1,26 @@
 //! Writes the results of a run: `report.md`, `results.json`, and a chart for each row.
 
 mod bar_chart;
-pub mod costs;
+mod chart;
 mod line_chart;
 mod number;
 mod results;
-mod svg;
 mod table;
+mod tail_chart;
 mod tail_latency;
+#[cfg(test)]
+mod tests;
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::thread::available_parallelism;
 
 use anyhow::{Context, Result};
-use results::ResultSet;
 use serde::Serialize;
 
-use crate::instruction_counts::WorkloadCost;
+use self::results::ResultSet;
 use crate::plan::{RoundResult, SystemSet};
+use crate::programs;
 use crate::rows;
 use crate::sizes::WorkloadSizes;
 use crate::sync_latency::SyncLatency;
@@ -31,7 +33,6 @@ struct RawResults<'a> {
     sizes: &'a WorkloadSizes,
     systems: Vec<SystemInfo>,
     outcomes: &'a [RoundResult],
-    costs: &'a [WorkloadCost],
 }
 
 /// A system as the report describes it: its name, what it does, and its version.
@@ -53,11 +54,10 @@ pub fn write(
     sizes: &WorkloadSizes,
     sync: SyncLatency,
     outcomes: &[RoundResult],
-    costs: &[WorkloadCost],
 ) -> Result<()> {
     fs::create_dir_all(dir).with_context(|| format!("creating {}", dir.display()))?;
     let host = HostInfo::detect(sync);
-    let version = |program: Option<PathBuf>| program.and_then(|p| crate::programs::version(&p));
+    let version = |program: Option<PathBuf>| program.and_then(|path| programs::version(&path));
     let drivers = measured.drivers.iter().map(|driver| SystemInfo {
         name: driver.name(),
         description: if driver.is_persistent() {
@@ -80,9 +80,9 @@ pub fn write(
     for row in rows::all().filter(|row| results.has_row(row.key)) {
         let is_line = row.key.starts_with("scale-");
         let svg = if is_line {
-            Some(line_chart::draw(row, &results))
+            Some(line_chart::draw(row, &results)?)
         } else {
-            bar_chart::draw(row, &results)
+            bar_chart::draw(row, &results)?
         };
         let Some(svg) = svg else { continue };
         let name = format!("{}.svg", row.key);
@@ -90,19 +90,13 @@ pub fn write(
         charts.push((row.title, name));
     }
 
-    let mut text = table::write(&host, &systems, sizes, &results, &charts);
-    if !costs.is_empty() {
-        text += "\n## Instructions and allocations of AKLight\n\n";
-        text += &costs::table(costs);
-    }
-
+    let text = table::write(&host, &systems, sizes, &results, &charts);
     save(&dir.join("report.md"), text.as_bytes())?;
     let raw = RawResults {
         host: &host,
         sizes,
         systems,
         outcomes,
-        costs,
     };
     save(&dir.join("results.json"), &serde_json::to_vec_pretty(&raw)?)
 }
@@ -114,7 +108,10 @@ pub fn write(
 /// When the directory cannot be written to.
 pub fn write_tail(dir: &Path, tail: &TailResults, sync: SyncLatency) -> Result<()> {
     fs::create_dir_all(dir).with_context(|| format!("creating {}", dir.display()))?;
-    save(&dir.join("tail.svg"), tail_latency::draw(tail).as_bytes())?;
+    save(
+        &dir.join("tail.svg"),
+        tail_chart::draw(&tail.seconds)?.as_bytes(),
+    )?;
     let text = tail_latency::write(tail, &HostInfo::detect(sync), "tail.svg");
     save(&dir.join("tail.md"), text.as_bytes())
 }

@@ -16,14 +16,14 @@
 //!
 //! With `--jobs`, the load is SQL: [`jobs`] kills brokers, jobs servers and workers, and [`sales`] is the test data.
 //!
-//! The modules: [`brokers`] runs each broker as a [`process`], [`nemesis`] injects faults, and [`disk`] is a small disk.
-//! [`producers`], [`client_workload`] and [`consumers`] create the load. `client_workload` uses AKLight's client
-//! library, and the other two use [`connection`] for their connections. [`queue`] adds a sender and workers, and
-//! [`streams`] changes streams under load. They are not used with `--against`, because the queue and the streams would
-//! remain in the user's cluster. [`cluster_poller`] polls the brokers.
-//! [`recorder`] reports what all of them observe to the oracle ([`aklight_oracle`]), which finds lost, changed and
-//! duplicated records. [`final_check`] waits until the healed cluster has converged and reads it, and [`report`] prints
-//! the events of the run.
+//! The modules: [`brokers`] runs each broker as a [`process`], [`nemesis`] injects faults, and [`disk`] is a small
+//! disk. Most clients are those of [`aklight_workloads`], which the simulator runs too; [`context`] is their
+//! environment. [`records`] starts the producers and consumers, and [`client_workload`] is a producer that uses
+//! AKLight's client library. [`queue`] adds a sender and workers, and [`streams`] changes streams under load. These two
+//! are not used with `--against`, because the queue and the streams would remain in the user's cluster.
+//! [`cluster_poller`] polls the brokers. [`recorder`] reports what all of them observe to the oracle
+//! ([`aklight_oracle`]), which finds lost, changed and duplicated records. [`final_check`] waits until the healed
+//! cluster has converged and reads it, and [`report`] prints the events of the run.
 //!
 //! Everything runs in one thread, because the kernel kills a broker as soon as the thread that started it ends.
 //!
@@ -38,16 +38,15 @@ mod brokers;
 mod client_workload;
 mod cluster_poller;
 mod connection;
-mod consumers;
 mod context;
 mod disk;
 mod final_check;
 mod jobs;
 mod nemesis;
 mod process;
-mod producers;
 mod queue;
 mod recorder;
+mod records;
 mod report;
 mod sales;
 mod streams;
@@ -61,12 +60,12 @@ use std::time::Duration;
 use aklight_app::file_mode;
 use aklight_app::settings::{EXIT_FAILED, EXIT_INTERRUPTED, EXIT_SUCCESS};
 use aklight_cli_support::connect::block_on;
-use aklight_cli_support::findings::Findings;
 use aklight_cli_support::jobs_executable::JobsExecutableArgs;
-use aklight_cli_support::log_check;
-use aklight_cli_support::log_check::CheckStats;
 use aklight_client::parse_brokers;
 use aklight_common::clock::{SharedClock, SystemClock};
+use aklight_verify::findings::Findings;
+use aklight_verify::log_check::{self, CheckStats};
+use aklight_workloads::Environment;
 use anyhow::{Context, bail};
 use clap::Parser;
 use rand::SeedableRng;
@@ -78,25 +77,17 @@ use tokio::time::sleep;
 
 use self::brokers::TestBroker;
 use self::cluster_poller::ChaosHttpClient;
-use self::consumers::ConsumerTask;
 use self::context::{ChaosContext, RunStage};
 use self::disk::SmallDisk;
-use self::final_check::ConsumerProgress;
 use self::nemesis::Nemesis;
-use self::producers::ProducerTask;
-use self::recorder::{HistoryRecorder, TopicSubset};
+use self::recorder::HistoryRecorder;
 use self::report::{ChaosReport, Timeline};
-use self::streams::StreamWorkload;
 
 /// How long a new cluster may take until it serves clients.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long the brokers of an external cluster (`--against`) may take to recover at the end of a run.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(180);
-
-/// The number of producers of each kind. There are several, so that records of many connections mix in each batch.
-const PLAIN_PRODUCERS: u32 = 3;
-const IDEMPOTENT_PRODUCERS: u32 = 2;
 
 /// The base size of the small disk that one broker gets for disk-full faults. The actual size is this
 /// value plus the space for the producers' records. The base size covers the open log segments and a
@@ -155,7 +146,7 @@ fn parse_addresses(list: &str) -> Result<BrokerAddresses, String> {
 fn parse_duration_ms(text: &str) -> Result<u64, &'static str> {
     let ms = humantime::parse_duration(text)
         .ok()
-        .and_then(|it| it.as_millis().try_into().ok());
+        .and_then(|duration| duration.as_millis().try_into().ok());
     ms.filter(|ms| (600..=86_400_000).contains(ms))
         .ok_or("write a duration from 600ms to 1d")
 }
@@ -204,7 +195,11 @@ fn run_local_cluster(chaos: &ChaosRun, args: &ChaosArgs) -> anyhow::Result<ExitC
         );
     }
 
-    let jobs_program = args.jobs.then(|| args.program.find()).transpose()?;
+    let jobs_program = if args.jobs {
+        Some(args.program.find()?)
+    } else {
+        None
+    };
     file_mode::set_private_umask();
     fs::create_dir_all(&dir).with_context(|| format!("{} cannot be created", dir.display()))?;
     let dir = dir.canonicalize()?;
@@ -245,7 +240,9 @@ fn run_record_workload(
     let timeline = chaos.timeline.clone();
     let mut nemesis = Nemesis::new(brokers, small_disk, http, clock, timeline, rng);
     let (exit, is_clean) = block_on(chaos.run_with_nemesis(&mut nemesis))?;
-    if let Some(victim) = nemesis.small_disk_broker().filter(|_| keep || !is_clean) {
+    if (keep || !is_clean)
+        && let Some(victim) = nemesis.small_disk_broker()
+    {
         // The files of the small disk are copied for later inspection, because dropping `nemesis` unmounts it.
         let broker_dir = &nemesis.brokers[victim].dir;
         disk::copy_dir(broker_dir, &broker_dir.with_extension("disk"))
@@ -293,7 +290,7 @@ struct Workload {
     context: ChaosContext,
     stage: Sender<RunStage>,
     producers: JoinSet<()>,
-    consumers: Vec<ConsumerProgress>,
+
     background: JoinSet<()>,
 }
 
@@ -319,21 +316,17 @@ impl ChaosRun {
             .iter()
             .map(|broker| broker.line_address.to_string())
             .collect();
-        let http = ChaosHttpClient::new()?;
-        let mut workload = self.start_workload(addresses, http.clone());
+        let mut workload = self.start_workload(addresses, ChaosHttpClient::new()?);
         queue::start(&workload.context, &mut workload.producers);
 
         let recorder = Arc::clone(&workload.context.recorder);
-        let context = workload.context.clone();
-        let timeline = self.timeline.clone();
-        let streams = StreamWorkload {
-            context,
-            http,
-            timeline,
-        };
-        match streams.set_up().await {
-            Ok(()) => drop(workload.producers.spawn(streams.run())),
-            Err(reason) => recorder.record_error(reason),
+        match streams::set_up(&workload.context).await {
+            Ok(()) => {
+                workload
+                    .producers
+                    .spawn(streams::run(workload.context.clone()));
+            }
+            Err(error) => recorder.record_error(error.to_string()),
         }
 
         let mut exit = EXIT_SUCCESS;
@@ -364,11 +357,9 @@ impl ChaosRun {
             if let Err(reason) = broker.process.terminate().await {
                 recorder.record_error(reason);
             }
-            broker
-                .process
-                .panics()
-                .into_iter()
-                .for_each(|line| recorder.record_error(line));
+            for line in broker.process.panics() {
+                recorder.record_error(line);
+            }
         }
 
         self.check_data_dirs(nemesis, &recorder);
@@ -396,9 +387,9 @@ impl ChaosRun {
             Err(error) => recorder.record_error(format!("the data directories cannot be checked: {error:#}")),
         }
 
-        findings
-            .lines()
-            .for_each(|line| recorder.record_error(line));
+        for line in findings.lines() {
+            recorder.record_error(line);
+        }
     }
 
     /// Sends records to an external cluster (`--against`) and checks it. This command causes no faults in that cluster.
@@ -445,7 +436,7 @@ impl ChaosRun {
     ) -> Result<(), String> {
         let until_ms = self.clock.monotonic_ms() + limit.as_millis() as u64;
         for address in addresses {
-            while let Err(reason) = nemesis::check_serving(address, &self.clock).await {
+            while let Err(reason) = nemesis::check_serving(address).await {
                 if self.clock.monotonic_ms() >= until_ms {
                     return Err(format!("{address} does not serve ({reason})"));
                 }
@@ -457,53 +448,20 @@ impl ChaosRun {
 
     /// Starts the producers, the consumers, and the tasks that observe the brokers.
     fn start_workload(&self, addresses: Vec<String>, http: ChaosHttpClient) -> Workload {
-        let count = addresses.len();
-        let recorder = Arc::new(HistoryRecorder::new(&self.run_id, self.clock.clone()));
-        let (context, stage) = ChaosContext::new(
-            addresses,
-            recorder,
-            self.clock.clone(),
-            &self.run_id,
-            self.seed,
-        );
+        let (context, stage) = ChaosContext::new(self, addresses, http);
         let mut producers = JoinSet::new();
+        records::start_producers(&context, self.records_per_second, &mut producers);
+
         let mut background = JoinSet::new();
-        let rate = self.records_per_second / f64::from(PLAIN_PRODUCERS + IDEMPOTENT_PRODUCERS + 1);
-        for number in 0..PLAIN_PRODUCERS + IDEMPOTENT_PRODUCERS {
-            let idempotent = number >= PLAIN_PRODUCERS;
-            producers.spawn(ProducerTask::new(context.clone(), number, idempotent, rate).run());
+        records::start_consumers(&context, self.records_per_second, &mut background);
+        for broker in context.brokers() {
+            background.spawn(cluster_poller::poll_end_offsets(context.clone(), broker));
         }
-
-        let number = PLAIN_PRODUCERS + IDEMPOTENT_PRODUCERS;
-        producers.spawn(client_workload::run(context.clone(), number, rate));
-        let mut consumers = Vec::new();
-
-        // One consumer acknowledges records soon after it receives them, and the other two wait longer.
-        let profiles = [
-            (TopicSubset::All, 200..800),
-            (TopicSubset::Even, 1_000..4_000),
-            (TopicSubset::Odd, 500..6_000),
-        ];
-        for (number, (topics, ack_interval_ms)) in (1..).zip(profiles) {
-            let (task, progress) =
-                ConsumerTask::new(context.clone(), number, topics, ack_interval_ms);
-            background.spawn(task.run());
-            consumers.push((topics, progress));
-        }
-
-        for number in 0..count {
-            background.spawn(cluster_poller::poll_end_offsets(context.clone(), number));
-        }
-        background.spawn(cluster_poller::poll_leaders(
-            context.clone(),
-            self.timeline.clone(),
-            http,
-        ));
+        background.spawn(cluster_poller::poll_leaders(context.clone()));
         Workload {
             context,
             stage,
             producers,
-            consumers,
             background,
         }
     }
@@ -515,11 +473,9 @@ impl ChaosRun {
             context,
             stage,
             producers,
-            consumers,
             ..
         } = workload;
-        final_check::wait_for_convergence(context, stage, producers, consumers, &self.timeline)
-            .await;
+        final_check::wait_for_convergence(context, stage, producers).await;
         self.timeline
             .event("reading every replica from start to end");
         final_check::read_replicas(context).await
@@ -536,14 +492,12 @@ impl ChaosRun {
         workload.background.abort_all();
         self.timeline.event("checking the history");
         let is_clean = report.print(&self.timeline, &recorder, self.seed);
-        (
-            if is_clean {
-                ExitCode::from(exit)
-            } else {
-                ExitCode::FAILURE
-            },
-            is_clean,
-        )
+        let code = if is_clean {
+            ExitCode::from(exit)
+        } else {
+            ExitCode::FAILURE
+        };
+        (code, is_clean)
     }
 }
 
