@@ -63,7 +63,8 @@ def test_any_broker_serves_a_partition_and_an_unreachable_one_is_an_error(start_
         assert subscriber.request("SUBSCRIBE|one/#") == "OK"
         produce(cluster[1], [f"PRODUCE|one/{n % 3}|k{n}|{n}" for n in range(40)])
         assert sorted(int(subscriber.receive().split("|")[-1]) for _ in range(40)) == list(range(40))
-    expected, query = records(cluster[1], "one/+"), send_samples(cluster[2])
+    expected = records(cluster[1], "one/+")
+    query = send_samples(cluster[2])
     assert len(expected) == 40 and len({record.partition for record in expected}) == 4
     for broker in cluster:
         assert (records(broker, "one/+"), query(broker)) == (expected, query(cluster[1]))
@@ -73,8 +74,8 @@ def test_any_broker_serves_a_partition_and_an_unreachable_one_is_an_error(start_
     topics = {f"one/mqtt{n}": n for n in range(12)}
     subscriber = mqtt_client(cluster[2], "subscriber", key=cluster.key).subscribe("one/+", 1)
     publisher = mqtt_client(cluster[1], "publisher", key=cluster.key)
-    for topic, n in topics.items():
-        publisher.publish(topic, n, 1, retain=True)
+    for topic, count in topics.items():
+        publisher.publish(topic, count, 1, retain=True)
     wait_for(lambda: sorted(subscriber.numbers()) == [*topics.values()])
     late = mqtt_client(cluster[4], "late", key=cluster.key).subscribe("one/+", 1)
     wait_for(lambda: sorted(late.numbers()) == [*topics.values()], what="the retained messages arrive")
@@ -115,15 +116,20 @@ def test_a_decommission_ends_only_when_no_group_depends_on_the_broker(start_clus
     assert "is decommissioned" in run(cluster.program, "cluster", "decommission", 2, "--yes", *flags)
     # Only a group's leader knows its members at once, so one view without the broker is enough.
     views = [cluster[node_id].http("/cluster").json() for node_id in (1, 3, 4)]
-    dependent = [{g["group"] for g in view["groups"] if 2 in g["voters"] + g["learners"]} for view in views]
+    dependent = [
+        {group["group"] for group in view["groups"] if 2 in group["voters"] + group["learners"]} for view in views
+    ]
     assert not set.intersection(*dependent)
 
 
 def test_a_new_broker_gets_its_data_at_the_rate_and_a_decommission_can_be_cancelled(start_cluster):
     cluster = start_cluster(3, "--rebalance-rate=2MiB")
     create_stream(cluster, "logs", "--partitions=4")
-    produce(cluster[1], [f"PRODUCE|{it}|k{n}|{os.urandom(50_000).hex()}" for n in range(80) for it in ("logs/a", "a")])
-    started, new = time.monotonic(), cluster.add(4)
+    produce(
+        cluster[1], [f"PRODUCE|{topic}|k{n}|{os.urandom(50_000).hex()}" for n in range(80) for topic in ("logs/a", "a")]
+    )
+    started = time.monotonic()
+    new = cluster.add(4)
     cluster.wait_until_balanced()
     wait_for(lambda: all(4 in group["voters"] for group in new.http("/cluster").json()["groups"][:3]))
     # Three replicas of `logs` and the stream `default` are 14 MB. A slow host can only take longer.
@@ -165,17 +171,20 @@ def test_replicas_follow_the_racks_and_are_drained_and_rebuilt(processes, akligh
     cluster.wait_until_ready()
     create_stream(cluster, "logs", "--partitions=6")
     produce(cluster[1], [f"PRODUCE|logs/a|k{n}|{n}" for n in range(60)])
-    expected, query = records(cluster[1], "logs/#"), send_samples(cluster[1])
+    expected = records(cluster[1], "logs/#")
+    query = send_samples(cluster[1])
     samples = query(cluster[1])
     cluster[1].http("/api/series/flush", b"")
     for node_id in (4, 5, 6):
         cluster.add(node_id, f"--rack=r{node_id % 3}")
     cluster.wait_until_balanced()
-    assert all(sorted(it % 3 for it in replicas) == [0, 1, 2] for replicas in replicas_of(cluster[6], "logs"))
+    assert all(sorted(node_id % 3 for node_id in replicas) == [0, 1, 2] for replicas in replicas_of(cluster[6], "logs"))
 
     def has_one_log_for_each_replica():
         # The members of a group are those of its last heartbeat, which can be from before the end of a move.
-        replicas = sum(len(g["voters"]) + len(g["learners"]) for g in cluster.wait_until_balanced()["groups"][1:])
+        replicas = sum(
+            len(group["voters"]) + len(group["learners"]) for group in cluster.wait_until_balanced()["groups"][1:]
+        )
         return sum(len(list(broker.data_dir.glob("partition_*"))) for broker in cluster) == replicas
 
     wait_for(has_one_log_for_each_replica)
@@ -196,7 +205,8 @@ def test_the_backup_of_a_running_cluster_restores_to_another_size(processes, akl
     tiering = [f"--object-store={objects}", "--local-retention-size=1MiB", "--local-series-retention=0s"]
     old = Cluster(processes, aklight, before, *tiering, auth=True).start()
     create_stream(old, "logs", "--partitions=2", "--replicas=3")
-    key, query = old.add_key("reader", "--permission=read logs/#"), send_samples(old[1])
+    key = old.add_key("reader", "--permission=read logs/#")
+    query = send_samples(old[1])
     produce(old[1], [f"PRODUCE|logs/a|k{n}|{os.urandom(20_000).hex()}" for n in range(100)])
     produce(old[1], [f"PRODUCE|$queue/work||{n}" for n in range(3)])
     with old[2].connect() as connection:
@@ -205,8 +215,10 @@ def test_the_backup_of_a_running_cluster_restores_to_another_size(processes, akl
     for broker in old:
         broker.http("/api/series/flush", b"")
     wait_for(lambda: all(list(objects.rglob(pattern)) for pattern in ("*.base", "*.block")))
-    wait_for(lambda: all(it["remote_bytes"] for it in old[1].http("/streams/logs").json()["partitions"]))
-    expected, samples, backup = records(old[1], "logs/#"), query(old[1]), tmp_path / "backup.tar.gz"
+    wait_for(lambda: all(partition["remote_bytes"] for partition in old[1].http("/streams/logs").json()["partitions"]))
+    expected = records(old[1], "logs/#")
+    samples = query(old[1])
+    backup = tmp_path / "backup.tar.gz"
     old[before].kill()
     assert old[1].http("/cluster/backup", json={"request": "metadata"}, key=key, check=False).status == 403
     assert "needs --cluster" in old.admin("backup", backup, fails=True)
@@ -218,7 +230,8 @@ def test_the_backup_of_a_running_cluster_restores_to_another_size(processes, akl
     shutil.rmtree(objects)
 
     new = Cluster(processes, aklight, after)
-    new.has_auth, new.key = True, old.key
+    new.has_auth = True
+    new.key = old.key
     truncated = tmp_path / "truncated.tar.gz"
     truncated.write_bytes(backup.read_bytes()[:-2000])
     assert "nothing was changed" in run(aklight, "restore", truncated, f"--dir={new[1].data_dir}", fails=True)
@@ -241,8 +254,11 @@ class Workload:
     """Clients of each kind, which repeat each write at another broker until it is acknowledged."""
 
     def __init__(self, cluster):
-        self.cluster, self.stopping, self.start_ms = cluster, threading.Event(), int(time.time()) * 1000 - DAY_MS
-        self.acknowledged, self.attempts = collections.Counter(), itertools.count()
+        self.cluster = cluster
+        self.stopping = threading.Event()
+        self.start_ms = int(time.time()) * 1000 - DAY_MS
+        self.acknowledged = collections.Counter()
+        self.attempts = itertools.count()
 
     def broker(self):
         brokers = list(self.cluster)
@@ -263,10 +279,8 @@ class Workload:
             wait_for(lambda: send(n), 180, what=f"record {n} of {topic} is acknowledged")
 
     def kafka(self):
-        settings, errors = (
-            kafka_clients.login(self.cluster.key) | {"enable.idempotence": True, "socket.timeout.ms": 8000},
-            [],
-        )
+        settings = kafka_clients.login(self.cluster.key) | {"enable.idempotence": True, "socket.timeout.ms": 8000}
+        errors = []
         producer = kafka_clients.producer(self.cluster, settings)
         for n in self.numbers("kafka"):
             producer.produce("orders", f"{n:01000}", key=str(n), on_delivery=lambda error, _: errors.append(error))
@@ -289,7 +303,8 @@ def test_a_cluster_grows_and_shrinks_under_load_and_faults(processes, aklight):
         create_stream(cluster, "logs", "--partitions=6")
         cluster.admin("stream", "add", "orders", "orders", "--partitions=6")
         produce(cluster[1], [f"PRODUCE|logs/old|k{n}|{os.urandom(50_000).hex()}" for n in range(300)])
-        query, load = send_samples(cluster[1], days=30), Workload(cluster)
+        query = send_samples(cluster[1], days=30)
+        load = Workload(cluster)
         samples = query(cluster[1])
         cluster[1].http("/api/series/flush", b"")
         clients = [executor.submit(load.line, topic) for topic in ("logs/line", "$queue/work")]
@@ -343,4 +358,4 @@ def test_a_cluster_grows_and_shrinks_under_load_and_faults(processes, aklight):
             count = results(api(broker.url, "query", key=cluster.key, query="sum(count_over_time(live[2d]))"))
             assert int(count[0]["value"][1]) == load.acknowledged["samples"]
         assert cluster[5].http("/messages/queues/work").json()["counts"]["ready"] == load.acknowledged["$queue/work"]
-        print(json.dumps(load.acknowledged), run(aklight, "debug", "verify", *(it.data_dir for it in cluster)))
+        print(json.dumps(load.acknowledged), run(aklight, "debug", "verify", *(broker.data_dir for broker in cluster)))

@@ -30,9 +30,11 @@ WORKERS = 20
 GROUPS = 1000
 VISIBILITY_TIMEOUT_MS = 5000
 # The messages of one RECEIVE, and those that the sender sends before it reads their ACKs.
-RECEIVE_MAX, SEND_MAX = 50, 500
+RECEIVE_MAX = 50
+SEND_MAX = 500
 # The sender takes at least this long, and sends at most this many messages per second.
-SEND_SECONDS_MIN, RATE_MAX = 30, 5000
+SEND_SECONDS_MIN = 30
+RATE_MAX = 5000
 # The time between two faults. Every third fault hits a broker.
 FAULT_INTERVAL_SECONDS = 1.5
 # How long a fault waits for a worker that has messages in flight.
@@ -70,8 +72,10 @@ def with_reconnection(cluster, session):
 
 def sender(cluster, messages):
     """Sends each message until it is acknowledged, and logs its id."""
-    rate, started = min(RATE_MAX, messages / SEND_SECONDS_MIN), time.monotonic()
-    pending, sent = [], 0
+    rate = min(RATE_MAX, messages / SEND_SECONDS_MIN)
+    started = time.monotonic()
+    pending = []
+    sent = 0
 
     def session(connection):
         nonlocal sent
@@ -97,7 +101,8 @@ def sender(cluster, messages):
 def worker(cluster, index, pause_permits, acked):
     """Receives and acks messages. If it gets one of `pause_permits`, it stops itself between the two."""
     log = os.open(cluster.directory / f"worker.{index}.{time.monotonic_ns()}", os.O_WRONLY | os.O_CREAT)
-    connection_ids, in_flight = itertools.count(), []
+    connection_ids = itertools.count()
+    in_flight = []
 
     def record(*fields):
         os.write(log, (" ".join(map(str, fields)) + "\n").encode())
@@ -140,9 +145,13 @@ class Nemesis:
     """Runs the sender and the workers, and injects the faults."""
 
     def __init__(self, cluster):
-        self.cluster, self.victims = cluster, itertools.cycle(cluster)
-        self.pause_permits, self.acked = fork.Semaphore(0), fork.RawArray("q", WORKERS)
-        self.workers, self.resume_times, self.processes = {}, {}, []
+        self.cluster = cluster
+        self.victims = itertools.cycle(cluster)
+        self.pause_permits = fork.Semaphore(0)
+        self.acked = fork.RawArray("q", WORKERS)
+        self.workers = {}
+        self.resume_times = {}
+        self.processes = []
         self.faults = collections.Counter()
 
     def start(self, target, *arguments):
@@ -198,7 +207,8 @@ class Nemesis:
         sending = self.start(sender, messages)
         # A worker is paused just before a broker is killed, so that its messages are in flight during the election.
         faults = itertools.cycle((self.kill_worker, self.pause_worker, self.kill_broker))
-        progress, progress_time = 0, time.monotonic()
+        progress = 0
+        progress_time = time.monotonic()
         while time.monotonic() - progress_time < STALL_SECONDS_MAX:
             if sending.is_alive():
                 fault = next(faults)
@@ -207,7 +217,8 @@ class Nemesis:
             else:
                 self.sleep_and_resume_workers(0.5)
             if sum(self.acked) > progress:
-                progress, progress_time = sum(self.acked), time.monotonic()
+                progress = sum(self.acked)
+                progress_time = time.monotonic()
             # A message can be acked twice, so the count alone does not show that the queue is empty.
             is_idle = time.monotonic() - progress_time > 2 * VISIBILITY_TIMEOUT_MS / 1000
             if progress >= messages and is_idle and not sending.is_alive():
@@ -225,7 +236,10 @@ class History:
     def __init__(self, directory):
         self.ids = dict(map(int, line.split()) for line in (directory / "sent").read_text().splitlines())
         # By the number of the message; by connection; and the last two by queue and id.
-        self.deliveries, self.open, self.ack_sent, self.acked = collections.defaultdict(list), {}, {}, {}
+        self.deliveries = collections.defaultdict(list)
+        self.open = {}
+        self.ack_sent = {}
+        self.acked = {}
         for file, path in enumerate(directory.glob("worker.*")):
             with open(path) as lines:
                 for line in lines:
@@ -237,7 +251,9 @@ class History:
         if event == "open":
             self.open[file, fields[0]] = when
         elif event == "received":
-            queue, requested, connection = QUEUES.index(fields[0]), float(fields[1]), (file, fields[2])
+            queue = QUEUES.index(fields[0])
+            requested = float(fields[1])
+            connection = (file, fields[2])
             for task in fields[3:]:
                 receipt, group, number = task.split(",")
                 id_, attempt = map(int, receipt.split("."))
@@ -254,17 +270,21 @@ class History:
         return min(delivery.requested + (VISIBILITY_TIMEOUT_MS - 1) / 1000, self.open[delivery.connection])
 
     def is_acked(self, number):
-        return any((d.queue, d.id) in self.acked for d in self.deliveries.get(number, ()))
+        return any((delivery.queue, delivery.id) in self.acked for delivery in self.deliveries.get(number, ()))
 
     def overtakes(self, number, predecessor):
         """Whether a message was delivered while the message before it in its group was still in the queue."""
-        when = min((d.received for d in self.deliveries.get(number, ()) if not d.queue), default=None)
+        when = min(
+            (delivery.received for delivery in self.deliveries.get(number, ()) if not delivery.queue), default=None
+        )
         if when is None:
             return False
         earlier = self.deliveries.get(predecessor, ())
         is_done = self.ack_sent.get((0, self.ids[predecessor]), when + 1) <= when
-        is_dead = any(d.queue for d in earlier) and all(d.queue or self.in_flight_until(d) <= when for d in earlier)
-        return not (is_done or is_dead) or any(not d.queue and d.requested > when for d in earlier)
+        is_dead = any(delivery.queue for delivery in earlier) and all(
+            delivery.queue or self.in_flight_until(delivery) <= when for delivery in earlier
+        )
+        return not (is_done or is_dead) or any(not delivery.queue and delivery.requested > when for delivery in earlier)
 
     def violations(self, messages):
         """Returns the counts that must be 0."""
@@ -272,27 +292,34 @@ class History:
         for number in sorted(filter(group_of, self.ids), key=self.ids.get):
             groups[group_of(number)].append(number)
         neighbors = (pair for numbers in groups.values() for pair in zip(numbers[1:], numbers))
-        deliveries = [d for attempts in self.deliveries.values() for d in attempts]
+        deliveries = [delivery for attempts in self.deliveries.values() for delivery in attempts]
         pairs = [pair for attempts in self.deliveries.values() for pair in itertools.combinations(sorted(attempts), 2)]
-        same_queue = [(a, b) for a, b in pairs if a.queue == b.queue]
+        same_queue = [(earlier, later) for earlier, later in pairs if earlier.queue == later.queue]
         return {
             "not acknowledged": messages - len(self.ids),
             "lost": sum(not self.is_acked(number) for number in self.ids),
-            "stored twice": sum(a.id != b.id for a, b in same_queue),
+            "stored twice": sum(earlier.id != later.id for earlier, later in same_queue),
             "never sent": sum(
-                d.group != group_of(d.number) or not d.queue and self.ids.get(d.number) != d.id for d in deliveries
+                delivery.group != group_of(delivery.number)
+                or not delivery.queue
+                and self.ids.get(delivery.number) != delivery.id
+                for delivery in deliveries
             ),
-            "delivered after DONE": sum(d.requested > self.acked.get((d.queue, d.id), d.requested) for d in deliveries),
-            "delivered concurrently": sum(b.received < self.in_flight_until(a) for a, b in pairs),
+            "delivered after DONE": sum(
+                delivery.requested > self.acked.get((delivery.queue, delivery.id), delivery.requested)
+                for delivery in deliveries
+            ),
+            "delivered concurrently": sum(later.received < self.in_flight_until(earlier) for earlier, later in pairs),
             "out of order in a group": sum(self.overtakes(*pair) for pair in neighbors),
             "attempt repeated or decreasing": sum(
-                a.attempt == b.attempt or b.received < a.requested for a, b in same_queue
+                earlier.attempt == later.attempt or later.received < earlier.requested for earlier, later in same_queue
             ),
         }
 
 
 def test_a_queue_keeps_its_guarantees_while_brokers_and_workers_are_killed(start_cluster, scaled):
-    cluster, messages = start_cluster(3, default_timeouts=True), scaled(MESSAGES)
+    cluster = start_cluster(3, default_timeouts=True)
+    messages = scaled(MESSAGES)
     nemesis = Nemesis(cluster)
     try:
         nemesis.run(messages)
@@ -303,8 +330,10 @@ def test_a_queue_keeps_its_guarantees_while_brokers_and_workers_are_killed(start
     assert all(nemesis.faults[fault] for fault in ("brokers killed", "workers killed", "workers paused"))
 
     history = History(cluster.directory)
-    by_attempts = collections.Counter(max(d.attempt for d in attempts) for attempts in history.deliveries.values())
-    dead_letters = sum(any(d.queue for d in attempts) for attempts in history.deliveries.values())
+    by_attempts = collections.Counter(
+        max(delivery.attempt for delivery in attempts) for attempts in history.deliveries.values()
+    )
+    dead_letters = sum(any(delivery.queue for delivery in attempts) for attempts in history.deliveries.values())
     print(*(f"{count} {fault}" for fault, count in nemesis.faults.items()), sep=", ")
     acked = sum(map(history.is_acked, history.ids))
     print(f"{len(history.ids)} sent, {acked} acked, {dead_letters} dead letters")

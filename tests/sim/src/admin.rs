@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 
 use crate::host::{CrashKind, SimContext, SimHost, peer};
 use crate::network::Link;
-use crate::rng::SimRng;
+use crate::rng::SeededRng;
 
 /// The maximum number of brokers in a simulated cluster, removed ones included. A Raft group has at most five voters,
 /// so this allows for four brokers that do not vote.
@@ -36,7 +36,7 @@ type OutcomeSlot = Arc<Mutex<Option<bool>>>;
 
 /// Acts as an operator: requests changes of the cluster's members and leaders, and starts or removes hosts.
 pub struct ClusterAdmin {
-    rng: SimRng,
+    rng: SeededRng,
     last_id: u64,
     /// The requested changes that have no response yet. If a change adds a broker, the second value is the id of that
     /// broker. The broker is started if the change succeeds.
@@ -49,7 +49,7 @@ pub struct ClusterAdmin {
 impl ClusterAdmin {
     /// Returns the state for a cluster of brokers 1 to `last_id`, without any changes yet.
     pub fn new(seed: u64, last_id: u64) -> Self {
-        let rng = SimRng::for_component(seed, "changes");
+        let rng = SeededRng::for_component(seed, "changes");
         Self {
             rng,
             last_id,
@@ -84,17 +84,21 @@ impl ClusterAdmin {
         };
 
         // The last broker that remains must serve Kafka clients.
-        if matches!(change, AdminOp::Remove | AdminOp::Decommission) {
-            target = hosts
-                .iter()
-                .find(|it| !it.serves_kafka())
-                .map_or(target, |it| it.id);
+        if matches!(change, AdminOp::Remove | AdminOp::Decommission)
+            && let Some(host) = hosts.iter().find(|host| !host.serves_kafka())
+        {
+            target = host.id;
         }
 
         if let Some(corruptible) = corruptible {
             let views = hosts.iter().filter_map(SimHost::cluster);
             let members = views
-                .map(|view| view.brokers.iter().filter(|it| !it.decommissioning).count())
+                .map(|view| {
+                    view.brokers
+                        .iter()
+                        .filter(|broker| !broker.decommissioning)
+                        .count()
+                })
                 .min();
             if matches!(change, AdminOp::Remove | AdminOp::Decommission)
                 && members.is_none_or(|members| members <= 3)
@@ -151,7 +155,9 @@ impl ClusterAdmin {
         });
 
         if spawned {
-            self.has_decommissioned |= change == AdminOp::Decommission;
+            if change == AdminOp::Decommission {
+                self.has_decommissioned = true;
+            }
             self.last_id = new_broker.unwrap_or(self.last_id);
             self.pending.push((outcome, new_broker));
         }
@@ -203,15 +209,16 @@ impl ClusterAdmin {
         // it, and the operator has to stop it.
         let is_member = |id| hosts.iter().any(|host| host.id == id && !is_removed(host));
         let knows_no_member = |host: &SimHost| {
-            !host.peers.iter().any(|it| is_member(it.id.0))
+            !host.peers.iter().any(|peer| is_member(peer.id.0))
                 && host
                     .cluster()
-                    .is_some_and(|it| !it.brokers.iter().any(|it| is_member(it.id)))
+                    .is_some_and(|view| !view.brokers.iter().any(|broker| is_member(broker.id)))
         };
-        let ended = hosts
+        let ended: Vec<_> = hosts
             .iter()
-            .filter(|it| is_removed(it) && (!it.is_up() || knows_no_member(it)));
-        let ended: Vec<_> = ended.map(|host| host.id).collect();
+            .filter(|host| is_removed(host) && (!host.is_up() || knows_no_member(host)))
+            .map(|host| host.id)
+            .collect();
 
         // The brokers' views of the cluster are built only when they are needed. Building them in every tick took a
         // fifth of the simulation's running time.
@@ -231,11 +238,9 @@ impl ClusterAdmin {
             host.start()?;
         }
 
-        if let Some(view) = hosts
-            .iter()
-            .filter(|_| self.has_decommissioned)
-            .find_map(SimHost::cluster)
-            && let Some(broker) = view.brokers.iter().find(|it| it.decommissioning)
+        if self.has_decommissioned
+            && let Some(view) = hosts.iter().find_map(SimHost::cluster)
+            && let Some(broker) = view.brokers.iter().find(|broker| broker.decommissioning)
         {
             return Ok(Some(format!("broker {} to be decommissioned", broker.id)));
         }

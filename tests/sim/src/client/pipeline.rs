@@ -1,7 +1,8 @@
 //! A producer that pipelines the records of one key, as the client library does, and an administrator who lifts the
 //! retention of their stream.
 //!
-//! Every read must have the records in the order of their numbers, and every acknowledged record that the retention keeps.
+//! Every read must have the records in the order of their numbers, and every acknowledged record that the retention
+//! keeps.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::atomic::Ordering;
@@ -10,15 +11,15 @@ use std::time::Duration;
 use aklight_common::{Offset, Pattern};
 use aklight_oracle::{Event, Rule};
 use aklight_protocol::api::{NewStream, StreamSettings};
-use aklight_protocol::wire::{Command, ProducerMode, Reply};
+use aklight_protocol::wire::{Command, Reply};
 use aklight_store::reading::ReadScope;
 use aklight_store::{StoreError, StoreHandle};
+use aklight_workloads::{Connection, ConnectionError, Environment, Recorder, parse_number};
 use tokio::runtime::Runtime;
 
 use super::auditor::set_status;
-use super::connection::{Connection, ConnectionLost};
-use super::streams::{random_broker, request};
-use super::{AuditStatus, ClientContext, parse_number};
+use super::streams::request;
+use super::{AuditStatus, ClientContext};
 use crate::features::Features;
 
 /// The name of the stream, which is also its only topic.
@@ -136,8 +137,8 @@ pub fn start(clients: &Runtime, features: Features, context: impl Fn(&str) -> Cl
     }
 }
 
-/// Whether no new records are to be sent. After a change of the retention, they would make the leader purge its log, and
-/// its snapshot would then repair a replica that has deleted too much.
+/// Whether no new records are to be sent. After a change of the retention, they would make the leader purge its log,
+/// and its snapshot would then repair a replica that has deleted too much.
 fn is_finished(ctx: &ClientContext) -> bool {
     ctx.is_draining() || ctx.progress.pipeline.lock().unlimited_since_us > Some(0)
 }
@@ -146,8 +147,8 @@ async fn produce(mut ctx: ClientContext) {
     let mut unacked = BTreeSet::new();
     let mut last_broker = None;
     while !(is_finished(&ctx) && unacked.is_empty()) {
-        if let Some(connection) = Connection::connect_any(&mut ctx, last_broker) {
-            last_broker = Some(connection.broker);
+        if let Some(connection) = Connection::connect_any(&mut ctx, last_broker).await {
+            last_broker = Some(connection.broker());
             // After any error, the records are sent again on the next connection.
             let _ = run_session(&mut ctx, connection, &mut unacked).await;
         }
@@ -160,13 +161,8 @@ async fn run_session(
     ctx: &mut ClientContext,
     mut connection: Connection,
     unacked: &mut BTreeSet<usize>,
-) -> Result<(), ConnectionLost> {
-    connection
-        .request_ok(&Command::RegisterProducer {
-            id: STREAM,
-            mode: ProducerMode::PerRecord,
-        })
-        .await?;
+) -> Result<(), ConnectionError> {
+    connection.register_producer(STREAM).await?;
     loop {
         send_until_refused(ctx, &mut connection, unacked).await?;
         if unacked.is_empty() || ctx.rng.one_in(3) {
@@ -181,7 +177,7 @@ async fn send_until_refused(
     ctx: &mut ClientContext,
     connection: &mut Connection,
     unacked: &mut BTreeSet<usize>,
-) -> Result<(), ConnectionLost> {
+) -> Result<(), ConnectionError> {
     let mut in_flight: VecDeque<_> = unacked.iter().copied().collect();
     connection
         .send(&Vec::from_iter(unacked.iter().copied().map(command)))
@@ -210,10 +206,12 @@ async fn send_until_refused(
         };
 
         let Some(line) = line else { continue };
-        let number = in_flight.pop_front().ok_or(ConnectionLost)?;
+        let Some(number) = in_flight.pop_front() else {
+            return Err(ConnectionError::UnexpectedReply(line));
+        };
         ctx.recorder.log(format_args!(
             "broker {} replies to record {number}: {}",
-            connection.broker,
+            connection.broker(),
             line.escape_ascii()
         ));
         if let Ok(Reply::Ack { .. }) = Reply::decode(&line) {
@@ -249,7 +247,7 @@ async fn lift_retention(mut ctx: ClientContext) {
 
     loop {
         ctx.pause_ms(100, 500).await;
-        let Some(broker) = random_broker(&mut ctx) else {
+        let Some(broker) = ctx.random_broker() else {
             continue;
         };
         let lift = |store: StoreHandle| async move {
@@ -269,7 +267,7 @@ async fn lift_retention(mut ctx: ClientContext) {
 async fn read_during_load(mut ctx: ClientContext) {
     while !ctx.is_draining() {
         ctx.pause_ms(1000, 6000).await;
-        if let Some(broker) = random_broker(&mut ctx) {
+        if let Some(broker) = ctx.random_broker() {
             // A broker that cannot catch up refuses the read.
             let _ = check(&ctx, broker, ctx.recorder.now_us()).await;
         }

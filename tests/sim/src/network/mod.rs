@@ -44,7 +44,7 @@ use tokio::runtime::Handle;
 use tokio::time::timeout;
 
 use crate::injected_bugs::InjectedBug;
-use crate::rng::SimRng;
+use crate::rng::SeededRng;
 use crate::trace::Trace;
 
 /// The minimum delay of a message, in microseconds. It is one tick of the simulation, so that the order in which
@@ -78,7 +78,7 @@ pub struct NetworkStats {
 }
 
 pub(crate) struct NetworkState {
-    rng: SimRng,
+    rng: SeededRng,
     links: BTreeMap<(u64, u64), Link>,
     endpoints: BTreeMap<u64, Endpoint>,
     incarnations: BTreeMap<u64, u32>,
@@ -100,7 +100,7 @@ impl SimNetwork {
     /// Returns a network that delivers every message.
     pub fn new(seed: u64, trace: Trace, bug: Option<InjectedBug>) -> Self {
         let inner = NetworkState {
-            rng: SimRng::for_component(seed, "network"),
+            rng: SeededRng::for_component(seed, "network"),
             links: BTreeMap::new(),
             endpoints: BTreeMap::new(),
             incarnations: BTreeMap::new(),
@@ -163,10 +163,9 @@ impl SimNetwork {
     /// Sets the properties of all links.
     pub fn set_links(&self, link: &Link) {
         let mut inner = self.inner.lock();
-        inner
-            .links
-            .values_mut()
-            .for_each(|each| *each = link.clone());
+        for existing in inner.links.values_mut() {
+            *existing = link.clone();
+        }
     }
 
     pub fn link(&self, from: u64, to: u64) -> Link {
@@ -239,16 +238,15 @@ impl NetworkState {
 /// Records a message between brokers in the simulation's trace of events.
 fn trace_message(trace: &Trace, event: &str, message: &Envelope) {
     let digest = u64::from(crc32c::crc32c(&message.body));
-    let (from, to, group, kind) = (
+    let numbers = [
         message.from,
         message.to,
         u64::from(message.group),
         u64::from(message.kind),
-    );
-    trace.record(
-        event,
-        &[from, to, group, kind, message.body.len() as u64, digest],
-    );
+        message.body.len() as u64,
+        digest,
+    ];
+    trace.record(event, &numbers);
 }
 
 /// The transport that one broker uses to reach the others.

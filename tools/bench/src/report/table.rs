@@ -18,7 +18,13 @@ const SERVERS: [&str; 4] = ["aklight", "redis", "nats", "mosquitto"];
 const QUEUES: [&str; 4] = ["aklight", "redis", "nats", "rabbitmq"];
 
 /// The columns of the table that compares monitoring agents.
-const AGENTS: [&str; 3] = ["aklight", "collectd", "node exporter"];
+const AGENTS: [&str; 5] = [
+    "aklight",
+    "collectd",
+    "node exporter",
+    "docker stats",
+    "netdata",
+];
 
 pub fn write(
     host: &HostInfo,
@@ -36,15 +42,13 @@ pub fn write(
         .iter()
         .filter(|row| results.has_row(row.key))
         .collect();
-    let loads = [
-        (&servers, describe_topic_load(sizes)),
-        (&queues, describe_queue_load(sizes)),
-    ];
-    let load: String = loads
-        .into_iter()
-        .filter(|(rows, _)| !rows.is_empty())
-        .map(|(_, text)| text)
-        .collect();
+    let mut load = String::new();
+    if !servers.is_empty() {
+        load += &describe_topic_load(sizes);
+    }
+    if !queues.is_empty() {
+        load += &describe_queue_load(sizes);
+    }
 
     // Writing to a String cannot fail, here and below.
     let _ = write_header(&mut out, host, systems, &load);
@@ -59,11 +63,11 @@ pub fn write(
     for (title, file) in charts {
         let _ = write!(out, "\n![{title}]({file})\n");
     }
+
     let mut failures = results.errors().peekable();
     if failures.peek().is_some() {
         out.push_str("\n## Failures\n\n");
     }
-
     for (outcome, error) in failures {
         let error = error.replace('\n', " ");
         let _ = writeln!(out, "- {}, {}: {error}", outcome.row, outcome.system);
@@ -133,6 +137,11 @@ fn write_table(
     if rows.is_empty() {
         return Ok(());
     }
+    let has_system = |column: &&str| {
+        let mut systems = rows.iter().flat_map(|row| row.systems);
+        systems.any(|system| system.starts_with(column))
+    };
+    let columns: Vec<_> = columns.iter().copied().filter(has_system).collect();
     writeln!(
         out,
         "\n| work | figure | {} | ratio | goal |",
@@ -144,13 +153,13 @@ fn write_table(
         for (index, (measure, unit)) in results.measures(row.key).into_iter().enumerate() {
             let title = if index == 0 { row.title } else { "" };
             write!(out, "| {title} | {measure}, {} |", unit.symbol())?;
-            for column in columns {
+            for column in &columns {
                 let systems = row
                     .systems
                     .iter()
                     .filter(|system| system.starts_with(column));
-                let cells =
-                    systems.filter_map(|s| cell(results, row, column, s, measure, index == 0));
+                let cells = systems
+                    .filter_map(|system| cell(results, row, column, system, measure, index == 0));
                 write!(out, " {} |", cells.collect::<Vec<_>>().join("<br>"))?;
             }
 
@@ -190,14 +199,20 @@ fn cell(
         format_number(summary.min),
         format_number(summary.max)
     );
+    if let Some(p90) = summary.p90 {
+        let _ = write!(cell, ", p90 {}", format_number(p90));
+    }
 
     let cost = |name| {
         Some(format_number(
             results.summary(row.key, system, name)?.median,
         ))
     };
-    let costs = (cost(SERVER_CPU), cost(CLIENT_CPU), cost(PEAK_MEMORY));
-    if let (true, (Some(server), Some(client), Some(memory))) = (with_costs, costs) {
+    if with_costs
+        && let Some(server) = cost(SERVER_CPU)
+        && let Some(client) = cost(CLIENT_CPU)
+        && let Some(memory) = cost(PEAK_MEMORY)
+    {
         let _ = write!(cell, "<br><sub>{server} + {client} µs, {memory} MB</sub>");
     }
     Some(cell)
