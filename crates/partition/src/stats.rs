@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use aklight_protocol::monitoring::topics::SAMPLES_PREFIX;
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -104,7 +105,7 @@ impl IrregularSamples {
 
         // One wrong clock affects all topics of a host.
         let host = topic
-            .strip_prefix("metrics/docker/")
+            .strip_prefix(SAMPLES_PREFIX)
             .and_then(|rest| rest.split('/').next());
         let mut source = host.map_or_else(
             || topic.to_owned(),

@@ -11,6 +11,9 @@ use aklight_common::metrics::VALUE;
 use aklight_common::record::Record;
 use aklight_common::sample::Value;
 use aklight_common::series::{self, SeriesRecord};
+use aklight_protocol::monitoring::topics::{
+    ALERTS_PREFIX, INFO_PREFIX, METRICS_PREFIX, SAMPLES_PREFIX,
+};
 use aklight_tsdb::{Appender, DAY_MS, SampleValue, Samples};
 use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
@@ -290,14 +293,14 @@ impl<'a, S: SampleSink> SampleDecoder<'a, S> {
         let Record { topic, payload, .. } = *record;
         self.arrival_ms = (record.time_us / 1000).cast_signed();
         self.decoded.is_from_agent =
-            !topic.starts_with("metrics/") || topic.starts_with("metrics/docker/");
+            !topic.starts_with(METRICS_PREFIX) || topic.starts_with(SAMPLES_PREFIX);
         if topic.starts_with(series::PREFIX) || topic.starts_with(series::OWN_PREFIX) {
             self.series_record(topic, payload);
-        } else if topic.starts_with("metrics/") {
+        } else if topic.starts_with(METRICS_PREFIX) {
             self.field_record(topic, payload);
-        } else if topic.starts_with("info/docker/") {
+        } else if topic.starts_with(INFO_PREFIX) {
             self.container_record(topic, payload);
-        } else if topic.starts_with("alerts/") {
+        } else if topic.starts_with(ALERTS_PREFIX) {
             self.alert_record(topic, payload);
         }
         std::mem::take(&mut self.decoded)
@@ -369,7 +372,7 @@ impl<'a, S: SampleSink> SampleDecoder<'a, S> {
         };
 
         // A host's list of processes would take more space than all its other samples.
-        let has_processes = topic.ends_with("/processes") && topic.starts_with("metrics/docker/");
+        let has_processes = topic.ends_with("/processes") && topic.starts_with(SAMPLES_PREFIX);
         let stored = fields.0.iter().filter(|(name, json)| {
             name != "ts" && *json != "null" && !(has_processes && name == "top")
         });
@@ -381,7 +384,7 @@ impl<'a, S: SampleSink> SampleDecoder<'a, S> {
 
         let mut ms = self.record_ms(fields.timestamp());
         // A time that the broker has set says nothing about whether two records are the same sample.
-        if (0..=1).contains(&(self.arrival_ms - ms)) && !topic.starts_with("metrics/docker/") {
+        if (0..=1).contains(&(self.arrival_ms - ms)) && !topic.starts_with(SAMPLES_PREFIX) {
             self.decoded.has_exact_time = false;
         }
 

@@ -27,6 +27,7 @@ use aklight_partition::StoreError;
 use aklight_partition::blocking::run_blocking;
 use aklight_partition::partition::{Partition, Partitions};
 use aklight_partition::stats::Irregularity;
+use aklight_protocol::monitoring::topics::ALERTS_PREFIX;
 use aklight_tsdb::{SampleValue, SeriesSize, Tsdb};
 use foldhash::HashMap;
 use foldhash::quality::RandomState;
@@ -452,7 +453,7 @@ impl SeriesLimiter {
             .map(|topic| active_series(partitions, topic))
             .collect();
         let alert_bytes = stores(partitions)
-            .map(|tsdb| tsdb.active_series_with_prefix("alerts/").bytes)
+            .map(|tsdb| tsdb.active_series_with_prefix(ALERTS_PREFIX).bytes)
             .sum();
         let active_bytes = all_bytes(partitions).saturating_sub(alert_bytes);
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
 
 use aklight_common::Offset;
+use aklight_protocol::monitoring::topics::{ALERTS_PREFIX, INFO_PREFIX, METRICS_PREFIX};
 use aklight_raft::SnapshotFile;
 use aklight_tsdb::{BlockCache, BlockMeta, Manifest, Tsdb};
 use parking_lot::Mutex;
@@ -14,9 +15,9 @@ use crate::stats::IrregularSamples;
 
 /// The beginnings of the topics from which samples are derived.
 pub const SAMPLE_PREFIXES: [&str; 4] = [
-    "metrics/",
-    "info/docker/",
-    "alerts/",
+    METRICS_PREFIX,
+    INFO_PREFIX,
+    ALERTS_PREFIX,
     aklight_common::series::OWN_PREFIX,
 ];
 

@@ -24,6 +24,7 @@ use std::sync::Arc;
 use aklight_common::tree::PatternTree;
 use aklight_common::{BrokerId, Offset, PartitionId, Pattern};
 use aklight_protocol::api::StreamSettings;
+use aklight_protocol::monitoring::topics::{ALL_ACTIONS, ALL_ALERTS, CONSUMER_STATUSES};
 pub use assignment::Assignment;
 pub use change::{
     ACCOUNT_PARTITIONS_MAX, NEW_PARTITIONS_MAX, PARTITIONS_MAX, StreamChange, StreamDefinition,
@@ -53,7 +54,7 @@ pub const SERIES_TOPICS: [&str; 2] = ["metrics/series/#", "$SYS/metrics/#"];
 
 /// The topics whose newest record is kept beyond retention, until its writer clears it. A consumer's probes
 /// (`consumers/ID/probe`) are left out, because they test the partitions of `default`.
-pub const STATE_TOPICS: [&str; 4] = ["alerts/#", "actions/#", "consumers/+", "jobs/tables/#"];
+pub const STATE_TOPICS: [&str; 4] = [ALL_ALERTS, ALL_ACTIONS, CONSUMER_STATUSES, "jobs/tables/#"];
 
 /// A set of topics with its own partitions and settings.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

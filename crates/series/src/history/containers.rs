@@ -11,6 +11,7 @@ use aklight_common::Pattern;
 use aklight_common::labels::{Labels, NAME};
 use aklight_partition::StoreError;
 use aklight_promql::{LOOKBACK_MS, SelectRequest};
+use aklight_protocol::monitoring::topics::{ALL_INFOS, ALL_SAMPLES, INFO_PREFIX, SAMPLES_PREFIX};
 use aklight_tsdb::{LabelMatcher, Samples, SelectRange, SelectedSeries};
 use foldhash::HashMap;
 
@@ -41,8 +42,8 @@ pub(crate) type ContainerVersions = Rc<[(i64, ContainerInfo)]>;
 fn parse_topic(topic: &str) -> Option<(ContainerKey, &str)> {
     let levels = topic.split('/').count();
     container_of(topic).filter(|_| {
-        topic.starts_with("metrics/docker/") && levels == 5
-            || topic.starts_with("info/docker/") && levels == 4
+        topic.starts_with(SAMPLES_PREFIX) && levels == 5
+            || topic.starts_with(INFO_PREFIX) && levels == 4
     })
 }
 
@@ -95,7 +96,7 @@ fn is_derived_from(metric: &ContainerMetric, source: &str, labels: &Labels) -> b
 }
 
 fn container_topics() -> Vec<Pattern> {
-    ["metrics/docker/#", "info/docker/#"]
+    [ALL_SAMPLES, ALL_INFOS]
         .into_iter()
         .flat_map(Pattern::new)
         .collect()
@@ -125,7 +126,7 @@ impl HistoryReader {
                 |topic: &str| parse_topic(topic).is_some_and(|(key, _)| is_missing(&key));
             let matchers = [
                 LabelMatcher::equals(FIELD, CONTAINER_FIELD),
-                LabelMatcher::satisfies(TOPIC, "info/docker/", &is_needed),
+                LabelMatcher::satisfies(TOPIC, INFO_PREFIX, &is_needed),
             ];
             for series in self.select(&matchers, times.clone().into())? {
                 let versions =

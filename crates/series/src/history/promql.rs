@@ -24,6 +24,7 @@ use aklight_promql::{
     DecodedChunk, Error, LOOKBACK_MS, Matcher, Querier, Sample, SelectRequest, SeriesChunks,
     SeriesVisitor,
 };
+use aklight_protocol::monitoring::topics::{ALERTS_PREFIX, METRICS_PREFIX, SAMPLES_PREFIX};
 use aklight_tsdb::{LabelMatcher, Samples, SelectRange, SelectedSeries, TsdbError};
 
 use super::HistoryReader;
@@ -332,7 +333,7 @@ fn sender_topics(matchers: &[Matcher]) -> Vec<Pattern> {
 
 /// Returns the labels of the file system that a topic of a host describes.
 fn filesystem_labels(topic: &str) -> Option<Labels> {
-    let (host, rest) = topic.strip_prefix("metrics/docker/")?.split_once('/')?;
+    let (host, rest) = topic.strip_prefix(SAMPLES_PREFIX)?.split_once('/')?;
     let mount = if rest == "disk" {
         b"/".to_vec()
     } else {
@@ -418,7 +419,7 @@ impl HistoryReader {
             let matchers = [
                 LabelMatcher::equals(FIELD, VALUE),
                 LabelMatcher::equals(KIND, kind::NUMBER),
-                LabelMatcher::satisfies(TOPIC, "metrics/", &is_selected),
+                LabelMatcher::satisfies(TOPIC, METRICS_PREFIX, &is_selected),
             ];
             let selected = Self::select(
                 self,
@@ -472,7 +473,7 @@ impl HistoryReader {
         let to_ms = (*request.range.end()).min(self.now_ms() + LOOKBACK_MS);
         let matchers = [
             LabelMatcher::equals(FIELD, ALERT_FIELD),
-            LabelMatcher::satisfies(TOPIC, "alerts/", &|_| true),
+            LabelMatcher::satisfies(TOPIC, ALERTS_PREFIX, &|_| true),
         ];
 
         let mut by_labels = BTreeMap::<_, Vec<_>>::new();

@@ -8,9 +8,10 @@ use aklight_partition::StoreError;
 use aklight_partition::blocking::block_on;
 use aklight_partition::read::latest::find_latest;
 use aklight_partition::read::remote::read_at_positions;
+use aklight_protocol::monitoring::topics::CONSUMER_STATUSES;
+use aklight_protocol::monitoring::{ConsumerLease, LeaseState, Payload as _};
 use aklight_raft::GroupId;
 use aklight_raft::blocking::spawn_blocking_io;
-use serde::Deserialize;
 
 use crate::store::Store;
 
@@ -140,39 +141,32 @@ fn write_failures(store: &Store) -> Vec<ReadinessFailure> {
     failures
 }
 
-/// The part of a record in `consumers/{id}` that the check needs.
-#[derive(Default, Deserialize)]
-struct ConsumerStatus {
-    state: String,
-    /// False until the consumer has evaluated a record after its start.
-    evaluating: Option<bool>,
-}
-
 /// Returns why alerting counts as down, or `None` if it does not. Reads from the disk.
 fn alerting_problem(store: &Store, check: AlertingCheck) -> Result<Option<String>, StoreError> {
-    let pattern = Pattern::new("consumers/+").map_err(|it| StoreError::Internal(it.to_string()))?;
+    let pattern =
+        Pattern::new(CONSUMER_STATUSES).map_err(|it| StoreError::Internal(it.to_string()))?;
     let mut records = Vec::from_iter(block_on(find_latest(&store.partitions, vec![pattern]))?);
     records.sort_by_key(|record| std::cmp::Reverse(record.time_us));
     let mut problem = None;
     for record in records {
-        let mut status = None;
+        let mut lease = None;
         block_on(read_at_positions(
             &store.partitions,
             vec![(record.partition, record.offset)],
             |_, _, stored| {
-                status = serde_json::from_slice::<ConsumerStatus>(stored.payload).ok();
+                lease = ConsumerLease::from_json(stored.payload);
             },
         ))?;
 
-        let ConsumerStatus { state, evaluating } = status.unwrap_or_default();
+        let lease = lease.unwrap_or_default();
         // The broker's own timestamp is used, because a consumer's clock may be wrong.
         let age_us = store.timestamps.now_us().saturating_sub(record.time_us);
         let is_recent = age_us <= CONSUMER_TIMEOUT_US;
-        if is_recent && state == "working" && evaluating != Some(false) {
+        if is_recent && lease.state == LeaseState::Working && !lease.is_starting() {
             return Ok(None);
         }
 
-        if problem.is_none() && state != "forgotten" {
+        if problem.is_none() && lease.state != LeaseState::Forgotten {
             let topic = &record.topic;
             let seconds = age_us / 1_000_000;
             problem = Some(format!(

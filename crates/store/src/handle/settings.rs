@@ -18,6 +18,8 @@ use aklight_common::{Pattern, boxed};
 use aklight_partition::StoreError;
 use aklight_partition::read::barrier::{READ_TIMEOUT, SHORT_READ_TIMEOUT};
 use aklight_protocol::api::{RetentionSetting, SettingKind, SettingView, StorageView};
+use aklight_protocol::monitoring::MonitoringTopic;
+use aklight_protocol::monitoring::topics::ACTIONS;
 use aklight_tsdb::DAY_MS;
 use serde_json::{Map, Value};
 
@@ -62,7 +64,7 @@ impl StoreHandle {
     pub fn authorize_settings_change(&self, kind: SettingKind) -> Result<(), StoreError> {
         let action = format!("change the {}", kind.as_str());
         if matches!(kind, SettingKind::Rules | SettingKind::Charts) {
-            self.authorize_all(&action, Permission::Write, "actions/alerts")?;
+            self.authorize_all(&action, Permission::Write, ACTIONS)?;
             return self.authorize_all(&action, Permission::Read, "#");
         }
         self.authorize_all(&action, Permission::Admin, "#")
@@ -173,7 +175,11 @@ impl StoreHandle {
                 (
                     SettingKind::Targets,
                     Permission::Write,
-                    format!("metrics/docker/{host}/cpu"),
+                    MonitoringTopic::HostSample {
+                        host,
+                        metric: "cpu",
+                    }
+                    .to_string(),
                 )
             }
             _ => {
