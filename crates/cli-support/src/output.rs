@@ -215,7 +215,8 @@ pub fn bytes_json(bytes: &[u8]) -> Value {
 }
 
 /// Returns bytes as text that is safe to print on a terminal. Control characters are escaped.
-pub fn printable(bytes: &[u8]) -> String {
+pub fn printable(bytes: impl AsRef<[u8]>) -> String {
+    let bytes = bytes.as_ref();
     let mut escaped = String::with_capacity(bytes.len());
     for c in String::from_utf8_lossy(bytes).chars() {
         if is_control_char(c) {
@@ -225,16 +226,6 @@ pub fn printable(bytes: &[u8]) -> String {
         }
     }
     escaped
-}
-
-/// Returns a JSON string as [`printable`] text. The text is empty for any other value.
-pub fn printable_str(value: &Value) -> String {
-    printable(value.as_str().unwrap_or_default().as_bytes())
-}
-
-/// Returns the elements of a JSON array. Any other value has none.
-pub fn elements(value: &Value) -> &[Value] {
-    value.as_array().map_or(&[], Vec::as_slice)
 }
 
 /// Formats a time in the time zone of this host, as in `2026-12-17 22:00:00`.

@@ -37,6 +37,7 @@ mod connection;
 mod connection_log;
 mod consumer;
 mod dialer;
+mod disconnect;
 mod dns_cache;
 mod error;
 mod failover;
@@ -55,10 +56,12 @@ mod tls;
 mod types;
 
 #[cfg(feature = "admin")]
-pub use admin::AdminClient;
+pub use admin::{AccountChange, AdminClient, Fault, QueueOptions};
 pub use aklight_common::queue::Receipt;
 pub use aklight_common::record::{RecordAttributes, RecordAttributesBuf};
 pub use aklight_common::{BrokerId, Offset, PartitionId, Pattern, Topic};
+#[cfg(feature = "admin")]
+pub use aklight_protocol::api;
 #[cfg(feature = "admin")]
 pub use aklight_protocol::api::{
     CleanupPolicy, ConsumerKind, ConsumerReset, ConsumerSelector, ConsumerView, NewStream,
@@ -68,6 +71,7 @@ pub use aklight_protocol::wire::{ErrorCode, HistoryScope, WireError};
 pub use config::{Backoff, ClientBuilder, ClientConfig};
 pub use connection::Client;
 pub use consumer::{Consumer, ConsumerEvent};
+pub use disconnect::DisconnectReason;
 pub use error::ClientError;
 pub use history::{HistoryRequest, QuerySample};
 #[cfg(feature = "clap")]
