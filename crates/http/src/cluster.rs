@@ -70,12 +70,12 @@ pub(crate) struct FaultRequest {
 #[cfg_attr(test, utoipa::path(get, path = "/cluster",
     responses((status = 200, description = "The cluster as this broker sees it", body = ClusterView))))]
 pub(super) async fn status(AuthenticatedStore(store): AuthenticatedStore) -> Json<ClusterView> {
-    Json(store.cluster())
+    Json(store.cluster().view())
 }
 
 async fn apply_change(store: StoreHandle, change: ClusterChange) -> Result<Response, Problem> {
     let action = change.to_string();
-    match store.change_cluster(change).await {
+    match store.cluster().change(change).await {
         // This rejection is written to the audit log here. The store records only missing permissions, and this
         // rejection comes from the broker's settings.
         Err(StoreError::Forbidden(text)) => Err(store
@@ -188,5 +188,5 @@ pub(super) async fn backup(
     AuthenticatedStore(store): AuthenticatedStore,
     JsonBody(request): JsonBody<BackupRequest>,
 ) -> Result<Response, Problem> {
-    Ok(store.read_backup(request).await?.into_response())
+    Ok(store.cluster().read_backup(request).await?.into_response())
 }

@@ -239,7 +239,8 @@ pub(crate) async fn start_query(
         format: RowFormat::Csv,
         every_ms: None,
         ends: store
-            .partitions_with_live_leaders()
+            .partitions()
+            .with_live_leaders()
             .await
             .into_iter()
             .map(|it| (it.id, it.end))
@@ -286,7 +287,7 @@ pub(crate) async fn query_status(
         let mut last = None;
         let partition = PartitionId(partition);
         let mut end = Offset(offset);
-        store.partition(partition).inspect(|it| end = it.end);
+        store.partitions().get(partition).inspect(|it| end = it.end);
 
         let next = store.read_forward(
             &parse_patterns(&[STATUS])?,

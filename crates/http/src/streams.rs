@@ -93,7 +93,7 @@ pub(crate) async fn list(
     AuthenticatedStore(store): AuthenticatedStore,
 ) -> Result<Json<StreamList>, Problem> {
     Ok(Json(StreamList {
-        streams: store.streams().await?,
+        streams: store.streams().list().await?,
     }))
 }
 
@@ -113,8 +113,8 @@ pub(crate) async fn create(
     let mut new: NewStream = parse(Value::Object(fields))?;
     apply_patch(&mut new.settings, parse(settings)?)?;
     let name = new.name.clone();
-    store.create_stream(new, false).await?;
-    Ok((StatusCode::CREATED, Json(store.stream(&name).await?)))
+    store.streams().create(new, false).await?;
+    Ok((StatusCode::CREATED, Json(store.streams().get(&name).await?)))
 }
 
 /// Shows a stream, with its settings and the offsets of its partitions.
@@ -124,7 +124,7 @@ pub(crate) async fn get(
     AuthenticatedStore(store): AuthenticatedStore,
     Path(StreamPath { name }): Path<StreamPath>,
 ) -> Result<Json<StreamView>, Problem> {
-    Ok(Json(store.stream(&name).await?))
+    Ok(Json(store.streams().get(&name).await?))
 }
 
 /// Changes the settings of a stream.
@@ -140,8 +140,8 @@ pub(crate) async fn update(
     JsonBody(patch): JsonBody<JsonObject>,
 ) -> Result<Json<StreamView>, Problem> {
     let apply = move |settings: &mut StreamSettings| apply_patch(settings, patch);
-    store.alter_stream(&name, apply, false).await?;
-    Ok(Json(store.stream(&name).await?))
+    store.streams().alter(&name, apply, false).await?;
+    Ok(Json(store.streams().get(&name).await?))
 }
 
 #[derive(Deserialize)]
@@ -163,8 +163,8 @@ pub(crate) async fn add_partitions(
     _: Query<NoQuery>,
     JsonBody(PartitionCount { count }): JsonBody<PartitionCount>,
 ) -> Result<Json<StreamView>, Problem> {
-    store.add_partitions(&name, count, false).await?;
-    Ok(Json(store.stream(&name).await?))
+    store.streams().add_partitions(&name, count, false).await?;
+    Ok(Json(store.streams().get(&name).await?))
 }
 
 #[derive(Deserialize)]
@@ -202,9 +202,10 @@ pub(crate) async fn delete_records(
 ) -> Result<Json<StreamView>, Problem> {
     check_no_body(request).await?;
     store
+        .streams()
         .delete_records(&name, partition.map(PartitionId), before.map(Offset))
         .await?;
-    Ok(Json(store.stream(&name).await?))
+    Ok(Json(store.streams().get(&name).await?))
 }
 
 #[derive(Deserialize)]
@@ -230,6 +231,6 @@ pub(crate) async fn delete(
     request: Request,
 ) -> Result<StatusCode, Problem> {
     check_no_body(request).await?;
-    store.delete_stream(&name, delete_history).await?;
+    store.streams().delete(&name, delete_history).await?;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -97,7 +97,7 @@ fn check_assignments<'a>(
                 "the replicas must be distinct brokers out of {running:?}"
             ));
         }
-        if distinct != client.handle.broker_count() as usize {
+        if distinct != client.handle.streams().broker_count() as usize {
             return invalid(
                 "AKLight places replicas by itself: give a replication factor instead".to_owned(),
             );
@@ -116,7 +116,7 @@ fn new_stream(client: &KafkaClient, topic: CreatableTopic<'_>) -> Result<NewStre
         ..
     } = topic;
     let mut replicas = i32::from(replicas);
-    let brokers = client.handle.broker_count().cast_signed();
+    let brokers = client.handle.streams().broker_count().cast_signed();
     if assignments.len() > 0 {
         if (partitions, replicas) != (DEFAULT_COUNT, DEFAULT_COUNT) {
             let text =
@@ -214,10 +214,13 @@ async fn create_topic(
     // their topics were created for them, for example with fewer replicas than they request.
     let definition = stream.clone().unwrap_or_default();
     let validate_only = validate_only || stream.is_err();
-    let creating = client
-        .handle
-        .create_topic(&topic, definition, validate_only);
-    let is_new = Box::pin(creating).await?;
+    let is_new = Box::pin(
+        client
+            .handle
+            .topics()
+            .create(&topic, definition, validate_only),
+    )
+    .await?;
     if !is_new {
         let text = format!("the topic {topic} exists");
         return Err(KafkaError::new(TOPIC_ALREADY_EXISTS, text));
@@ -258,7 +261,7 @@ async fn delete_topic(
     topic: Result<Topic, KafkaError>,
 ) -> Result<bool, KafkaError> {
     let topic = topic?;
-    Ok(Box::pin(client.handle.delete_topic(&topic)).await?)
+    Ok(Box::pin(client.handle.topics().delete(&topic)).await?)
 }
 
 /// Handles CreatePartitions.
@@ -288,12 +291,20 @@ async fn add_partitions(
     if topic.assignments.len() > 0 {
         let added = (total as usize).saturating_sub(layout.partitions.len());
         check_assignments(client, topic.assignments, added)?;
-        if client.handle.stream(&stream).await?.replicas != client.handle.broker_count() {
+        if client.handle.streams().get(&stream).await?.replicas
+            != client.handle.streams().broker_count()
+        {
             let text = "the new partitions must have the topic's replication factor";
             return Err(KafkaError::new(INVALID_REPLICA_ASSIGNMENT, text));
         }
     }
-    Ok(Box::pin(client.handle.add_partitions(&stream, total, validate_only)).await?)
+    Ok(Box::pin(
+        client
+            .handle
+            .streams()
+            .add_partitions(&stream, total, validate_only),
+    )
+    .await?)
 }
 
 /// Handles DeleteRecords. Its response has no field for the reason of an error.
@@ -337,9 +348,20 @@ async fn delete_before(
             ));
         }
     };
-    Box::pin(client.handle.delete_records(stream, Some(id), before)).await?;
+    Box::pin(
+        client
+            .handle
+            .streams()
+            .delete_records(stream, Some(id), before),
+    )
+    .await?;
     let deleted = || KafkaError::new(UNKNOWN_TOPIC_OR_PARTITION, "the topic was deleted");
-    Ok(client.handle.partition(id).ok_or_else(deleted)?.start)
+    Ok(client
+        .handle
+        .partitions()
+        .get(id)
+        .ok_or_else(deleted)?
+        .start)
 }
 
 /// Handles AlterConfigs and IncrementalAlterConfigs.
@@ -392,5 +414,11 @@ async fn alter_resource(
         }
         configs::apply(client, settings, changes)
     };
-    Box::pin(client.handle.alter_stream(&stream, update, validate_only)).await
+    Box::pin(
+        client
+            .handle
+            .streams()
+            .alter(&stream, update, validate_only),
+    )
+    .await
 }

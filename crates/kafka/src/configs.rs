@@ -87,10 +87,10 @@ pub(super) fn apply(
 ) -> Result<(), KafkaError> {
     let replicas = settings
         .replicas
-        .unwrap_or_else(|| client.handle.default_replication_factor());
+        .unwrap_or_else(|| client.handle.streams().default_replication_factor());
     let limits = TopicLimits {
         majority: majority(replicas),
-        has_object_store: client.handle.has_object_store(),
+        has_object_store: client.handle.streams().has_object_store(),
     };
     for change in changes {
         apply_change(settings, change, limits).map_err(|reason| {
@@ -281,7 +281,7 @@ fn parse_integer(text: &str, range: RangeInclusive<i64>) -> Result<i64, String> 
 
 /// Returns the settings of the stream to which `topic` is written.
 fn stream_configs(client: &KafkaClient, topic: &str) -> BTreeMap<String, ConfigEntry> {
-    let stream = client.handle.stream_of(topic);
+    let stream = client.handle.topics().stream_of(topic);
     let given = stream.settings;
     let effective = stream.effective;
     let number = |given: Option<u64>, effective: Option<u64>| {
@@ -338,7 +338,7 @@ fn stream_configs(client: &KafkaClient, topic: &str) -> BTreeMap<String, ConfigE
     ];
 
     let mut entries = BTreeMap::from(entries.map(|(name, entry)| (name.to_owned(), entry)));
-    if client.handle.has_object_store() {
+    if client.handle.streams().has_object_store() {
         let is_tiered = effective.local_retention_bytes != Some(0);
         entries.insert(
             "remote.storage.enable".to_owned(),
@@ -363,7 +363,11 @@ fn broker_configs(client: &KafkaClient) -> BTreeMap<String, ConfigEntry> {
         ("auto.create.topics.enable", "true".to_owned()),
         (
             "default.replication.factor",
-            client.handle.default_replication_factor().to_string(),
+            client
+                .handle
+                .streams()
+                .default_replication_factor()
+                .to_string(),
         ),
         ("delete.topic.enable", "true".to_owned()),
         (

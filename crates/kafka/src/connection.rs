@@ -344,7 +344,7 @@ async fn write_responses(
                 output.send().await?;
             }
             // This broker cannot reach a quorum. Closing the connection makes the client try another broker.
-            QueuedRequest::Other(..) if !client.handle.has_quorum() => break,
+            QueuedRequest::Other(..) if !client.handle.cluster().has_quorum() => break,
             QueuedRequest::Other(frame, _memory_permit) => {
                 if !output.bytes.is_empty() {
                     output.send().await?;

@@ -96,7 +96,8 @@ impl TopicPartition {
 fn local_replica(handle: &StoreHandle, id: PartitionId) -> Result<PartitionView, KafkaError> {
     let text = "the partition is on other brokers, or is being created or deleted";
     handle
-        .partition(id)
+        .partitions()
+        .get(id)
         .filter(|partition| partition.is_local)
         .ok_or_else(|| KafkaError::new(NOT_LEADER_OR_FOLLOWER, text))
 }
@@ -402,7 +403,9 @@ fn on_this_broker(
     found
         .into_iter()
         .map(|result| match result {
-            Ok(partition) if client.handle.is_remote(partition.id) => Err(NOT_LEADER_OR_FOLLOWER),
+            Ok(partition) if client.handle.partitions().is_remote(partition.id) => {
+                Err(NOT_LEADER_OR_FOLLOWER)
+            }
             result => result,
         })
         .collect()
@@ -489,7 +492,7 @@ pub(super) async fn offset_for_leader_epoch(
         for (index, found) in requested.zip(&mut found) {
             let end = found.and_then(|found| {
                 caught_up?;
-                let replica = client.handle.partition(found.id);
+                let replica = client.handle.partitions().get(found.id);
                 Ok(replica.map_or(0, |replica| replica.high_watermark.0.cast_signed()))
             });
             out.i16(end.err().unwrap_or(NONE))

@@ -50,6 +50,7 @@ impl KafkaClient {
             return Err(INVALID_GROUP_ID);
         }
         self.handle
+            .client_states()
             .consumer_state(kind, group)
             .map_err(group_error_code)
     }
@@ -84,6 +85,7 @@ impl KafkaClient {
     ) -> Result<T, ErrorCode> {
         let stored = self
             .handle
+            .client_states()
             .get_consumer_state(MEMBERS, id)
             .map_err(group_error_code)?;
         let load = || serde_json::from_str(&stored?.value).ok();
@@ -461,7 +463,13 @@ pub(super) fn list(client: &KafkaClient, out: &mut Encoder) {
     let mut ids = BTreeSet::new();
     if is_local {
         for kind in [MEMBERS, OFFSETS] {
-            ids.extend(client.handle.consumers_with_state(kind).unwrap_or_default());
+            ids.extend(
+                client
+                    .handle
+                    .client_states()
+                    .consumers_with_state(kind)
+                    .unwrap_or_default(),
+            );
         }
     }
 
@@ -491,6 +499,7 @@ pub(super) fn describe(client: &KafkaClient, ids: List<'_, &str>, out: &mut Enco
     for id in ids {
         let has_offsets = client
             .handle
+            .client_states()
             .get_consumer_state(OFFSETS, id)
             .is_ok_and(|state| state.is_some());
         let described = client.with_group(id, |group, _| {
@@ -537,7 +546,7 @@ pub(super) async fn delete(client: &KafkaClient, ids: List<'_, &str>, out: &mut 
             let members = client.state_handle(MEMBERS, id)?;
             let offsets = client.state_handle(OFFSETS, id)?;
             if client.with_group(id, |group, _| Ok(!group.members.is_empty()))?
-                || client.handle.has_pending_offsets(id)
+                || client.handle.transactions().has_pending_offsets(id)
             {
                 return Err(NON_EMPTY_GROUP);
             }

@@ -42,14 +42,14 @@ fn parse_offsets<P: Ord>(
         let Ok(pattern) = Pattern::new(&topic) else {
             continue;
         };
-        let ids = client.handle.topic_layout(&pattern).partitions;
+        let ids = client.handle.topics().layout(&pattern).partitions;
         let mut valid = BTreeMap::new();
         for (id, (offset, metadata)) in committed {
             let Ok(index) = ids.binary_search(&PartitionId(id)) else {
                 continue;
             };
             // A deleted partition of a pattern ends at 0. Its former offset would show as a negative lag.
-            let offset = if client.handle.is_deleted_partition(ids[index]) {
+            let offset = if client.handle.topics().is_deleted_partition(ids[index]) {
                 0
             } else {
                 offset
@@ -154,6 +154,7 @@ async fn save_offsets(
 
     client
         .handle
+        .transactions()
         .supersede_pending_offsets(identity.group, &new)
         .await
         .map_err(error::group_error_code)?;
@@ -169,7 +170,7 @@ async fn save_offsets(
     });
     let new = ClientState {
         value,
-        keep_ms: client.handle.offsets_ttl_ms(),
+        keep_ms: client.handle.client_states().offsets_ttl_ms(),
         ..ClientState::default()
     };
     match saved.replace(old.as_deref(), Some(new)).await {
@@ -189,14 +190,19 @@ pub(super) async fn fetch(
     requires_stable: bool,
     out: &mut Encoder,
 ) {
-    let refreshed = client.handle.refresh_states().await;
+    let refreshed = client.handle.client_states().refresh().await;
     // In the other order, a transaction that commits in between would be missed by both reads.
     let unstable = if requires_stable {
         unstable_partitions(client, group)
     } else {
         BTreeSet::new()
     };
-    let state = refreshed.and_then(|()| client.handle.get_consumer_state(OFFSETS, group));
+    let state = refreshed.and_then(|()| {
+        client
+            .handle
+            .client_states()
+            .get_consumer_state(OFFSETS, group)
+    });
     let state = state.map_err(error::group_error_code);
     let failure = state.as_ref().err().copied();
     let state = state.unwrap_or_default();
@@ -212,7 +218,8 @@ fn unstable_partitions(client: &KafkaClient, group: &str) -> BTreeSet<(String, i
     let number = |(topic, id): (String, PartitionId)| {
         let index = client
             .handle
-            .topic_layout(&Pattern::new(&topic).ok()?)
+            .topics()
+            .layout(&Pattern::new(&topic).ok()?)
             .partitions
             .binary_search(&id)
             .ok()?;
@@ -220,6 +227,7 @@ fn unstable_partitions(client: &KafkaClient, group: &str) -> BTreeSet<(String, i
     };
     client
         .handle
+        .transactions()
         .unstable_offsets(group)
         .into_iter()
         .filter_map(number)

@@ -145,12 +145,13 @@ impl BatchTransaction {
         let find = || {
             client
                 .handle
-                .transaction_branch(&self.id, self.producer, partition)
+                .transactions()
+                .branch(&self.id, self.producer, partition)
         };
         if let Ok(branch) = find() {
             return Ok(branch);
         }
-        client.handle.authorize_transactional_write(partition)?;
+        client.handle.transactions().authorize_write(partition)?;
         refresh_once(client, refreshed).await?;
         Ok(find()?)
     }
@@ -163,7 +164,7 @@ async fn refresh_once(
     if let Some(result) = refreshed {
         return result.clone();
     }
-    let result = client.handle.refresh_states().await;
+    let result = client.handle.client_states().refresh().await;
     refreshed.insert(result.map_err(KafkaError::from)).clone()
 }
 
@@ -500,7 +501,7 @@ impl BatchAppender<'_> {
             });
         }
 
-        if self.client.handle.is_remote(partition) {
+        if self.client.handle.partitions().is_remote(partition) {
             return Err(KafkaError::new(
                 NOT_LEADER_OR_FOLLOWER,
                 "the partition is on other brokers",

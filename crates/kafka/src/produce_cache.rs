@@ -45,7 +45,7 @@ pub(super) struct ProduceCache {
 impl ProduceCache {
     /// Empties the cache if a stream has changed since the last call.
     pub(super) fn refresh(&mut self, handle: &StoreHandle) {
-        let streams_version = handle.streams_version();
+        let streams_version = handle.streams().version();
         if streams_version != self.streams_version {
             *self = Self {
                 streams_version,

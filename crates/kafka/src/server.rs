@@ -116,7 +116,7 @@ impl KafkaClient {
     /// Returns the live brokers that serve Kafka clients, ordered by id. Each address is that of the listener with the
     /// same index as the client's listener. So a client outside a container network gets the outside addresses.
     pub(super) fn nodes(&self) -> Vec<KafkaNode> {
-        self.to_nodes(self.handle.kafka_addresses(false))
+        self.to_nodes(self.handle.cluster().kafka_addresses(false))
     }
 
     /// Returns the brokers for a Metadata response. An account with transactional ids also gets dead and removed ones: from 2.10 on,
@@ -125,14 +125,15 @@ impl KafkaClient {
     pub(super) fn listed_nodes(&self) -> Vec<KafkaNode> {
         self.to_nodes(
             self.handle
-                .kafka_addresses(self.handle.has_transactional_ids()),
+                .cluster()
+                .kafka_addresses(self.handle.transactions().has_transactional_ids()),
         )
     }
 
     fn to_nodes(&self, mut brokers: BTreeMap<BrokerId, Vec<String>>) -> Vec<KafkaNode> {
         // The metadata may not have this broker's current addresses yet.
         brokers.insert(
-            self.handle.broker_and_leader().0,
+            self.handle.cluster().broker_and_leader().0,
             self.server.advertised.clone(),
         );
 
@@ -151,13 +152,13 @@ impl KafkaClient {
     /// Returns the coordinator of all groups and transactions.
     pub(super) fn coordinator(&self) -> Option<KafkaNode> {
         let id = node_id(self.server.shared.store.coordinator()?);
-        self.to_nodes(self.handle.kafka_addresses(true))
+        self.to_nodes(self.handle.cluster().kafka_addresses(true))
             .into_iter()
             .find(|node| node.id == id)
     }
 
     pub(super) fn own_node_id(&self) -> i32 {
-        node_id(self.handle.broker_and_leader().0)
+        node_id(self.handle.cluster().broker_and_leader().0)
     }
 
     /// Returns the time in Unix milliseconds.

@@ -98,13 +98,13 @@ impl TimeIndexes {
     }
 
     fn remove_deleted(&self, handle: &StoreHandle) {
-        let version = handle.streams_version();
+        let version = handle.streams().version();
         let mut state = self.0.lock();
         if state.streams_version != version {
             state.streams_version = version;
             state
                 .indexes
-                .retain(|id, _| handle.partition(*id).is_some());
+                .retain(|id, _| handle.partitions().get(*id).is_some());
         }
     }
 
@@ -118,7 +118,8 @@ impl TimeIndexes {
         time_ms: i64,
     ) -> Result<Option<Range<Offset>>, KafkaError> {
         let start = handle
-            .partition(id)
+            .partitions()
+            .get(id)
             .map_or(Offset(0), |partition| partition.start);
         while !offsets.is_empty() {
             let (found, end) = self.with_index(id, |index| {
@@ -167,7 +168,8 @@ pub(super) async fn offset_for_timestamp(
     let mut range = handle.offset_range(pattern, partition).await?;
     if isolation == IsolationLevel::ReadUncommitted {
         range.end = handle
-            .partition(partition)
+            .partitions()
+            .get(partition)
             .map_or(range.end, |replica| replica.high_watermark);
     }
 

@@ -53,14 +53,14 @@ pub(super) fn exists(client: &KafkaClient, pattern: &Pattern) -> bool {
         IMPLICIT_PREFIXES
             .iter()
             .any(|prefix| topic.starts_with(*prefix))
-            || client.handle.is_known_topic(topic)
+            || client.handle.topics().is_known(topic)
     })
 }
 
 /// Returns the layout of a topic or pattern that exists, by this broker's metadata.
 pub(super) fn layout(client: &KafkaClient, pattern: &Pattern) -> Result<TopicLayout, KafkaError> {
     // In the other order, a topic that is deleted between the two steps would get the layout of `default`.
-    let layout = client.handle.topic_layout(pattern);
+    let layout = client.handle.topics().layout(pattern);
     if !exists(client, pattern) {
         let text = format!("there is no topic {pattern}: create it first");
         return Err(KafkaError::new(UNKNOWN_TOPIC_OR_PARTITION, text));
@@ -133,7 +133,7 @@ fn look_up(
             pattern: pattern.clone(),
             id,
             is_exclusive: layout.is_exclusive,
-            is_deleted: layout.stream.is_none() && client.handle.is_deleted_partition(id),
+            is_deleted: layout.stream.is_none() && client.handle.topics().is_deleted_partition(id),
             uses_log_append_time: layout.uses_log_append_time,
         })
     };
@@ -192,7 +192,8 @@ async fn list_topics(client: &KafkaClient) -> Vec<(String, Result<Pattern, Error
 
     let topics = client
         .handle
-        .listed_topics(&Pattern::all())
+        .topics()
+        .list(&Pattern::all())
         .await
         .unwrap_or_default();
     topics
@@ -279,7 +280,7 @@ async fn create_with_defaults(client: &KafkaClient, pattern: Pattern) -> (Patter
         partitions: Some(default_partitions(client)),
         ..NewStream::default()
     };
-    let created = Box::pin(client.handle.create_topic(&topic, stream, false)).await;
+    let created = Box::pin(client.handle.topics().create(&topic, stream, false)).await;
     let Err(error) = created else {
         return (pattern, NONE);
     };
@@ -327,7 +328,7 @@ pub(super) async fn metadata(
     let is_alive = |id: &i32| nodes.iter().any(|node| node.id == *id);
     for (name, topic) in topics {
         let ids = match &topic {
-            Ok(pattern) if !out.is_full() => client.handle.topic_layout(pattern).partitions,
+            Ok(pattern) if !out.is_full() => client.handle.topics().layout(pattern).partitions,
             _ => Vec::new(),
         };
         out.i16(topic.err().unwrap_or(NONE))
@@ -338,7 +339,7 @@ pub(super) async fn metadata(
 
         for (index, id) in (0..).zip(ids) {
             let (leader, replicas) = &*leaders.entry(id).or_insert_with(|| {
-                let replicas: Vec<_> = match client.handle.replicas_of(id) {
+                let replicas: Vec<_> = match client.handle.partitions().replicas_of(id) {
                     Some(brokers) => brokers.into_iter().map(node_id).collect(),
                     None => nodes.iter().map(|node| node.id).collect(),
                 };
@@ -346,7 +347,8 @@ pub(super) async fn metadata(
                 // Any replica is named if the leader is unknown or unreachable, because each accepts all requests.
                 let leader = client
                     .handle
-                    .partition(id)
+                    .partitions()
+                    .get(id)
                     .and_then(|partition| partition.leader)
                     .map(node_id);
                 let leader = leader

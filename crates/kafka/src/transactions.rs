@@ -82,7 +82,7 @@ impl KafkaClient {
         let ConnectionPosition { epoch, serial } = self.position;
         let mut connections = self.server.connection_order.newest.lock();
         if connections.serials.len() >= connections.live + ORDERED_REQUESTS_MAX {
-            let accounts = self.handle.transactional_accounts();
+            let accounts = self.handle.transactions().transactional_accounts();
             connections
                 .serials
                 .retain(|request, _| accounts.get(&request.producer) == Some(&request.account));
@@ -242,7 +242,8 @@ fn writable_partitions(
         // The first partition of a pattern belongs to the stream `default`, which is refused.
         client
             .handle
-            .authorize_transactional_write(topics::partition_at(&layout, 0)?)?;
+            .transactions()
+            .authorize_write(topics::partition_at(&layout, 0)?)?;
         Ok(layout)
     });
     let layout = layout.map_err(|error| {

@@ -43,7 +43,9 @@ impl FetchRequest {
     fn update_partitions(&self, store: &StoreHandle, next: &mut PartitionOffsets) {
         if self.partition.is_none() {
             let covering = store.covering_partitions(std::slice::from_ref(&self.pattern));
-            let visible = covering.into_iter().filter(|id| store.is_visible(*id));
+            let visible = covering
+                .into_iter()
+                .filter(|id| store.partitions().is_visible(*id));
             let position = |id| {
                 let offset = if next.contains(id) {
                     next.get(id)
@@ -89,8 +91,8 @@ pub(crate) async fn fetch(
     // Of a partition on another broker, not even the start offset is known without a barrier.
     let mut is_caught_up = request
         .partition
-        .is_some_and(|id| store.partition(id).is_none())
-        || !store.is_local(request.scope());
+        .is_some_and(|id| store.partitions().get(id).is_none())
+        || !store.partitions().is_local(request.scope());
     if is_caught_up {
         store.read_barrier(request.scope()).await?;
     }
@@ -134,7 +136,8 @@ pub(crate) async fn fetch(
                 }
                 // The stream was deleted during this pass.
                 Err(CommandError::Refused(_))
-                    if request.partition.is_none() && store.partition(partition).is_none() => {}
+                    if request.partition.is_none()
+                        && store.partitions().get(partition).is_none() => {}
                 Err(CommandError::Refused(error)) => refused = Some(error),
                 Err(error) => return Err(error),
             }
@@ -337,7 +340,7 @@ pub(crate) async fn topics(
     store
         .read_barrier(ReadScope::Patterns(std::slice::from_ref(pattern)))
         .await?;
-    let counts = store.topics(pattern).await?;
+    let counts = store.topics().with_records(pattern).await?;
     let count = counts.len() as u64;
     for (name, records) in counts {
         out.push(&Reply::Topic {
@@ -352,8 +355,8 @@ pub(crate) async fn topics(
 
 /// Handles a CLUSTER, which lists brokers and partitions.
 pub(crate) async fn cluster(store: &StoreHandle, out: &mut WriteBuffer) {
-    let partitions = store.partitions_with_live_leaders().await;
-    let mut brokers = store.cluster().brokers;
+    let partitions = store.partitions().with_live_leaders().await;
+    let mut brokers = store.cluster().view().brokers;
     // Brokers without an address are omitted. They are expected members that have not reported their
     // status yet.
     brokers.retain(|broker| !broker.address.is_empty());

@@ -425,14 +425,15 @@ impl CommandHandler {
                 self.out.push(&Reply::Ok);
             }
             Command::RegisterConsumer { id, persistent } => {
-                let (consumer, offsets) = self.store.register(id, persistent).await?;
+                let (consumer, offsets) = self.store.consumers().register(id, persistent).await?;
                 self.consumer = Some(consumer);
                 self.save_patterns();
                 self.reply_positions(&offsets);
             }
             Command::ForgetConsumer { id } => {
                 self.store
-                    .change_cluster(ClusterChange::DeleteConsumer(id.to_owned()))
+                    .cluster()
+                    .change(ClusterChange::DeleteConsumer(id.to_owned()))
                     .await?;
                 self.out.push(&Reply::Ok);
             }
@@ -491,7 +492,7 @@ impl CommandHandler {
                 .await?;
             }
             Command::Settings { scope } => {
-                let settings = self.store.settings_to_apply(scope).await?;
+                let settings = self.store.settings().list_to_apply(scope).await?;
                 for setting in &settings {
                     let name = setting.name.as_bytes().into();
                     let ms = setting.revision / 1000;
@@ -509,7 +510,7 @@ impl CommandHandler {
             }
             Command::Cluster => fetch::cluster(&self.store, &mut self.out).await,
             Command::Ping { token } => {
-                self.store.wait_for_ack(self.last_ack).await?;
+                self.store.consumers().wait_for_ack(self.last_ack).await?;
                 self.out.push(&Reply::Pong(token));
             }
             Command::Time => self.out.push(&Reply::Time(self.store.now_us() / 1000)),
@@ -558,7 +559,7 @@ impl CommandHandler {
     fn reply_positions(&mut self, positions: &PartitionOffsets) {
         let visible = positions
             .iter()
-            .filter(|(id, _)| self.store.is_visible(*id))
+            .filter(|(id, _)| self.store.partitions().is_visible(*id))
             .collect();
         self.out.push(&Reply::OkPositions(visible));
     }
@@ -574,7 +575,11 @@ impl CommandHandler {
         let patterns = std::slice::from_ref(pattern);
         self.store.authorize_read(patterns)?;
         let is_known = self.consumer.as_ref().is_some_and(|consumer| {
-            consumer.positions().is_some() || self.store.is_local(ReadScope::Patterns(patterns))
+            consumer.positions().is_some()
+                || self
+                    .store
+                    .partitions()
+                    .is_local(ReadScope::Patterns(patterns))
         });
         if !is_known && self.has_new_partitions(patterns) {
             // A new subscription starts at the end of the log. This broker's replica may lag, so wait

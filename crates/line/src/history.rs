@@ -88,9 +88,10 @@ async fn read(
             "the query was cancelled: keep the connection open, and send QUIT only after the reply",
         )
     };
+    let series = store.series();
     let result = tokio::select! {
         biased;
-        result = store.query("line", move |reader| work(reader, &mut rows).map(|()| rows)) => result,
+        result = series.query("line", move |reader| work(reader, &mut rows).map(|()| rows)) => result,
         error = abandoned => Err(error.into()),
     };
     match result {

@@ -50,7 +50,7 @@ pub(super) fn session_ttl_ms(handle: &StoreHandle, expiry_seconds: u32) -> u64 {
     } else {
         u64::from(expiry_seconds) * 1000
     };
-    requested.min(millis(handle.consumer_expiry()))
+    requested.min(millis(handle.client_states().consumer_expiry()))
 }
 
 /// Accepts a client, and leaves its CONNACK in `output`.
@@ -218,5 +218,5 @@ fn build_will(handle: &StoreHandle, will: &Message<'_>) -> Result<Will, Reason> 
         ..Record::new(&topic, b"", will.payload)
     };
     let delay_ms = u64::from(will.properties.number(WILL_DELAY).unwrap_or_default()) * 1000;
-    Ok(handle.will(&record, delay_ms)?)
+    Ok(handle.client_states().will(&record, delay_ms)?)
 }

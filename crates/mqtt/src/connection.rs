@@ -438,7 +438,7 @@ impl MqttConnection {
                     .ack_filters(&mut self.output.bytes, SUBACK, id, &results);
             }
             Packet::Unsubscribe { id, filters } => self.unsubscribe(id, filters).await?,
-            Packet::Ping if !handle.has_quorum() => {
+            Packet::Ping if !handle.cluster().has_quorum() => {
                 let text = "this broker cannot reach a quorum";
                 return Err(Reason::new(SERVER_BUSY, text).into());
             }

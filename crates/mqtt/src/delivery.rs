@@ -292,7 +292,8 @@ impl MessageSender {
                 .max(self.subscriptions.unsent(id));
             offset >= backlog_start
                 && handle
-                    .partition(id)
+                    .partitions()
+                    .get(id)
                     .is_some_and(|partition| offset >= partition.start)
         };
         positions.retain(|&(partition, offset)| {

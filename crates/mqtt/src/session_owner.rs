@@ -53,10 +53,10 @@ impl OwnedSession {
         ttl_ms: u64,
         will: Option<Will>,
     ) -> Result<(Self, Option<Session>), Reason> {
-        let stored = handle.account_state(SESSION, client_id);
+        let stored = handle.client_states().account_state(SESSION, client_id);
         let lock = server.lock_session(stored.key()).await;
         let mut watch = stored.watch();
-        let owner_guard = handle.state_owner();
+        let owner_guard = handle.client_states().state_owner();
         let is_owned_elsewhere = || {
             let owner = stored.get().and_then(|state| state.owner);
             owner.is_some_and(|owner| owner.broker != owner_guard.owner.broker)
@@ -73,7 +73,7 @@ impl OwnedSession {
         let will_deadline = Instant::now() + WILL_TIMEOUT;
         let mut has_stored_will = false;
         for _ in 0..ATTEMPTS_MAX {
-            handle.refresh_states().await?;
+            handle.client_states().refresh().await?;
             let old = stored.get();
             let now_ms = handle.now_us() / 1000;
 
@@ -121,7 +121,7 @@ impl OwnedSession {
                 .and_then(|old| old.will.as_ref())
                 .filter(should_publish);
             if !has_stored_will && let Some(will) = will_to_publish {
-                handle.store_will(will).await?;
+                handle.client_states().store_will(will).await?;
                 has_stored_will = true;
             }
 
@@ -185,13 +185,13 @@ impl OwnedSession {
         if keeps_will && self.state()?.will.is_some() {
             // The saved state is refreshed before the will is published. This broker may have been partitioned from the
             // cluster, and the client may have reconnected to another one.
-            handle.refresh_states().await?;
+            handle.client_states().refresh().await?;
         }
 
         let old = self.state()?;
         let mut will = if keeps_will { old.will.clone() } else { None };
         if let Some(will) = will.take_if(|will| will.delay_ms.min(self.ttl_ms) == 0) {
-            handle.store_will(&will).await?;
+            handle.client_states().store_will(&will).await?;
         }
         if self.ttl_ms == 0 {
             self.replace(&old, None).await?;

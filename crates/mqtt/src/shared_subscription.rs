@@ -64,7 +64,10 @@ impl SharedGroup {
     fn check_members(&mut self, handle: &StoreHandle) {
         let now_ms = handle.now_us() / 1000;
         self.members.retain_mut(|member| {
-            let state = handle.account_state(SESSION, &member.client_id).get();
+            let state = handle
+                .client_states()
+                .account_state(SESSION, &member.client_id)
+                .get();
             let state =
                 state.filter(|state| state.id == member.session && !state.has_expired(now_ms));
             if member.token != state.as_ref().and_then(|state| Some(state.owner?.token)) {
@@ -110,7 +113,7 @@ pub(super) struct GroupMembership {
 
 impl GroupMembership {
     pub(super) fn new(handle: &StoreHandle, filter: &str, pattern: Pattern) -> Self {
-        let stored = handle.account_state(MQTT_SHARED, filter);
+        let stored = handle.client_states().account_state(MQTT_SHARED, filter);
         Self {
             filter: filter.to_owned(),
             needs_update: true,
@@ -195,7 +198,8 @@ impl GroupMembership {
                 .map(|position| to_log_position(*position))
                 .filter(|(id, offset)| {
                     handle
-                        .partition(*id)
+                        .partitions()
+                        .get(*id)
                         .is_none_or(|partition| *offset >= partition.end)
                 })
                 .map(|(id, _)| id)
@@ -250,7 +254,10 @@ impl GroupMembership {
         }
 
         // A connection that has lost its session must not disturb the one that has it now.
-        let session = handle.account_state(SESSION, &own_member.client_id).get();
+        let session = handle
+            .client_states()
+            .account_state(SESSION, &own_member.client_id)
+            .get();
         if session.and_then(|state| Some(state.owner?.token)) != own_member.token {
             return group;
         }
@@ -331,7 +338,7 @@ impl GroupMembership {
             });
             let scanned_to = match reading.await {
                 // The stream was deleted during this call.
-                Err(_) if handle.partition(id).is_none() => continue,
+                Err(_) if handle.partitions().get(id).is_none() => continue,
                 result => result?,
             };
             group.next.set(id, scanned_to);

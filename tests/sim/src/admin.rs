@@ -151,7 +151,7 @@ impl ClusterAdmin {
                     peer: address,
                 },
             };
-            *slot.lock() = Some(store.change_cluster(command).await.is_ok());
+            *slot.lock() = Some(store.cluster().change(command).await.is_ok());
         });
 
         if spawned {

@@ -536,7 +536,7 @@ impl SimHost {
 
     /// Returns the cluster as its broker sees it, or `None` if the broker is not serving.
     pub fn cluster(&self) -> Option<ClusterView> {
-        self.with_node(|node| anonymous_handle(node).cluster())
+        self.with_node(|node| anonymous_handle(node).cluster().view())
     }
 
     /// Whether the host is still running although its broker is shutting down.

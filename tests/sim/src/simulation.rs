@@ -741,7 +741,9 @@ impl Simulation {
         let until_us = self.now_us() + REMOVAL_US_MAX;
         let mut text = "the streams cannot be listed".to_owned();
         while self.now_us() < until_us {
-            if let Some(views) = self.request(|store| async move { store.streams().await })? {
+            if let Some(views) =
+                self.request(|store| async move { store.streams().list().await })?
+            {
                 let existing: Vec<_> = views
                     .iter()
                     .flat_map(|view| &view.partitions)

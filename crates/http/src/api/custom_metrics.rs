@@ -37,7 +37,10 @@ pub(crate) async fn handler(
         Problem::bad_request("send a number, as in 42, or an object with a value: {\"value\":42}. Its optional ts is a Unix time or one as in 2026-01-31T12:00:00Z, at most ten years ago or two days ahead")
     })?;
     if let Some(ms) = stated_ms {
-        store.check_sample_conflict(&topic, ms, value).await?;
+        store
+            .series()
+            .check_sample_conflict(&topic, ms, value)
+            .await?;
     }
 
     store

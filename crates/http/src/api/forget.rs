@@ -60,7 +60,8 @@ pub(crate) async fn handler(
     store.authorize_write(&topic)?;
     if let ForgetRequest::Consumer(name) = &forget {
         match store
-            .change_cluster(ClusterChange::DeleteConsumer(name.clone()))
+            .cluster()
+            .change(ClusterChange::DeleteConsumer(name.clone()))
             .await
         {
             // It is not an error if the consumer has no stored positions.

@@ -143,7 +143,7 @@ impl ReadContext {
         self,
         query: impl FnOnce(&HistoryReader) -> Result<Vec<u8>, Problem> + Send + 'static,
     ) -> Result<Response, Problem> {
-        Ok(self.respond(self.store.query("http", query).await?))
+        Ok(self.respond(self.store.series().query("http", query).await?))
     }
 
     /// Fails unless the principal may read some of the topics in the series store that the patterns match.

@@ -164,7 +164,12 @@ fn read_from(
         },
     )?;
 
-    let next = Some(next).filter(|next| store.partition(start.0).is_some_and(|it| *next < it.end));
+    let next = Some(next).filter(|next| {
+        store
+            .partitions()
+            .get(start.0)
+            .is_some_and(|it| *next < it.end)
+    });
     let mut response = list.into_response_body(store.now_us() / 1000);
     response.pop();
     response.extend_from_slice(

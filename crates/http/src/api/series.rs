@@ -121,7 +121,8 @@ pub(crate) async fn flush(
     Query(query): Query<FlushQuery>,
 ) -> Result<Json<DoneResponse>, Problem> {
     store
-        .flush_series(query.compact.unwrap_or_default())
+        .series()
+        .flush(query.compact.unwrap_or_default())
         .await?;
     Ok(DoneResponse::json(
         "the samples of this broker are in blocks",

@@ -52,5 +52,5 @@ pub(crate) async fn info(
 pub(crate) async fn storage(
     AuthenticatedStore(store): AuthenticatedStore,
 ) -> Result<Json<StorageView>, Problem> {
-    Ok(Json(store.storage()?))
+    Ok(Json(store.settings().storage()?))
 }

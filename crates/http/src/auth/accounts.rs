@@ -134,7 +134,8 @@ pub(crate) async fn register(
         rotate_credentials: false,
     };
     let user = store
-        .create_account(AccountKind::User, &username, edit)
+        .accounts()
+        .create(AccountKind::User, &username, edit)
         .await?;
     Ok((StatusCode::CREATED, Json(account_response(&user))))
 }
@@ -156,8 +157,8 @@ pub(crate) async fn create_key(
         limits,
         ..AccountEdit::default()
     };
-    store.create_account(AccountKind::Key, &id, edit).await?;
-    let (account, key) = store.reveal_key(&id).await?;
+    store.accounts().create(AccountKind::Key, &id, edit).await?;
+    let (account, key) = store.accounts().reveal_key(&id).await?;
     Ok((StatusCode::CREATED, with_secret(&account, key)))
 }
 
@@ -185,7 +186,8 @@ async fn list(
 ) -> Result<Json<Vec<AccountResponse>>, Problem> {
     Ok(Json(
         store
-            .accounts(kind)
+            .accounts()
+            .list(kind)
             .await?
             .iter()
             .map(|account| account_response(account))
@@ -201,7 +203,7 @@ pub(crate) async fn reveal_key(
     AuthenticatedStore(store): AuthenticatedStore,
     Path(id): Path<String>,
 ) -> Result<Json<AccountResponse>, Problem> {
-    let (account, key) = store.reveal_key(&id).await?;
+    let (account, key) = store.accounts().reveal_key(&id).await?;
     Ok(with_secret(&account, key))
 }
 
@@ -258,11 +260,11 @@ async fn edit(
         rotate_credentials: renew,
     };
     if renew && kind == AccountKind::Key {
-        let (account, key) = store.rotate_key(name, edit).await?;
+        let (account, key) = store.accounts().rotate_key(name, edit).await?;
         return Ok(with_secret(&account, key));
     }
     Ok(Json(account_response(
-        &store.edit_account(kind, name, edit).await?,
+        &store.accounts().edit(kind, name, edit).await?,
     )))
 }
 
@@ -274,7 +276,7 @@ pub(crate) async fn delete_user(
     AuthenticatedStore(store): AuthenticatedStore,
     Path(name): Path<String>,
 ) -> Result<Json<DoneResponse>, Problem> {
-    store.delete_account(AccountKind::User, &name).await?;
+    store.accounts().delete(AccountKind::User, &name).await?;
     Ok(DoneResponse::json(format!("deleted: the user {name}")))
 }
 
@@ -286,7 +288,7 @@ pub(crate) async fn delete_key(
     AuthenticatedStore(store): AuthenticatedStore,
     Path(id): Path<String>,
 ) -> Result<Json<DoneResponse>, Problem> {
-    store.delete_account(AccountKind::Key, &id).await?;
+    store.accounts().delete(AccountKind::Key, &id).await?;
     Ok(DoneResponse::json(format!("deleted: the key {id}")))
 }
 
@@ -319,7 +321,7 @@ pub(crate) async fn link(
         format!("{scheme}://{}", host.unwrap_or("localhost"))
     });
     Ok(Json(LoginLink {
-        link: store.login_link(name, &url).await?,
+        link: store.accounts().login_link(name, &url).await?,
         expires_in: LINK_SECONDS,
     }))
 }

@@ -59,12 +59,16 @@ pub(crate) async fn create(
         return Err(FieldError::new("brokers", "write host:port, as in 192.168.1.10:7000").into());
     }
 
-    let secret = store.join_token(&host).await.map_err(|error| match error {
-        StoreError::Denied(AuthError::Invalid(_) | AuthError::Conflict(_)) => {
-            Problem::from(error).with_field("host")
-        }
-        error => error.into(),
-    })?;
+    let secret = store
+        .accounts()
+        .join_token(&host)
+        .await
+        .map_err(|error| match error {
+            StoreError::Denied(AuthError::Invalid(_) | AuthError::Conflict(_)) => {
+                Problem::from(error).with_field("host")
+            }
+            error => error.into(),
+        })?;
     let ca_pem = state.authenticator.secrets().ca_certificates_pem();
     let token = JoinToken {
         host,

@@ -71,7 +71,7 @@ pub(crate) async fn password_login(
     if !session {
         return Ok(response.into_response());
     }
-    let session = store.handle(principal).open_session().await?;
+    let session = store.handle(principal).accounts().open_session().await?;
     with_session(&state, &conn, &headers, &session, response)
 }
 
@@ -134,6 +134,7 @@ pub(crate) async fn change_password(
     let principal = store.log_in(conn.peer_ip(), &username, &password).await?;
     store
         .handle(principal)
+        .accounts()
         .set_own_password(new_password)
         .await?;
     Ok(DoneResponse::json(

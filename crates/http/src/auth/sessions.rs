@@ -63,7 +63,11 @@ pub(crate) async fn log_out(
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
     let text = match store.principal().session() {
-        Some(id) => store.end_session(id).await.map(|()| "logged out")?,
+        Some(id) => store
+            .accounts()
+            .end_session(id)
+            .await
+            .map(|()| "logged out")?,
         None => "there is no session to end: a key or a token stays valid",
     };
     let cookie = set_cookie(state.store()?, &headers, None, state.is_https(&conn));
@@ -76,7 +80,7 @@ pub(crate) async fn log_out(
 pub(crate) async fn list(
     AuthenticatedStore(store): AuthenticatedStore,
 ) -> Result<Json<Vec<Session>>, Problem> {
-    Ok(Json(store.sessions().await?))
+    Ok(Json(store.accounts().sessions().await?))
 }
 
 /// Ends a session.
@@ -86,6 +90,6 @@ pub(crate) async fn end(
     AuthenticatedStore(store): AuthenticatedStore,
     Path(id): Path<String>,
 ) -> Result<Json<DoneResponse>, Problem> {
-    store.end_session(&id).await?;
+    store.accounts().end_session(&id).await?;
     Ok(DoneResponse::json("the session is ended"))
 }

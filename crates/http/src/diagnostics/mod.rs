@@ -44,7 +44,7 @@ pub(crate) async fn handler(
     Query(query): Query<DiagnosticsQuery>,
 ) -> Result<Json<DiagnosticsView>, Problem> {
     let now = store.now_us() / 1000;
-    let cluster = store.cluster();
+    let cluster = store.cluster().view();
     let version = query
         .client_version
         .unwrap_or_else(|| cluster.version.clone());
@@ -100,7 +100,7 @@ pub(crate) async fn handler(
     metrics.retain(|(broker, ..)| alive.clone().any(|it| it.id.to_string() == *broker));
     findings.extend(history::check_stores(&metrics));
     findings.extend(irregular_samples(&store).await.unwrap_or_default());
-    findings.extend(check_transactions(&store.transactions()?));
+    findings.extend(check_transactions(&store.transactions().list()?));
 
     if store
         .principal()
@@ -108,7 +108,7 @@ pub(crate) async fn handler(
         .has_any(aklight_auth::Permission::Admin)
     {
         for kind in [AccountKind::Key, AccountKind::User] {
-            let accounts = store.accounts(kind).await.unwrap_or_default();
+            let accounts = store.accounts().list(kind).await.unwrap_or_default();
             let accounts = accounts
                 .iter()
                 .map(|it| json!({ "name": it.name, "permissions": it.grants }));
@@ -165,54 +165,58 @@ fn check_transactions(transactions: &[TransactionView]) -> Option<Finding> {
 
 /// Returns the metrics that the brokers store about their series stores: the broker, the name and the value of each.
 async fn series_metrics(store: &StoreHandle) -> Result<Vec<(String, String, f64)>, Problem> {
-    let read = store.query("http", |reader| {
-        let steps = EvalSteps::new(reader.now_ms(), reader.now_ms(), 1)?;
-        let query = PromqlQuery::parse(
-            r#"{job="aklight",__name__=~"aklight_series_.+|aklight_object_store_failing"}"#,
-            reader.budget(),
-        )?;
-        let series = query.range_query(steps, reader, &mut Annotations::default())?;
-        let metrics = series.iter().filter_map(|series| {
-            let Some(Some(SampleValue::Float(value))) = series.values.first() else {
-                return None;
-            };
-            Some((
-                series.labels.get("instance").to_owned(),
-                series.labels.get(NAME).to_owned(),
-                *value,
-            ))
-        });
-        Ok(metrics.collect())
-    });
-    read.await
+    store
+        .series()
+        .query("http", |reader| {
+            let steps = EvalSteps::new(reader.now_ms(), reader.now_ms(), 1)?;
+            let query = PromqlQuery::parse(
+                r#"{job="aklight",__name__=~"aklight_series_.+|aklight_object_store_failing"}"#,
+                reader.budget(),
+            )?;
+            let series = query.range_query(steps, reader, &mut Annotations::default())?;
+            let metrics = series.iter().filter_map(|series| {
+                let Some(Some(SampleValue::Float(value))) = series.values.first() else {
+                    return None;
+                };
+                Some((
+                    series.labels.get("instance").to_owned(),
+                    series.labels.get(NAME).to_owned(),
+                    *value,
+                ))
+            });
+            Ok(metrics.collect())
+        })
+        .await
 }
 
 /// Returns a finding for each source of which the history has not stored a sample as it was sent, within the last day.
 async fn irregular_samples(store: &StoreHandle) -> Result<Vec<Finding>, Problem> {
     const COUNTER: &str = r#"aklight_series_irregular_samples_total{job="aklight"}"#;
 
-    let read = store.query("http", |reader| {
-        // A counter begins with its first event, which `increase` would miss. Each replica counts the same samples.
-        let text = format!(
-            "max by (source, reason) (({COUNTER} - {COUNTER} offset 1d) >= 0 or {COUNTER}) > 0"
-        );
-        let steps = EvalSteps::new(reader.now_ms(), reader.now_ms(), 1)?;
-        let series = PromqlQuery::parse(&text, reader.budget())?.range_query(
-            steps,
-            reader,
-            &mut Annotations::default(),
-        )?;
-        let findings = series.iter().filter_map(|series| {
-            let count = series.values.first()?.as_ref()?.float()?;
-            Some(history::describe_irregular(
-                series.labels.get("source"),
-                series.labels.get("reason"),
-                count,
-            ))
-        });
-        Ok(findings.collect())
-    });
-    read.await
+    store
+        .series()
+        .query("http", |reader| {
+            // A counter begins with its first event, which `increase` would miss. Each replica counts the same samples.
+            let text = format!(
+                "max by (source, reason) (({COUNTER} - {COUNTER} offset 1d) >= 0 or {COUNTER}) > 0"
+            );
+            let steps = EvalSteps::new(reader.now_ms(), reader.now_ms(), 1)?;
+            let series = PromqlQuery::parse(&text, reader.budget())?.range_query(
+                steps,
+                reader,
+                &mut Annotations::default(),
+            )?;
+            let findings = series.iter().filter_map(|series| {
+                let count = series.values.first()?.as_ref()?.float()?;
+                Some(history::describe_irregular(
+                    series.labels.get("source"),
+                    series.labels.get("reason"),
+                    count,
+                ))
+            });
+            Ok(findings.collect())
+        })
+        .await
 }
 
 /// Returns the elements of a JSON array. Any other value has none.

@@ -73,7 +73,7 @@ async fn store(
         let _permit = &decoder_permit;
         decode(batch)
     };
-    store.store_samples(decode).await
+    store.series().store_samples(decode).await
 }
 
 /// Fails unless the budget has this many bytes left for a message that is freed before the next one is decoded.

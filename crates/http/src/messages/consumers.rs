@@ -56,9 +56,9 @@ pub(crate) async fn list(
     AuthenticatedStore(store): AuthenticatedStore,
 ) -> Result<Json<Consumers>, Problem> {
     // The error is ignored: if no majority of brokers responds, the list comes from this broker's own metadata.
-    drop(store.refresh_states().await);
+    drop(store.client_states().refresh().await);
     Ok(Json(Consumers {
-        consumers: store.consumers().await?,
+        consumers: store.consumers().list().await?,
     }))
 }
 
@@ -71,7 +71,7 @@ pub(crate) async fn get(
     Path(path): Path<ConsumerPath>,
     Query(query): Query<ConsumerQuery>,
 ) -> Result<Json<ConsumerView>, Problem> {
-    Ok(Json(store.consumer(&selector(path, query)).await?))
+    Ok(Json(store.consumers().get(&selector(path, query)).await?))
 }
 
 /// Moves the positions of a consumer backwards or forwards.
@@ -119,7 +119,8 @@ pub(crate) async fn reset(
         .map_err(Problem::bad_request)?;
     Ok(Json(
         store
-            .reset_consumer(&selector(path, query), &target, pattern.as_ref())
+            .consumers()
+            .reset(&selector(path, query), &target, pattern.as_ref())
             .await?,
     ))
 }
@@ -137,7 +138,7 @@ pub(crate) async fn delete(
     Query(query): Query<ConsumerQuery>,
 ) -> Result<Json<DoneResponse>, Problem> {
     Ok(DoneResponse::json(
-        store.delete_consumer(&selector(path, query)).await?,
+        store.consumers().delete(&selector(path, query)).await?,
     ))
 }
 
@@ -163,5 +164,10 @@ pub(crate) async fn rewind(
     body: Bytes,
 ) -> Result<Json<ConsumerView>, Problem> {
     let RewindRequest { to } = parse_object(&body)?;
-    Ok(Json(store.rewind(&id, to.unix_us(store.now_us())).await?))
+    Ok(Json(
+        store
+            .consumers()
+            .rewind(&id, to.unix_us(store.now_us()))
+            .await?,
+    ))
 }

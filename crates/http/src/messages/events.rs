@@ -195,7 +195,9 @@ impl SseBuffer {
         self.positions.retain(|id, _| cursor.contains(id));
         self.hidden.retain(|id, _| cursor.contains(id));
         for (id, next) in cursor.iter().filter(|(_, next)| next.0 > 0) {
-            if self.positions.contains(id) || !self.hidden.contains(id) && store.is_visible(id) {
+            if self.positions.contains(id)
+                || !self.hidden.contains(id) && store.partitions().is_visible(id)
+            {
                 self.positions.set(id, next);
             } else {
                 self.hidden.set(id, next);
@@ -218,7 +220,7 @@ impl SseBuffer {
             let subscribed = std::str::from_utf8(topic)
                 .ok()
                 .filter(|topic| pending.is_subscribed(topic));
-            let from = subscribed.map(|name| store.deleted_before(name, partition));
+            let from = subscribed.map(|name| store.topics().deleted_before(name, partition));
             Some(from.map(|from| (topic, from.max(pending.from))))
         };
 

@@ -66,7 +66,8 @@ pub(crate) async fn handler(
 
     let permit = state.api.acquire_read(&store).await;
     let topics = store
-        .listed_topics(&parse_pattern(&format!("{prefix}#"))?)
+        .topics()
+        .list(&parse_pattern(&format!("{prefix}#"))?)
         .await?;
     let group = move || {
         // The permit is held until the work has ended, even if the client no longer waits for the response.

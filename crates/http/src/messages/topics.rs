@@ -80,7 +80,8 @@ pub(crate) async fn list(
     Query(params): Query<TopicsQuery>,
 ) -> Result<Json<Topics>, Problem> {
     let listed = store
-        .listed_topics(&parse_pattern(params.r#match.as_deref().unwrap_or("#"))?)
+        .topics()
+        .list(&parse_pattern(params.r#match.as_deref().unwrap_or("#"))?)
         .await?;
     let omitted = listed.len().saturating_sub(LISTED_MAX);
     let topics = listed
@@ -113,10 +114,10 @@ pub(crate) async fn create(
     let NewTopic { name } = parse_object(&body)?;
     let topic = parse_topic(&name)?;
     let stream = NewStream {
-        partitions: Some(store.default_partition_count()),
+        partitions: Some(store.streams().default_partition_count()),
         ..NewStream::default()
     };
-    if !store.create_topic(&topic, stream, false).await? {
+    if !store.topics().create(&topic, stream, false).await? {
         let text = format!("the topic '{name}' exists already");
         return Err(Problem::new(StatusCode::CONFLICT, text));
     }
@@ -134,7 +135,7 @@ pub(crate) async fn delete(
     AuthenticatedStore(store): AuthenticatedStore,
     Path(TopicPath { name }): Path<TopicPath>,
 ) -> Result<Json<DoneResponse>, Problem> {
-    if !store.delete_topic(&parse_topic(&name)?).await? {
+    if !store.topics().delete(&parse_topic(&name)?).await? {
         return Err(Problem::new(
             StatusCode::NOT_FOUND,
             format!("there is no topic '{name}'"),

@@ -26,9 +26,9 @@ pub(crate) async fn list(
     AuthenticatedStore(store): AuthenticatedStore,
 ) -> Result<Json<TransactionList>, Problem> {
     // The error is ignored: if no majority of brokers responds, the list comes from this broker's own metadata.
-    drop(store.refresh_states().await);
+    drop(store.client_states().refresh().await);
     Ok(Json(TransactionList {
-        transactions: store.transactions()?,
+        transactions: store.transactions().list()?,
     }))
 }
 
@@ -45,7 +45,7 @@ pub(crate) async fn abort(
 ) -> Result<Json<DoneResponse>, Problem> {
     let TransactionSelector { id, account } = parse_object(&body)?;
     let shown = id.escape_debug();
-    if !store.abort_transaction(&id, account.as_deref()).await? {
+    if !store.transactions().abort(&id, account.as_deref()).await? {
         let text =
             format!("'{shown}' has no open transaction: `aklight transactions list` shows all");
         return Err(Problem::new(StatusCode::NOT_FOUND, text));

@@ -109,7 +109,7 @@ pub(super) async fn handler(
     ConnectInfo(conn): ConnectInfo<ConnectionContext>,
 ) -> Result<Response, Problem> {
     let metrics = &state.metrics;
-    let consumers = store.consumers().await?;
+    let consumers = store.consumers().list().await?;
     let acl = store
         .principal()
         .authorize("GET /metrics", "read metrics/docker/#", |acl| {

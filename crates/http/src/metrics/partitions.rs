@@ -53,9 +53,9 @@ const QUOTA: Family = (
 
 /// Adds the metrics of all partitions. The caller checks the permissions.
 pub(super) fn collect(store: &StoreHandle, snapshot: &mut ScrapeSnapshot) {
-    let me = store.broker_and_leader().0.get();
+    let me = store.cluster().broker_and_leader().0.get();
     let mut lags = std::collections::BTreeMap::<_, u64>::new();
-    let cluster = store.cluster();
+    let cluster = store.cluster().view();
     snapshot.add(
         UNDER_REPLICATED,
         &Labels::default(),
@@ -95,12 +95,12 @@ pub(super) fn collect(store: &StoreHandle, snapshot: &mut ScrapeSnapshot) {
         );
     }
 
-    let partitions = store.local_partitions();
+    let partitions = store.partitions().local();
     let bytes: u64 = partitions.iter().map(|it| it.bytes).sum();
     snapshot.add(BYTES, &Labels::default(), Some(bytes as f64));
     for partition in partitions {
         // A partition stays open for a moment after its stream was deleted.
-        let Some(stream) = store.stream_name(partition.id) else {
+        let Some(stream) = store.streams().name_of(partition.id) else {
             continue;
         };
 

@@ -135,7 +135,7 @@ impl HttpServer {
             let now_ms = handle.now_us() / 1000;
             let ms = (now_ms + 1).next_multiple_of(interval_ms);
             tokio::time::sleep(Duration::from_millis(ms - now_ms)).await;
-            let (id, leader) = handle.broker_and_leader();
+            let (id, leader) = handle.cluster().broker_and_leader();
             let scrape = async {
                 // With thousands of partitions, this would delay heartbeats.
                 let text = run_blocking(|| broker_text(metrics, &handle))?;
@@ -148,7 +148,11 @@ impl HttpServer {
                 }
 
                 let text = metrics
-                    .collect(handle.clone(), handle.consumers().await?, |_, _, _| Ok(()))
+                    .collect(
+                        handle.clone(),
+                        handle.consumers().list().await?,
+                        |_, _, _| Ok(()),
+                    )
                     .await?;
                 cluster
                     .store(&store, "cluster", &text, ms, interval_ms)

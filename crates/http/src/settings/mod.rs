@@ -130,7 +130,8 @@ async fn reported(
 /// Returns the stored settings of a kind, and those that consumers have from elsewhere, ordered by name.
 async fn all_of_kind(store: &StoreHandle, kind: SettingKind) -> Result<Vec<SettingView>, Problem> {
     let mut views: BTreeMap<_, _> = store
-        .settings(kind)
+        .settings()
+        .list(kind)
         .await?
         .into_iter()
         .map(|it| (it.name.clone(), it))
@@ -230,7 +231,7 @@ pub(crate) async fn put(
     headers: HeaderMap,
     body: Bytes,
 ) -> Result<Json<DoneResponse>, Problem> {
-    let old = store.setting_to_change(kind, &name).await?;
+    let old = store.settings().get_to_change(kind, &name).await?;
     let mut fields: Map<String, Value> =
         read_secret_json(&headers, &body, "the fields of the setting")?;
     let replaces = check_revision(kind, &name, old.as_ref(), revision)?;
@@ -240,10 +241,12 @@ pub(crate) async fn put(
     let checked = Value::from(fields.clone());
     // Compiling a rule is as expensive as a query.
     let clock = state.clock.clone();
-    let check = store.query("http", move |_| {
-        validate::check(kind, &checked_name, &checked, &clock).map_err(Problem::from)
-    });
-    check.await?;
+    store
+        .series()
+        .query("http", move |_| {
+            validate::check(kind, &checked_name, &checked, &clock).map_err(Problem::from)
+        })
+        .await?;
 
     if kind == SettingKind::Targets {
         let host = fields
@@ -259,11 +262,12 @@ pub(crate) async fn put(
             )
             .into());
         }
-        validate::check_target_is_unique(&name, &fields, &store.settings(kind).await?)?;
+        validate::check_target_is_unique(&name, &fields, &store.settings().list(kind).await?)?;
     }
 
     store
-        .change_setting((kind, &name), replaces, Some(fields))
+        .settings()
+        .change((kind, &name), replaces, Some(fields))
         .await?;
     remove_added_rule(&store, kind, &name).await?;
     Ok(DoneResponse::json(format!(
@@ -281,10 +285,11 @@ pub(crate) async fn delete(
     Path(SettingPath { kind, name }): Path<SettingPath>,
     Query(ChangeQuery { revision }): Query<ChangeQuery>,
 ) -> Result<Json<DoneResponse>, Problem> {
-    let old = store.setting_to_change(kind, &name).await?;
+    let old = store.settings().get_to_change(kind, &name).await?;
     if old.is_some() {
         store
-            .change_setting(
+            .settings()
+            .change(
                 (kind, &name),
                 check_revision(kind, &name, old.as_ref(), revision)?,
                 None,

@@ -81,39 +81,42 @@ pub(crate) async fn handler(
 ) -> Result<Json<PreviewResponse>, Problem> {
     let to = store.now_us() / 1000;
     let handle = store.clone();
-    let preview = store.query("http", move |reader| {
-        let PreviewRequest { mut rule } = read_secret_json(&headers, &body, "the field rule")?;
-        rule.retain(|key, value| !value.is_null() && *value != "" && key != "enabled");
-        let rules = stored::parse("preview", &rule.into())?;
+    let preview = store
+        .series()
+        .query("http", move |reader| {
+            let PreviewRequest { mut rule } = read_secret_json(&headers, &body, "the field rule")?;
+            rule.retain(|key, value| !value.is_null() && *value != "" && key != "enabled");
+            let rules = stored::parse("preview", &rule.into())?;
 
-        let response = PreviewResponse {
-            from: to.saturating_sub(WEEK_MS),
-            to,
-            ..PreviewResponse::default()
-        };
-        let mut run = PreviewRun {
-            preview: RulePreview::new(rules.clone(), reader.budget().clone()),
-            response,
-            deadline: Instant::now() + TIME_BUDGET,
-        };
-        run.replay(&handle, reader, &rules)?;
+            let response = PreviewResponse {
+                from: to.saturating_sub(WEEK_MS),
+                to,
+                ..PreviewResponse::default()
+            };
+            let mut run = PreviewRun {
+                preview: RulePreview::new(rules.clone(), reader.budget().clone()),
+                response,
+                deadline: Instant::now() + TIME_BUDGET,
+            };
+            run.replay(&handle, reader, &rules)?;
 
-        let PreviewRun {
-            preview: RulePreview { mut periods, .. },
-            response,
-            ..
-        } = run;
-        periods.sort_by_key(|period| std::cmp::Reverse(period.start_ms));
+            let PreviewRun {
+                preview: RulePreview { mut periods, .. },
+                response,
+                ..
+            } = run;
+            periods.sort_by_key(|period| std::cmp::Reverse(period.start_ms));
 
-        let total = periods.len();
-        periods.truncate(PERIODS_MAX);
-        Ok::<_, Problem>(PreviewResponse {
-            periods,
-            total,
-            ..response
+            let total = periods.len();
+            periods.truncate(PERIODS_MAX);
+            Ok::<_, Problem>(PreviewResponse {
+                periods,
+                total,
+                ..response
+            })
         })
-    });
-    Ok(Json(preview.await?))
+        .await?;
+    Ok(Json(preview))
 }
 
 struct PreviewRun {

@@ -76,6 +76,7 @@ impl Store {
         let session = principal.new_session(Some(link))?;
         match self
             .handle(principal.clone())
+            .accounts()
             .commit(session.change.clone(), ACTION)
             .await
         {
@@ -100,6 +101,7 @@ impl Store {
         self.try_refresh_accounts().await;
         let (principal, change, key) = self.authenticator.redeem_join_token(from, token)?;
         self.handle(principal)
+            .accounts()
             .commit(change, "join, and get a new key")
             .await
             .map(|()| key)
@@ -114,15 +116,29 @@ impl Store {
     }
 }
 
+/// The operations of a [`StoreHandle`] on users, keys and sessions.
+#[derive(Clone, Copy)]
+pub struct AccountsHandle<'a> {
+    handle: &'a StoreHandle,
+}
+
 impl StoreHandle {
+    /// Returns the operations on users, keys and sessions.
+    #[must_use]
+    pub const fn accounts(&self) -> AccountsHandle<'_> {
+        AccountsHandle { handle: self }
+    }
+}
+
+impl AccountsHandle<'_> {
     /// Returns the accounts of a kind that the principal manages, sorted by name.
     ///
     /// # Errors
     /// When the principal is not an administrator.
     #[boxed]
-    pub async fn accounts(&self, kind: AccountKind) -> Result<Vec<Arc<Account>>, StoreError> {
-        self.store.try_refresh_accounts().await;
-        Ok(self.principal.accounts(kind)?)
+    pub async fn list(&self, kind: AccountKind) -> Result<Vec<Arc<Account>>, StoreError> {
+        self.handle.store.try_refresh_accounts().await;
+        Ok(self.handle.principal.accounts(kind)?)
     }
 
     /// Returns a key's account, and the key as `id.secret`.
@@ -131,8 +147,8 @@ impl StoreHandle {
     /// When there is no such key, or the principal does not manage it.
     #[boxed]
     pub async fn reveal_key(&self, id: &str) -> Result<(Arc<Account>, String), StoreError> {
-        self.store.try_refresh_accounts().await;
-        Ok(self.principal.reveal_key(id)?)
+        self.handle.store.try_refresh_accounts().await;
+        Ok(self.handle.principal.reveal_key(id)?)
     }
 
     /// Returns a login link for a user. `url` is the address of the broker's web UI.
@@ -141,26 +157,26 @@ impl StoreHandle {
     /// When there is no such user, or the principal does not manage it.
     #[boxed]
     pub async fn login_link(&self, name: &str, url: &str) -> Result<String, StoreError> {
-        self.store.try_refresh_accounts().await;
-        Ok(self.principal.login_link_for(name, url)?)
+        self.handle.store.try_refresh_accounts().await;
+        Ok(self.handle.principal.login_link_for(name, url)?)
     }
 
     /// Returns the token with which `host` gets a key for itself alone. The key is created unless it exists.
     ///
     /// # Errors
-    /// Fails in the same cases as [`Self::create_account`], and when a key of that name has other permissions.
+    /// Fails in the same cases as [`Self::create`], and when a key of that name has other permissions.
     #[boxed]
     pub async fn join_token(&self, host: &str) -> Result<String, StoreError> {
         let grant: PermissionGrant = format!("machine {host}").parse()?;
-        self.store.metadata.barrier(READ_TIMEOUT).await?;
-        match self.principal.join_token(host, &grant) {
+        self.handle.store.metadata.barrier(READ_TIMEOUT).await?;
+        match self.handle.principal.join_token(host, &grant) {
             Err(AuthError::NotFound(_)) => {
                 let edit = AccountEdit {
                     grants: Some(vec![grant.clone()]),
                     ..AccountEdit::default()
                 };
-                self.create_account(AccountKind::Key, host, edit).await?;
-                Ok(self.principal.join_token(host, &grant)?)
+                self.create(AccountKind::Key, host, edit).await?;
+                Ok(self.handle.principal.join_token(host, &grant)?)
             }
             token => Ok(token?),
         }
@@ -171,17 +187,20 @@ impl StoreHandle {
     /// # Errors
     /// When the name is invalid or taken, the principal may not grant the permissions, or the change cannot be stored.
     #[boxed]
-    pub async fn create_account(
+    pub async fn create(
         &self,
         kind: AccountKind,
         name: &str,
         edit: AccountEdit,
     ) -> Result<Account, StoreError> {
         let summary = edit.summary();
-        self.store.metadata.barrier(READ_TIMEOUT).await?;
+        self.handle.store.metadata.barrier(READ_TIMEOUT).await?;
         self.put_account(
             "create",
-            self.principal.create_account(kind, name, edit).await?,
+            self.handle
+                .principal
+                .create_account(kind, name, edit)
+                .await?,
             &summary,
         )
         .await
@@ -192,17 +211,17 @@ impl StoreHandle {
     /// # Errors
     /// When there is no such account, the principal may not make the change, or it cannot be stored.
     #[boxed]
-    pub async fn edit_account(
+    pub async fn edit(
         &self,
         kind: AccountKind,
         name: &str,
         edit: AccountEdit,
     ) -> Result<Account, StoreError> {
         let summary = edit.summary();
-        self.store.metadata.barrier(READ_TIMEOUT).await?;
+        self.handle.store.metadata.barrier(READ_TIMEOUT).await?;
         self.put_account(
             "change",
-            self.principal.edit_account(kind, name, edit).await?,
+            self.handle.principal.edit_account(kind, name, edit).await?,
             &summary,
         )
         .await
@@ -211,7 +230,7 @@ impl StoreHandle {
     /// Changes a key and gives it a new secret. Returns its account, and the new key as `id.secret`.
     ///
     /// # Errors
-    /// Fails in the same cases as [`Self::edit_account`].
+    /// Fails in the same cases as [`Self::edit`].
     #[boxed]
     pub async fn rotate_key(
         &self,
@@ -219,8 +238,8 @@ impl StoreHandle {
         edit: AccountEdit,
     ) -> Result<(Account, String), StoreError> {
         let summary = edit.summary();
-        self.store.metadata.barrier(READ_TIMEOUT).await?;
-        let (change, key) = self.principal.renew_key(id, edit).await?;
+        self.handle.store.metadata.barrier(READ_TIMEOUT).await?;
+        let (change, key) = self.handle.principal.renew_key(id, edit).await?;
         Ok((self.put_account("renew", change, &summary).await?, key))
     }
 
@@ -230,7 +249,7 @@ impl StoreHandle {
     /// When the password is not valid, or the change cannot be stored.
     #[boxed]
     pub async fn set_own_password(&self, password: String) -> Result<(), StoreError> {
-        let change = self.principal.set_own_password(password).await?;
+        let change = self.handle.principal.set_own_password(password).await?;
         self.commit(change, "change the own password").await
     }
 
@@ -239,9 +258,9 @@ impl StoreHandle {
     /// # Errors
     /// When there is no such account, the principal does not manage it, or the change cannot be stored.
     #[boxed]
-    pub async fn delete_account(&self, kind: AccountKind, name: &str) -> Result<(), StoreError> {
-        self.store.metadata.barrier(READ_TIMEOUT).await?;
-        let change = self.principal.delete_account(kind, name)?;
+    pub async fn delete(&self, kind: AccountKind, name: &str) -> Result<(), StoreError> {
+        self.handle.store.metadata.barrier(READ_TIMEOUT).await?;
+        let change = self.handle.principal.delete_account(kind, name)?;
         self.commit(
             change,
             &format!("delete the {} {}", kind.name(), name.trim()),
@@ -255,7 +274,7 @@ impl StoreHandle {
     /// When the principal has logged in with a token, or the session cannot be stored.
     #[boxed]
     pub async fn open_session(&self) -> Result<NewSession, StoreError> {
-        let session = self.principal.new_session(None)?;
+        let session = self.handle.principal.new_session(None)?;
         self.commit(session.change.clone(), "open a session")
             .await
             .map(|()| session)
@@ -267,8 +286,8 @@ impl StoreHandle {
     /// When the principal's credential is no longer valid.
     #[boxed]
     pub async fn sessions(&self) -> Result<Vec<Session>, StoreError> {
-        self.store.try_refresh_accounts().await;
-        Ok(self.principal.sessions()?)
+        self.handle.store.try_refresh_accounts().await;
+        Ok(self.handle.principal.sessions()?)
     }
 
     /// Ends one of the sessions that the principal may see.
@@ -277,8 +296,8 @@ impl StoreHandle {
     /// When there is no such session, or the change cannot be stored.
     #[boxed]
     pub async fn end_session(&self, id: &str) -> Result<(), StoreError> {
-        self.store.metadata.barrier(READ_TIMEOUT).await?;
-        let (change, name) = self.principal.end_session(id)?;
+        self.handle.store.metadata.barrier(READ_TIMEOUT).await?;
+        let (change, name) = self.handle.principal.end_session(id)?;
         self.commit(change, &format!("end a session of {name}"))
             .await
     }
@@ -302,16 +321,17 @@ impl StoreHandle {
 
     /// Stores a change in the metadata, and records it in the audit log.
     async fn commit(&self, change: DirectoryChange, action: &str) -> Result<(), StoreError> {
-        let Store { metadata, .. } = &*self.store;
+        let Store { metadata, .. } = &*self.handle.store;
         // The audit entry is made first, because the change may take effect even if the client disconnects or the write
         // times out.
-        self.principal.audit(action);
+        self.handle.principal.audit(action);
         metadata
             .write(&MetadataCommand::Accounts(change.clone()))
             .await?;
         if !metadata.state().has_applied(&change) {
             let text = "another request has changed the account at the same time: try again";
             return Err(self
+                .handle
                 .principal
                 .deny(action, AuthError::Conflict(text.to_owned()))
                 .into());

@@ -15,7 +15,7 @@ use futures_util::future::join_all;
 use serde::Serialize;
 use tokio::time::Instant;
 
-use super::StoreHandle;
+use super::ClusterHandle;
 
 /// The topics in a backup. No wildcard matches a first level that begins with `$`.
 const ALL_TOPICS: [&str; 4] = ["#", "$SYS/#", "$queue/#", "$jobs/#"];
@@ -26,7 +26,7 @@ fn encode(response: &impl Serialize) -> Result<Bytes, StoreError> {
         .map_err(|error| StoreError::Internal(error.to_string()))
 }
 
-impl StoreHandle {
+impl ClusterHandle<'_> {
     /// Returns a part of a backup, for [`aklight_cluster::backup::copy_cluster`].
     ///
     /// # Errors
@@ -34,23 +34,24 @@ impl StoreHandle {
     #[boxed]
     pub async fn read_backup(&self, request: BackupRequest) -> Result<Bytes, StoreError> {
         let action = "back up the cluster";
-        self.principal.authorize(action, "admin #", |acl| {
+        self.handle.principal.authorize(action, "admin #", |acl| {
             acl.has(Permission::Admin, &Pattern::all())
         })?;
         for topics in ALL_TOPICS.into_iter().flat_map(Pattern::new) {
-            self.principal
+            self.handle
+                .principal
                 .authorize(action, format_args!("read {topics}"), |acl| {
                     acl.has(Permission::Read, &topics)
                 })?;
         }
 
-        let partitions = &self.store.partitions;
+        let partitions = &self.handle.store.partitions;
         match request {
             BackupRequest::Metadata => {
-                self.audit(action);
-                self.store.metadata.barrier(READ_TIMEOUT).await?;
+                self.handle.audit(action);
+                self.handle.store.metadata.barrier(READ_TIMEOUT).await?;
                 let checkpoint = aklight_partition::blocking::run_blocking(|| {
-                    self.store.metadata.group().backup_checkpoint()
+                    self.handle.store.metadata.group().backup_checkpoint()
                 });
                 checkpoint
                     .map(Bytes::from)
@@ -79,7 +80,7 @@ impl StoreHandle {
                 broker,
                 query,
             } => {
-                self.audit(&format!("back up partition {partition}"));
+                self.handle.audit(&format!("back up partition {partition}"));
                 Ok(partitions
                     .find(PartitionId(partition))?
                     .query_broker(BrokerId(broker), &query)
@@ -92,7 +93,8 @@ impl StoreHandle {
     fn live_replicas(&self, proxy: &PartitionProxy) -> Vec<BrokerId> {
         let mut brokers = proxy.replica_brokers();
         brokers.retain(|broker| {
-            *broker == self.store.broker || self.store.failure_detector.is_alive(*broker)
+            *broker == self.handle.store.broker
+                || self.handle.store.failure_detector.is_alive(*broker)
         });
         brokers
     }
@@ -127,7 +129,7 @@ impl StoreHandle {
         }
         let best = starts
             .into_iter()
-            .min_by_key(|(broker, start)| (*start, *broker != self.store.broker));
+            .min_by_key(|(broker, start)| (*start, *broker != self.handle.store.broker));
         best.map(|(broker, _)| broker.0)
     }
 
@@ -138,7 +140,7 @@ impl StoreHandle {
     /// arrived before had begun to move before the first. Each that was removed from its old queue before the ends were read
     /// has arrived by the second.
     async fn consistent_ends(&self) -> Result<Vec<Option<u64>>, StoreError> {
-        let replicas = &self.store.partitions.default;
+        let replicas = &self.handle.store.partitions.default;
         let ids: Vec<_> = replicas.iter().map(|replica| replica.id).collect();
         let received_moves = || {
             replicas
@@ -150,20 +152,22 @@ impl StoreHandle {
         let deadline = Instant::now() + PRODUCE_TIMEOUT;
         while Instant::now() < deadline {
             let before = received_moves();
-            self.strict_read_barrier(ReadScope::Partitions(&ids))
+            self.handle
+                .strict_read_barrier(ReadScope::Partitions(&ids))
                 .await?;
             let ends = replicas
                 .iter()
                 .map(|replica| replica.group().applied().map(|index| index.0))
                 .collect();
-            self.strict_read_barrier(ReadScope::Partitions(&ids))
+            self.handle
+                .strict_read_barrier(ReadScope::Partitions(&ids))
                 .await?;
             if received_moves() == before {
                 return Ok(ends);
             }
 
             self.notify_replicas(
-                &self.store.partitions.select(ids.iter().copied()),
+                &self.handle.store.partitions.select(ids.iter().copied()),
                 &BackupQuery::PauseMoves,
             )
             .await;

@@ -62,20 +62,34 @@ pub(super) fn can_view(acl: &Acl, consumer: &str) -> bool {
     acl.can_consume_as(consumer) || acl.has(Permission::Read, &Pattern::all())
 }
 
+/// The operations of a [`StoreHandle`] on the saved states of Kafka and MQTT clients.
+#[derive(Clone, Copy)]
+pub struct ClientStatesHandle<'a> {
+    handle: &'a StoreHandle,
+}
+
 impl StoreHandle {
+    /// Returns the operations on the saved states of Kafka and MQTT clients.
+    #[must_use]
+    pub const fn client_states(&self) -> ClientStatesHandle<'_> {
+        ClientStatesHandle { handle: self }
+    }
+}
+
+impl ClientStatesHandle<'_> {
     /// Waits until this broker has every state that any broker has saved.
     ///
     /// # Errors
     /// When that cannot be confirmed within two seconds.
     #[boxed]
-    pub async fn refresh_states(&self) -> Result<(), StoreError> {
-        Ok(self.store.metadata.barrier(READ_TIMEOUT).await?)
+    pub async fn refresh(&self) -> Result<(), StoreError> {
+        Ok(self.handle.store.metadata.barrier(READ_TIMEOUT).await?)
     }
 
     /// Returns how long the positions of a consumer are kept without a connection (`--consumer-expiry`).
     #[must_use]
     pub fn consumer_expiry(&self) -> Duration {
-        self.store.metadata.expiry().timeout()
+        self.handle.store.metadata.expiry().timeout()
     }
 
     /// Returns how long the offsets of a Kafka group are kept without a member, in milliseconds.
@@ -89,9 +103,9 @@ impl StoreHandle {
     /// Returns the handle of a state that only the principal's account can see.
     #[must_use]
     pub fn account_state(&self, kind: &str, name: &str) -> ClientStateHandle {
-        let account = self.principal.account_name().unwrap_or_default();
+        let account = self.handle.principal.account_name().unwrap_or_default();
         ClientStateHandle {
-            handle: self.clone(),
+            handle: self.handle.clone(),
             key: format!("{kind}/{account}/{name}").into(),
         }
     }
@@ -101,9 +115,9 @@ impl StoreHandle {
     /// # Errors
     /// When the principal may not use the id.
     pub fn consumer_state(&self, kind: &str, id: &str) -> Result<ClientStateHandle, StoreError> {
-        self.authorize_consumer(id)?;
+        self.handle.authorize_consumer(id)?;
         Ok(ClientStateHandle {
-            handle: self.clone(),
+            handle: self.handle.clone(),
             key: format!("{kind}//{id}").into(),
         })
     }
@@ -117,11 +131,12 @@ impl StoreHandle {
         kind: &str,
         id: &str,
     ) -> Result<Option<Arc<ClientState>>, StoreError> {
-        if !can_view(&self.principal.acl()?, id) {
-            self.authorize_consumer(id)?;
+        if !can_view(&self.handle.principal.acl()?, id) {
+            self.handle.authorize_consumer(id)?;
         }
         let key = format!("{kind}//{id}");
         Ok(self
+            .handle
             .store
             .metadata
             .state()
@@ -134,9 +149,9 @@ impl StoreHandle {
     /// # Errors
     /// When the principal's credential was revoked.
     pub fn consumers_with_state(&self, kind: &str) -> Result<Vec<String>, StoreError> {
-        let acl = self.principal.acl()?;
+        let acl = self.handle.principal.acl()?;
         let prefix = format!("{kind}//");
-        Ok(self.store.metadata.state().states(|table| {
+        Ok(self.handle.store.metadata.state().states(|table| {
             let ids = table
                 .with_prefix(&prefix)
                 .map(|(key, _)| &key[prefix.len()..]);
@@ -149,7 +164,7 @@ impl StoreHandle {
     /// Returns the states of one kind with their keys. The caller checks the permissions.
     pub(super) fn states_of_kind(&self, kind: &str) -> Vec<(String, Arc<ClientState>)> {
         let prefix = format!("{kind}/");
-        self.store.metadata.state().states(|table| {
+        self.handle.store.metadata.state().states(|table| {
             table
                 .with_prefix(&prefix)
                 .map(|(key, state)| (key.clone(), state.clone()))
@@ -165,7 +180,8 @@ impl StoreHandle {
         name: &str,
     ) -> Option<Arc<ClientState>> {
         let key = format!("{kind}/{account}/{name}");
-        self.store
+        self.handle
+            .store
             .metadata
             .state()
             .states(|table| table.get(&key).cloned())
@@ -180,7 +196,7 @@ impl StoreHandle {
         new: Option<ClientState>,
     ) -> Result<(), StoreError> {
         if (ClientStateHandle {
-            handle: self.clone(),
+            handle: self.handle.clone(),
             key: key.into(),
         })
         .write(Some(old), new)
@@ -197,12 +213,12 @@ impl StoreHandle {
     #[must_use]
     pub fn state_owner(&self) -> StateOwnerGuard {
         let owner = StateOwner {
-            broker: self.store.broker.0,
+            broker: self.handle.store.broker.0,
             token: rand::random(),
         };
-        self.store.state_owners.lock().insert(owner.token);
+        self.handle.store.state_owners.lock().insert(owner.token);
         StateOwnerGuard {
-            store: self.store.clone(),
+            store: self.handle.store.clone(),
             owner,
         }
     }
@@ -214,8 +230,8 @@ impl StoreHandle {
     /// When the principal may not write to the topic, or a message for a queue has a header that clients may not set.
     /// When the record would act on alerts.
     pub fn will(&self, record: &Record<'_>, delay_ms: u64) -> Result<Will, StoreError> {
-        self.authorize_write(record.topic)?;
-        if let Some(account) = self.principal.account_name()
+        self.handle.authorize_write(record.topic)?;
+        if let Some(account) = self.handle.principal.account_name()
             && !matches!(audited_write(account, record), Ok(None))
         {
             let text = format!(
@@ -223,6 +239,7 @@ impl StoreHandle {
                 record.topic
             );
             return Err(self
+                .handle
                 .principal
                 .deny("set a will", AuthError::Forbidden(text))
                 .into());
@@ -231,7 +248,11 @@ impl StoreHandle {
         if record.topic.starts_with(TOPIC_PREFIX) {
             SendOptions::check(record.attributes).map_err(|error| StoreError::Invalid(error.0))?;
         }
-        Ok(create_will(record, self.principal.account_name(), delay_ms))
+        Ok(create_will(
+            record,
+            self.handle.principal.account_name(),
+            delay_ms,
+        ))
     }
 
     /// Stores the record of a will.
@@ -240,7 +261,7 @@ impl StoreHandle {
     /// When it is not certain that the record is stored.
     #[boxed]
     pub async fn store_will(&self, will: &Will) -> Result<(), StoreError> {
-        control::store_wills(&self.store, &[will]).await
+        control::store_wills(&self.handle.store, &[will]).await
     }
 }
 

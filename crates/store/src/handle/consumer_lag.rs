@@ -22,7 +22,7 @@ use aklight_protocol::api::{
 };
 use tokio::time::Instant;
 
-use super::StoreHandle;
+use super::ConsumersHandle;
 use crate::client_formats::{
     KAFKA_MEMBERS, KAFKA_OFFSETS, KafkaOffsets, MQTT_SESSION, MQTT_SHARED, MqttSession,
     MqttSharedGroup, has_kafka_members, kafka_positions, parse,
@@ -83,17 +83,17 @@ struct PartitionLag {
     records: u64,
 }
 
-impl StoreHandle {
+impl ConsumersHandle<'_> {
     /// Returns the consumers that the principal may see, ordered by kind, account and id. The result comes from this
     /// broker's replicas. It waits for no leader, because that would wake all quiescent partitions.
     ///
     /// # Errors
     /// When the principal's credential was revoked.
     #[boxed]
-    pub async fn consumers(&self) -> Result<Vec<ConsumerView>, StoreError> {
-        let acl = self.principal.acl()?;
+    pub async fn list(&self) -> Result<Vec<ConsumerView>, StoreError> {
+        let acl = self.handle.principal.acl()?;
         let deadline = Instant::now() + COUNT_TIMEOUT;
-        let mut cache = self.store.lag_cache.lock().await;
+        let mut cache = self.handle.store.lag_cache.lock().await;
         Ok(run_blocking(|| {
             let mut counter = LagCounter::new(&mut cache, deadline);
             let view = |consumer: StoredConsumer| {
@@ -110,21 +110,22 @@ impl StoreHandle {
     /// # Errors
     /// `NoConsumer` if it does not exist or the principal may not see it, and `Invalid` if several consumers match.
     #[boxed]
-    pub async fn consumer(&self, selector: &ConsumerSelector) -> Result<ConsumerView, StoreError> {
+    pub async fn get(&self, selector: &ConsumerSelector) -> Result<ConsumerView, StoreError> {
         // The errors are ignored: if no majority of brokers responds, the result comes from this broker's own data.
-        let is_current = self.refresh_states().await.is_ok();
+        let is_current = self.handle.client_states().refresh().await.is_ok();
         let consumer = self.find_consumer(selector).await?;
         if is_current {
             let positions = self
+                .handle
                 .store
                 .blocking_executor
                 .run(|| self.load_positions(&consumer));
             let patterns = positions.await.unwrap_or_default().patterns();
-            drop(self.catch_up(ReadScope::Patterns(&patterns)).await);
+            drop(self.handle.catch_up(ReadScope::Patterns(&patterns)).await);
         }
 
-        let acl = self.principal.acl()?;
-        let mut cache = self.store.lag_cache.lock().await;
+        let acl = self.handle.principal.acl()?;
+        let mut cache = self.handle.store.lag_cache.lock().await;
         Ok(run_blocking(|| {
             let mut counter = LagCounter::new(&mut cache, Instant::now() + COUNT_TIMEOUT);
             self.consumer_view(consumer, &acl, &mut counter, true)
@@ -135,8 +136,9 @@ impl StoreHandle {
         &self,
         ConsumerSelector { id, kind, account }: &ConsumerSelector,
     ) -> Result<StoredConsumer, StoreError> {
-        let acl = self.principal.acl()?;
+        let acl = self.handle.principal.acl()?;
         let mut found = self
+            .handle
             .store
             .blocking_executor
             .run(|| self.stored_consumers(&acl))
@@ -164,8 +166,8 @@ impl StoreHandle {
     }
 
     fn stored_consumers(&self, acl: &Acl) -> Vec<StoredConsumer> {
-        let metadata = self.store.metadata.state();
-        let now_ms = self.now_us() / 1000;
+        let metadata = self.handle.store.metadata.state();
+        let now_ms = self.handle.now_us() / 1000;
         let mut all = Vec::new();
         for id in metadata.consumer_ids() {
             let account = metadata.patterns(&id).unwrap_or_default().account;
@@ -183,10 +185,14 @@ impl StoreHandle {
             (ConsumerKind::Mqtt, MQTT_SESSION),
             (ConsumerKind::MqttShared, MQTT_SHARED),
         ] {
-            for (key, state) in self.states_of_kind(name) {
+            for (key, state) in self.handle.client_states().states_of_kind(name) {
                 let id = key.splitn(3, '/').nth(2).unwrap_or_default().to_owned();
                 let is_listed = match name {
-                    KAFKA_MEMBERS => self.saved_state(KAFKA_OFFSETS, "", &id).is_none(),
+                    KAFKA_MEMBERS => self
+                        .handle
+                        .client_states()
+                        .saved_state(KAFKA_OFFSETS, "", &id)
+                        .is_none(),
                     MQTT_SESSION => state.keep_ms > 0 && !state.has_expired(now_ms),
                     _ => true,
                 };
@@ -211,7 +217,7 @@ impl StoreHandle {
     pub(super) fn can_change(&self, acl: &Acl, consumer: &StoredConsumer) -> bool {
         acl.has(Permission::Admin, &Pattern::all())
             || match consumer.kind.is_per_account() {
-                true => self.principal.account_name() == Some(consumer.account.as_str()),
+                true => self.handle.principal.account_name() == Some(consumer.account.as_str()),
                 false => acl.can_consume_as(&consumer.id),
             }
     }
@@ -219,11 +225,15 @@ impl StoreHandle {
     /// Returns the saved sessions of a shared subscription's members, unless they have ended.
     fn member_sessions(&self, account: &str, group: &MqttSharedGroup) -> Vec<Arc<ClientState>> {
         let sessions = group.members.iter().filter_map(|member| {
-            let state = self.saved_state(MQTT_SESSION, account, &member.client_id)?;
+            let state = self.handle.client_states().saved_state(
+                MQTT_SESSION,
+                account,
+                &member.client_id,
+            )?;
             (state.id == member.session).then_some(state)
         });
         sessions
-            .filter(|state| !state.has_expired(self.now_us() / 1000))
+            .filter(|state| !state.has_expired(self.handle.now_us() / 1000))
             .collect()
     }
 
@@ -232,13 +242,19 @@ impl StoreHandle {
         let state = consumer.state.as_ref().map(|(_, state)| state);
         match consumer.kind {
             ConsumerKind::Native => {
-                let is_local = self.store.metadata.is_connected(&consumer.id);
-                (is_local || self.store.peers.others().is_empty()).then_some(is_local)
+                let is_local = self.handle.store.metadata.is_connected(&consumer.id);
+                (is_local || self.handle.store.peers.others().is_empty()).then_some(is_local)
             }
-            ConsumerKind::Kafka => match self.saved_state(KAFKA_MEMBERS, "", &consumer.id) {
-                None => Some(false),
-                Some(members) => has_kafka_members(&members, self.now_us() / 1000).ok(),
-            },
+            ConsumerKind::Kafka => {
+                match self
+                    .handle
+                    .client_states()
+                    .saved_state(KAFKA_MEMBERS, "", &consumer.id)
+                {
+                    None => Some(false),
+                    Some(members) => has_kafka_members(&members, self.handle.now_us() / 1000).ok(),
+                }
+            }
             ConsumerKind::Mqtt => Some(state?.owner.is_some()),
             ConsumerKind::MqttShared => {
                 let group: MqttSharedGroup = parse(state?).ok()?;
@@ -257,7 +273,7 @@ impl StoreHandle {
         let mut loaded = ConsumerPositions::default();
         match (consumer.kind, &consumer.state) {
             (ConsumerKind::Native, _) => {
-                let metadata = &self.store.metadata;
+                let metadata = &self.handle.store.metadata;
                 let stored = metadata.state().patterns(&consumer.id).ok_or_else(|| {
                     unknown("the consumer's patterns are not known until it subscribes")
                 })?;
@@ -275,7 +291,7 @@ impl StoreHandle {
                     let start = kafka_positions(&offsets);
                     let index = loaded.subscriptions.len();
                     // The offsets of a deleted topic are not those of a new topic with the same name.
-                    let ids = self.topic_layout(&pattern).partitions;
+                    let ids = self.handle.topics().layout(&pattern).partitions;
                     if ids.iter().any(|id| start.contains(*id)) {
                         loaded.push(pattern.to_string(), pattern, start, index);
                     }
@@ -328,10 +344,11 @@ impl StoreHandle {
         has_partitions: bool,
     ) -> ConsumerView {
         let stored = (consumer.kind == ConsumerKind::Native)
-            .then(|| self.store.metadata.state().positions(&consumer.id))
+            .then(|| self.handle.store.metadata.state().positions(&consumer.id))
             .flatten();
         let offsets = |stored: PartitionOffsets| -> Vec<u64> {
-            self.store
+            self.handle
+                .store
                 .partitions
                 .default
                 .iter()
@@ -370,13 +387,14 @@ impl StoreHandle {
         let positions = self.load_positions(consumer)?;
         // If the account is unknown or deleted, another one with any permissions may continue the consumer.
         let own_acl = self
+            .handle
             .store
             .authenticator
             .acl_of(&consumer.account)
             .ok()
             .flatten();
         let own_acl = own_acl.unwrap_or_default();
-        let partitions = &self.store.partitions;
+        let partitions = &self.handle.store.partitions;
         let streams = partitions.streams();
         let is_kafka = consumer.kind == ConsumerKind::Kafka;
         let mut lags: BTreeMap<(PartitionId, usize), Vec<PartitionLag>> = BTreeMap::new();
@@ -416,7 +434,9 @@ impl StoreHandle {
             for partition in partitions.select(ids) {
                 let id = partition.id;
                 let offset = positions.next.get(id).max(start.get(id));
-                let from = kafka_topic.map_or(offset, |it| offset.max(self.deleted_before(it, id)));
+                let from = kafka_topic.map_or(offset, |it| {
+                    offset.max(self.handle.topics().deleted_before(it, id))
+                });
                 let topic = streams.for_partition(id).and_then(|it| it.single_topic());
                 let has_all = topic.is_some_and(|topic| selection.matches(topic));
                 let records = counter.count(&partition, &selection, from, has_all)?;

@@ -19,7 +19,7 @@ use aklight_protocol::api::{ConsumerKind, ConsumerSelector, ConsumerView};
 
 use super::client_state::can_view;
 use super::consumer_lag::StoredConsumer;
-use super::{OffsetRange, StartPosition, StoreHandle};
+use super::{ConsumersHandle, OffsetRange, StartPosition};
 use crate::client_formats::{
     KAFKA_MEMBERS, KAFKA_OFFSETS, KafkaOffsets, MqttSession, MqttSharedGroup, kafka_positions,
     parse, with_value,
@@ -87,7 +87,7 @@ fn set_all(positions: &mut PartitionOffsets, new: &PartitionOffsets) {
         .for_each(|(id, offset)| positions.set(id, offset));
 }
 
-impl StoreHandle {
+impl ConsumersHandle<'_> {
     /// Rewinds a native consumer to the first records that were received at or after `time_us` (microseconds since the
     /// Unix epoch). A position that is already earlier is not changed.
     ///
@@ -95,16 +95,17 @@ impl StoreHandle {
     /// When the principal may not use the id, the consumer is unknown or connected, or the change cannot be stored.
     #[boxed]
     pub async fn rewind(&self, id: &str, time_us: u64) -> Result<ConsumerView, StoreError> {
-        self.authorize_consumer(id)?;
-        self.catch_up(ReadScope::All).await?;
+        self.handle.authorize_consumer(id)?;
+        self.handle.catch_up(ReadScope::All).await?;
         let offsets = self
-            .offsets_for_time(self.store.partitions.proxies().to_vec(), time_us)
+            .handle
+            .offsets_for_time(self.handle.store.partitions.proxies().to_vec(), time_us)
             .await?;
-        control::rewind_consumer(&self.store, id, &offsets).await?;
-        self.audit(&format!("set the consumer {id} back"));
+        control::rewind_consumer(&self.handle.store, id, &offsets).await?;
+        self.handle.audit(&format!("set the consumer {id} back"));
 
         let kind = Some(ConsumerKind::Native);
-        self.consumer(&ConsumerSelector {
+        self.get(&ConsumerSelector {
             id: id.to_owned(),
             kind,
             account: None,
@@ -117,9 +118,9 @@ impl StoreHandle {
     ///
     /// # Errors
     /// `Refused` if the consumer is connected. `Denied` if the principal may not
-    /// change it. `OutOfRange`, `NoPartition` or `Invalid` if the target is not valid. Those of [`Self::consumer`].
+    /// change it. `OutOfRange`, `NoPartition` or `Invalid` if the target is not valid. Those of [`Self::get`].
     #[boxed]
-    pub async fn reset_consumer(
+    pub async fn reset(
         &self,
         selector: &ConsumerSelector,
         target: &StartPosition,
@@ -133,11 +134,11 @@ impl StoreHandle {
 
         if consumer.kind == ConsumerKind::Native {
             // All partitions are set, because the consumer may subscribe to other patterns next time.
-            self.catch_up(ReadScope::All).await?;
+            self.handle.catch_up(ReadScope::All).await?;
             let new = self
-                .resolve_all(target, self.store.partitions.proxies().to_vec())
+                .resolve_all(target, self.handle.store.partitions.proxies().to_vec())
                 .await?;
-            control::reset_consumer(&self.store, &consumer.id, new).await?;
+            control::reset_consumer(&self.handle.store, &consumer.id, new).await?;
         } else {
             let mut patterns = self.load_positions(&consumer)?.patterns();
             patterns.retain(|pattern| only.is_none_or(|only| only == pattern));
@@ -149,12 +150,15 @@ impl StoreHandle {
                 )));
             };
 
-            self.catch_up(ReadScope::Patterns(&patterns)).await?;
+            self.handle.catch_up(ReadScope::Patterns(&patterns)).await?;
             let new = match consumer.kind {
                 ConsumerKind::Kafka => self.reset_kafka(old, &patterns, target).await?,
                 kind => self.reset_mqtt(kind, old, &patterns, target).await?,
             };
-            self.update_state(key, old, Some(new)).await?;
+            self.handle
+                .client_states()
+                .update_state(key, old, Some(new))
+                .await?;
         }
 
         let to = match target {
@@ -172,8 +176,9 @@ impl StoreHandle {
         let scope = only
             .map(|pattern| format!(" in {pattern}"))
             .unwrap_or_default();
-        self.audit(&format!("reset {}{scope} to {to}", consumer.name()));
-        self.consumer(&consumer.selector()).await
+        self.handle
+            .audit(&format!("reset {}{scope} to {to}", consumer.name()));
+        self.get(&consumer.selector()).await
     }
 
     async fn resolve_all(
@@ -213,12 +218,13 @@ impl StoreHandle {
             let committed = offsets.entry(pattern.clone()).or_default();
             let mut new = PartitionOffsets::default();
             for partition in self
+                .handle
                 .store
                 .partitions
-                .select(self.topic_layout(pattern).partitions)
+                .select(self.handle.topics().layout(pattern).partitions)
             {
                 // A Kafka client accepts only offsets within the topic's own range.
-                let range = self.offset_range(pattern, partition.id).await?;
+                let range = self.handle.offset_range(pattern, partition.id).await?;
                 if let Some(offset) = resolve(target, &partition, range).await? {
                     new.set(partition.id, offset);
                     committed.insert(partition.id.0, (offset.0.cast_signed(), String::new()));
@@ -237,7 +243,7 @@ impl StoreHandle {
         target: &StartPosition,
     ) -> Result<ClientState, StoreError> {
         let new = self
-            .resolve_all(target, self.store.partitions.covering(patterns))
+            .resolve_all(target, self.handle.store.partitions.covering(patterns))
             .await?;
         let is_unchanged = |(id, _): &(u32, u64)| !new.contains(PartitionId(*id));
         if kind == ConsumerKind::MqttShared {
@@ -266,13 +272,15 @@ impl StoreHandle {
     ///
     /// # Errors
     /// `Refused` if the consumer is connected, and `Denied` if the principal may not change it. Those of
-    /// [`Self::consumer`].
+    /// [`Self::get`].
     #[boxed]
-    pub async fn delete_consumer(&self, selector: &ConsumerSelector) -> Result<String, StoreError> {
+    pub async fn delete(&self, selector: &ConsumerSelector) -> Result<String, StoreError> {
         let consumer = self.find_idle_consumer(selector, "delete").await?;
         if consumer.kind == ConsumerKind::Native {
             return self
-                .change_cluster(ClusterChange::DeleteConsumer(consumer.id))
+                .handle
+                .cluster()
+                .change(ClusterChange::DeleteConsumer(consumer.id))
                 .await;
         }
 
@@ -282,16 +290,24 @@ impl StoreHandle {
                 keep_ms: 0,
                 ..(**old).clone()
             });
-            self.update_state(key, old, expired).await?;
+            self.handle
+                .client_states()
+                .update_state(key, old, expired)
+                .await?;
         }
 
         if consumer.kind == ConsumerKind::Kafka
-            && let Some(members) = self.saved_state(KAFKA_MEMBERS, "", &consumer.id)
+            && let Some(members) =
+                self.handle
+                    .client_states()
+                    .saved_state(KAFKA_MEMBERS, "", &consumer.id)
         {
-            self.update_state(&format!("{KAFKA_MEMBERS}//{}", consumer.id), &members, None)
+            self.handle
+                .client_states()
+                .update_state(&format!("{KAFKA_MEMBERS}//{}", consumer.id), &members, None)
                 .await?;
         }
-        self.audit(&format!("delete {}", consumer.name()));
+        self.handle.audit(&format!("delete {}", consumer.name()));
         Ok(format!("the positions of {} are deleted", consumer.name()))
     }
 
@@ -302,7 +318,7 @@ impl StoreHandle {
         selector: &ConsumerSelector,
         action: &str,
     ) -> Result<StoredConsumer, StoreError> {
-        self.refresh_states().await?;
+        self.handle.client_states().refresh().await?;
         let consumer = self.find_consumer(selector).await?;
         let name = consumer.name();
         let required = match consumer.kind.is_per_account() {
@@ -310,11 +326,14 @@ impl StoreHandle {
             false => format!("consumer {}", consumer.id),
         };
         let allows = |acl: &Acl| self.can_change(acl, &consumer);
-        self.principal
+        self.handle
+            .principal
             .authorize(format!("{action} {name}"), required, allows)?;
 
         let text = match (consumer.kind, self.is_connected(&consumer)) {
-            (ConsumerKind::Kafka, Some(false)) if self.has_pending_offsets(&consumer.id) => {
+            (ConsumerKind::Kafka, Some(false))
+                if self.handle.transactions().has_pending_offsets(&consumer.id) =>
+            {
                 format!(
                     "an open transaction has offsets of {name}: wait for it, or use `aklight transactions abort`"
                 )
@@ -346,13 +365,14 @@ impl StoreHandle {
 
             // Offsets in a topic that was deleted, or never had a record, mean nothing.
             let partitions = self
+                .handle
                 .store
                 .partitions
-                .select(self.topic_layout(pattern).partitions);
+                .select(self.handle.topics().layout(pattern).partitions);
             let has_had_records = |(partition, topics): &(Arc<PartitionProxy>, Vec<TopicEntry>)| {
                 topics
                     .iter()
-                    .any(|it| it.last >= self.deleted_before(topic, partition.id).0)
+                    .any(|it| it.last >= self.handle.topics().deleted_before(topic, partition.id).0)
             };
 
             // The offsets count as being in use if a partition cannot be reached.
@@ -365,7 +385,9 @@ impl StoreHandle {
         };
 
         let search = || {
-            self.states_of_kind(KAFKA_OFFSETS)
+            self.handle
+                .client_states()
+                .states_of_kind(KAFKA_OFFSETS)
                 .into_iter()
                 .find_map(|(key, state)| {
                     let mut topics = parse::<KafkaOffsets>(&state).ok()?.into_iter();
@@ -374,11 +396,11 @@ impl StoreHandle {
                     Some((key.split_once("//")?.1.to_owned(), topic))
                 })
         };
-        let Some((group, topic)) = self.store.blocking_executor.run(search).await else {
+        let Some((group, topic)) = self.handle.store.blocking_executor.run(search).await else {
             return Ok(());
         };
 
-        let group = match can_view(&self.principal.acl()?, &group) {
+        let group = match can_view(&self.handle.principal.acl()?, &group) {
             true => format!("the Kafka group '{}'", group.escape_debug()),
             false => "a Kafka group of another account".to_owned(),
         };

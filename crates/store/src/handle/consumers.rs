@@ -27,7 +27,21 @@ pub struct RegisteredConsumer {
     persistent: Option<ConnectedConsumer>,
 }
 
+/// The operations of a [`StoreHandle`] on the consumers of all protocols.
+#[derive(Clone, Copy)]
+pub struct ConsumersHandle<'a> {
+    pub(super) handle: &'a StoreHandle,
+}
+
 impl StoreHandle {
+    /// Returns the operations on the consumers of all protocols.
+    #[must_use]
+    pub const fn consumers(&self) -> ConsumersHandle<'_> {
+        ConsumersHandle { handle: self }
+    }
+}
+
+impl ConsumersHandle<'_> {
     /// Registers a consumer, and returns it with its position in each partition. A persistent consumer that was
     /// registered before continues at its stored position. Any other consumer starts at the end of the log.
     ///
@@ -41,14 +55,14 @@ impl StoreHandle {
         persistent: bool,
     ) -> Result<(RegisteredConsumer, PartitionOffsets), StoreError> {
         if persistent {
-            self.authorize_consumer(id)?;
+            self.handle.authorize_consumer(id)?;
             self.check_consumer_quota(id)?;
         }
         let Store {
             metadata,
             partitions,
             ..
-        } = &*self.store;
+        } = &*self.handle.store;
         let registered = async {
             if persistent && let Some(positions) = metadata.resume_positions(id).await? {
                 return Ok::<_, StoreError>(positions);
@@ -63,11 +77,11 @@ impl StoreHandle {
 
             let streams = partitions.streams();
             let mut ids = Vec::from_iter(streams.default_stream().partitions());
-            if persistent || self.is_local(ReadScope::All) {
+            if persistent || self.handle.partitions().is_local(ReadScope::All) {
                 let is_online = |id: &PartitionId| {
                     partitions
                         .get(*id)
-                        .is_none_or(|proxy| self.has_live_majority(&proxy))
+                        .is_none_or(|proxy| self.handle.cluster().has_live_majority(&proxy))
                 };
                 ids.extend(streams.partitions().skip(ids.len()).filter(is_online));
             }
@@ -98,7 +112,7 @@ impl StoreHandle {
             .map_err(|_| timed_out())??;
         Ok((
             RegisteredConsumer {
-                handle: self.clone(),
+                handle: self.handle.clone(),
                 id,
                 persistent: connected,
             },
@@ -107,8 +121,8 @@ impl StoreHandle {
     }
 
     fn check_consumer_quota(&self, id: &str) -> Result<(), StoreError> {
-        let acl = self.principal.acl()?;
-        let state = self.store.metadata.state();
+        let acl = self.handle.principal.acl()?;
+        let state = self.handle.store.metadata.state();
         match acl.own_consumer_prefix(id) {
             Some(prefix)
                 if !state.has_consumer(id)
@@ -118,6 +132,7 @@ impl StoreHandle {
                     "an account may have at most {OWN_CONSUMERS_MAX} persistent consumers of its own: delete one, or ask an administrator for the permission 'consumer {prefix}*'"
                 ));
                 Err(self
+                    .handle
                     .principal
                     .deny(&format!("register the consumer {id}"), error)
                     .into())
@@ -133,7 +148,11 @@ impl StoreHandle {
     /// When they do not become durable in time.
     #[boxed]
     pub async fn wait_for_ack(&self, number: u64) -> Result<(), StoreError> {
-        let durable = timeout(APPEND_TIMEOUT, self.store.metadata.wait_durable(number)).await;
+        let durable = timeout(
+            APPEND_TIMEOUT,
+            self.handle.store.metadata.wait_durable(number),
+        )
+        .await;
         Ok(durable.map_err(|_| timed_out())??)
     }
 }
@@ -168,7 +187,7 @@ impl RegisteredConsumer {
     }
 
     /// Processes an acknowledgement. `subscriptions` are those of the consumer on this connection. Returns its serial
-    /// number. Pass it to [`StoreHandle::wait_for_ack`] to wait until the new position is stored. Returns `None` if
+    /// number. Pass it to [`ConsumersHandle::wait_for_ack`] to wait until the new position is stored. Returns `None` if
     /// this consumer is not persistent, or the partition was deleted with its stream.
     ///
     /// # Errors

@@ -1,21 +1,20 @@
 //! The interface to a store: all operations that a protocol server may request on behalf of a client.
 //!
 //! ```text
-//! server ─▶ store.handle(principal) ─┬─ writer, write      records in
-//!                                    ├─ read               records out: live, latest, scans, by time
-//!                                    ├─ offsets            a topic as a log of its own; retained records
-//!                                    ├─ client_state       sessions and groups of Kafka and MQTT clients
-//!                                    ├─ transactions       transactions of Kafka producers
-//!                                    ├─ series             queries of the series stores; samples with labels in
-//!                                    ├─ consumers          registered consumers, and their positions
-//!                                    ├─ consumer_lag       the consumers of all protocols, and their lag
-//!                                    ├─ consumer_reset     new positions for these consumers
-//!                                    ├─ queue, queues      work queues
-//!                                    ├─ streams            partitions, retention and compaction of topics
-//!                                    ├─ topics             created and deleted topics
-//!                                    ├─ accounts           users, keys and sessions
-//!                                    ├─ settings           channels, rules, scrape targets, retention
-//!                                    └─ cluster            the brokers
+//! server ─▶ store.handle(principal) ─┬─ writer, write       records in
+//!                                    ├─ subscribe, scan, …  records out: live, latest, by offset, by time; retained records
+//!                                    ├─ queue, queues       work queues
+//!                                    ├─ transaction         one transactional id
+//!                                    ├─ accounts()          users, keys and sessions
+//!                                    ├─ client_states()     sessions and groups of Kafka and MQTT clients
+//!                                    ├─ cluster()           the brokers, and backups
+//!                                    ├─ consumers()         the consumers of all protocols: positions and lag
+//!                                    ├─ partitions()        leaders, replicas and offsets
+//!                                    ├─ series()            queries of the series stores; samples with labels in
+//!                                    ├─ settings()          channels, rules, scrape targets, retention
+//!                                    ├─ streams()           partitions, retention and compaction of topics
+//!                                    ├─ topics()            created and deleted topics
+//!                                    └─ transactions()      transactions of Kafka producers
 //! ```
 //!
 //! Every request of a client passes through this module, so authorization happens here. A server gets a [`Principal`]
@@ -25,10 +24,12 @@
 mod accounts;
 mod backup;
 mod client_state;
+mod cluster;
 mod consumer_lag;
 mod consumer_reset;
 mod consumers;
 mod offsets;
+mod partitions;
 mod queues;
 mod read;
 mod series;
@@ -37,30 +38,32 @@ mod streams;
 mod topics;
 mod transactions;
 
-use std::collections::BTreeMap;
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::sync::Arc;
 
-use aklight_auth::{Acl, Permission, Principal};
+pub use accounts::AccountsHandle;
+use aklight_auth::Principal;
 use aklight_common::record::Record;
-use aklight_common::{BrokerId, Offset, PartitionId, Pattern, boxed};
+use aklight_common::{Offset, PartitionId, Pattern};
 use aklight_partition::StoreError;
-use aklight_partition::partition::{AppendOutcome, PartitionProxy, PartitionState};
-use aklight_partition::read::scan::IsolationLevel;
-use aklight_partition::read::{barrier, latest};
-use aklight_partition::streams::Stream;
-use aklight_protocol::api::ClusterView;
-pub use client_state::{ClientStateHandle, ClientStateWatch, StateOwnerGuard};
-pub use consumers::RegisteredConsumer;
+use aklight_partition::partition::AppendOutcome;
+use aklight_partition::read::latest;
+pub use client_state::{ClientStateHandle, ClientStateWatch, ClientStatesHandle, StateOwnerGuard};
+pub use cluster::ClusterHandle;
+pub use consumers::{ConsumersHandle, RegisteredConsumer};
 pub use offsets::{CreateTimeRange, OffsetRange};
+pub use partitions::{PartitionView, PartitionsHandle};
 pub use queues::{OutgoingMessage, QueueHandle};
 pub use read::TimeRangeReader;
-use tokio::time::Instant;
+pub use series::SeriesHandle;
+pub use settings::SettingsHandle;
+pub use streams::StreamsHandle;
 use tokio_util::sync::CancellationToken;
-pub use topics::{StartPosition, TopicLayout};
-pub use transactions::{TRANSACTION_TIMEOUT_MS_MAX, TransactionError, TransactionHandle};
+pub use topics::{StartPosition, TopicLayout, TopicsHandle};
+pub use transactions::{
+    TRANSACTION_TIMEOUT_MS_MAX, TransactionError, TransactionHandle, TransactionsHandle,
+};
 
-use crate::control::{self, ClusterChange};
 use crate::store::Store;
 use crate::writer::{self, BatchWriter};
 
@@ -69,63 +72,6 @@ use crate::writer::{self, BatchWriter};
 pub struct StoreHandle {
     store: Arc<Store>,
     principal: Principal,
-}
-
-/// A partition, as this broker sees it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct PartitionView {
-    /// The partition's id.
-    pub id: PartitionId,
-    /// The broker that leads the partition.
-    pub leader: Option<BrokerId>,
-    /// The log start offset.
-    pub start: Offset,
-    /// The last stable offset, at which the partition ends for readers of committed records.
-    pub end: Offset,
-    /// The high watermark. It lies beyond `end` while a transaction is open. Without a local replica, it equals `end`.
-    pub high_watermark: Offset,
-    /// The size of one replica of the partition, in bytes.
-    pub bytes: u64,
-    /// The size of the partition's records in the object store, in bytes.
-    pub remote_bytes: u64,
-    /// Whether this broker has a complete replica. Otherwise the other fields are those that another broker last reported.
-    pub is_local: bool,
-    /// Whether this broker's replica has had a transaction.
-    pub has_transactions: bool,
-}
-
-impl PartitionView {
-    /// Returns the offset at which the partition ends for the readers with an isolation level.
-    #[must_use]
-    pub const fn end_for(&self, isolation: IsolationLevel) -> Offset {
-        match isolation {
-            IsolationLevel::ReadCommitted => self.end,
-            IsolationLevel::ReadUncommitted => self.high_watermark,
-        }
-    }
-
-    fn of(partition: &PartitionProxy) -> Self {
-        let PartitionState {
-            start,
-            end,
-            bytes,
-            remote_bytes,
-            leader,
-            ..
-        } = partition.state();
-        let local = partition.local();
-        Self {
-            id: partition.id,
-            leader: leader.map(BrokerId),
-            start: Offset(start),
-            end: Offset(end),
-            high_watermark: local.as_ref().map_or(Offset(end), |it| it.high_watermark()),
-            bytes,
-            remote_bytes,
-            is_local: local.is_some(),
-            has_transactions: local.is_some_and(|it| it.transactions().is_used()),
-        }
-    }
 }
 
 impl Store {
@@ -304,202 +250,9 @@ impl StoreHandle {
         Ok(offset)
     }
 
-    /// Returns the cluster, as this broker sees it.
-    #[must_use]
-    pub fn cluster(&self) -> ClusterView {
-        let mut cluster = control::status(&self.store);
-        let streams = self.store.partitions.streams();
-        // The name of a stream is often that of a topic, which the principal may not be allowed to know.
-        let acl = self.principal.acl().ok();
-        let visible = streams
-            .iter()
-            .filter(|it| acl.as_ref().is_some_and(|acl| streams::can_view(acl, it)));
-        let visible: HashSet<_> = visible.map(|stream| &stream.name).collect();
-        for group in &mut cluster.groups {
-            group.stream.take_if(|name| !visible.contains(name));
-        }
-        cluster
-    }
-
-    /// Returns this broker's id, and the id of the broker that leads the metadata's Raft group, if it is known.
-    #[must_use]
-    pub fn broker_and_leader(&self) -> (BrokerId, Option<BrokerId>) {
-        let me = self.store.broker;
-        (me, self.store.metadata.group().role().leader(me))
-    }
-
-    /// Whether a majority of the voting brokers has responded to this broker within the last few seconds. If not, the
-    /// local replicas of the logs may be outdated.
-    #[must_use]
-    pub fn has_quorum(&self) -> bool {
-        let voters = self.store.metadata.group().voters();
-        2 * voters
-            .iter()
-            .filter(|id| self.store.failure_detector.is_alive(**id))
-            .count()
-            > voters.len()
-    }
-
-    /// Returns the addresses of the live brokers that serve Kafka clients. `includes_dead` adds the dead ones, and the recent
-    /// coordinators that have been removed or have lost their listener.
-    #[must_use]
-    pub fn kafka_addresses(&self, includes_dead: bool) -> BTreeMap<BrokerId, Vec<String>> {
-        let mut recent = self.store.recent_coordinators.lock().clone();
-        recent.retain(|_, _| includes_dead);
-        let mut brokers = self.store.metadata.state().brokers();
-        brokers.retain(|id, info| {
-            !info.kafka.is_empty() && (includes_dead || self.store.failure_detector.is_alive(*id))
-        });
-
-        let recent = recent
-            .into_iter()
-            .map(|(id, (addresses, _))| (id, addresses));
-        recent
-            .chain(brokers.into_iter().map(|(id, info)| (id, info.kafka)))
-            .collect()
-    }
-
-    /// Returns the partitions of which this broker has a complete replica.
-    #[must_use]
-    pub fn local_partitions(&self) -> Vec<PartitionView> {
-        let proxies = self.store.partitions.proxies();
-        proxies
-            .iter()
-            .filter(|it| it.is_local())
-            .map(|it| PartitionView::of(it))
-            .collect()
-    }
-
-    /// Returns the brokers that have a complete replica of a partition, or `None` if every broker has one.
-    #[must_use]
-    pub fn replicas_of(&self, id: PartitionId) -> Option<Vec<BrokerId>> {
-        Some(
-            self.store
-                .partitions
-                .streams()
-                .assignment(id)?
-                .replicas
-                .iter()
-                .copied()
-                .map(BrokerId)
-                .collect(),
-        )
-    }
-
-    /// Whether a partition is open, and has no complete replica on this broker.
-    #[must_use]
-    pub fn is_remote(&self, id: PartitionId) -> bool {
-        self.store
-            .partitions
-            .get(id)
-            .is_some_and(|it| !it.is_local())
-    }
-
-    /// Whether this broker has a complete replica of every partition in `scope`, by its own metadata.
-    #[must_use]
-    pub fn is_local(&self, scope: barrier::ReadScope<'_>) -> bool {
-        let partitions = &self.store.partitions;
-        scope
-            .resolve(&partitions.streams())
-            .into_iter()
-            .all(|id| partitions.get(id).is_some_and(|it| it.is_local()))
-    }
-
-    /// Returns one partition, or `None` if it does not exist or this broker has not opened it yet.
-    #[must_use]
-    pub fn partition(&self, id: PartitionId) -> Option<PartitionView> {
-        self.store
-            .partitions
-            .get(id)
-            .map(|partition| PartitionView::of(&partition))
-    }
-
-    /// Whether responses name a partition without being asked for it. That is so for the stream `default`, and for a
-    /// partition that has had records which the principal may be allowed to read.
-    #[must_use]
-    pub fn is_visible(&self, id: PartitionId) -> bool {
-        let partitions = &self.store.partitions;
-        // Every broker writes its own metrics to the stream `series`. They alone do not make it visible.
-        let has_records = |claim: &Pattern| {
-            !claim.as_str().starts_with('$')
-                && partitions
-                    .get(id)
-                    .is_some_and(|it| it.state().has_client_topics)
-        };
-        let is_readable = |stream: &Arc<Stream>| {
-            stream.topics.iter().any(|claim| {
-                self.may_read_any(claim) && (!stream.is_series() || has_records(claim))
-            })
-        };
-        partitions.is_default(id)
-            || partitions.get(id).is_some_and(|it| it.end().0 > 0)
-                && partitions
-                    .streams()
-                    .for_partition(id)
-                    .is_some_and(is_readable)
-    }
-
-    /// Returns the visible partitions ([`Self::is_visible`]), after checking that each one's leader still responds. If a
-    /// leader does not respond, its partition is returned without a leader, and with the end offset that this broker
-    /// knows, which may be too low.
-    #[boxed]
-    pub async fn partitions_with_live_leaders(&self) -> Vec<PartitionView> {
-        // This also finds the streams that another broker has just created, whose records a reader would skip.
-        let wait = barrier::SHORT_READ_TIMEOUT;
-        let has_all = barrier::catch_up(&self.store.partitions, barrier::ReadScope::All, wait)
-            .await
-            .is_ok();
-        let partitions = self.store.partitions.proxies();
-        let caught_up = match has_all {
-            true => vec![true; partitions.len()],
-            // The elections have had their time, so this needs only one round trip.
-            false => barrier::confirm(&partitions, Instant::now() + wait / 4)
-                .await
-                .iter()
-                .map(Result::is_ok)
-                .collect(),
-        };
-
-        let view = |(partition, is_caught_up): (&Arc<PartitionProxy>, bool)| {
-            let view = PartitionView::of(partition);
-            PartitionView {
-                leader: view.leader.filter(|_| is_caught_up),
-                ..view
-            }
-        };
-        partitions
-            .iter()
-            .zip(caught_up)
-            .filter(|(it, _)| self.is_visible(it.id))
-            .map(view)
-            .collect()
-    }
-
     /// Returns a token that is cancelled when the broker shuts down.
     #[must_use]
     pub fn stopping(&self) -> CancellationToken {
         self.store.stopping.clone()
-    }
-
-    /// Changes the cluster. Returns a sentence that describes the change.
-    ///
-    /// # Errors
-    /// When the principal may not make the change, or the change fails or is not complete in time.
-    #[boxed]
-    pub async fn change_cluster(&self, change: ClusterChange) -> Result<String, StoreError> {
-        let allows = |acl: &Acl| {
-            acl.has(Permission::Admin, &Pattern::all())
-                || matches!(&change, ClusterChange::DeleteConsumer(id) if acl.can_consume_as(id))
-        };
-        let acl = self.principal.authorize(&change, "admin #", allows)?;
-        self.audit(&change.to_string());
-
-        // Only administrators cause an event. Other principals could otherwise flood the buffer of recent events.
-        if acl.has(Permission::Admin, &Pattern::all()) {
-            self.store
-                .events
-                .info("control", format!("{} requested: {change}", self.principal));
-        }
-        control::apply_change(&self.store, change).await
     }
 }

@@ -79,7 +79,7 @@ impl StoreHandle {
 
         let deleted_before = pattern
             .as_literal()
-            .map_or(Offset(0), |topic| self.deleted_before(topic, id));
+            .map_or(Offset(0), |topic| self.topics().deleted_before(topic, id));
         let start = partition
             .start_offset()
             .max(deleted_before)

@@ -3,7 +3,6 @@
 //! A read returns the records of those requested topics that the principal may read. It is refused only if the
 //! principal's permissions cover no topic that the request could match.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,13 +12,12 @@ use aklight_common::record::Record;
 use aklight_common::{Offset, PartitionId, PartitionOffsets, Pattern, boxed};
 use aklight_partition::StoreError;
 use aklight_partition::blocking::block_on;
-use aklight_partition::partition::query::query_all;
 use aklight_partition::partition::{Partition, PartitionProxy};
 use aklight_partition::read::barrier::ReadScope;
 use aklight_partition::read::latest::{self, LatestRecord, LatestRecords};
 use aklight_partition::read::pattern_watch::PatternWatch;
 use aklight_partition::read::queries::{
-    BarrierQuery, BatchesQuery, EncodedBatch, LossQuery, TimeRangeQuery, TopicEntry, TopicsQuery,
+    BarrierQuery, BatchesQuery, EncodedBatch, LossQuery, TimeRangeQuery,
 };
 use aklight_partition::read::scan::{TopicFilter, TopicScan};
 use aklight_partition::read::subscription::{DeliverFn, PushResult, SubscriptionSet};
@@ -286,44 +284,8 @@ impl StoreHandle {
         block_on(self.read_latest(latest, sink))
     }
 
-    /// Returns the topics that match a pattern, each with its number of records.
-    ///
-    /// # Errors
-    /// When the principal may read none of these topics.
-    #[boxed]
-    pub async fn topics(&self, pattern: &Pattern) -> Result<BTreeMap<String, u64>, StoreError> {
-        let mut counts = BTreeMap::new();
-        self.visit_topics(pattern, |_, entry| {
-            *counts.entry(entry.topic).or_default() += entry.records
-        })
-        .await?;
-        Ok(counts)
-    }
-
-    /// Passes the readable topics that match a pattern to `visit`, once for each partition that has them.
-    pub(super) async fn visit_topics(
-        &self,
-        pattern: &Pattern,
-        mut visit: impl FnMut(&PartitionProxy, TopicEntry),
-    ) -> Result<(), StoreError> {
-        let patterns = std::slice::from_ref(pattern);
-        let acl = self.authorize_read(patterns)?;
-        let covering = self.store.partitions.covering(patterns);
-        for (partition, topics) in query_all(covering, &TopicsQuery::new(patterns.to_vec())).await?
-        {
-            for entry in topics
-                .into_iter()
-                .filter(|it| acl.can_read(it.topic.as_bytes()))
-            {
-                visit(&partition, entry);
-                tokio::task::consume_budget().await;
-            }
-        }
-        Ok(())
-    }
-
     /// Returns the start positions for a scan that begins at a given offset. The scan covers either one
-    /// partition or all visible partitions ([`Self::is_visible`]) that may hold records for `pattern`.
+    /// partition or all visible partitions ([`PartitionsHandle::is_visible`](crate::PartitionsHandle::is_visible)) that may hold records for `pattern`.
     ///
     /// # Errors
     /// When there is no such partition, or the offset was deleted.
@@ -338,7 +300,11 @@ impl StoreHandle {
         let selected: Vec<_> = match partition {
             None => {
                 let covering = self.covering_partitions(std::slice::from_ref(pattern));
-                partitions.select(covering.into_iter().filter(|id| self.is_visible(*id)))
+                partitions.select(
+                    covering
+                        .into_iter()
+                        .filter(|id| self.partitions().is_visible(*id)),
+                )
             }
             Some(id) => vec![partitions.find(id)?],
         };

@@ -79,7 +79,19 @@ async fn catch_up_in_time(store: &Store, patterns: &[Pattern]) -> Result<(), Sto
         })?
 }
 
+/// The operations of a [`StoreHandle`] on the series stores.
+#[derive(Clone, Copy)]
+pub struct SeriesHandle<'a> {
+    handle: &'a StoreHandle,
+}
+
 impl StoreHandle {
+    /// Returns the operations on the series stores.
+    #[must_use]
+    pub const fn series(&self) -> SeriesHandle<'_> {
+        SeriesHandle { handle: self }
+    }
+
     /// Returns the time and the memory for a request that begins now.
     #[must_use]
     pub fn request_budget(&self) -> Budget {
@@ -89,7 +101,9 @@ impl StoreHandle {
             self.store.series_limiter.config.query_bytes_max,
         )
     }
+}
 
+impl SeriesHandle<'_> {
     /// Runs a query on another thread. It sees every sample that any broker had acknowledged before, as far as the
     /// principal may read it. Dropping the future cancels the query.
     ///
@@ -105,14 +119,15 @@ impl StoreHandle {
         query: impl FnOnce(&HistoryReader) -> Result<T, E> + Send + 'static,
     ) -> Result<T, E> {
         let permit = self
+            .handle
             .store
             .queries
-            .acquire(&format!("{protocol} {}", self.principal.name()))
+            .acquire(&format!("{protocol} {}", self.handle.principal.name()))
             .await;
-        let acl = self.principal.acl().map_err(StoreError::from)?;
-        let partitions = self.store.partitions.clone();
-        let timestamps = self.store.timestamps.clone();
-        let budget = self.request_budget();
+        let acl = self.handle.principal.acl().map_err(StoreError::from)?;
+        let partitions = self.handle.store.partitions.clone();
+        let timestamps = self.handle.store.timestamps.clone();
+        let budget = self.handle.request_budget();
         let _cancel = budget.cancel_on_drop();
         run_cancellable(move |cancelled| {
             // The permit is held until the query has ended, even if the client no longer waits for the response.
@@ -140,7 +155,7 @@ impl StoreHandle {
         &self,
         decode: impl Fn(&mut SampleBatch) -> Result<(), E> + Send + 'static,
     ) -> Result<RejectedPoints, E> {
-        let store = &self.store;
+        let store = &self.handle.store;
         let topics = Vec::from_iter(Pattern::new(&format!("{}#", series::PREFIX)));
         catch_up_in_time(store, &topics).await?;
         let has_remote = store
@@ -149,8 +164,8 @@ impl StoreHandle {
             .iter()
             .any(|it| !it.is_local());
         let shared = store.clone();
-        let principal = self.principal.clone();
-        let budget = self.request_budget();
+        let principal = self.handle.principal.clone();
+        let budget = self.handle.request_budget();
         let _cancel = budget.cancel_on_drop();
         let decoded = run_cancellable(move |_| {
             let mut remote = RemoteSeries::default();
@@ -202,11 +217,12 @@ impl StoreHandle {
         ms: i64,
         value: f64,
     ) -> Result<(), StoreError> {
-        self.authorize_write(topic)?;
+        self.handle.authorize_write(topic)?;
         let patterns = Vec::from_iter(Pattern::new(topic));
-        self.strict_read_barrier(ReadScope::Patterns(&patterns))
+        self.handle
+            .strict_read_barrier(ReadScope::Patterns(&patterns))
             .await?;
-        let partitions = &self.store.partitions;
+        let partitions = &self.handle.store.partitions;
         let mut key = String::new();
         put_field_key(&mut key, topic, VALUE, kind::NUMBER);
 
@@ -231,6 +247,7 @@ impl StoreHandle {
             .map(|(topic, payload)| (topic.len() + payload.len()) as u64)
             .sum();
         let limit = self
+            .handle
             .principal
             .account()?
             .and_then(|account| account.limits.bytes_per_second);
@@ -242,8 +259,8 @@ impl StoreHandle {
             )));
         }
 
-        self.principal.throttle(0, bytes).await;
-        let mut writer = self.writer().with_series_checked();
+        self.handle.principal.throttle(0, bytes).await;
+        let mut writer = self.handle.writer().with_series_checked();
         let mut chunk_bytes = 0;
         for (topic, payload) in records {
             writer.add(&Record::new(
@@ -259,7 +276,11 @@ impl StoreHandle {
         }
 
         writer.flush().await?;
-        self.store.stats.records_stored.inc_by(records.len() as u64);
+        self.handle
+            .store
+            .stats
+            .records_stored
+            .inc_by(records.len() as u64);
         Ok(())
     }
 
@@ -268,23 +289,25 @@ impl StoreHandle {
     /// # Errors
     /// When the principal is not an administrator, a block cannot be read, or the disk fails or is full.
     #[boxed]
-    pub async fn flush_series(&self, compacts: bool) -> Result<(), StoreError> {
+    pub async fn flush(&self, compacts: bool) -> Result<(), StoreError> {
         let action = if compacts {
             "compact the series store"
         } else {
             "flush the series store"
         };
-        self.principal.authorize(action, "admin #", |acl| {
+        self.handle.principal.authorize(action, "admin #", |acl| {
             acl.has(Permission::Admin, &Pattern::all())
         })?;
-        self.audit(action);
-        self.strict_read_barrier(ReadScope::Patterns(&sample_patterns()))
+        self.handle.audit(action);
+        self.handle
+            .strict_read_barrier(ReadScope::Patterns(&sample_patterns()))
             .await?;
 
         let partitions = self
+            .handle
             .store
             .partitions
-            .replicas(self.covering_partitions(&sample_patterns()));
+            .replicas(self.handle.covering_partitions(&sample_patterns()));
 
         // The task holds the locks until its work has ended, even if the request is cancelled.
         let task = tokio::spawn(async move {

@@ -40,7 +40,21 @@ fn without_query(url: &Value) -> Option<String> {
         .map(|(before, _)| format!("{before}?…"))
 }
 
+/// The operations of a [`StoreHandle`] on stored settings.
+#[derive(Clone, Copy)]
+pub struct SettingsHandle<'a> {
+    handle: &'a StoreHandle,
+}
+
 impl StoreHandle {
+    /// Returns the operations on stored settings.
+    #[must_use]
+    pub const fn settings(&self) -> SettingsHandle<'_> {
+        SettingsHandle { handle: self }
+    }
+}
+
+impl SettingsHandle<'_> {
     fn authorize_all(
         &self,
         action: &str,
@@ -50,7 +64,8 @@ impl StoreHandle {
         let pattern =
             Pattern::new(topics).map_err(|error| StoreError::Invalid(error.to_string()))?;
         let required = format_args!("{permission} {topics}");
-        self.principal
+        self.handle
+            .principal
             .authorize(action, required, |acl| acl.has(permission, &pattern))?;
         Ok(())
     }
@@ -59,7 +74,7 @@ impl StoreHandle {
     ///
     /// # Errors
     /// When it lacks a permission.
-    pub fn authorize_settings_change(&self, kind: SettingKind) -> Result<(), StoreError> {
+    pub fn authorize_change(&self, kind: SettingKind) -> Result<(), StoreError> {
         let action = format!("change the {}", kind.as_str());
         if matches!(kind, SettingKind::Rules | SettingKind::Charts) {
             self.authorize_all(&action, Permission::Write, "actions/alerts")?;
@@ -78,6 +93,7 @@ impl StoreHandle {
         } = stored;
         let secrets = ciphertext.map_or(Some(Map::new()), |text| {
             let json = self
+                .handle
                 .store
                 .authenticator
                 .decrypt(&setting_key(kind, &name), &text)?;
@@ -105,6 +121,7 @@ impl StoreHandle {
 
     fn decrypted_settings(&self, kind: SettingKind) -> impl Iterator<Item = SettingView> {
         let stored = self
+            .handle
             .store
             .metadata
             .state()
@@ -120,17 +137,18 @@ impl StoreHandle {
     /// # Errors
     /// When the principal lacks the permission.
     #[boxed]
-    pub async fn settings(&self, kind: SettingKind) -> Result<Vec<SettingView>, StoreError> {
+    pub async fn list(&self, kind: SettingKind) -> Result<Vec<SettingView>, StoreError> {
         let permission = if kind == SettingKind::Channels {
             Permission::Admin
         } else {
             Permission::Read
         };
         self.authorize_all(&format!("list the {}", kind.as_str()), permission, "#")?;
-        drop(self.store.metadata.barrier(SHORT_READ_TIMEOUT).await);
+        drop(self.handle.store.metadata.barrier(SHORT_READ_TIMEOUT).await);
 
         let mut views: Vec<_> = self.decrypted_settings(kind).collect();
         let is_admin = self
+            .handle
             .principal
             .acl()?
             .has(Permission::Admin, &Pattern::all());
@@ -153,7 +171,7 @@ impl StoreHandle {
     /// When the principal lacks the permission, or it is not certain that the settings are current. The caller should
     /// then keep those that it has.
     #[boxed]
-    pub async fn settings_to_apply(&self, scope: &str) -> Result<Vec<SettingView>, StoreError> {
+    pub async fn list_to_apply(&self, scope: &str) -> Result<Vec<SettingView>, StoreError> {
         let action = format!("read the settings {scope}");
         let host = scope.strip_prefix("targets/");
         let (kind, permission, topics) = match (scope, host) {
@@ -165,7 +183,7 @@ impl StoreHandle {
             ("rules", _) => (SettingKind::Rules, Permission::Read, "#".to_owned()),
             (_, Some(host)) => {
                 // An application that may write all metrics must not learn the passwords of exporters.
-                self.principal.authorize(
+                self.handle.principal.authorize(
                     format_args!("{action}"),
                     format_args!("producer {host}"),
                     |acl| acl.host() == Some(host) || acl.can_produce_as(host),
@@ -184,8 +202,9 @@ impl StoreHandle {
         };
 
         self.authorize_all(&action, permission, &topics)?;
-        self.store.metadata.barrier(READ_TIMEOUT).await?;
+        self.handle.store.metadata.barrier(READ_TIMEOUT).await?;
         let mut stored = self
+            .handle
             .store
             .metadata
             .state()
@@ -202,13 +221,13 @@ impl StoreHandle {
     /// # Errors
     /// When the principal may not change the setting, or no majority of the brokers responds.
     #[boxed]
-    pub async fn setting_to_change(
+    pub async fn get_to_change(
         &self,
         kind: SettingKind,
         name: &str,
     ) -> Result<Option<SettingView>, StoreError> {
-        self.authorize_settings_change(kind)?;
-        self.store.metadata.barrier(READ_TIMEOUT).await?;
+        self.authorize_change(kind)?;
+        self.handle.store.metadata.barrier(READ_TIMEOUT).await?;
         Ok(self.decrypted_settings(kind).find(|view| view.name == name))
     }
 
@@ -216,16 +235,16 @@ impl StoreHandle {
     ///
     /// # Errors
     /// `Refused` if the revision differs, or a limit is reached. Other errors are those
-    /// of [`Self::setting_to_change`].
+    /// of [`Self::get_to_change`].
     #[boxed]
-    pub async fn change_setting(
+    pub async fn change(
         &self,
         (kind, name): (SettingKind, &str),
         replaces: u64,
         fields: Option<Map<String, Value>>,
     ) -> Result<(), StoreError> {
-        self.authorize_settings_change(kind)?;
-        let metadata = &self.store.metadata;
+        self.authorize_change(kind)?;
+        let metadata = &self.handle.store.metadata;
         let key = setting_key(kind, name);
         if replaces == 0 && metadata.state().settings(|it| it.of_kind(kind).len()) >= SETTINGS_MAX {
             let text = format!(
@@ -256,7 +275,7 @@ impl StoreHandle {
             None => format!("delete the {} {name}", kind.noun()),
         };
 
-        self.audit(&action);
+        self.handle.audit(&action);
         let revision = setting.as_ref().map_or(0, |setting| setting.revision);
         metadata
             .write(&MetadataCommand::Setting(SettingChange {
@@ -272,6 +291,7 @@ impl StoreHandle {
                 kind.noun()
             );
             return Err(self
+                .handle
                 .principal
                 .deny(&action, AuthError::Conflict(text))
                 .into());
@@ -300,18 +320,24 @@ impl StoreHandle {
                 || name == "url" && without_query(value).is_some()
         });
         let encrypt = |json: Value| {
-            self.store
+            self.handle
+                .store
                 .authenticator
                 .encrypt(key, json.to_string().as_bytes())
         };
         let ciphertext = (!secrets.is_empty())
             .then(|| encrypt(secrets.into()))
             .transpose()?;
-        let by = self.principal.account_name().unwrap_or_default().to_owned();
+        let by = self
+            .handle
+            .principal
+            .account_name()
+            .unwrap_or_default()
+            .to_owned();
         Ok(StoredSetting {
             fields,
             ciphertext,
-            revision: self.now_us().max(replaces + 1),
+            revision: self.handle.now_us().max(replaces + 1),
             by,
         })
     }
@@ -322,11 +348,12 @@ impl StoreHandle {
     /// When the principal lacks `read #`.
     pub fn storage(&self) -> Result<StorageView, StoreError> {
         self.authorize_all("see the disk use", Permission::Read, "#")?;
-        let partitions = &self.store.partitions;
-        let stats = &self.store.stats;
+        let partitions = &self.handle.store.partitions;
+        let stats = &self.handle.store.stats;
         let all = partitions.all();
         let log = partitions.stream_defaults().retention;
         let series = self
+            .handle
             .store
             .series_limiter
             .config
@@ -349,7 +376,7 @@ impl StoreHandle {
         let covered_ms: i64 = days.values().map(|(first, last)| last - first).sum();
         let series_bytes_per_day = (covered_ms >= ESTIMATE_AFTER_MS)
             .then(|| (series_bytes as f64 * DAY_MS as f64 / covered_ms as f64) as u64);
-        let series_bytes_max = series.bytes_max_on(stats, self.has_object_store());
+        let series_bytes_max = series.bytes_max_on(stats, self.handle.streams().has_object_store());
         Ok(StorageView {
             retention: RetentionSetting {
                 series_ms: series

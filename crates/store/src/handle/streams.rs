@@ -53,11 +53,32 @@ pub(super) fn can_view(acl: &Acl, stream: &Stream) -> bool {
         })
 }
 
+/// The operations of a [`StoreHandle`] on streams.
+#[derive(Clone, Copy)]
+pub struct StreamsHandle<'a> {
+    handle: &'a StoreHandle,
+}
+
 impl StoreHandle {
+    /// Returns the operations on streams.
+    #[must_use]
+    pub const fn streams(&self) -> StreamsHandle<'_> {
+        StreamsHandle { handle: self }
+    }
+
+    /// Returns the accounts that this broker has recently refused for a quota, each with the resource. The caller checks
+    /// the permissions.
+    #[must_use]
+    pub fn exceeded_quotas(&self) -> Vec<(String, SharedResource)> {
+        self.store.authenticator.exceeded_quotas()
+    }
+}
+
+impl StreamsHandle<'_> {
     /// Returns a number that rises whenever a stream is created, changed or deleted.
     #[must_use]
-    pub fn streams_version(&self) -> u64 {
-        self.store.partitions.streams().version()
+    pub fn version(&self) -> u64 {
+        self.handle.store.partitions.streams().version()
     }
 
     /// Returns the streams of which the principal may read, write or administer a topic, in the order of creation.
@@ -65,17 +86,18 @@ impl StoreHandle {
     /// # Errors
     /// When the principal's credential was revoked.
     #[boxed]
-    pub async fn streams(&self) -> Result<Vec<StreamView>, StoreError> {
-        let acl = self.principal.acl()?;
+    pub async fn list(&self) -> Result<Vec<StreamView>, StoreError> {
+        let acl = self.handle.principal.acl()?;
         // The error is ignored: if no majority of brokers responds, the list comes from this broker's own metadata.
         drop(
-            self.store
+            self.handle
+                .store
                 .metadata
-                .barrier(self.store.partitions.read_timeout())
+                .barrier(self.handle.store.partitions.read_timeout())
                 .await,
         );
 
-        let streams = self.store.partitions.streams();
+        let streams = self.handle.store.partitions.streams();
         let replicas = self.broker_count();
         Ok(streams
             .iter()
@@ -89,22 +111,24 @@ impl StoreHandle {
     /// # Errors
     /// `NoStream` if it does not exist, or the principal may not see it.
     #[boxed]
-    pub async fn stream(&self, name: &str) -> Result<StreamView, StoreError> {
+    pub async fn get(&self, name: &str) -> Result<StreamView, StoreError> {
         let stream = self.find_stream(name).await?;
         // A partition that cannot be reached is shown without a leader.
         drop(
-            self.read_barrier(ReadScope::Partitions(
-                &stream.partitions().collect::<Vec<_>>(),
-            ))
-            .await,
+            self.handle
+                .read_barrier(ReadScope::Partitions(
+                    &stream.partitions().collect::<Vec<_>>(),
+                ))
+                .await,
         );
         Ok(self.stream_view(&stream, self.broker_count()))
     }
 
     /// Returns the name of a partition's stream, by this broker's metadata. The caller checks the permissions.
     #[must_use]
-    pub fn stream_name(&self, partition: PartitionId) -> Option<String> {
-        self.store
+    pub fn name_of(&self, partition: PartitionId) -> Option<String> {
+        self.handle
+            .store
             .partitions
             .streams()
             .for_partition(partition)
@@ -114,13 +138,13 @@ impl StoreHandle {
     /// Returns the number of partitions of the stream `default`.
     #[must_use]
     pub fn default_partition_count(&self) -> u32 {
-        self.store.partitions.default.len() as u32
+        self.handle.store.partitions.default.len() as u32
     }
 
     /// Returns the number of brokers that can have replicas, which is the highest possible replication factor.
     #[must_use]
     pub fn broker_count(&self) -> u32 {
-        control::available_brokers(&self.store).max(1) as u32
+        control::available_brokers(&self.handle.store).max(1) as u32
     }
 
     /// Returns the replication factor of a stream that has none of its own.
@@ -132,7 +156,7 @@ impl StoreHandle {
     /// Whether this broker has tiered storage.
     #[must_use]
     pub fn has_object_store(&self) -> bool {
-        self.store.partitions.has_object_store()
+        self.handle.store.partitions.has_object_store()
     }
 
     /// Checks that a local retention size can be honored.
@@ -162,8 +186,8 @@ impl StoreHandle {
     }
 
     pub(super) fn stream_view(&self, stream: &Stream, brokers: u32) -> StreamView {
-        let streams = self.store.partitions.streams();
-        let members = self.store.metadata.state().members();
+        let streams = self.handle.store.partitions.streams();
+        let members = self.handle.store.metadata.state().members();
         let replicas = stream.replication_factor(brokers as usize) as u32;
         let is_placed = stream
             .partitions()
@@ -173,12 +197,12 @@ impl StoreHandle {
         } else {
             members.len().max(1) as u32
         };
-        let partition = |id: PartitionId| match self.partition(id) {
+        let partition = |id: PartitionId| match self.handle.partitions().get(id) {
             Some(it) => StreamPartitionView {
                 id: id.0,
                 leader: it
                     .leader
-                    .filter(|id| self.store.failure_detector.is_alive(*id))
+                    .filter(|id| self.handle.store.failure_detector.is_alive(*id))
                     .map(|id| id.0),
                 start: it.start.0,
                 end: it.end.0,
@@ -206,7 +230,7 @@ impl StoreHandle {
             effective: StreamSettings {
                 replicas: Some(replicas),
                 ..stream
-                    .policy(&self.store.partitions.stream_defaults())
+                    .policy(&self.handle.store.partitions.stream_defaults())
                     .to_settings()
             },
             partitions: stream.partitions().map(partition).collect(),
@@ -214,9 +238,10 @@ impl StoreHandle {
     }
 
     async fn find_stream(&self, name: &str) -> Result<Arc<Stream>, StoreError> {
-        let acl = self.principal.acl()?;
-        self.store.metadata.barrier(READ_TIMEOUT).await?;
+        let acl = self.handle.principal.acl()?;
+        self.handle.store.metadata.barrier(READ_TIMEOUT).await?;
         let stream = self
+            .handle
             .store
             .partitions
             .streams()
@@ -244,7 +269,8 @@ impl StoreHandle {
             .replicas
             .is_some_and(|replicas| replicas < self.default_replication_factor());
         if has_fewer_replicas && has_sample_topics(stream) {
-            self.principal
+            self.handle
+                .principal
                 .authorize("give metrics fewer replicas", "admin #", |acl| {
                     acl.has(Permission::Admin, &Pattern::all())
                 })?;
@@ -269,7 +295,7 @@ impl StoreHandle {
                             && has_all(acl, Permission::Read, stream)
                             && !has_sample_topics(stream))
         };
-        let acl = self.principal.acl()?;
+        let acl = self.handle.principal.acl()?;
         let unreadable = stream
             .topics
             .iter()
@@ -284,8 +310,11 @@ impl StoreHandle {
             _ => format!("admin {}", stream.topics[0]),
         };
         let name = &stream.name;
-        self.principal
-            .authorize(format_args!("{action} the stream {name}"), required, allows)?;
+        self.handle.principal.authorize(
+            format_args!("{action} the stream {name}"),
+            required,
+            allows,
+        )?;
         Ok(())
     }
 
@@ -295,11 +324,7 @@ impl StoreHandle {
     /// `Invalid` for invalid settings. `Refused` if the name exists, a claim conflicts with another stream, or a quota
     /// is exceeded. `Denied` if a permission is missing. In these cases nothing has changed.
     #[boxed]
-    pub async fn create_stream(
-        &self,
-        new: NewStream,
-        validate_only: bool,
-    ) -> Result<(), StoreError> {
+    pub async fn create(&self, new: NewStream, validate_only: bool) -> Result<(), StoreError> {
         let parse = |text: &String| {
             Pattern::new(text)
                 .map_err(|error| StoreError::Invalid(format!("'{}': {error}", text.escape_debug())))
@@ -307,17 +332,18 @@ impl StoreHandle {
         let topics: Vec<_> = new.topics.iter().map(parse).collect::<Result<_, _>>()?;
         let action = format!("create the stream {}", new.name.escape_debug());
 
-        let mut acl = self.principal.acl()?;
+        let mut acl = self.handle.principal.acl()?;
         for claim in &topics {
             let allows =
                 |acl: &Acl| acl.has(Permission::Write, claim) || acl.has(Permission::Admin, claim);
-            acl = self
-                .principal
-                .authorize(&action, format_args!("write {claim}"), allows)?;
+            acl =
+                self.handle
+                    .principal
+                    .authorize(&action, format_args!("write {claim}"), allows)?;
         }
 
-        control::enable_streams(&self.store).await?;
-        self.catch_up(ReadScope::Patterns(&topics)).await?;
+        control::enable_streams(&self.handle.store).await?;
+        self.handle.catch_up(ReadScope::Patterns(&topics)).await?;
         let settings = StreamSettings {
             replicas: new.replicas.or(new.settings.replicas),
             ..new.settings
@@ -331,6 +357,7 @@ impl StoreHandle {
             name: new.name,
             topics,
             owner: self
+                .handle
                 .principal
                 .account_name()
                 .filter(|_| !is_admin)
@@ -345,7 +372,7 @@ impl StoreHandle {
         self.authorize_settings(&stream, &stream.settings)?;
         let id = stream.id;
         let claims = stream.topics.clone();
-        let change = control::creation(&self.store, stream, new.partitions.unwrap_or(1));
+        let change = control::creation(&self.handle.store, stream, new.partitions.unwrap_or(1));
         let changed = self.check_change(&change)?;
         for claim in claims
             .iter()
@@ -359,34 +386,43 @@ impl StoreHandle {
             }
 
             let is_taken = |topic: &str| changed.for_topic(topic).id == id;
-            if let Some(topic) = self.first_topic_with_records(claim, is_taken).await? {
+            if let Some(topic) = self
+                .handle
+                .topics()
+                .first_topic_with_records(claim, is_taken)
+                .await?
+            {
                 let topic = if acl.can_read(topic.as_bytes()) {
                     topic.to_string()
                 } else {
                     claim.to_string()
                 };
                 let action = format_args!("take over {topic}, which has records, for a new stream");
-                self.principal
+                self.handle
+                    .principal
                     .authorize(action, format_args!("admin {claim}"), |acl| {
                         acl.has(Permission::Admin, claim)
                     })?;
             }
         }
 
-        self.check_no_kafka_offsets(&changed, id).await?;
+        self.handle
+            .consumers()
+            .check_no_kafka_offsets(&changed, id)
+            .await?;
         if validate_only {
             return Ok(());
         }
-        control::change_streams(&self.store, change).await?;
-        self.audit(&action);
-        control::wait_until_writable(&self.store, id).await
+        control::change_streams(&self.handle.store, change).await?;
+        self.handle.audit(&action);
+        control::wait_until_writable(&self.handle.store, id).await
     }
 
     /// Changes the settings of a stream. `update` gets the current settings.
     ///
     /// # Errors
-    /// The error of `update`, and those of [`Self::create_stream`]. `NoStream` if the stream does not exist.
-    pub async fn alter_stream<E: From<StoreError>>(
+    /// The error of `update`, and those of [`Self::create`]. `NoStream` if the stream does not exist.
+    pub async fn alter<E: From<StoreError>>(
         &self,
         name: &str,
         update: impl FnOnce(&mut StreamSettings) -> Result<(), E>,
@@ -396,7 +432,12 @@ impl StoreHandle {
         let old = Box::new(stream.settings.clone());
         let mut new = Box::new(stream.settings.clone());
         update(&mut new)?;
-        let is_remote = |id| self.partition(id).is_some_and(|it| it.remote_bytes > 0);
+        let is_remote = |id| {
+            self.handle
+                .partitions()
+                .get(id)
+                .is_some_and(|it| it.remote_bytes > 0)
+        };
         if new.cleanup.compacts() && !old.cleanup.compacts() && stream.partitions().any(is_remote) {
             return Err(StoreError::Refused(format!(
                 "the stream {name} has records in the object store, which cannot be compacted: delete them first, or create another stream"
@@ -446,7 +487,7 @@ impl StoreHandle {
     /// Raises the number of a stream's partitions to `total`, and waits until the new ones accept records.
     ///
     /// # Errors
-    /// `Invalid` if the stream already has that many. Otherwise as for [`Self::alter_stream`].
+    /// `Invalid` if the stream already has that many. Otherwise as for [`Self::alter`].
     #[boxed]
     pub async fn add_partitions(
         &self,
@@ -456,7 +497,7 @@ impl StoreHandle {
     ) -> Result<(), StoreError> {
         let stream = self.find_own_stream(name, "change").await?;
         let (members, replicas) = control::place_partitions(
-            &self.store,
+            &self.handle.store,
             &stream,
             total.saturating_sub(stream.partition_count()),
         );
@@ -478,7 +519,7 @@ impl StoreHandle {
         if validate_only {
             Ok(())
         } else {
-            control::wait_until_writable(&self.store, stream).await
+            control::wait_until_writable(&self.handle.store, stream).await
         }
     }
 
@@ -486,7 +527,7 @@ impl StoreHandle {
     ///
     /// # Errors
     /// `OutOfRange` if the offset is beyond the end. `Refused` if the stream is built in or only compacted, or an open transaction may have one of the records.
-    /// `NoPartition` if the partition is not one of the stream. Nothing is deleted in these cases. Otherwise as for [`Self::alter_stream`].
+    /// `NoPartition` if the partition is not one of the stream. Nothing is deleted in these cases. Otherwise as for [`Self::alter`].
     #[boxed]
     pub async fn delete_records(
         &self,
@@ -503,7 +544,7 @@ impl StoreHandle {
                 return Err(StoreError::NoPartition(text));
             }
         };
-        self.catch_up(ReadScope::Partitions(&ids)).await?;
+        self.handle.catch_up(ReadScope::Partitions(&ids)).await?;
 
         let offsets = ids.iter().map(|id| self.new_start_offset(*id, before));
         for (id, before) in ids.iter().zip(offsets.collect::<Result<Vec<_>, _>>()?) {
@@ -513,7 +554,7 @@ impl StoreHandle {
                     before: before.0,
                 },
                 &format!("delete the records of partition {id} before offset {before}"),
-                before <= self.store.partitions.streams().deleted_before(*id),
+                before <= self.handle.store.partitions.streams().deleted_before(*id),
             )
             .await?;
         }
@@ -526,8 +567,10 @@ impl StoreHandle {
         id: PartitionId,
         before: Option<Offset>,
     ) -> Result<Offset, StoreError> {
-        let end = self.store.partitions.find(id)?.end();
-        if before.is_none_or(|before| before > end) && self.has_open_transaction(id) {
+        let end = self.handle.store.partitions.find(id)?.end();
+        if before.is_none_or(|before| before > end)
+            && self.handle.transactions().has_open_transaction(id)
+        {
             return Err(StoreError::Refused(format!(
                 "partition {id} has an open transaction, so only its records before offset {end} can be deleted: wait for it, or use `aklight transactions abort`"
             )));
@@ -545,12 +588,12 @@ impl StoreHandle {
     ///
     /// # Errors
     /// `Refused` if the stream is built in, or has samples and `deletes_history` is not set. Otherwise as for
-    /// [`Self::alter_stream`].
+    /// [`Self::alter`].
     #[boxed]
-    pub async fn delete_stream(&self, name: &str, deletes_history: bool) -> Result<(), StoreError> {
+    pub async fn delete(&self, name: &str, deletes_history: bool) -> Result<(), StoreError> {
         let stream = self.find_own_stream(name, "delete").await?;
         let change = StreamChange::Delete { stream: stream.id };
-        let partitions = &self.store.partitions;
+        let partitions = &self.handle.store.partitions;
         partitions.streams().apply(&change)?;
         if has_sample_topics(&stream) && !deletes_history {
             self.check_no_history(&stream).await?;
@@ -569,17 +612,18 @@ impl StoreHandle {
         let before = partitions.streams();
         self.change_stream(change, &format!("delete the stream {name}"), false)
             .await?;
-        control::wait_until_closed(&self.store, &before, &stream).await
+        control::wait_until_closed(&self.handle.store, &before, &stream).await
     }
 
     /// Fails unless a stream is known to have no samples. They outlive its records, but not its partitions.
     async fn check_no_history(&self, stream: &Stream) -> Result<(), StoreError> {
         let ids: Vec<_> = stream.partitions().collect();
         let days = async {
-            self.strict_read_barrier(ReadScope::Partitions(&ids))
+            self.handle
+                .strict_read_barrier(ReadScope::Partitions(&ids))
                 .await?;
             let days = query_all(
-                self.store.partitions.select(stream.partitions()),
+                self.handle.store.partitions.select(stream.partitions()),
                 &DaysQuery,
             )
             .await?;
@@ -603,24 +647,18 @@ impl StoreHandle {
         )))
     }
 
-    /// Returns the accounts that this broker has recently refused for a quota, each with the resource. The caller checks
-    /// the permissions.
-    #[must_use]
-    pub fn exceeded_quotas(&self) -> Vec<(String, SharedResource)> {
-        self.store.authenticator.exceeded_quotas()
-    }
-
     /// Returns the table of streams as it would be after a change.
     fn check_change(&self, change: &StreamChange) -> Result<StreamTable, StoreError> {
-        let old = self.store.partitions.streams();
-        let partitions_max = self.store.partitions_max.load(Ordering::Relaxed);
-        let account = self.principal.name();
+        let old = self.handle.store.partitions.streams();
+        let partitions_max = self.handle.store.partitions_max.load(Ordering::Relaxed);
+        let account = self.handle.principal.name();
         // The table enforces the limit of one owner, but cannot audit the refusal or raise its alert.
         let new = old.apply(change).map_err(|error| match error {
             StoreError::Refused(_) if old.exceeds_account_limit(change, account) => {
                 let limit = ACCOUNT_PARTITIONS_MAX.into();
                 StoreError::Refused(
-                    self.principal
+                    self.handle
+                        .principal
                         .refuse_over_quota(SharedResource::Partitions, limit),
                 )
             }
@@ -632,7 +670,7 @@ impl StoreHandle {
         if needed > partitions_max.max(replicas_per_broker(&old, brokers)) {
             return Err(StoreError::Refused(format!(
                 "each broker would have {needed} replicas, and broker {} has reserved open files for {partitions_max}: add brokers, delete a stream, or restart all brokers with a higher `ulimit -Hn` or --max-replicas",
-                self.store.broker
+                self.handle.store.broker
             )));
         }
 
@@ -646,7 +684,8 @@ impl StoreHandle {
             limit: (capacity as u64).min(aklight_partition::streams::PARTITIONS_MAX.into()),
         };
         let added = owned(&new).saturating_sub(own);
-        self.principal
+        self.handle
+            .principal
             .check_quota(SharedResource::Partitions, usage, added)
             .map_err(StoreError::Refused)?;
         Ok(new)
@@ -662,8 +701,8 @@ impl StoreHandle {
         if validate_only {
             return Ok(());
         }
-        control::change_streams(&self.store, change).await?;
-        self.audit(action);
+        control::change_streams(&self.handle.store, change).await?;
+        self.handle.audit(action);
         Ok(())
     }
 }

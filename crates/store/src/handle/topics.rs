@@ -49,7 +49,19 @@ pub struct TopicLayout {
     pub partitions: Vec<PartitionId>,
 }
 
+/// The operations of a [`StoreHandle`] on topics.
+#[derive(Clone, Copy)]
+pub struct TopicsHandle<'a> {
+    handle: &'a StoreHandle,
+}
+
 impl StoreHandle {
+    /// Returns the operations on topics.
+    #[must_use]
+    pub const fn topics(&self) -> TopicsHandle<'_> {
+        TopicsHandle { handle: self }
+    }
+
     /// Returns the offset at which a reader of these patterns begins, in each partition that may hold their records.
     ///
     /// # Errors
@@ -62,7 +74,7 @@ impl StoreHandle {
     ) -> Result<PartitionOffsets, StoreError> {
         let partitions = &self.store.partitions;
         let is_current = self.catch_up(ReadScope::Patterns(patterns)).await.is_ok();
-        if !is_current && !self.is_local(ReadScope::Patterns(patterns)) {
+        if !is_current && !self.partitions().is_local(ReadScope::Patterns(patterns)) {
             self.read_barrier(ReadScope::Patterns(patterns)).await?;
         }
 
@@ -127,11 +139,52 @@ impl StoreHandle {
             StoreError::Unavailable(format!("the end of the log is not known: {reason}"))
         })
     }
+}
+
+impl TopicsHandle<'_> {
+    /// Returns the topics that match a pattern, each with its number of records.
+    ///
+    /// # Errors
+    /// When the principal may read none of these topics.
+    #[boxed]
+    pub async fn with_records(
+        &self,
+        pattern: &Pattern,
+    ) -> Result<BTreeMap<String, u64>, StoreError> {
+        let mut counts = BTreeMap::new();
+        self.visit_topics(pattern, |_, entry| {
+            *counts.entry(entry.topic).or_default() += entry.records
+        })
+        .await?;
+        Ok(counts)
+    }
+
+    /// Passes the readable topics that match a pattern to `visit`, once for each partition that has them.
+    async fn visit_topics(
+        &self,
+        pattern: &Pattern,
+        mut visit: impl FnMut(&PartitionProxy, TopicEntry),
+    ) -> Result<(), StoreError> {
+        let patterns = std::slice::from_ref(pattern);
+        let acl = self.handle.authorize_read(patterns)?;
+        let covering = self.handle.store.partitions.covering(patterns);
+        for (partition, topics) in query_all(covering, &TopicsQuery::new(patterns.to_vec())).await?
+        {
+            for entry in topics
+                .into_iter()
+                .filter(|it| acl.can_read(it.topic.as_bytes()))
+            {
+                visit(&partition, entry);
+                tokio::task::consume_budget().await;
+            }
+        }
+        Ok(())
+    }
 
     /// Returns the partitions of a topic or pattern, by this broker's metadata. The topic need not exist.
     #[must_use]
-    pub fn topic_layout(&self, pattern: &Pattern) -> TopicLayout {
-        let streams = self.store.partitions.streams();
+    pub fn layout(&self, pattern: &Pattern) -> TopicLayout {
+        let streams = self.handle.store.partitions.streams();
         let stream = pattern.as_literal().map(|topic| streams.for_topic(topic));
         let timestamp_type =
             stream.and_then(|stream| stream.settings.kafka_configs.get("message.timestamp.type"));
@@ -147,23 +200,23 @@ impl StoreHandle {
     /// Whether a partition belonged to a stream that was deleted.
     #[must_use]
     pub fn is_deleted_partition(&self, id: PartitionId) -> bool {
-        self.store.partitions.streams().is_deleted(id)
+        self.handle.store.partitions.streams().is_deleted(id)
     }
 
     /// Returns the stream of a topic, by this broker's metadata. The caller checks the permissions.
     #[must_use]
     pub fn stream_of(&self, topic: &str) -> StreamView {
-        self.stream_view(
-            self.store.partitions.streams().for_topic(topic),
-            self.broker_count(),
+        self.handle.streams().stream_view(
+            self.handle.store.partitions.streams().for_topic(topic),
+            self.handle.streams().broker_count(),
         )
     }
 
     /// Whether this broker knows a topic: a stream other than `default` claims it, or it has or recently had records
     /// that were not deleted with it.
     #[must_use]
-    pub fn is_known_topic(&self, topic: &str) -> bool {
-        let partitions = &self.store.partitions;
+    pub fn is_known(&self, topic: &str) -> bool {
+        let partitions = &self.handle.store.partitions;
         let has_records = |partition: &Arc<Partition>| {
             let stats = partition.topics.get_including_emptied(topic);
             stats.is_some_and(|stats| stats.last >= self.deleted_before(topic, partition.id).0)
@@ -179,7 +232,11 @@ impl StoreHandle {
         predicate: impl Fn(&str) -> bool,
     ) -> Result<Option<String>, StoreError> {
         let query = TopicsQuery::new(vec![pattern.clone()]);
-        let found = query_all(self.store.partitions.covering(&query.patterns), &query).await?;
+        let found = query_all(
+            self.handle.store.partitions.covering(&query.patterns),
+            &query,
+        )
+        .await?;
         Ok(found.into_iter().find_map(|(partition, topics)| {
             let is_live = |entry: &TopicEntry| {
                 predicate(&entry.topic) && self.live_record_count(&partition, entry) > 0
@@ -191,32 +248,39 @@ impl StoreHandle {
     /// Returns the offset before which the records of a topic in a partition count as deleted.
     #[must_use]
     pub fn deleted_before(&self, topic: &str, partition: PartitionId) -> Offset {
-        self.store
+        self.handle
+            .store
             .metadata
             .state()
             .topics(|topics| topics.deleted_before(topic, partition))
     }
 
-    /// Like [`Self::topics`], but includes created topics that have no records, and does not count deleted records.
+    /// Like [`Self::with_records`], but includes created topics that have no records, and does not count deleted records.
     ///
     /// # Errors
     /// When the principal may read none of these topics.
     #[boxed]
-    pub async fn listed_topics(
-        &self,
-        pattern: &Pattern,
-    ) -> Result<BTreeMap<String, u64>, StoreError> {
-        let acl = self.authorize_read(std::slice::from_ref(pattern))?;
+    pub async fn list(&self, pattern: &Pattern) -> Result<BTreeMap<String, u64>, StoreError> {
+        let acl = self.handle.authorize_read(std::slice::from_ref(pattern))?;
         // If no majority of brokers responds, the list comes from the local replicas.
         let patterns = std::slice::from_ref(pattern);
-        if self.catch_up(ReadScope::Patterns(patterns)).await.is_err()
-            && !self.is_local(ReadScope::Patterns(patterns))
+        if self
+            .handle
+            .catch_up(ReadScope::Patterns(patterns))
+            .await
+            .is_err()
+            && !self
+                .handle
+                .partitions()
+                .is_local(ReadScope::Patterns(patterns))
         {
-            self.read_barrier(ReadScope::Patterns(patterns)).await?;
+            self.handle
+                .read_barrier(ReadScope::Patterns(patterns))
+                .await?;
         }
 
         let mut counts = BTreeMap::new();
-        let streams = self.store.partitions.streams();
+        let streams = self.handle.store.partitions.streams();
         let claimed = streams
             .iter()
             .filter(|it| !it.is_built_in())
@@ -243,6 +307,7 @@ impl StoreHandle {
     /// its records, and retention removes them later. While only some of them are removed, the result is too low.
     fn live_record_count(&self, partition: &PartitionProxy, stats: &TopicEntry) -> u64 {
         match self
+            .handle
             .store
             .metadata
             .state()
@@ -261,7 +326,11 @@ impl StoreHandle {
         &self,
         topic: &Pattern,
     ) -> Result<Option<Vec<DeletedRange>>, StoreError> {
-        let partitions = self.store.partitions.covering(std::slice::from_ref(topic));
+        let partitions = self
+            .handle
+            .store
+            .partitions
+            .covering(std::slice::from_ref(topic));
         let found = query_all(partitions, &TopicsQuery::including_emptied(topic)).await?;
         let found = found.iter().filter_map(|(partition, topics)| {
             let stats = topics.first()?;
@@ -281,20 +350,22 @@ impl StoreHandle {
     /// or it belongs to the stream `state`.
     ///
     /// # Errors
-    /// Fails in the same cases as [`Self::create_stream`].
+    /// Fails in the same cases as [`StreamsHandle::create`](crate::StreamsHandle::create).
     #[boxed]
-    pub async fn create_topic(
+    pub async fn create(
         &self,
         topic: &Topic,
         stream: NewStream,
         validate_only: bool,
     ) -> Result<bool, StoreError> {
-        self.authorize_write(topic.as_str())?;
+        self.handle.authorize_write(topic.as_str())?;
         let pattern = literal_pattern(topic)?;
-        self.catch_up(ReadScope::Patterns(std::slice::from_ref(&pattern)))
+        self.handle
+            .catch_up(ReadScope::Patterns(std::slice::from_ref(&pattern)))
             .await?;
         let is_claimed = || {
             let stream = self
+                .handle
                 .store
                 .partitions
                 .streams()
@@ -307,13 +378,16 @@ impl StoreHandle {
         }
 
         let name = self
+            .handle
             .store
             .partitions
             .streams()
             .name_for_topic(topic.as_str());
         let topics = vec![topic.to_string()];
         match self
-            .create_stream(
+            .handle
+            .streams()
+            .create(
                 NewStream {
                     name,
                     topics,
@@ -336,19 +410,20 @@ impl StoreHandle {
     /// When the principal may not both read and write the topic, a shared stream claims it by name, or the change cannot
     /// be stored.
     #[boxed]
-    pub async fn delete_topic(&self, topic: &Topic) -> Result<bool, StoreError> {
+    pub async fn delete(&self, topic: &Topic) -> Result<bool, StoreError> {
         let pattern = literal_pattern(topic)?;
-        let store = &self.store;
-        self.authorize_write(topic.as_str())?;
-        self.catch_up(ReadScope::Patterns(std::slice::from_ref(&pattern)))
+        let store = &self.handle.store;
+        self.handle.authorize_write(topic.as_str())?;
+        self.handle
+            .catch_up(ReadScope::Patterns(std::slice::from_ref(&pattern)))
             .await?;
 
-        let own = self.topic_layout(&pattern);
+        let own = self.layout(&pattern);
         let own = own.stream.filter(|_| own.is_exclusive);
         if let Some(name) = &own {
-            self.delete_stream(name, false).await?;
+            self.handle.streams().delete(name, false).await?;
         } else {
-            self.authorize_read(std::slice::from_ref(&pattern))?;
+            self.handle.authorize_read(std::slice::from_ref(&pattern))?;
             // Such a claim keeps the topic listed, and prevents its creation.
             let stream = store.partitions.streams().for_topic(topic.as_str()).clone();
             if stream.topics.contains(&pattern) {
@@ -368,8 +443,8 @@ impl StoreHandle {
             return Ok(own.is_some());
         }
 
-        self.authorize_read(std::slice::from_ref(&pattern))?;
-        self.audit(&format!("delete the topic {topic}"));
+        self.handle.authorize_read(std::slice::from_ref(&pattern))?;
+        self.handle.audit(&format!("delete the topic {topic}"));
         for (proxy, entries) in retained {
             let records = entries.into_iter().map(|entry| (entry.topic, entry.offset));
             proxy

@@ -90,14 +90,56 @@ fn check_epoch(
     }
 }
 
+/// The operations of a [`StoreHandle`] on the transactions of Kafka producers.
+#[derive(Clone, Copy)]
+pub struct TransactionsHandle<'a> {
+    handle: &'a StoreHandle,
+}
+
 impl StoreHandle {
+    /// Returns the operations on the transactions of Kafka producers.
+    #[must_use]
+    pub const fn transactions(&self) -> TransactionsHandle<'_> {
+        TransactionsHandle { handle: self }
+    }
+
+    /// Returns the handle of one of the principal's transactional ids. `guard` is called after each read of the id's state.
+    /// If it returns false, the request ends without a further change.
+    ///
+    /// # Errors
+    /// When the principal may write no topic, or the id is not valid.
+    pub fn transaction<'a>(
+        &'a self,
+        id: &str,
+        guard: &'a (dyn Fn() -> bool + Sync),
+    ) -> Result<TransactionHandle<'a>, StoreError> {
+        self.principal
+            .authorize("use transactions", "write TOPIC", |acl| {
+                acl.has_any(Permission::Write)
+            })?;
+        if !(1..=ID_BYTES_MAX).contains(&id.len()) {
+            return Err(StoreError::Invalid(format!(
+                "a transactional id must have 1 to {ID_BYTES_MAX} bytes"
+            )));
+        }
+
+        Ok(TransactionHandle {
+            handle: self,
+            key: self.transactions().own_producer_key(id),
+            guard,
+        })
+    }
+}
+
+impl TransactionsHandle<'_> {
     /// Returns the account of each transactional producer that is not fenced. It must not be shown to a client.
     #[must_use]
     pub fn transactional_accounts(&self) -> std::collections::HashMap<ProducerEpoch, String> {
         let entry = |(key, stored): (&String, &Arc<TransactionalProducer>)| {
             (stored.current, split_key(key).0.to_owned())
         };
-        self.store
+        self.handle
+            .store
             .metadata
             .state()
             .transactions(|table| table.iter().map(entry).collect())
@@ -134,6 +176,7 @@ impl StoreHandle {
 
         for _ in 0..ATTEMPTS_MAX {
             let changed: Vec<_> = self
+                .handle
                 .store
                 .metadata
                 .state()
@@ -144,8 +187,13 @@ impl StoreHandle {
 
             for (key, new) in changed {
                 let change = self.offset_change(group, offsets)?;
-                control::replace_producer(&self.store, (&key, new.revision), new, vec![change])
-                    .await?;
+                control::replace_producer(
+                    &self.handle.store,
+                    (&key, new.revision),
+                    new,
+                    vec![change],
+                )
+                .await?;
             }
         }
 
@@ -160,13 +208,16 @@ impl StoreHandle {
         group: &str,
         offsets: &GroupOffsets,
     ) -> Result<ClientStateChange, StoreError> {
-        let saved = self.consumer_state(KAFKA_OFFSETS, group)?;
+        let saved = self
+            .handle
+            .client_states()
+            .consumer_state(KAFKA_OFFSETS, group)?;
         let old = saved.get();
         let mut merged: GroupOffsets = old.as_deref().map(parse).transpose()?.unwrap_or_default();
         merge(&mut merged, offsets);
 
         // The offsets in deleted topics would otherwise stay for as long as the group commits.
-        let streams = self.store.partitions.streams();
+        let streams = self.handle.store.partitions.streams();
         merged.retain(|topic, offsets| {
             Pattern::new(topic).is_ok_and(|pattern| pattern.as_literal().is_none())
                 || offsets
@@ -175,7 +226,7 @@ impl StoreHandle {
         });
 
         let new = ClientState {
-            keep_ms: self.offsets_ttl_ms(),
+            keep_ms: self.handle.client_states().offsets_ttl_ms(),
             ..ClientState::default()
         };
         saved.change(
@@ -184,49 +235,24 @@ impl StoreHandle {
         )
     }
 
-    /// Returns the handle of one of the principal's transactional ids. `guard` is called after each read of the id's state.
-    /// If it returns false, the request ends without a further change.
-    ///
-    /// # Errors
-    /// When the principal may write no topic, or the id is not valid.
-    pub fn transaction<'a>(
-        &'a self,
-        id: &str,
-        guard: &'a (dyn Fn() -> bool + Sync),
-    ) -> Result<TransactionHandle<'a>, StoreError> {
-        self.principal
-            .authorize("use transactions", "write TOPIC", |acl| {
-                acl.has_any(Permission::Write)
-            })?;
-        if !(1..=ID_BYTES_MAX).contains(&id.len()) {
-            return Err(StoreError::Invalid(format!(
-                "a transactional id must have 1 to {ID_BYTES_MAX} bytes"
-            )));
-        }
-
-        Ok(TransactionHandle {
-            handle: self,
-            key: self.own_producer_key(id),
-            guard,
-        })
-    }
-
     /// Whether the principal's account has a transactional id.
     #[must_use]
     pub fn has_transactional_ids(&self) -> bool {
-        let account = self.principal.account_name().unwrap_or_default();
-        self.store
+        let account = self.handle.principal.account_name().unwrap_or_default();
+        self.handle
+            .store
             .metadata
             .state()
             .transactions(|table| table.usage(account).own > 0)
     }
 
     fn own_producer_key(&self, id: &str) -> String {
-        producer_key(self.principal.account_name().unwrap_or_default(), id)
+        producer_key(self.handle.principal.account_name().unwrap_or_default(), id)
     }
 
     fn transactional_producer(&self, key: &str) -> Option<Arc<TransactionalProducer>> {
-        self.store
+        self.handle
+            .store
             .metadata
             .state()
             .transactions(|table| table.get(key).cloned())
@@ -237,8 +263,8 @@ impl StoreHandle {
     ///
     /// # Errors
     /// `Refused` if the partition allows no transactions, `NoPartition`, or `Denied`.
-    pub fn authorize_transactional_write(&self, partition: PartitionId) -> Result<(), StoreError> {
-        let streams = self.store.partitions.streams();
+    pub fn authorize_write(&self, partition: PartitionId) -> Result<(), StoreError> {
+        let streams = self.handle.store.partitions.streams();
         let stream = streams.for_partition(partition);
         let stream = stream
             .ok_or_else(|| StoreError::NoPartition(format!("there is no partition {partition}")))?;
@@ -249,7 +275,7 @@ impl StoreHandle {
             )));
         };
 
-        self.authorize_write(topic)?;
+        self.handle.authorize_write(topic)?;
         if is_sample_topic(topic.as_bytes()) {
             let text = format!(
                 "a transaction cannot write to {topic}, because it would delay metrics or alerts"
@@ -264,7 +290,7 @@ impl StoreHandle {
     ///
     /// # Errors
     /// When the producer is not the current one of the id, or its open transaction does not have the partition.
-    pub fn transaction_branch(
+    pub fn branch(
         &self,
         id: &str,
         producer: ProducerEpoch,
@@ -284,10 +310,10 @@ impl StoreHandle {
 
     /// Whether a transaction that is not complete has the partition.
     pub(super) fn has_open_transaction(&self, partition: PartitionId) -> bool {
-        self.store.metadata.state().transactions(|table| {
+        self.handle.store.metadata.state().transactions(|table| {
             table.unfinished().any(|(_, it)| {
                 it.transaction.branches.contains_key(&partition.0)
-                    && !control::is_marked(&self.store, &it.transaction)
+                    && !control::is_marked(&self.handle.store, &it.transaction)
             })
         })
     }
@@ -295,7 +321,7 @@ impl StoreHandle {
     /// Whether an open transaction has offsets of a group. Its commit would undo a reset or a deletion of the group.
     #[must_use]
     pub fn has_pending_offsets(&self, group: &str) -> bool {
-        self.store.metadata.state().transactions(|table| {
+        self.handle.store.metadata.state().transactions(|table| {
             table.unfinished().any(|(_, it)| {
                 it.transaction.state == TransactionState::Ongoing
                     && it.transaction.offsets.contains_key(group)
@@ -307,12 +333,12 @@ impl StoreHandle {
     /// while its own records are not readable yet.
     #[must_use]
     pub fn unstable_offsets(&self, group: &str) -> BTreeSet<(String, PartitionId)> {
-        self.store.metadata.state().transactions(|table| {
+        self.handle.store.metadata.state().transactions(|table| {
             let transactions = table
                 .unfinished()
                 .map(|(_, producer)| &producer.transaction);
             let topics = transactions
-                .filter(|it| !control::is_marked(&self.store, it))
+                .filter(|it| !control::is_marked(&self.handle.store, it))
                 .filter_map(|it| it.offsets.get(group));
             topics
                 .flatten()
@@ -328,17 +354,17 @@ impl StoreHandle {
     ///
     /// # Errors
     /// When the principal's credential was revoked.
-    pub fn transactions(&self) -> Result<Vec<TransactionView>, StoreError> {
-        let acl = self.principal.acl()?;
-        let streams = self.store.partitions.streams();
+    pub fn list(&self) -> Result<Vec<TransactionView>, StoreError> {
+        let acl = self.handle.principal.acl()?;
+        let streams = self.handle.store.partitions.streams();
         let sees_all = [Permission::Read, Permission::Admin]
             .iter()
             .any(|it| acl.has(*it, &Pattern::all()));
         let view = |(key, producer): (&String, &Arc<TransactionalProducer>)| {
             let (account, id) = split_key(key);
             let transaction = &producer.transaction;
-            if !sees_all && self.principal.account_name() != Some(account)
-                || control::is_marked(&self.store, transaction)
+            if !sees_all && self.handle.principal.account_name() != Some(account)
+                || control::is_marked(&self.handle.store, transaction)
             {
                 return None;
             }
@@ -359,7 +385,7 @@ impl StoreHandle {
                     TransactionState::PrepareAbort => TransactionStatus::Aborting,
                     _ => TransactionStatus::Open,
                 },
-                age_ms: (self.now_us() / 1000).saturating_sub(transaction.started_ms),
+                age_ms: (self.handle.now_us() / 1000).saturating_sub(transaction.started_ms),
                 timeout_ms: producer.timeout_ms.into(),
                 topics: transaction
                     .branches
@@ -374,6 +400,7 @@ impl StoreHandle {
         };
 
         Ok(self
+            .handle
             .store
             .metadata
             .state()
@@ -386,16 +413,13 @@ impl StoreHandle {
     /// # Errors
     /// When the principal is not an administrator, several transactions match, or the transaction has been committed.
     #[boxed]
-    pub async fn abort_transaction(
-        &self,
-        id: &str,
-        account: Option<&str>,
-    ) -> Result<bool, StoreError> {
+    pub async fn abort(&self, id: &str, account: Option<&str>) -> Result<bool, StoreError> {
         let is_admin = |acl: &Acl| acl.has(Permission::Admin, &Pattern::all());
-        self.principal
+        self.handle
+            .principal
             .authorize("abort a transaction", "admin #", is_admin)?;
-        self.refresh_states().await?;
-        let mut found = self.transactions()?;
+        self.handle.client_states().refresh().await?;
+        let mut found = self.list()?;
         found.retain(|it| it.id == id && account.is_none_or(|account| it.account == account));
 
         let key = match &found[..] {
@@ -409,7 +433,7 @@ impl StoreHandle {
             }
         };
         let transaction = TransactionHandle {
-            handle: self,
+            handle: self.handle,
             key,
             guard: &|| true,
         };
@@ -431,7 +455,7 @@ impl StoreHandle {
             TransactionError::Store(error) => error,
             error => StoreError::Unavailable(error.to_string()),
         })?;
-        self.audit(&format!(
+        self.handle.audit(&format!(
             "abort the transaction {}",
             transaction.key.escape_debug()
         ));
@@ -447,10 +471,15 @@ impl TransactionHandle<'_> {
     /// `Refused` if the table or the account's quota is full.
     #[boxed]
     pub async fn check_space(&self) -> Result<(), StoreError> {
-        let exists = || self.handle.transactional_producer(&self.key).is_some();
+        let exists = || {
+            self.handle
+                .transactions()
+                .transactional_producer(&self.key)
+                .is_some()
+        };
         if !exists() {
             // Another broker may have just stored the id.
-            self.handle.refresh_states().await?;
+            self.handle.client_states().refresh().await?;
         }
         if exists() {
             Ok(())
@@ -515,7 +544,7 @@ impl TransactionHandle<'_> {
     /// Adds partitions to the open transaction, or begins one with them.
     ///
     /// # Errors
-    /// Those of [`StoreHandle::authorize_transactional_write`]. `Concurrent` while the last transaction is not complete.
+    /// Those of [`TransactionsHandle::authorize_write`]. `Concurrent` while the last transaction is not complete.
     #[boxed]
     pub async fn add_partitions(
         &self,
@@ -524,7 +553,7 @@ impl TransactionHandle<'_> {
     ) -> Result<(), TransactionError> {
         partitions
             .iter()
-            .try_for_each(|id| self.handle.authorize_transactional_write(*id))?;
+            .try_for_each(|id| self.handle.transactions().authorize_write(*id))?;
         self.extend(producer, |transaction| {
             partitions
                 .iter()
@@ -583,10 +612,14 @@ impl TransactionHandle<'_> {
     /// Returns the key of the saved state with the offsets of the transaction's first group, if it has a group.
     #[must_use]
     pub fn offsets_key(&self) -> Option<Arc<str>> {
-        let stored = self.handle.transactional_producer(&self.key)?;
+        let stored = self
+            .handle
+            .transactions()
+            .transactional_producer(&self.key)?;
         let group = stored.transaction.offsets.keys().next()?;
         Some(
             self.handle
+                .client_states()
                 .consumer_state(KAFKA_OFFSETS, group)
                 .ok()?
                 .key()
@@ -639,7 +672,9 @@ impl TransactionHandle<'_> {
         &self,
         transaction: &TransactionMetadata,
     ) -> Result<Vec<ClientStateChange>, StoreError> {
-        let change = |(group, offsets): (&String, _)| self.handle.offset_change(group, offsets);
+        let change = |(group, offsets): (&String, _)| {
+            self.handle.transactions().offset_change(group, offsets)
+        };
         transaction
             .offsets
             .iter()
@@ -685,7 +720,7 @@ impl TransactionHandle<'_> {
         let store = &self.handle.store;
         let mut is_current = false;
         for _ in 0..ATTEMPTS_MAX {
-            let stored = self.handle.transactional_producer(&self.key);
+            let stored = self.handle.transactions().transactional_producer(&self.key);
             if !(self.guard)() {
                 return Err(TransactionError::NotCoordinator);
             }
@@ -709,7 +744,7 @@ impl TransactionHandle<'_> {
                 result if is_current => {
                     return result.and(stored.ok_or(TransactionError::UnknownProducer));
                 }
-                _ => Box::pin(self.handle.refresh_states()).await?,
+                _ => Box::pin(self.handle.client_states().refresh()).await?,
             }
             is_current = true;
         }

@@ -79,7 +79,7 @@ fn fetch_part(
     let response = async move {
         ctx.pause_ms(latency_ms, latency_ms).await;
         request(&ctx, broker, |store| async move {
-            store.read_backup(part).await
+            store.cluster().read_backup(part).await
         })
         .await
         .map_err(io::Error::other)

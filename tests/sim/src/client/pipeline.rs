@@ -95,7 +95,7 @@ impl PipelineHistory {
 /// # Errors
 /// When the cluster is not ready yet. The call can be repeated.
 pub async fn set_up(store: StoreHandle, features: Features) -> Result<(), StoreError> {
-    if store.stream(STREAM).await.is_ok() {
+    if store.streams().get(STREAM).await.is_ok() {
         return Ok(());
     }
     let retention_ms = if features.changed_retention {
@@ -112,7 +112,7 @@ pub async fn set_up(store: StoreHandle, features: Features) -> Result<(), StoreE
         },
         ..NewStream::default()
     };
-    store.create_stream(stream, false).await
+    store.streams().create(stream, false).await
 }
 
 /// Starts the clients, after [`set_up`]. `context` returns the context of the client with a given name.
@@ -255,7 +255,7 @@ async fn lift_retention(mut ctx: ClientContext) {
                 settings.retention_ms = Some(0);
                 Ok::<(), StoreError>(())
             };
-            store.alter_stream(STREAM, update, false).await
+            store.streams().alter(STREAM, update, false).await
         };
         if request(&ctx, broker, lift).await.is_ok() {
             ctx.progress.pipeline.lock().unlimited_since_us = Some(ctx.recorder.now_us());
@@ -320,7 +320,7 @@ pub async fn read_numbers(store: StoreHandle, topic: &str) -> Result<Vec<usize>,
     let filter = store.filter(&pattern)?;
 
     let mut numbers = Vec::new();
-    for id in store.topic_layout(&pattern).partitions {
+    for id in store.topics().layout(&pattern).partitions {
         let reading = store.read_from((id, Offset(0)), &filter, |_, record| {
             numbers.push(parse_number(record.payload, "", usize::MAX));
             true

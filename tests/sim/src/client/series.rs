@@ -103,7 +103,7 @@ async fn flush(mut ctx: ClientContext) {
         let compact = ctx.rng.one_in(2);
         if let Some(broker) = ctx.rng.pick(&brokers) {
             ctx.listeners.spawn(*broker, move |store| async move {
-                store.flush_series(compact).await
+                store.series().flush(compact).await
             });
         }
     }

@@ -355,7 +355,7 @@ async fn write_tombstones(store: StoreHandle, name: &str, lag_ms: u64) -> Result
         settings,
         ..NewStream::default()
     };
-    store.create_stream(stream, false).await?;
+    store.streams().create(stream, false).await?;
 
     let mut attributes = RecordAttributesBuf::default();
     attributes.set_nulls(false, true);
@@ -499,7 +499,7 @@ impl Simulation {
     fn send_change(&mut self, id: u64, change: ClusterChange) -> Result<PendingResponse<String>> {
         self.send(
             id,
-            |store| async move { store.change_cluster(change).await },
+            |store| async move { store.cluster().change(change).await },
         )
     }
 
@@ -523,7 +523,7 @@ impl Simulation {
             ..NewStream::default()
         };
         let pending = self.send(1, |store| async move {
-            store.create_stream(stream, false).await
+            store.streams().create(stream, false).await
         })?;
         self.response(pending)
     }

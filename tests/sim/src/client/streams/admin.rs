@@ -15,7 +15,12 @@ impl StreamAdmin for ClientContext {
     const RETENTION_US: u64 = RETENTION_US;
 
     async fn streams(&self, broker: u64) -> Result<Vec<StreamView>, String> {
-        request(self, broker, |store| async move { store.streams().await }).await
+        request(
+            self,
+            broker,
+            |store| async move { store.streams().list().await },
+        )
+        .await
     }
 
     async fn change_stream(&self, broker: u64, change: &StreamChange) -> bool {
@@ -59,21 +64,24 @@ async fn send(
                 partitions,
                 ..NewStream::default()
             };
-            store.create_stream(new, false).await
+            store.streams().create(new, false).await
         }
         StreamRequest::Alter { retention_ms } => {
             let update = move |settings: &mut StreamSettings| {
                 settings.retention_ms = Some(retention_ms);
                 Ok::<(), StoreError>(())
             };
-            store.alter_stream(&name, update, false).await
+            store.streams().alter(&name, update, false).await
         }
-        StreamRequest::AddPartitions { total } => store.add_partitions(&name, total, false).await,
+        StreamRequest::AddPartitions { total } => {
+            store.streams().add_partitions(&name, total, false).await
+        }
         StreamRequest::DeleteRecords { partition, before } => {
             store
+                .streams()
                 .delete_records(&name, Some(partition), Some(before))
                 .await
         }
-        StreamRequest::Delete => store.delete_stream(&name, false).await,
+        StreamRequest::Delete => store.streams().delete(&name, false).await,
     }
 }

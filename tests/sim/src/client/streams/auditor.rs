@@ -81,7 +81,7 @@ pub async fn audit(
 
 /// Writes a record to every partition, except those of other workloads, and those to which only brokers write.
 async fn probe(store: StoreHandle) -> Result<(), StoreError> {
-    let views = store.streams().await?;
+    let views = store.streams().list().await?;
     let mut writer = store.writer();
     for view in &views {
         let topic = view.topics[0].replace(['#', '+'], "probe");

@@ -19,7 +19,7 @@ use super::{ClientContext, RESPONSE_TIMEOUT};
 /// # Errors
 /// When the cluster is not ready yet. The call can be repeated.
 pub async fn set_up(store: StoreHandle, replicas: Option<u32>) -> Result<(), StoreError> {
-    if store.stream(COMPACTED).await.is_err() {
+    if store.streams().get(COMPACTED).await.is_err() {
         // These times are shorter than the interval of retention, so that each of its rounds has work.
         let settings = StreamSettings {
             cleanup: CleanupPolicy::Compact,
@@ -38,11 +38,11 @@ pub async fn set_up(store: StoreHandle, replicas: Option<u32>) -> Result<(), Sto
             settings,
             ..NewStream::default()
         };
-        store.create_stream(new, false).await?;
+        store.streams().create(new, false).await?;
     }
 
     for consumer in CONSUMERS {
-        store.register(consumer.id, true).await?;
+        store.consumers().register(consumer.id, true).await?;
     }
     Ok(())
 }

@@ -58,9 +58,10 @@ pub async fn set_up(store: StoreHandle) -> Result<(), StoreError> {
         let name = topic.to_owned();
         let topics = vec![topic.to_owned()];
         let partitions = Some(PARTITIONS);
-        if store.stream(topic).await.is_err() {
+        if store.streams().get(topic).await.is_err() {
             store
-                .create_stream(
+                .streams()
+                .create(
                     NewStream {
                         name,
                         topics,
@@ -117,7 +118,7 @@ async fn read_during_load(mut ctx: ClientContext) {
         let _ = read(&ctx, broker).await;
         if ctx.rng.one_in(3) {
             let _ = request(&ctx, broker, |store| async move {
-                store.abort_transaction("single", None).await
+                store.transactions().abort("single", None).await
             })
             .await;
         }
@@ -126,7 +127,7 @@ async fn read_during_load(mut ctx: ClientContext) {
 
 fn partitions_of(store: &StoreHandle, topic: &str) -> (Pattern, Vec<PartitionId>) {
     let pattern = Pattern::new(topic).expect("the topics above are valid");
-    let partitions = store.topic_layout(&pattern).partitions;
+    let partitions = store.topics().layout(&pattern).partitions;
     (pattern, partitions)
 }
 
@@ -162,10 +163,11 @@ async fn read(ctx: &ClientContext, broker: u64) -> Result<TopicContents, String>
 async fn check_all_complete(store: StoreHandle) -> Result<(), StoreError> {
     store.strict_read_barrier(ReadScope::All).await?;
     let unstable = store
-        .local_partitions()
+        .partitions()
+        .local()
         .into_iter()
         .find(|partition| partition.end < partition.high_watermark);
-    match (store.transactions()?.first(), unstable) {
+    match (store.transactions().list()?.first(), unstable) {
         (None, None) => Ok(()),
         unfinished => Err(StoreError::Unavailable(format!("{unfinished:?}"))),
     }
