@@ -42,7 +42,8 @@ pub trait SeriesQuery: Clone + Serialize + for<'a> Deserialize<'a> + Send + Sync
     fn read(&self, replica: &Partition, budget: &Budget) -> Result<Self::Output, StoreError>;
 }
 
-/// Implements [`PartitionQuery`] for each [`SeriesQuery`]. The trait is foreign, so a blanket implementation is not allowed.
+/// Implements [`PartitionQuery`] for each [`SeriesQuery`]. The trait is foreign, so a blanket implementation is not
+/// allowed.
 macro_rules! impl_partition_query {
     ($($query:ty),*) => {
         $(impl PartitionQuery for $query {

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! server ─▶ store.handle(principal) ─┬─ writer, write       records in
-//!                                    ├─ subscribe, scan, …  records out: live, latest, by offset, by time; retained records
+//!                                    ├─ subscribe, scan, …  records out: live, latest, retained, by offset or time
 //!                                    ├─ queue, queues       work queues
 //!                                    ├─ transaction         one transactional id
 //!                                    ├─ accounts()          users, keys and sessions

@@ -285,7 +285,8 @@ impl StoreHandle {
     }
 
     /// Returns the start positions for a scan that begins at a given offset. The scan covers either one
-    /// partition or all visible partitions ([`PartitionsHandle::is_visible`](crate::PartitionsHandle::is_visible)) that may hold records for `pattern`.
+    /// partition or all visible partitions ([`PartitionsHandle::is_visible`](crate::PartitionsHandle::is_visible)) that
+    /// may hold records for `pattern`.
     ///
     /// # Errors
     /// When there is no such partition, or the offset was deleted.

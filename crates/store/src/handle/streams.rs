@@ -527,7 +527,8 @@ impl StreamsHandle<'_> {
     ///
     /// # Errors
     /// `OutOfRange` if the offset is beyond the end. `Refused` if the stream is built in or only compacted, or an open transaction may have one of the records.
-    /// `NoPartition` if the partition is not one of the stream. Nothing is deleted in these cases. Otherwise as for [`Self::alter`].
+    /// `NoPartition` if the partition is not one of the stream. Nothing is deleted in these cases. Otherwise as for
+    /// [`Self::alter`].
     #[boxed]
     pub async fn delete_records(
         &self,

@@ -255,7 +255,8 @@ impl TopicsHandle<'_> {
             .topics(|topics| topics.deleted_before(topic, partition))
     }
 
-    /// Like [`Self::with_records`], but includes created topics that have no records, and does not count deleted records.
+    /// Like [`Self::with_records`], but includes created topics that have no records, and does not count deleted
+    /// records.
     ///
     /// # Errors
     /// When the principal may read none of these topics.
