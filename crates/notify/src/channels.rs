@@ -1,7 +1,5 @@
 //! Configures the notification channels. The settings of all channels are checked, and all errors are reported at once.
 
-use std::sync::Arc;
-
 use aklight_common::clock::SharedClock;
 use aklight_common::text::with_causes;
 
@@ -10,7 +8,7 @@ use crate::notifier::Notifier;
 use crate::retry_policy::RetryPolicy;
 use crate::secret::non_empty;
 use crate::webhook::WebhookArgs;
-use crate::whatsapp::{TwilioArgs, TwilioClient};
+use crate::whatsapp::TwilioArgs;
 
 /// The settings of all channels, as given on the command line or in the environment.
 #[derive(Debug, Clone, Default, clap::Args)]
@@ -27,10 +25,6 @@ pub struct ChannelArgs {
     /// The address of the web UI, with http:// or https://, for a link in each message
     #[arg(long, env = "AKLIGHT_PUBLIC_URL", value_name = "URL")]
     pub public_url: Option<String>,
-}
-
-fn wrap_all<T>(clients: impl IntoIterator<Item = T>, wrap: fn(T) -> Notifier) -> Vec<Notifier> {
-    clients.into_iter().map(wrap).collect()
 }
 
 impl ChannelArgs {
@@ -81,29 +75,22 @@ impl ChannelArgs {
         policy: &RetryPolicy,
         clock: &SharedClock,
     ) -> (Vec<Notifier>, Vec<String>) {
-        let twilio = self.twilio.resolve().and_then(|settings| {
-            settings
-                .map(|s| TwilioClient::new(s, policy, Arc::clone(clock)))
-                .transpose()
-        });
-        let webhooks = self.webhook.resolve(policy, clock);
-        let email = self.email.resolve(policy);
-        let notifiers = [
-            twilio
-                .map(|it| wrap_all(it, Notifier::Twilio))
-                .map_err(|error| with_causes(&error)),
-            webhooks
-                .map(|it| wrap_all(it, Notifier::Webhook))
-                .map_err(|error| with_causes(&error)),
-            email
-                .map(|it| wrap_all(it, Notifier::Email))
-                .map_err(|error| with_causes(&error)),
-        ];
+        let mut notifiers = Vec::new();
+        let mut errors = Vec::new();
 
-        let errors: Vec<String> = notifiers
-            .iter()
-            .filter_map(|notifier| notifier.as_ref().err().cloned())
-            .collect();
-        (notifiers.into_iter().flatten().flatten().collect(), errors)
+        match self.twilio.resolve_client(policy, clock) {
+            Ok(client) => notifiers.extend(client.map(Notifier::Twilio)),
+            Err(error) => errors.push(with_causes(&error)),
+        }
+        match self.webhook.resolve(policy, clock) {
+            Ok(clients) => notifiers.extend(clients.into_iter().map(Notifier::Webhook)),
+            Err(error) => errors.push(with_causes(&error)),
+        }
+        match self.email.resolve(policy) {
+            Ok(client) => notifiers.extend(client.map(Notifier::Email)),
+            Err(error) => errors.push(with_causes(&error)),
+        }
+
+        (notifiers, errors)
     }
 }

@@ -55,8 +55,8 @@ impl Console {
         }
     }
 
-    /// Prints the line of a record. `sample` is the content of the record, if the record is a sample. Records that
-    /// describe containers or consumers are not printed, because they are repeated periodically.
+    /// Prints the line of a record. Records that describe containers or consumers are not printed, because they are
+    /// repeated periodically.
     pub fn print_record(&mut self, message: &Message) -> io::Result<()> {
         let Message {
             topic,
@@ -66,29 +66,28 @@ impl Console {
             ..
         } = message;
         let subject = TopicSubject::from_topic(topic);
-        if !self.prints_samples
-            || matches!(
-                subject,
-                Some(TopicSubject::Info(_) | TopicSubject::Consumer(_))
-            )
-        {
+        let is_periodic = matches!(
+            subject,
+            Some(TopicSubject::Info(_) | TopicSubject::Consumer(_))
+        );
+        if !self.prints_samples || is_periodic {
             return Ok(());
         }
 
         let text = String::from_utf8_lossy(payload);
-        let sample = Sample::from_record(topic, payload).ok();
-        let sample = sample
-            .as_ref()
+        let sample = Sample::from_record(topic, payload)
+            .ok()
             .filter(|sample| sample.number(VALUE).is_some());
+        let sample = sample.as_ref();
         if self.output == OutputFormat::Json {
             let line = json!({
                 "type": if sample.is_some() { "sample" } else { "record" },
                 "topic": topic.as_str(),
                 "partition": partition.0,
                 "offset": offset.0,
-                "ts": sample.and_then(|s| s.at_ms),
-                "value": sample.map(|s| s.value),
-                "unit": sample.map(|s| s.unit.as_str()),
+                "ts": sample.and_then(|sample| sample.at_ms),
+                "value": sample.map(|sample| sample.value),
+                "unit": sample.map(|sample| sample.unit.as_str()),
                 "payload": if sample.is_some() { None } else { Some(text) },
             });
             return writeln!(self.out, "{}", escape_controls(&line.to_string()));
@@ -113,11 +112,12 @@ impl Console {
         let Some(banner_text) = banner(alert.kind) else {
             return Ok(());
         };
+
         if self.output == OutputFormat::Json {
             let mut line =
                 json!({ "type": "alert", "text": format!("{banner_text} {}", describe(alert)) });
-            if let (Some(line), Ok(serde_json::Value::Object(alert))) =
-                (line.as_object_mut(), serde_json::to_value(alert))
+            if let Some(line) = line.as_object_mut()
+                && let Ok(serde_json::Value::Object(alert)) = serde_json::to_value(alert)
             {
                 line.extend(alert);
             }
@@ -149,11 +149,10 @@ impl Console {
                 "{WARNING_STYLE}note{WARNING_STYLE:#} {}",
                 one_line(text)
             )?,
-            OutputFormat::Json => writeln!(
-                self.out,
-                "{}",
-                escape_controls(&json!({ "type": "note", "text": text }).to_string())
-            )?,
+            OutputFormat::Json => {
+                let line = json!({ "type": "note", "text": text });
+                writeln!(self.out, "{}", escape_controls(&line.to_string()))?;
+            }
         }
         self.out.flush()
     }

@@ -137,7 +137,7 @@ impl EmailArgs {
             tls_mode,
             credentials: url
                 .password()
-                .map(|it| Credentials::new(decode(url.username()), decode(it))),
+                .map(|password| Credentials::new(decode(url.username()), decode(password))),
             ehlo_name: self.ehlo_name(&url, &from)?,
             connect_timeout: policy.connect_timeout,
         };
@@ -170,6 +170,7 @@ impl EmailArgs {
                 Err(EmailError::Hello(name))
             };
         }
+
         Ok(match url.path().trim_matches('/') {
             "" => choose_ehlo_name([&ClientId::default().to_string(), from.email.domain()]),
             name => ClientId::Domain(name.to_owned()),
@@ -179,10 +180,11 @@ impl EmailArgs {
 
 /// Returns how the URL protects the connection, and the port that applies if it names none.
 fn tls_mode_and_port(url: &Url) -> Result<(TlsMode, u16), EmailError> {
-    if [Some(url.path()), url.query(), url.fragment()]
+    let parts_after_host = [Some(url.path()), url.query(), url.fragment()];
+    if parts_after_host
         .iter()
         .flatten()
-        .any(|it| it.contains('@'))
+        .any(|part| part.contains('@'))
     {
         return Err(EmailError::Password);
     }
@@ -203,10 +205,10 @@ fn tls_mode_and_port(url: &Url) -> Result<(TlsMode, u16), EmailError> {
 
 /// Returns the first FQDN in `names`, or 127.0.0.1 if there is none.
 fn choose_ehlo_name(names: [&str; 2]) -> ClientId {
-    let fqdn = names.into_iter().find(|name| is_fqdn(name));
-    fqdn.map_or(ClientId::Ipv4(Ipv4Addr::LOCALHOST), |name| {
-        ClientId::Domain(name.to_owned())
-    })
+    match names.into_iter().find(|name| is_fqdn(name)) {
+        Some(fqdn) => ClientId::Domain(fqdn.to_owned()),
+        None => ClientId::Ipv4(Ipv4Addr::LOCALHOST),
+    }
 }
 
 /// Returns whether `name` is an FQDN. A name that ends in `.localdomain` is rejected, because that is only a default on
@@ -254,6 +256,7 @@ impl EmailClient {
             .map_err(|error| DeliveryError::Permanent {
                 reason: format!("the mail cannot be created: {error}"),
             })?;
+
         match tokio::time::timeout(self.timeout, Box::pin(self.server.send(&mail))).await {
             Ok(Ok(())) => Ok(DeliveryReceipt {
                 sid: None,
@@ -268,12 +271,14 @@ impl EmailClient {
         let Destination::Email { to } = &outgoing.notification.destination else {
             return Err("this message has no mail address".into());
         };
+
         let lines = format_lines(outgoing.notification).replace('\n', "\r\n");
         let link = outgoing
             .link
             .map(|link| format!("{link}\r\n\r\n"))
             .unwrap_or_default();
         let body = format!("{lines}\r\n\r\n{link}{}\r\n", outgoing.reference);
+
         let mail = Message::builder()
             .from(self.from.clone())
             .to(to.parse()?)
@@ -313,11 +318,12 @@ fn classify_error(error: &SmtpError) -> DeliveryError {
     } else {
         None
     };
-    let is = |kind: fn(&lettre::transport::smtp::Error) -> bool| protocol.is_some_and(kind);
     let source = protocol.and_then(std::error::Error::source);
-    let cause = source.map_or_else(|| error.to_string(), ToString::to_string);
-    let status = protocol.and_then(|error| error.status());
-    let cause = status.map_or(cause.clone(), |code| format!("{code} {cause}"));
+    let mut cause = source.map_or_else(|| error.to_string(), ToString::to_string);
+    if let Some(code) = protocol.and_then(|error| error.status()) {
+        cause = format!("{code} {cause}");
+    }
+
     if let Some(reason) = describe_certificate_error("the mail server", &cause) {
         DeliveryError::Permanent { reason }
     } else if cause.contains("corrupt message") {
@@ -331,23 +337,23 @@ fn classify_error(error: &SmtpError) -> DeliveryError {
             "the mail server cannot be used: {cause}. Use its port for STARTTLS (587), or smtps:// (465). With ?tls=opportunistic, the mail and the password are sent in clear text"
         );
         DeliveryError::Permanent { reason }
-    } else if is(|it| it.is_client()) {
+    } else if protocol.is_some_and(|error| error.is_client()) {
         // A client error means that the mail server lacks a feature that the user's settings require.
         DeliveryError::Permanent {
             reason: format!("the mail server cannot be used: {cause}"),
         }
-    } else if is(|it| it.is_permanent()) {
+    } else if protocol.is_some_and(|error| error.is_permanent()) {
         DeliveryError::Permanent {
             reason: format!("the mail server refuses the mail: {cause}"),
         }
-    } else if is(|it| it.is_transient()) {
+    } else if protocol.is_some_and(|error| error.is_transient()) {
         let reason = format!("the mail server refuses the mail for now: {cause}");
         DeliveryError::Transient {
             reason,
             retry_after: None,
             is_outage: false,
         }
-    } else if is(|it| it.is_timeout()) {
+    } else if protocol.is_some_and(|error| error.is_timeout()) {
         timeout_error()
     } else {
         let reason = format!("the mail server cannot be reached ({cause})");

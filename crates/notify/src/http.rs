@@ -40,12 +40,12 @@ pub(super) fn build_client(
     if url.starts_with("https:") {
         check_system_roots()?;
     }
-    Ok(http_client(
+    let builder = http_client(
         &TlsSettings::default(),
         policy.connect_timeout,
         policy.request_timeout,
-    )?
-    .build()?)
+    )?;
+    Ok(builder.build()?)
 }
 
 /// Explains why a server's certificate is not trusted, and what to do. Returns `None` if the error has another cause.
@@ -80,20 +80,21 @@ pub(super) fn parse_retry_after(headers: &HeaderMap, now_ms: u64) -> Option<Dura
     let wait = match text.parse() {
         Ok(seconds) => Duration::from_secs(seconds),
         Err(_) => {
-            let parse_date = |text: &str| {
-                jiff::fmt::rfc2822::parse(text)
-                    .ok()
-                    .map(|zoned| zoned.timestamp())
-            };
-            let until = parse_date(text)?.as_millisecond();
-            let sent = headers
+            let until_ms = parse_date_ms(text)?;
+            let sent_ms = headers
                 .get(DATE)
-                .and_then(|date| parse_date(date.to_str().ok()?));
-            let now = sent.map_or(i64::try_from(now_ms).ok()?, jiff::Timestamp::as_millisecond);
-            Duration::from_millis(u64::try_from(until - now).unwrap_or(0))
+                .and_then(|date| parse_date_ms(date.to_str().ok()?));
+            let from_ms = sent_ms.unwrap_or(i64::try_from(now_ms).ok()?);
+            Duration::from_millis(u64::try_from(until_ms - from_ms).unwrap_or(0))
         }
     };
     Some(wait.min(RETRY_AFTER_MAX))
+}
+
+/// Parses a date in the format of RFC 2822, and returns it in Unix milliseconds.
+pub(super) fn parse_date_ms(text: &str) -> Option<i64> {
+    let date = jiff::fmt::rfc2822::parse(text).ok()?;
+    Some(date.timestamp().as_millisecond())
 }
 
 #[cfg(test)]

@@ -144,12 +144,17 @@ impl PendingNotification {
     /// Returns `None` if the notification does not contain that alert.
     #[must_use]
     pub fn merged_alerts(&self, later: &Alert) -> Option<Vec<Alert>> {
-        let after = |alert: &Alert| match alert.has_same_identity(later) {
-            true => alert.merge(later),
-            false => Some(alert.clone()),
-        };
-        self.contains(later)
-            .then(|| self.alerts().filter_map(after).collect())
+        if !self.contains(later) {
+            return None;
+        }
+        let merged = self.alerts().filter_map(|alert| {
+            if alert.has_same_identity(later) {
+                alert.merge(later)
+            } else {
+                Some(alert.clone())
+            }
+        });
+        Some(merged.collect())
     }
 
     /// Returns this notification with `alerts` instead of its own alerts; `None` if `alerts` is empty. The reference
@@ -170,26 +175,22 @@ impl PendingNotification {
 
 /// Masks an address for logs: `whatsapp:+34******89`.
 pub fn mask_number(address: &str) -> String {
+    // The plus sign and the country code.
+    const UNMASKED_PREFIX: usize = 3;
     const UNMASKED_SUFFIX: usize = 2;
 
-    let (channel, number) = match address.rsplit_once(':') {
+    let (mut masked, number) = match address.rsplit_once(':') {
         Some((channel, number)) => (format!("{channel}:"), number),
         None => (String::new(), address),
     };
 
-    // The plus sign and the country code.
-    const UNMASKED_PREFIX: usize = 3;
-
     let length = number.chars().count();
-    let mask = |(n, c): (usize, char)| {
-        let is_unmasked = n < UNMASKED_PREFIX || n + UNMASKED_SUFFIX >= length;
-        if is_unmasked && length > UNMASKED_PREFIX + UNMASKED_SUFFIX {
-            c
-        } else {
-            '*'
-        }
-    };
-    channel + &number.chars().enumerate().map(mask).collect::<String>()
+    let is_long = length > UNMASKED_PREFIX + UNMASKED_SUFFIX;
+    for (index, c) in number.chars().enumerate() {
+        let is_at_edge = index < UNMASKED_PREFIX || index + UNMASKED_SUFFIX >= length;
+        masked.push(if is_long && is_at_edge { c } else { '*' });
+    }
+    masked
 }
 
 #[cfg(test)]

@@ -51,21 +51,22 @@ impl Notifier {
     #[must_use]
     pub fn destinations(&self) -> Vec<Destination> {
         match self {
-            Self::Twilio(twilio) => {
-                let to = twilio.settings().to.iter();
-                to.map(|to| Destination::WhatsApp { to: to.clone() })
-                    .collect()
-            }
+            Self::Twilio(twilio) => twilio
+                .settings()
+                .to
+                .iter()
+                .map(|to| Destination::WhatsApp { to: to.clone() })
+                .collect(),
             Self::Webhook(webhook) => {
                 vec![Destination::Webhook {
                     to: webhook.name().to_owned(),
                 }]
             }
-            Self::Email(email) => {
-                let to = email.recipients().iter();
-                to.map(|to| Destination::Email { to: to.to_string() })
-                    .collect()
-            }
+            Self::Email(email) => email
+                .recipients()
+                .iter()
+                .map(|to| Destination::Email { to: to.to_string() })
+                .collect(),
         }
     }
 
@@ -99,19 +100,18 @@ impl Notifier {
         match self {
             Self::Twilio(twilio) => {
                 let to = phone_number(outgoing.notification)?;
-                let template = twilio
-                    .settings()
-                    .content_sid
-                    .clone()
-                    .filter(|_| uses_whatsapp_template);
-                let content = match template {
-                    Some(sid) => {
-                        let variables =
-                            render::whatsapp_variables(outgoing.notification, outgoing.reference);
-                        MessageContent::Template { sid, variables }
-                    }
-                    None => MessageContent::Body(render::whatsapp_body(outgoing)),
-                };
+                let content =
+                    if uses_whatsapp_template && let Some(sid) = &twilio.settings().content_sid {
+                        MessageContent::Template {
+                            sid: sid.clone(),
+                            variables: render::whatsapp_variables(
+                                outgoing.notification,
+                                outgoing.reference,
+                            ),
+                        }
+                    } else {
+                        MessageContent::Body(render::whatsapp_body(outgoing))
+                    };
                 twilio.send(to, &content).await
             }
             Self::Webhook(webhook) => webhook.send(outgoing).await,
@@ -130,13 +130,8 @@ impl Notifier {
         };
         let sent_at = format_time(outgoing.notification.alert.at_ms);
         let day = sent_at.split('T').next().unwrap_or_default();
-        twilio
-            .lookup(
-                phone_number(outgoing.notification)?,
-                outgoing.reference,
-                day,
-            )
-            .await
+        let to = phone_number(outgoing.notification)?;
+        twilio.lookup(to, outgoing.reference, day).await
     }
 
     /// Requests the status of a notification that the delivery service accepted. The inner error means that the service

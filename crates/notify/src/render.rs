@@ -41,14 +41,15 @@ const LINK_ESCAPES: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'/');
 /// The maximum length of a link in bytes. The templates of webhooks reserve 300 characters for it.
 const LINK_BYTES_MAX: usize = 280;
 
-/// Returns the link to the page of a notification's alert, or to the list of alerts if it has several. The alert is named
-/// in the fragment, which a program that shows a preview of the link does not send.
+/// Returns the link to the page of a notification's alert, or to the list of alerts if it has several. The alert is
+/// named in the fragment, which a program that shows a preview of the link does not send.
 pub(crate) fn build_link(notification: &PendingNotification, ui_url: &str) -> String {
     let list = format!("{}/#/alerts", ui_url.trim_end_matches('/'));
     let alert = &notification.alert;
+    let alert_path = format!("{}/{}", alert.rule, alert.topic);
     let link = format!(
         "{list}/of/{}",
-        utf8_percent_encode(&format!("{}/{}", alert.rule, alert.topic), LINK_ESCAPES)
+        utf8_percent_encode(&alert_path, LINK_ESCAPES)
     );
     let has_page =
         notification.other_alerts.is_empty() && !alert.is_test() && link.len() <= LINK_BYTES_MAX;
@@ -58,7 +59,7 @@ pub(crate) fn build_link(notification: &PendingNotification, ui_url: &str) -> St
 /// Returns a WhatsApp message that lists alerts below a heading, the most severe first.
 pub fn whatsapp_list(heading: &str, mut alerts: Vec<Alert>) -> String {
     alerts.sort_by_key(|alert| Reverse(alert.severity));
-    let line = |alert: &Alert| {
+    let format_entry = |alert: &Alert| {
         format!(
             "\n[{}] {}: {}",
             alert.severity.as_str(),
@@ -66,15 +67,15 @@ pub fn whatsapp_list(heading: &str, mut alerts: Vec<Alert>) -> String {
             one_line(&summarize(alert))
         )
     };
+
     let count = if alerts.len() == 1 {
         "1 alert".to_owned()
     } else {
         format!("{} alerts", alerts.len())
     };
-    let text = format!(
-        "{heading}: {count}{}",
-        alerts.iter().map(line).collect::<String>()
-    );
+    let entries: String = alerts.iter().map(format_entry).collect();
+    let text = format!("{heading}: {count}{entries}");
+
     truncate_parts(
         &escape_whatsapp(&text),
         "\n",
@@ -155,6 +156,7 @@ pub(crate) fn format_title(notification: &PendingNotification) -> String {
     if notification.alert.is_test() {
         return "Test notification from AKLight".to_owned();
     }
+
     let state = overall_state(notification).to_uppercase();
     let severity = highest_severity(notification).as_str();
     let alerts: Vec<_> = title_alerts(notification).collect();
@@ -165,9 +167,9 @@ pub(crate) fn format_title(notification: &PendingNotification) -> String {
     let (count, summary) = if let [alert] = alerts[..] {
         (String::new(), summarize(alert))
     } else {
-        let summary: BTreeSet<_> = alerts.iter().map(|alert| alert.subject()).collect();
-        let summary: Vec<_> = summary.into_iter().collect();
-        (format!("{} alerts: ", alerts.len()), summary.join(", "))
+        let distinct: BTreeSet<_> = alerts.iter().map(|alert| alert.subject()).collect();
+        let subjects: Vec<_> = distinct.into_iter().collect();
+        (format!("{} alerts: ", alerts.len()), subjects.join(", "))
     };
 
     let prefix = format!("{state} ({severity}): {count}");
@@ -180,12 +182,8 @@ pub(crate) fn format_title(notification: &PendingNotification) -> String {
         budget,
         LengthUnit::Characters,
     );
-    shorten(
-        &format!("{prefix}{summary}{resolved}"),
-        TITLE_CHARS_MAX,
-        |_| 1,
-    )
-    .into_owned()
+    let title = format!("{prefix}{summary}{resolved}");
+    shorten(&title, TITLE_CHARS_MAX, |_| 1).into_owned()
 }
 
 /// Returns every alert of a notification on a line of its own, in a form that is safe for chats and e-mails.

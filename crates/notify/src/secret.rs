@@ -71,12 +71,9 @@ pub(super) fn read_secret(
 ) -> Result<Option<RedactedString>, SecretFileError> {
     let secret = match non_empty(file) {
         Some(path) => {
-            let read = crate::user_files::load_secret(path.as_ref());
-            Some(RedactedString(read.map_err(|source| SecretFileError {
-                what,
-                path,
-                source,
-            })?))
+            let text = crate::user_files::load_secret(path.as_ref())
+                .map_err(|source| SecretFileError { what, path, source })?;
+            Some(RedactedString(text))
         }
         None => inline.clone(),
     };

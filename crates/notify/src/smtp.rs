@@ -66,6 +66,7 @@ impl SmtpServer {
         let mut stream =
             aklight_outbound::connect(&self.host, self.port, self.connect_timeout).await?;
         let peer = stream.peer_addr()?;
+
         let mut greeting = None;
         if self.tls_mode != TlsMode::Implicit {
             // lettre does not give its stream back, so it gets a duplicate of the socket.
@@ -73,10 +74,8 @@ impl SmtpServer {
             let plain = Box::new(TcpStream::from_std(socket.try_clone()?)?);
             let mut session =
                 AsyncSmtpConnection::connect_with_transport(plain, &self.ehlo_name).await?;
-            match (
-                self.tls_mode,
-                session.server_info().supports_feature(Extension::StartTls),
-            ) {
+            let offers_starttls = session.server_info().supports_feature(Extension::StartTls);
+            match (self.tls_mode, offers_starttls) {
                 (TlsMode::None, _) | (TlsMode::Opportunistic, false) => return Ok(session),
                 (_, false) => return Err(SmtpError::NoStarttls),
                 (_, true) => session.command(Starttls).await?,

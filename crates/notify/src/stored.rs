@@ -10,7 +10,7 @@ use crate::email::{EmailArgs, EmailError};
 use crate::http::parse_url;
 use crate::retry_policy::RetryPolicy;
 use crate::secret::RedactedString;
-use crate::whatsapp::{TwilioArgs, TwilioClient, TwilioSettingsError};
+use crate::whatsapp::{TwilioArgs, TwilioSettingsError};
 use crate::{ChannelArgs, Notifier, webhook};
 
 /// The fields of each type of channel, besides `type` and `link_url`.
@@ -24,8 +24,11 @@ const FIELDS: [(&str, &[&str]); 3] = [
 ];
 
 fn required<'a>(field: &str, value: &'a Option<String>) -> Result<&'a str, FieldError> {
-    let value = value.as_deref().map(str::trim).filter(|it| !it.is_empty());
-    value.ok_or_else(|| FieldError::new(field, "this channel needs a value here"))
+    value
+        .as_deref()
+        .map(str::trim)
+        .filter(|text| !text.is_empty())
+        .ok_or_else(|| FieldError::new(field, "this channel needs a value here"))
 }
 
 impl ChannelArgs {
@@ -44,19 +47,20 @@ impl ChannelArgs {
             .into_iter()
             .find(|(kind, _)| *kind == setting.r#type)
             .ok_or_else(|| FieldError::new("type", "write webhook, email or whatsapp"))?;
+
         let given = serde_json::json!(setting);
         let mut fields = FIELDS.iter().flat_map(|(_, fields)| *fields);
-        if let Some(field) = fields.find(|it| !allowed.contains(it) && !given[**it].is_null()) {
+        if let Some(field) =
+            fields.find(|field| !allowed.contains(field) && !given[**field].is_null())
+        {
             return Err(FieldError::new(
                 field,
                 format!("a channel of the type {kind} has no such field"),
             ));
         }
 
-        if setting
-            .link_url
-            .as_deref()
-            .is_some_and(|url| url.contains(char::is_whitespace) || parse_url(url).is_none())
+        if let Some(url) = &setting.link_url
+            && (url.contains(char::is_whitespace) || parse_url(url).is_none())
         {
             return Err(FieldError::new(
                 "link_url",
@@ -152,11 +156,7 @@ fn whatsapp(
         twilio_content_sid: setting.content_sid.clone(),
         ..own.clone()
     };
-    let client = args.resolve().and_then(|it| {
-        it.map(|it| TwilioClient::new(it, policy, clock.clone()))
-            .transpose()
-    });
-    let client = client.map_err(|error| match error {
+    let client = args.resolve_client(policy, clock).map_err(|error| match error {
         TwilioSettingsError::Number { variable, .. } => {
             let field = if variable.contains("FROM") {
                 "from"

@@ -35,13 +35,16 @@ pub fn truncate_parts(text: &str, separator: &str, max: usize, unit: LengthUnit)
     if unit.text_len(text) <= max {
         return text.to_owned();
     }
+
     let parts: Vec<&str> = text.split(separator).collect();
     let suffix = |number: usize| format!("{separator}… and {number} more");
-    let budget = max.saturating_sub(if parts.len() > 1 {
+    let suffix_len = if parts.len() > 1 {
         unit.text_len(&suffix(parts.len()))
     } else {
         0
-    });
+    };
+    let budget = max.saturating_sub(suffix_len);
+
     let mut truncated = shorten(parts[0], budget, |c| unit.char_len(c)).into_owned();
     let mut used = unit.text_len(&truncated);
     let mut kept = 1;
@@ -50,7 +53,8 @@ pub fn truncate_parts(text: &str, separator: &str, max: usize, unit: LengthUnit)
         if used > budget {
             break;
         }
-        truncated = truncated + separator + part;
+        truncated.push_str(separator);
+        truncated.push_str(part);
         kept += 1;
     }
 

@@ -9,8 +9,8 @@
 //! missing entries were acknowledged, they are lost. The comparison need not report this, because the loss was already
 //! reported when that log was read.
 //!
-//! The `.base` files and the blocks of a partition are checked against the checksums in its checkpoint. They are not compared, because
-//! each replica compacts and purges by itself.
+//! The `.base` files and the blocks of a partition are checked against the checksums in its checkpoint. They are not
+//! compared, because each replica compacts and purges by itself.
 //!
 //! Nothing is written or locked, so the brokers may run during the check. A log that a broker is creating or deleting
 //! is left out.
@@ -60,8 +60,8 @@ struct Replica {
 /// Checks the logs in `dirs`, and adds each problem to `findings`.
 ///
 /// # Errors
-/// Returns an error if a directory holds no log, cannot be listed, or has a format that this release does not read. It is
-/// then unknown whether the logs are intact.
+/// Returns an error if a directory holds no log, cannot be listed, or has a format that this release does not read. It
+/// is then unknown whether the logs are intact.
 pub fn check(dirs: &[PathBuf], findings: &mut Findings) -> anyhow::Result<CheckStats> {
     let disk = RealDisk;
     let mut stats = CheckStats::default();
@@ -72,15 +72,16 @@ pub fn check(dirs: &[PathBuf], findings: &mut Findings) -> anyhow::Result<CheckS
             let Some((verified, base)) = verify_log(&log_dir)? else {
                 continue;
             };
+
             stats.logs += 1;
             stats.batches += verified.entries;
             stats.records += verified.records + base.records;
             stats.samples += base.samples;
             stats.bytes += verified.bounds.bytes + base.bytes;
-            verified
-                .problems
-                .iter()
-                .for_each(|problem| findings.add(problem.to_string()));
+
+            for problem in &verified.problems {
+                findings.add(problem.to_string());
+            }
             for (file, problem) in base.problems {
                 findings.add(format!("{} {problem}", file.display()));
             }
@@ -100,8 +101,9 @@ pub fn check(dirs: &[PathBuf], findings: &mut Findings) -> anyhow::Result<CheckS
 
     for replicas in groups.values() {
         match compare(&disk, replicas, findings) {
+            Ok(compared) => stats.compared += compared,
             Err(_) if replicas.iter().any(|replica| is_deleted(&replica.log_dir)) => {}
-            compared => stats.compared += compared?,
+            Err(error) => return Err(error),
         }
     }
     Ok(stats)
@@ -170,7 +172,8 @@ pub fn list_logs(dir: &Path, inventory: &LogInventory) -> anyhow::Result<Vec<(St
     for entry in fs::read_dir(dir).with_context(list_error)? {
         let path = entry.with_context(list_error)?.path();
         let is_log = path.extension().is_some_and(|extension| extension == "log") && path.is_dir();
-        if let (true, Some(name)) = (is_log, path.file_name().and_then(|name| name.to_str()))
+        if is_log
+            && let Some(name) = path.file_name().and_then(|name| name.to_str())
             && (inventory.is_created(name) || has_segment(&path))
         {
             logs.push((name.to_owned(), path.clone()));
@@ -207,23 +210,28 @@ fn compare(disk: &dyn Disk, replicas: &[Replica], findings: &mut Findings) -> an
             .iter()
             .filter_map(|cursor| cursor.entry_at(index))
             .collect();
-        compared += u64::from(entries.len() > 1);
+        if entries.len() > 1 {
+            compared += 1;
+        }
 
         if let Some((one, other)) = find_conflict(&entries) {
             differing += 1;
-            first_difference.get_or_insert_with(|| {
+            if first_difference.is_none() {
                 let one_dir = one.log_dir.display();
                 let other_dir = other.log_dir.display();
                 let one = describe(&one.entry);
                 let other = describe(&other.entry);
-                format!("entry {index} is {one} in {one_dir}, and {other} in {other_dir}")
-            });
+                first_difference = Some(format!(
+                    "entry {index} is {one} in {one_dir}, and {other} in {other_dir}"
+                ));
+            }
         }
 
-        cursors
-            .iter_mut()
-            .filter(|cursor| cursor.index() == Some(index))
-            .for_each(EntryCursor::advance);
+        for cursor in &mut cursors {
+            if cursor.index() == Some(index) {
+                cursor.advance();
+            }
+        }
     }
 
     if let Some(text) = first_difference {
@@ -244,11 +252,11 @@ struct ReplicaEntry<'a> {
 
 /// Returns two replicas that have conflicting entries at the same index. Entries conflict if they differ although both
 /// are committed or both have the same term.
-fn find_conflict<'h>(
-    entries: &'h [ReplicaEntry<'h>],
-) -> Option<(&'h ReplicaEntry<'h>, &'h ReplicaEntry<'h>)> {
-    entries.iter().enumerate().find_map(|(n, one)| {
-        let other = entries[n + 1..].iter().find(|other| {
+fn find_conflict<'a>(
+    entries: &'a [ReplicaEntry<'a>],
+) -> Option<(&'a ReplicaEntry<'a>, &'a ReplicaEntry<'a>)> {
+    entries.iter().enumerate().find_map(|(position, one)| {
+        let other = entries[position + 1..].iter().find(|other| {
             let both_committed = one.is_committed && other.is_committed;
             one.entry != other.entry && (both_committed || one.entry.term == other.entry.term)
         })?;

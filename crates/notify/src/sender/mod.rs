@@ -101,6 +101,21 @@ pub enum DeliveryEvent {
     },
 }
 
+/// The position of a job in the order in which jobs are processed. The fields are compared from first to last, and the
+/// least value comes first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct JobOrder {
+    /// The due time, or the current time if the job is overdue.
+    start_ms: u64,
+    is_not_urgent: bool,
+    /// A full notification is a part of a flood, and must not delay a single critical alert.
+    is_urgent_flood: bool,
+    due_ms: u64,
+    id: u64,
+    /// The job's index in the list of jobs.
+    index: usize,
+}
+
 /// Sends the notifications of one channel, such as e-mail.
 pub struct NotificationSender {
     consumer: String,
@@ -196,21 +211,22 @@ impl NotificationSender {
             }
 
             let next = self.next_due(now_ms);
-            if let Some((index, due_ms)) = next
-                && due_ms <= now_ms
+            if let Some(next) = &next
+                && next.start_ms <= now_ms
             {
-                let job = self.jobs.remove(index);
+                let job = self.jobs.remove(next.index);
                 if self.process(job, &events).await.is_err() {
                     return;
                 }
                 continue;
             }
 
-            let fallback_times = self.jobs.iter().filter_map(|job| job.fallback_at_ms);
-            let wakeups = fallback_times
+            let wait = self
+                .jobs
+                .iter()
+                .filter_map(|job| job.fallback_at_ms)
                 .filter(|at_ms| *at_ms > now_ms)
-                .chain(next.map(|(_, due_ms)| due_ms));
-            let wait = wakeups
+                .chain(next.map(|next| next.start_ms))
                 .min()
                 .map(|at_ms| Duration::from_millis(at_ms - now_ms));
             let has_capacity = !is_closed && self.jobs.len() < JOBS_MAX;
@@ -225,13 +241,11 @@ impl NotificationSender {
         }
     }
 
-    fn enqueue(
-        &mut self,
-        SendRequest {
+    fn enqueue(&mut self, request: SendRequest) {
+        let SendRequest {
             notification,
             maybe_sent,
-        }: SendRequest,
-    ) {
+        } = request;
         let remaining = if maybe_sent {
             Some(notification)
         } else {
@@ -250,11 +264,12 @@ impl NotificationSender {
             now_ms,
             &self.policy,
         );
-        let blockers = self
+        job.blocked_by = self
             .jobs
             .iter()
-            .filter(|other| other.is_unaccepted() && job.overlaps(other));
-        job.blocked_by = blockers.map(|other| other.notification.id).collect();
+            .filter(|other| other.is_unaccepted() && job.overlaps(other))
+            .map(|other| other.notification.id)
+            .collect();
         self.jobs.push(job);
     }
 
@@ -263,26 +278,25 @@ impl NotificationSender {
     fn coalesce(&mut self, notification: PendingNotification) -> Option<PendingNotification> {
         let mut remaining = Vec::new();
         for alert in notification.alerts() {
-            let mut jobs = self.jobs.iter_mut().enumerate();
-            let updated = jobs.find_map(|(index, job)| {
-                let may_change =
-                    job.is_unsent() && job.notification.destination == notification.destination;
-                let alerts = may_change
-                    .then(|| job.notification.merged_alerts(alert))
-                    .flatten()?;
-                Some((index, job.notification.id, alerts))
-            });
-            let Some((index, id, alerts)) = updated else {
+            let updated = self
+                .jobs
+                .iter()
+                .enumerate()
+                .filter(|(_, job)| {
+                    job.is_unsent() && job.notification.destination == notification.destination
+                })
+                .find_map(|(index, job)| Some((index, job.notification.merged_alerts(alert)?)));
+            let Some((index, alerts)) = updated else {
                 remaining.push(alert.clone());
                 continue;
             };
 
-            match self.jobs[index]
-                .notification
-                .with_alerts(alerts.clone(), &self.consumer)
-            {
-                Some(notification) => self.jobs[index].notification = notification,
-                None => drop(self.jobs.remove(index)),
+            let older = &mut self.jobs[index].notification;
+            let id = older.id;
+            if let Some(merged) = older.with_alerts(alerts.clone(), &self.consumer) {
+                *older = merged;
+            } else {
+                self.jobs.remove(index);
             }
             self.changed.push(DeliveryEvent::Changed { id, alerts });
         }
@@ -302,8 +316,18 @@ impl NotificationSender {
         &'a self,
         job: &'a NotificationDelivery,
     ) -> impl Iterator<Item = &'a NotificationDelivery> {
-        let unaccepted = self.jobs.iter().filter(|other| other.is_unaccepted());
-        unaccepted.filter(|other| job.blocked_by.contains(&other.notification.id))
+        self.jobs.iter().filter(|other| {
+            other.is_unaccepted() && job.blocked_by.contains(&other.notification.id)
+        })
+    }
+
+    /// Returns why `job` is not delivered yet: its own last error, that of a job that blocks it, or that of the
+    /// delivery service.
+    fn delay_reason(&self, job: &NotificationDelivery) -> Option<String> {
+        std::iter::once(job)
+            .chain(self.blockers(job))
+            .find_map(|job| job.last_error.clone())
+            .or_else(|| self.last_error.clone())
     }
 
     /// Sends a `Delayed` event for each notification whose delivery has been failing for some time. Each notification
@@ -317,55 +341,45 @@ impl NotificationSender {
             let job = &self.jobs[index];
             let is_overdue =
                 job.is_unaccepted() && job.fallback_at_ms.is_some_and(|at_ms| at_ms <= now_ms);
-            let last_error = || {
-                let mut jobs = std::iter::once(job).chain(self.blockers(job));
-                jobs.find_map(|job| job.last_error.clone())
-                    .or_else(|| self.last_error.clone())
-            };
-            if let Some(reason) = is_overdue.then(last_error).flatten() {
+            if is_overdue && let Some(reason) = self.delay_reason(job) {
+                let id = job.notification.id;
                 self.jobs[index].fallback_at_ms = None;
-                events
-                    .send(DeliveryEvent::Delayed {
-                        id: self.jobs[index].notification.id,
-                        reason,
-                    })
-                    .await?;
+                events.send(DeliveryEvent::Delayed { id, reason }).await?;
             }
         }
         Ok(())
     }
 
-    /// Returns the index of the job whose next request is due first, and when it is due.
-    fn next_due(&self, now_ms: u64) -> Option<(usize, u64)> {
+    /// Returns the job that is processed next, and when.
+    fn next_due(&self, now_ms: u64) -> Option<JobOrder> {
         let allowed_ms = self.breaker.allowed_from(now_ms);
-        let due_times = self
-            .jobs
+        let is_critical = |alert: &Alert| {
+            alert.severity == Severity::Critical && alert.kind != ChangeKind::Resolved
+        };
+
+        self.jobs
             .iter()
             .enumerate()
-            .filter(|(_, job)| self.blockers(job).next().is_none());
-        let due_times = due_times.map(|(index, job)| {
-            let paused_ms = if job.stage == DeliveryStage::Send {
-                self.paused_until_ms
-            } else {
-                0
-            };
-            let due_ms = job.next_due_ms(allowed_ms.max(paused_ms));
-            let is_critical =
-                |it: &Alert| it.severity == Severity::Critical && it.kind != ChangeKind::Resolved;
-            let is_urgent = job.is_unaccepted() && job.notification.alerts().any(is_critical);
-
-            // A full notification is a part of a flood, and must not delay a single critical alert.
-            let is_full = job.notification.alerts().count() >= GROUP_MAX;
-            (
-                due_ms.max(now_ms),
-                !is_urgent,
-                is_urgent && is_full,
-                due_ms,
-                job.notification.id,
-                index,
-            )
-        });
-        due_times.min().map(|(due_ms, .., index)| (index, due_ms))
+            .filter(|(_, job)| self.blockers(job).next().is_none())
+            .map(|(index, job)| {
+                let paused_ms = if job.stage == DeliveryStage::Send {
+                    self.paused_until_ms
+                } else {
+                    0
+                };
+                let due_ms = job.next_due_ms(allowed_ms.max(paused_ms));
+                let is_urgent = job.is_unaccepted() && job.notification.alerts().any(is_critical);
+                let is_full = job.notification.alerts().count() >= GROUP_MAX;
+                JobOrder {
+                    start_ms: due_ms.max(now_ms),
+                    is_not_urgent: !is_urgent,
+                    is_urgent_flood: is_urgent && is_full,
+                    due_ms,
+                    id: job.notification.id,
+                    index,
+                }
+            })
+            .min()
     }
 
     /// Makes one request to the delivery service about one notification. Returns an error if the receiver of `events`
@@ -393,27 +407,24 @@ impl NotificationSender {
             return Ok(());
         };
 
-        let job_outcome = match (self.request(&mut job, permit).await, &self.last_error) {
-            // A user waits for the result of a test, and wants to see the cause.
-            (DeliveryOutcome::Pending, Some(reason))
-                if job.notification.alert.is_test() && job.is_unaccepted() =>
-            {
-                DeliveryOutcome::Failed {
-                    reason: reason.clone(),
-                }
-            }
-            (outcome, _) => outcome,
-        };
+        let mut job_outcome = self.request(&mut job, permit).await;
+        // A user waits for the result of a test, and wants to see the cause.
+        if job_outcome == DeliveryOutcome::Pending
+            && job.notification.alert.is_test()
+            && job.is_unaccepted()
+            && let Some(reason) = &self.last_error
+        {
+            job_outcome = DeliveryOutcome::Failed {
+                reason: reason.clone(),
+            };
+        }
 
-        let sid = match &job.stage {
-            DeliveryStage::Poll { sid, .. } if job.notification.sid.as_ref() != Some(sid) => {
-                Some(sid.clone())
-            }
-            _ => None,
-        };
         match job_outcome {
             DeliveryOutcome::Pending => {
-                if let Some(sid) = sid {
+                if let DeliveryStage::Poll { sid, .. } = &job.stage
+                    && job.notification.sid.as_ref() != Some(sid)
+                {
+                    let sid = sid.clone();
                     job.notification.sid = Some(sid.clone());
                     events.send(DeliveryEvent::Accepted { id, sid }).await?;
                 }
@@ -443,16 +454,17 @@ impl NotificationSender {
             .ui_url
             .as_deref()
             .map(|ui_url| build_link(&notification, ui_url));
-        let consumer = self.consumer.as_str();
-        let link = link.as_deref();
         let outgoing = OutgoingMessage {
             notification: &notification,
-            consumer,
+            consumer: &self.consumer,
             reference: &reference,
-            link,
+            link: link.as_deref(),
         };
+
         let has_template = self.notifier.has_template();
-        job.uses_whatsapp_template |= has_template && self.outside_window.contains(&to);
+        if has_template && self.outside_window.contains(&to) {
+            job.uses_whatsapp_template = true;
+        }
 
         let policy = &self.policy;
         let now_ms = || self.clock.monotonic_ms();
@@ -463,18 +475,14 @@ impl NotificationSender {
                     .send(outgoing, job.uses_whatsapp_template)
                     .await;
                 let failure = result.as_ref().err().cloned();
-                (
-                    job.on_send_result(result, has_template, now_ms(), policy),
-                    failure,
-                )
+                let outcome = job.on_send_result(result, has_template, now_ms(), policy);
+                (outcome, failure)
             }
             DeliveryStage::Lookup => {
                 let result = self.notifier.lookup(outgoing).await;
                 let failure = result.as_ref().err().cloned();
-                (
-                    job.on_lookup_result(result, has_template, now_ms(), policy),
-                    failure,
-                )
+                let outcome = job.on_lookup_result(result, has_template, now_ms(), policy);
+                (outcome, failure)
             }
             DeliveryStage::Poll { sid, .. } => {
                 let result = self.notifier.poll_status(&sid).await;
@@ -482,10 +490,8 @@ impl NotificationSender {
                     Ok(status) => status.as_ref().err().cloned(),
                     Err(failure) => Some(failure.clone()),
                 };
-                (
-                    job.on_poll_result(result, has_template, now_ms(), policy),
-                    failure,
-                )
+                let outcome = job.on_poll_result(result, has_template, now_ms(), policy);
+                (outcome, failure)
             }
         };
 
@@ -516,12 +522,16 @@ impl NotificationSender {
                     }
             )
         );
-
         let is_transient = matches!(
             failure,
             Some(DeliveryError::Unknown { .. } | DeliveryError::Transient { .. })
         );
-        self.last_error = failure.filter(|_| is_transient).map(ToString::to_string);
+
+        self.last_error = if is_transient {
+            failure.map(ToString::to_string)
+        } else {
+            None
+        };
         if let Some(failure) = failure {
             let will_retry = *job_outcome == DeliveryOutcome::Pending;
             let channel = self.notifier.channel().as_str();

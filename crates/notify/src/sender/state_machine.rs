@@ -117,8 +117,8 @@ impl NotificationDelivery {
             None => DeliveryStage::Send,
         };
         let backoff = |max_delay| {
-            let builder = ExponentialBuilder::new().with_min_delay(policy.backoff_initial);
-            builder
+            ExponentialBuilder::new()
+                .with_min_delay(policy.backoff_initial)
                 .with_max_delay(max_delay)
                 .without_max_times()
                 .with_jitter()
@@ -176,6 +176,7 @@ impl NotificationDelivery {
         if !self.is_unaccepted() || now_ms < self.deadline_ms {
             return None;
         }
+
         let age = humantime::format_duration(policy.age_max);
         let reason = self
             .last_error
@@ -204,7 +205,10 @@ impl NotificationDelivery {
         now_ms: u64,
         policy: &RetryPolicy,
     ) -> DeliveryOutcome {
-        self.maybe_sent |= matches!(result, Err(DeliveryError::Unknown { .. }));
+        if matches!(result, Err(DeliveryError::Unknown { .. })) {
+            self.maybe_sent = true;
+        }
+
         match result {
             Ok(DeliveryReceipt {
                 confirmed: true, ..

@@ -82,11 +82,12 @@ impl WebhookArgs {
             &self.webhook_url,
             &self.webhook_url_file,
         )?;
+        let Some(urls) = urls else {
+            return Ok(Vec::new());
+        };
+
         let mut webhooks: Vec<WebhookClient> = Vec::new();
-        for entry in urls
-            .iter()
-            .flat_map(|urls| urls.expose().split_whitespace())
-        {
+        for entry in urls.expose().split_whitespace() {
             let (prefix, url) = split_service(entry);
             let service_name = prefix
                 .map(str::to_owned)
@@ -94,26 +95,25 @@ impl WebhookArgs {
             let url = parse_url(url).ok_or(WebhookError::Url)?;
             let service = service_name.unwrap_or_else(|| detect_service(&url).to_owned());
             let template = WebhookTemplate::load(&service, &url)?;
+
             let host = url.host_str().unwrap_or_default();
             let same_host = webhooks
                 .iter()
-                .filter(|it| it.url.host_str() == Some(host))
+                .filter(|webhook| webhook.url.host_str() == Some(host))
                 .count();
             let name = if same_host == 0 {
                 host.to_owned()
             } else {
                 format!("{host} {}", same_host + 1)
             };
-            let http = build_client(url.as_str(), policy)?;
-            let is_matrix = service == "matrix";
-            let clock = clock.clone();
+
             webhooks.push(WebhookClient {
-                http,
+                http: build_client(url.as_str(), policy)?,
                 name,
                 url,
                 template,
-                is_matrix,
-                clock,
+                is_matrix: service == "matrix",
+                clock: clock.clone(),
             });
         }
         Ok(webhooks)
@@ -138,9 +138,9 @@ pub(super) fn stored(
     clock: &SharedClock,
 ) -> Result<WebhookClient, FieldError> {
     let (prefix, url) = split_service(url);
-    if prefix
-        .zip(service)
-        .is_some_and(|(prefix, service)| prefix != service)
+    if let Some(prefix) = prefix
+        && let Some(service) = service
+        && prefix != service
     {
         return Err(FieldError::new(
             "service",
@@ -151,7 +151,7 @@ pub(super) fn stored(
     let url = parse_url(url)
         .ok_or_else(|| FieldError::new("url", "write a URL with http:// or https://"))?;
     let service = service.or(prefix).unwrap_or_else(|| detect_service(&url));
-    let known = SERVICES.map(|it| it.name);
+    let known = SERVICES.map(|built_in| built_in.name);
     if !known.contains(&service) {
         return Err(FieldError::new(
             "service",
@@ -163,16 +163,13 @@ pub(super) fn stored(
         WebhookTemplate::load(service, &url).map_err(|error| FieldError::new("url", error))?;
     let http = build_client(url.as_str(), policy)
         .map_err(|error| FieldError::new("url", with_causes(&error)))?;
-    let name = name.to_owned();
-    let is_matrix = service == "matrix";
-    let clock = clock.clone();
     Ok(WebhookClient {
         http,
-        name,
+        name: name.to_owned(),
         url,
         template,
-        is_matrix,
-        clock,
+        is_matrix: service == "matrix",
+        clock: clock.clone(),
     })
 }
 
@@ -212,11 +209,13 @@ impl WebhookClient {
         } else {
             "text/plain; charset=utf-8"
         };
+
         let request = if self.is_matrix {
             self.matrix_request(outgoing.reference)
         } else {
             self.http.post(self.url.clone())
         };
+
         let mut request = request.header(CONTENT_TYPE, content_type);
         for (name, value) in headers {
             request = request.header(name, value);
@@ -262,8 +261,9 @@ impl WebhookClient {
     /// Creates the request for Matrix. The URL ends with the idempotency key, which Matrix uses as the transaction id.
     fn matrix_request(&self, reference: &str) -> RequestBuilder {
         let mut url = self.url.clone();
-        let token = url.query_pairs().find(|(name, _)| name == "access_token");
-        let token = token
+        let token = url
+            .query_pairs()
+            .find(|(name, _)| name == "access_token")
             .map(|(_, token)| token.into_owned())
             .unwrap_or_default();
         url.set_query(None);

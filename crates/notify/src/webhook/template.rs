@@ -6,8 +6,8 @@
 //! `default`, `low`), `consumer`, `reference` (the idempotency key), `link` (to the web UI), `more` (the link on a line
 //! of its own, or nothing), `url` (the query parameters of the webhook's URL, by name), and `alerts`: a list, each with
 //! `state`, `rule`, `topic`, `severity`, `value`, `unit`, `limit`, `text`, `since`, `ts`, and the `labels` and
-//! `annotations` of a PromQL rule. A body that begins with `{`
-//! or `[` is sent as JSON, any other body as plain text. Filters:
+//! `annotations` of a PromQL rule. A body that begins with `{` or `[` is sent as JSON, any other body as plain text.
+//! Filters:
 //!
 //! - `tojson` writes a value as JSON.
 //! - `fit(2000)` keeps the whole lines that fit into this number of characters, and adds how many lines were left out;
@@ -81,17 +81,16 @@ impl WebhookTemplate {
         let parameters: BTreeMap<_, _> = url.query_pairs().into_owned().collect();
         let text = match SERVICES.iter().find(|service| service.name == name) {
             Some(service) => {
-                if let Some(missing) = service
+                let missing = service
                     .required_params
                     .iter()
-                    .find(|it| !parameters.contains_key(**it))
-                {
-                    let missing = *missing;
-                    let example = service.example;
+                    .copied()
+                    .find(|param| !parameters.contains_key(*param));
+                if let Some(missing) = missing {
                     return Err(TemplateError::Parameter {
                         name: service.name,
                         missing,
-                        example,
+                        example: service.example,
                     });
                 }
                 service.template.to_owned()
@@ -110,13 +109,10 @@ impl WebhookTemplate {
             parameters,
         };
         let notification = PendingNotification::new(1, Destination::Console, Alert::example());
-        let notification = &notification;
-        let consumer = "consumer1";
-        let reference = "[consumer1-1]";
         template.render(OutgoingMessage {
-            notification,
-            consumer,
-            reference,
+            notification: &notification,
+            consumer: "consumer1",
+            reference: "[consumer1-1]",
             link: None,
         })?;
         Ok(template)
@@ -182,8 +178,10 @@ fn fit_lines(text: &str, max: usize, unit: Option<&str>) -> Result<String, minij
 
 /// Returns the priority of a notification, by the names that ntfy uses.
 fn priority(notification: &PendingNotification) -> &'static str {
+    if overall_state(notification) == "resolved" {
+        return "default";
+    }
     match highest_severity(notification) {
-        _ if overall_state(notification) == "resolved" => "default",
         Severity::Critical => "urgent",
         Severity::Warning => "high",
         Severity::Info => "low",
@@ -207,7 +205,9 @@ fn ntfy_headers(
         ("Priority", priority.to_owned()),
         ("Tags", tag.to_owned()),
     ];
-    headers.extend(link.map(|link| ("Click", header_value(link))));
+    if let Some(link) = link {
+        headers.push(("Click", header_value(link)));
+    }
     headers
 }
 
@@ -349,7 +349,7 @@ mod tests {
         let word = headers[0]
             .1
             .strip_prefix("=?UTF-8?B?")
-            .and_then(|it| it.strip_suffix("?="));
+            .and_then(|rest| rest.strip_suffix("?="));
         let decoded = BASE64_STANDARD
             .decode(word.expect(&headers[0].1))
             .expect("base64");

@@ -24,7 +24,8 @@ use self::settings::TwilioSettings;
 pub use self::settings::{TwilioArgs, TwilioSettingsError};
 use crate::delivery::{DeliveryError, DeliveryReceipt};
 use crate::http::{
-    build_client, describe_certificate_error, parse_retry_after, read_json, root_cause,
+    build_client, describe_certificate_error, parse_date_ms, parse_retry_after, read_json,
+    root_cause,
 };
 use crate::retry_policy::RetryPolicy;
 
@@ -106,6 +107,21 @@ struct ErrorJson {
     message: Option<String>,
 }
 
+impl TwilioArgs {
+    /// Returns the client for the account, or `None` if no required variable is set.
+    pub(crate) fn resolve_client(
+        &self,
+        policy: &RetryPolicy,
+        clock: &SharedClock,
+    ) -> Result<Option<TwilioClient>, TwilioSettingsError> {
+        let Some(settings) = self.resolve()? else {
+            return Ok(None);
+        };
+        let client = TwilioClient::new(settings, policy, clock.clone())?;
+        Ok(Some(client))
+    }
+}
+
 impl TwilioClient {
     /// Fails if HTTPS cannot be set up on this host.
     pub fn new(
@@ -173,10 +189,10 @@ impl TwilioClient {
             ("DateSent>", day),
             ("PageSize", LOOKUP_PAGE_SIZE),
         ];
-        let response = self
-            .execute(self.http.get(self.url("Messages.json", &query)))
-            .await?;
+        let url = self.url("Messages.json", &query);
+        let response = self.execute(self.http.get(url)).await?;
         let list: ListJson = read_json(response).await.map_err(unreadable_response)?;
+
         let has_reference = |message: &&MessageJson| {
             message
                 .body
@@ -190,8 +206,8 @@ impl TwilioClient {
             .map(delivery_status))
     }
 
-    /// Returns the newest messages that the recipients have sent, the newest first. Those of other numbers are left out.
-    /// Source: <https://www.twilio.com/docs/messaging/api/message-resource#read-multiple-message-resources>.
+    /// Returns the newest messages that the recipients have sent, the newest first. Those of other numbers are left
+    /// out. Source: <https://www.twilio.com/docs/messaging/api/message-resource#read-multiple-message-resources>.
     #[boxed]
     pub async fn inbound_messages(&self) -> Result<Vec<InboundMessage>, DeliveryError> {
         let page_size = InboundMessage::LISTED_MAX.to_string();
@@ -199,32 +215,37 @@ impl TwilioClient {
             "Messages.json",
             &[("To", &self.settings.from), ("PageSize", &page_size)],
         );
-        let list: ListJson = read_json(self.execute(self.http.get(url)).await?)
-            .await
-            .map_err(unreadable_response)?;
-        let inbound = |message: MessageJson| {
-            message.direction.filter(|it| it == "inbound")?;
-            let from = message.from.filter(|it| self.settings.to.contains(it))?;
-            let sent = message
-                .date_created
-                .and_then(|it| jiff::fmt::rfc2822::parse(&it).ok());
-            let sent_ms = sent
-                .and_then(|it| it.timestamp().as_millisecond().try_into().ok())
-                .unwrap_or_default();
-            Some(InboundMessage {
-                sid: message.sid?,
-                from,
-                body: message.body.unwrap_or_default(),
-                sent_ms,
-            })
-        };
+        let response = self.execute(self.http.get(url)).await?;
+        let list: ListJson = read_json(response).await.map_err(unreadable_response)?;
 
         Ok(list
             .messages
             .into_iter()
             .take(InboundMessage::LISTED_MAX)
-            .filter_map(inbound)
+            .filter_map(|message| self.parse_inbound(message))
             .collect())
+    }
+
+    /// Returns `None` unless one of the recipients has sent the message.
+    fn parse_inbound(&self, message: MessageJson) -> Option<InboundMessage> {
+        if message.direction.as_deref() != Some("inbound") {
+            return None;
+        }
+        let from = message
+            .from
+            .filter(|from| self.settings.to.contains(from))?;
+        let sent_ms = message
+            .date_created
+            .as_deref()
+            .and_then(parse_date_ms)
+            .and_then(|sent_ms| u64::try_from(sent_ms).ok())
+            .unwrap_or_default();
+        Some(InboundMessage {
+            sid: message.sid?,
+            from,
+            body: message.body.unwrap_or_default(),
+            sent_ms,
+        })
     }
 
     /// Requests the status of a message. An error in the outer `Result` means that the request failed. An
@@ -260,8 +281,8 @@ impl TwilioClient {
             auth_token,
             ..
         } = &self.settings;
-        let request = request.basic_auth(account_sid, Some(auth_token.expose()));
         let response = request
+            .basic_auth(account_sid, Some(auth_token.expose()))
             .send()
             .await
             .map_err(|error| classify_error(&error))?;
@@ -319,10 +340,10 @@ fn delivery_status(message: &MessageJson) -> Result<DeliveryReceipt, DeliveryErr
     let failed = matches!(status, "failed" | "undelivered" | "canceled");
     if failed || message.error_code.is_some() {
         let code = message.error_code;
-        let code_text = code.map_or_else(
-            || "without a code".to_owned(),
-            |code| format!("code {code}"),
-        );
+        let code_text = match code {
+            Some(code) => format!("code {code}"),
+            None => "without a code".to_owned(),
+        };
         let reason = format!("Twilio accepted the message but reports '{status}', {code_text}");
         return Err(classify_code(code, reason, None));
     }

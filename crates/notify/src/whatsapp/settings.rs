@@ -142,7 +142,7 @@ impl TwilioArgs {
             from: parse_number("TWILIO_FROM_NUMBER", &from)?,
             to: to
                 .split(',')
-                .map(|n| parse_number("TWILIO_TO_NUMBER", n))
+                .map(|number| parse_number("TWILIO_TO_NUMBER", number))
                 .collect::<Result<_, _>>()?,
             content_sid: non_empty(&self.twilio_content_sid),
             base_url: base_url.trim_end_matches('/').to_owned(),
@@ -156,7 +156,7 @@ fn parse_number(variable: &'static str, text: &str) -> Result<String, TwilioSett
     let number = text.trim();
     let number = number.strip_prefix("whatsapp:").unwrap_or(number);
     let digits = number.strip_prefix('+').unwrap_or_default();
-    if !(7..=15).contains(&digits.len()) || !digits.bytes().all(|b| b.is_ascii_digit()) {
+    if !(7..=15).contains(&digits.len()) || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
         return Err(TwilioSettingsError::Number {
             variable,
             masked: mask_number(number),
