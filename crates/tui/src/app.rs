@@ -275,7 +275,7 @@ impl App {
             PAGE_REFRESH_MS
         };
         let is_refresh_time = now_ms.saturating_sub(self.page_requested_ms) >= refresh_ms;
-        if let Some(request) = self.page_request().filter(|_| is_refresh_time) {
+        if is_refresh_time && let Some(request) = self.page_request() {
             self.page_requested_ms = now_ms;
             return Some(request);
         }
@@ -533,7 +533,7 @@ impl App {
         if let Some(detail) = self
             .detail
             .as_mut()
-            .filter(|it| it.key == *key && it.range == range)
+            .filter(|detail| detail.key == *key && detail.range == range)
         {
             detail.charts = Some(charts);
         }

@@ -88,9 +88,9 @@ pub async fn print(
 
 fn row_cells(row: &ContainerRow<'_>, clock_lag_ms: i64) -> Vec<String> {
     let usage = &row.container.usage;
-    let running = |text: Option<String>| {
-        text.filter(|_| row.is_running())
-            .unwrap_or_else(|| "-".to_owned())
+    let running = |text: Option<String>| match text {
+        Some(text) if row.is_running() => text,
+        _ => "-".to_owned(),
     };
     let pair = |throughput: &Throughput| {
         format!(
@@ -137,10 +137,15 @@ fn row_json(row: &ContainerRow<'_>, clock_lag_ms: i64) -> Value {
     let usage = &container.usage;
     let state = container.state.get();
     let info = container.info();
-    let cpu = usage.cpu.get().filter(|_| row.is_running());
-    let memory = usage.memory.get().filter(|_| row.is_running());
-    let network = usage.network.get().filter(|_| row.is_running());
-    let disk = usage.disk.get().filter(|_| row.is_running());
+    let is_running = row.is_running();
+    let cpu = if is_running { usage.cpu.get() } else { None };
+    let memory = if is_running { usage.memory.get() } else { None };
+    let network = if is_running {
+        usage.network.get()
+    } else {
+        None
+    };
+    let disk = if is_running { usage.disk.get() } else { None };
 
     let mut value = json!({
         "name": row.name,
@@ -169,7 +174,11 @@ fn row_json(row: &ContainerRow<'_>, clock_lag_ms: i64) -> Value {
         .into_iter()
         .filter(|metric| metric.descriptor().is_low_frequency)
     {
-        let number = container.number(metric).filter(|_| row.is_running());
+        let number = if is_running {
+            container.number(metric)
+        } else {
+            None
+        };
         value[metric.name()] = match number {
             Some(integer) if integer.fract() == 0.0 => json!(integer as u64),
             number => json!(number),

@@ -47,7 +47,7 @@ impl QueuesSnapshot {
             let (queue, name) = parse_topic(record["topic"].as_str()?)?;
             let report = WorkerReport::deserialize(&record["payload"])
                 .ok()
-                .filter(|it| !it.ended)?;
+                .filter(|report| !report.ended)?;
             Some(QueueWorker {
                 queue: queue.to_owned(),
                 name: name.to_owned(),
@@ -100,7 +100,7 @@ impl JobsSnapshot {
         let server = leases.map_or(ServerState::Hidden, |leases| {
             let lease = leases
                 .last()
-                .and_then(|it| serde_json::from_slice::<JobsServerLease>(&it.payload).ok());
+                .and_then(|record| serde_json::from_slice::<JobsServerLease>(&record.payload).ok());
             lease
                 .filter(|lease| lease.is_live(now_ms))
                 .map_or(ServerState::Absent, ServerState::Present)

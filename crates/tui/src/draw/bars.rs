@@ -98,6 +98,10 @@ const NAME_WIDTH_MIN: usize = 4;
 /// shortening, their common prefix is left out.
 pub fn fit_names(names: &[&str], width: usize) -> Vec<String> {
     let mut fitting: Vec<String> = names.iter().map(|name| fit_name(name, width)).collect();
+    if width <= NAME_WIDTH_MIN {
+        return fitting;
+    }
+
     let mut groups: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
     for (index, text) in fitting.iter().enumerate() {
         groups.entry(text).or_default().push(index);
@@ -111,7 +115,7 @@ pub fn fit_names(names: &[&str], width: usize) -> Vec<String> {
                 .any(|index| names[*index] != names[indexes[0]])
         })
         .collect();
-    for indexes in collisions.into_iter().filter(|_| width > NAME_WIDTH_MIN) {
+    for indexes in collisions {
         let common = indexes
             .iter()
             .map(|index| common_prefix_len(names[indexes[0]], names[*index]))

@@ -124,16 +124,18 @@ fn summary(
     add_field("id", info.id.clone());
     add_field("service", info.service.clone());
 
-    for (metric, value, limit) in container.numbers().filter(|_| row.is_running()) {
-        let suffix = if limit > 0.0 {
-            format!(" of {}", in_unit(limit, metric.unit))
-        } else {
-            String::new()
-        };
-        add_field(
-            &metric.short.to_lowercase(),
-            in_unit(value, metric.unit) + &suffix,
-        );
+    if row.is_running() {
+        for (metric, value, limit) in container.numbers() {
+            let suffix = if limit > 0.0 {
+                format!(" of {}", in_unit(limit, metric.unit))
+            } else {
+                String::new()
+            };
+            add_field(
+                &metric.short.to_lowercase(),
+                in_unit(value, metric.unit) + &suffix,
+            );
+        }
     }
 
     add_field("previous name", info.previous_name.clone());
@@ -187,8 +189,9 @@ fn chart_specs<'a>(
         scale,
         max,
         span_ms: detail.range.ms,
-        gap_ms: usage
-            .staleness_timeout_ms(charts.map_or(SAMPLE_GAP_MS, |it| it.step_ms * GAP_STEPS)),
+        gap_ms: usage.staleness_timeout_ms(
+            charts.map_or(SAMPLE_GAP_MS, |charts| charts.step_ms * GAP_STEPS),
+        ),
         start_label: format!("-{}", detail.range.name),
     };
 
@@ -196,7 +199,9 @@ fn chart_specs<'a>(
     let info = container.info();
 
     let mut cpu = vec![title_span("CPU")];
-    if let Some(sample) = usage.cpu.get().filter(|_| container.is_running()) {
+    if container.is_running()
+        && let Some(sample) = usage.cpu.get()
+    {
         let utilization = sample.utilization();
         cpu.push(Span::styled(
             format!("{}% ", percent(sample.percent)),
@@ -211,7 +216,9 @@ fn chart_specs<'a>(
     }
 
     let mut memory = vec![title_span("Memory")];
-    if let Some(sample) = usage.memory.get().filter(|_| container.is_running()) {
+    if container.is_running()
+        && let Some(sample) = usage.memory.get()
+    {
         let utilization = sample.percent / 100.0;
         memory.push(Span::styled(
             format!("{}% ", percent(sample.percent)),
@@ -231,7 +238,9 @@ fn chart_specs<'a>(
 
     let throughput_title = |name, throughput: Option<&Throughput>, labels: [&'static str; 2]| {
         let mut title = vec![title_span(name)];
-        if let Some(throughput) = throughput.filter(|_| container.is_running()) {
+        if container.is_running()
+            && let Some(throughput) = throughput
+        {
             let [inbound, outbound] = [throughput.inbound, throughput.outbound].map(bytes);
             title.push(Span::styled(format!("{} {inbound}/s ", labels[0]), primary));
             title.push(Span::styled(format!("{} {outbound}/s ", labels[1]), second));

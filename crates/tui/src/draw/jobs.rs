@@ -58,7 +58,7 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     let mut lines = vec![title(format!("Jobs {}", jobs.len()))];
     let rows = jobs
         .iter()
-        .map(|(name, it)| job_row(shorten(name), it, server, app.now_ms, theme));
+        .map(|(name, job)| job_row(shorten(name), job, server, app.now_ms, theme));
     lines.extend(table(theme, JOB_COLUMNS, rows.collect()));
 
     for (name, status) in jobs {
@@ -90,7 +90,9 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
             );
             lines.push(Line::raw(text));
             if !workers.is_empty() {
-                let rows = workers.iter().map(|it| worker_row(shorten(&it.name), it));
+                let rows = workers
+                    .iter()
+                    .map(|worker| worker_row(shorten(&worker.name), worker));
                 lines.extend(table(theme, WORKER_COLUMNS, rows.collect()));
             }
         }

@@ -358,20 +358,17 @@ fn cell<'a>(
             };
             number(percent(cpu.percent), style)
         }),
-        ColumnKind::CpuBar => usage.cpu.get().filter(|_| live).map_or_else(blank, |cpu| {
+        ColumnKind::CpuBar | ColumnKind::MemoryBar if !live => blank(),
+        ColumnKind::CpuBar => usage.cpu.get().map_or_else(blank, |cpu| {
             Line::from(bar(theme, cpu.utilization(), width)).into()
         }),
         ColumnKind::Memory => usage.memory.get().map_or_else(blank, |memory| {
             let style = if row.stale { dim } else { Style::new() };
             number(bytes(memory.bytes), style)
         }),
-        ColumnKind::MemoryBar => usage
-            .memory
-            .get()
-            .filter(|_| live)
-            .map_or_else(blank, |memory| {
-                Line::from(bar(theme, memory.percent / 100.0, width)).into()
-            }),
+        ColumnKind::MemoryBar => usage.memory.get().map_or_else(blank, |memory| {
+            Line::from(bar(theme, memory.percent / 100.0, width)).into()
+        }),
         ColumnKind::Limit => {
             let limit = row.container.info().map_or(0.0, |info| info.limit_bytes);
             let text = if limit > 0.0 {
@@ -381,10 +378,10 @@ fn cell<'a>(
             };
             number(text, dim)
         }
-        ColumnKind::Received => rate(usage.network.get().map(|it| it.inbound)),
-        ColumnKind::Sent => rate(usage.network.get().map(|it| it.outbound)),
-        ColumnKind::Read => rate(usage.disk.get().map(|it| it.inbound)),
-        ColumnKind::Written => rate(usage.disk.get().map(|it| it.outbound)),
+        ColumnKind::Received => rate(usage.network.get().map(|network| network.inbound)),
+        ColumnKind::Sent => rate(usage.network.get().map(|network| network.outbound)),
+        ColumnKind::Read => rate(usage.disk.get().map(|disk| disk.inbound)),
+        ColumnKind::Written => rate(usage.disk.get().map(|disk| disk.outbound)),
         ColumnKind::Pids => row
             .container
             .number(Metric::Pids)

@@ -236,7 +236,7 @@ fn prompt(app: &App, theme: Theme) -> Option<(String, Span<'static>)> {
         None => return None,
     };
 
-    let error = app.filter.error().filter(|_| app.typing);
+    let error = if app.typing { app.filter.error() } else { None };
     let (hint, style) = error.map_or((hint, theme.dim()), |error| {
         (error, theme.level(StatusLevel::Warn))
     });

@@ -66,7 +66,7 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     let mut lines = vec![title(format!("Queues {}", queues.len()))];
     let rows: Vec<_> = queues
         .iter()
-        .map(|it| queue_row(it, app.now_ms, theme, name_width))
+        .map(|queue| queue_row(queue, app.now_ms, theme, name_width))
         .collect();
     lines.extend(table(theme, QUEUE_COLUMNS, rows));
     lines.extend([Line::default(), title("Workers".to_owned())]);
@@ -82,7 +82,7 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
         Some(workers) => {
             let rows = workers
                 .iter()
-                .map(|it| worker_row(it, theme, name_width))
+                .map(|worker| worker_row(worker, theme, name_width))
                 .collect();
             lines.extend(table(theme, WORKER_COLUMNS, rows));
         }
