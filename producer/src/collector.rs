@@ -28,6 +28,7 @@ use std::time::Duration;
 
 use aklight_common::clock::SharedClock;
 use aklight_common::metrics::Metric;
+use aklight_protocol::monitoring::MonitoringTopic;
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -254,7 +255,11 @@ fn run_child(
             collect(collector, config, pipe, period_us, |wall_ms| {
                 let line = |(name, sample): (&str, Sample)| {
                     let mut line = Vec::new();
-                    let topic = format!("metrics/docker/{}/{name}", config.disks.producer);
+                    let topic = MonitoringTopic::HostSample {
+                        host: &config.disks.producer,
+                        metric: name,
+                    }
+                    .to_string();
                     write_line(
                         &mut line,
                         &topic,

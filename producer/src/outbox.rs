@@ -122,7 +122,7 @@ impl Outbox {
                 ProducerEvent::Connected { .. } => self.on_connected(),
                 ProducerEvent::Disconnected { reason, .. } => {
                     self.on_disconnected();
-                    if reason.contains(ErrorCode::Forbidden.as_str()) {
+                    if reason.code() == Some(ErrorCode::Forbidden) {
                         self.replace_foreign_producer_id();
                     }
                 }

@@ -9,6 +9,7 @@ use std::fmt::Write as _;
 
 use aklight_common::limits::TOPIC_BYTES_MAX;
 use aklight_common::metrics::Metric;
+use aklight_protocol::monitoring::MonitoringTopic;
 
 /// The length in bytes of a container's longest topic, not counting the producer's name and the container's name.
 const OVERHEAD_BYTES: usize = "metrics/docker///throttling".len();
@@ -19,33 +20,48 @@ const ID_DIGITS: usize = 12;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ContainerTopics {
-    source: String,
+    producer: String,
+    level: String,
 }
 
 impl ContainerTopics {
     pub fn new(producer: &str, name: &str, id: &str) -> Self {
         let level = encode_level(name, OVERHEAD_BYTES + producer.len(), id);
         Self {
-            source: format!("docker/{producer}/{level}"),
+            producer: producer.to_owned(),
+            level,
         }
     }
 
     /// Returns the container's name as it is written in its topics.
     pub fn name(&self) -> &str {
-        self.source.rsplit('/').next().unwrap_or_default()
+        &self.level
     }
 
     pub fn metric(&self, metric: Metric) -> String {
-        format!("metrics/{}/{}", self.source, metric.name())
+        MonitoringTopic::ContainerSample {
+            host: &self.producer,
+            container: &self.level,
+            metric: metric.name(),
+        }
+        .to_string()
     }
 
     /// Returns the topic of the container's descriptions (its `info` records).
     pub fn info(&self) -> String {
-        format!("info/{}", self.source)
+        MonitoringTopic::ContainerInfo {
+            host: &self.producer,
+            container: &self.level,
+        }
+        .to_string()
     }
 
     pub fn events(&self) -> String {
-        format!("events/{}", self.source)
+        MonitoringTopic::ContainerEvents {
+            host: &self.producer,
+            container: &self.level,
+        }
+        .to_string()
     }
 }
 

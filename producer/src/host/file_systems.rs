@@ -29,6 +29,7 @@ use std::str::FromStr;
 use std::sync::mpsc::{Receiver, TryRecvError, channel};
 use std::thread;
 
+use aklight_protocol::monitoring::MonitoringTopic;
 use nix::sys::statvfs::{FsFlags, statvfs};
 
 use super::cgroup::unescape;
@@ -158,12 +159,15 @@ impl DiskConfig {
 
     fn topic(&self, point: &str) -> String {
         let Self { producer, .. } = self;
-        let overhead = "metrics/docker//disk/fs/".len() + producer.len();
+        let topic = |mount: &str| {
+            MonitoringTopic::FileSystemSample {
+                host: producer,
+                mount,
+            }
+            .to_string()
+        };
         let id = format!("{:012x}", crc32c::crc32c(point.as_bytes()));
-        format!(
-            "metrics/docker/{producer}/disk/fs/{}",
-            encode_level(point, overhead, &id)
-        )
+        topic(&encode_level(point, topic("").len(), &id))
     }
 
     fn mounts(&self) -> Result<Vec<Mount>, ReadError> {
