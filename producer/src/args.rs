@@ -2,7 +2,7 @@
 
 use std::ffi::OsStr;
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use aklight_app::settings::state_dir;
@@ -262,24 +262,22 @@ impl ProducerArgs {
     /// or the token is refused.
     pub(crate) fn resolve(self) -> Result<ProducerSettings, anyhow::Error> {
         let host = FsRoot::new(&self.host_root);
-        let token = self
-            .join
-            .as_deref()
-            .filter(|it| !it.is_empty())
-            .map(str::parse::<JoinToken>);
-        let token = token
-            .transpose()
-            .map_err(|hint| anyhow!("--join (AKLIGHT_JOIN): {hint}"))?;
+        let token = match self.join.as_deref() {
+            None | Some("") => None,
+            Some(text) => {
+                let token = text
+                    .parse::<JoinToken>()
+                    .map_err(|hint| anyhow!("--join (AKLIGHT_JOIN): {hint}"))?;
+                Some(token)
+            }
+        };
         let id = match (self.id, &token) {
             (Some(id), Some(JoinToken { host, .. })) if id != *host => {
                 bail!("--id is {id}, but the join token is for {host}: remove --id (AKLIGHT_ID)")
             }
             (Some(id), _) => id,
             (None, Some(token)) => parse_id(&token.host).map_err(anyhow::Error::msg)?,
-            (None, None) => host
-                .host_name()
-                .map_or_else(|| System::host_name().map_err(anyhow::Error::from), Ok)
-                .and_then(|name| parse_id(&name).map_err(anyhow::Error::msg))
+            (None, None) => default_id(&host)
                 .context("the host's name cannot be the producer's name: set one with --id")?,
         };
 
@@ -287,13 +285,10 @@ impl ProducerArgs {
             .spool_dir
             .unwrap_or_else(|| state_dir().join("spool").join(&id));
         let interval_us = u64::try_from(self.interval.as_micros()).unwrap_or(u64::MAX);
-        let brokers = match self.brokers {
-            Some(BrokerList(brokers)) => brokers,
-            None => parse_brokers(
-                token
-                    .as_ref()
-                    .map_or(DEFAULT_BROKER, |token| &token.brokers),
-            )?,
+        let brokers = match (self.brokers, &token) {
+            (Some(BrokerList(brokers)), _) => brokers,
+            (None, Some(token)) => parse_brokers(&token.brokers)?,
+            (None, None) => parse_brokers(DEFAULT_BROKER)?,
         };
 
         let mount_filter = MountFilter {
@@ -310,7 +305,7 @@ impl ProducerArgs {
             addresses: self
                 .docker_host
                 .into_iter()
-                .filter_map(|DockerHostArg(it)| it)
+                .filter_map(|DockerHostArg(address)| address)
                 .collect(),
             filter: ContainerFilter {
                 include: self.include,
@@ -323,24 +318,8 @@ impl ProducerArgs {
         });
 
         let interval = self.scrape_interval;
-        let mut targets: Vec<_> = self
-            .scrape
-            .into_iter()
-            .map(|arg| arg.into_target(&id, interval))
-            .collect();
-        if let Some(path) = &self.scrape_config {
-            let loaded = config_file::load(path, &id, interval);
-            targets.extend(loaded.with_context(|| format!("--scrape-config {}", path.display()))?);
-        }
+        let targets = scrape_targets(self.scrape, self.scrape_config.as_deref(), &id, interval)?;
 
-        if let Some(source) = ScrapeTarget::find_duplicate(&targets) {
-            bail!(
-                "duplicate --scrape target {source}: give each a distinct job name, as in --scrape JOB=URL"
-            );
-        }
-
-        let producer = id.clone();
-        let statsd = self.statsd;
         // This comes last, so that a wrong setting does not use up the token.
         let login = match &token {
             Some(token) => crate::join::login(token, &brokers, &spool_dir)?,
@@ -351,11 +330,11 @@ impl ProducerArgs {
             ..ClientConfig::new(brokers.clone(), &id)
         };
         let apps = AppsConfig {
-            producer,
+            producer: id.clone(),
             targets,
             brokers: config,
             interval,
-            statsd,
+            statsd: self.statsd,
         };
 
         Ok(ProducerSettings {
@@ -370,6 +349,40 @@ impl ProducerArgs {
             apps,
         })
     }
+}
+
+/// Returns the host's name, if it is a valid name of a producer.
+fn default_id(host: &FsRoot) -> anyhow::Result<String> {
+    let name = match host.host_name() {
+        Some(name) => name,
+        None => System::host_name()?,
+    };
+    parse_id(&name).map_err(anyhow::Error::msg)
+}
+
+/// Returns the targets of `--scrape` and of `--scrape-config`.
+fn scrape_targets(
+    args: Vec<ScrapeArg>,
+    config_path: Option<&Path>,
+    producer: &str,
+    interval: Duration,
+) -> anyhow::Result<Vec<ScrapeTarget>> {
+    let mut targets: Vec<_> = args
+        .into_iter()
+        .map(|arg| arg.into_target(producer, interval))
+        .collect();
+    if let Some(path) = config_path {
+        let loaded = config_file::load(path, producer, interval)
+            .with_context(|| format!("--scrape-config {}", path.display()))?;
+        targets.extend(loaded);
+    }
+
+    if let Some(source) = ScrapeTarget::find_duplicate(&targets) {
+        bail!(
+            "duplicate --scrape target {source}: give each a distinct job name, as in --scrape JOB=URL"
+        );
+    }
+    Ok(targets)
 }
 
 #[cfg(test)]

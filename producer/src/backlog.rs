@@ -8,8 +8,8 @@
 //!
 //! Normally, a new sample is written to the spool at once. While the spool is not writable (the disk is full, has
 //! failed or was never available), new samples stay in memory, up to [`MEMORY_RECORDS_MAX`] and
-//! [`MEMORY_BYTES_MAX`]. They are written as soon
-//! as it is writable again. If the backlog is full, the oldest samples are dropped and counted.
+//! [`MEMORY_BYTES_MAX`]. They are written as soon as it is writable again. If the backlog is full, the oldest samples
+//! are dropped and counted.
 //!
 //! Invariant: the samples in `sending` have the lowest sequence numbers. They were read from disk to be
 //! sent next. The other samples on disk come after them, and the samples in `memory` come last.
@@ -94,17 +94,12 @@ impl Backlog {
 
     /// Puts back the sample that [`Self::pop_oldest`] returned last, if it could not be sent.
     pub fn push_front(&mut self, entry: BacklogEntry) {
-        self.memory_bytes += if entry.spooled {
-            0
+        if entry.spooled {
+            self.sending.push_front(entry.record);
         } else {
-            entry.record.payload.len()
-        };
-        let queue = if entry.spooled {
-            &mut self.sending
-        } else {
-            &mut self.memory
-        };
-        queue.push_front(entry.record);
+            self.memory_bytes += entry.record.payload.len();
+            self.memory.push_front(entry.record);
+        }
     }
 
     /// Returns the highest sequence number of the samples on disk, or 0 if there are none.
@@ -165,9 +160,9 @@ impl Backlog {
     }
 
     fn pop_memory(&mut self) -> Option<OutgoingRecord> {
-        self.memory
-            .pop_front()
-            .inspect(|record| self.memory_bytes -= record.payload.len())
+        let record = self.memory.pop_front()?;
+        self.memory_bytes -= record.payload.len();
+        Some(record)
     }
 
     fn flush_to_spool(&mut self) {
@@ -202,12 +197,10 @@ impl Backlog {
     }
 
     fn count_evicted(&mut self) {
-        let evicted = self
-            .spool
-            .as_mut()
-            .map(Spool::take_evicted)
-            .unwrap_or_default();
-        for segment in evicted {
+        let Some(spool) = &mut self.spool else {
+            return;
+        };
+        for segment in spool.take_evicted() {
             let unsent = self.sending.len();
             self.sending.retain(|record| record.sequence > segment.last);
             self.count_lost(segment.unloaded + (unsent - self.sending.len()) as u64);

@@ -19,7 +19,6 @@
     reason = "counts its threads in /proc/self before it forks"
 )]
 
-use std::convert::Infallible;
 use std::ffi::CStr;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
@@ -197,10 +196,10 @@ fn create_pipe(collector: CollectorKind) -> Result<(OwnedFd, OwnedFd), Errno> {
 
 fn count_threads() -> io::Result<usize> {
     let status = std::fs::read_to_string("/proc/self/status")?;
-    let threads = status
+    status
         .lines()
-        .find_map(|line| line.strip_prefix("Threads:")?.trim().parse().ok());
-    threads.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "no line 'Threads:'"))
+        .find_map(|line| line.strip_prefix("Threads:")?.trim().parse().ok())
+        .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "no line 'Threads:'"))
 }
 
 fn run_child(
@@ -238,13 +237,7 @@ fn run_child(
             collect(collector, config, pipe, period_us, |wall_ms| {
                 let mut lines = Vec::new();
                 for (topic, sample) in reader.read(wall_ms)? {
-                    let mut line = Vec::new();
-                    write_line(
-                        &mut line,
-                        &topic,
-                        &sample.with_interval(period_us).to_json(),
-                    );
-                    lines.push(line);
+                    lines.push(encode_record(&topic, &sample.with_interval(period_us)));
                 }
                 Ok(lines)
             })
@@ -253,43 +246,36 @@ fn run_child(
             let mut reader = SystemReader::new(&config.root);
             let period_us = round_up_to_ticks(SYSTEM_INTERVAL_US, config.interval_us);
             collect(collector, config, pipe, period_us, |wall_ms| {
-                let line = |(name, sample): (&str, Sample)| {
-                    let mut line = Vec::new();
-                    let topic = MonitoringTopic::HostSample {
-                        host: &config.disks.producer,
-                        metric: name,
-                    }
-                    .to_string();
-                    write_line(
-                        &mut line,
-                        &topic,
-                        &sample.with_interval(period_us).to_json(),
-                    );
-                    line
-                };
-                Ok(reader.read(wall_ms).into_iter().map(line).collect())
+                let mut lines = Vec::new();
+                for (metric, sample) in reader.read(wall_ms) {
+                    let host = &config.disks.producer;
+                    let topic = MonitoringTopic::HostSample { host, metric }.to_string();
+                    lines.push(encode_record(&topic, &sample.with_interval(period_us)));
+                }
+                Ok(lines)
             })
         }
         CollectorKind::Docker => {
-            let run = |settings| docker::run(settings, &config.clock, config.interval_us, pipe);
-            exit_code(collector, config.docker.as_ref().map(run))
+            let Some(settings) = &config.docker else {
+                return EXIT_ORPHANED;
+            };
+            let Err(error) = docker::run(settings, &config.clock, config.interval_us, pipe);
+            exit_code(collector, &error)
         }
-        CollectorKind::Apps => exit_code(
-            collector,
-            Some(apps::run(&config.apps, &config.clock, pipe)),
-        ),
+        CollectorKind::Apps => {
+            let Err(error) = apps::run(&config.apps, &config.clock, pipe);
+            exit_code(collector, &error)
+        }
     }
 }
 
 /// Returns the exit code of a collector that runs until it has an error.
-fn exit_code(collector: CollectorKind, result: Option<io::Result<Infallible>>) -> i32 {
-    match result {
-        Some(Err(error)) if error.kind() != io::ErrorKind::BrokenPipe => {
-            error!("{} cannot continue: {error}", collector.name());
-            EXIT_FAILED
-        }
-        _ => EXIT_ORPHANED,
+fn exit_code(collector: CollectorKind, error: &io::Error) -> i32 {
+    if error.kind() == io::ErrorKind::BrokenPipe {
+        return EXIT_ORPHANED;
     }
+    error!("{} cannot continue: {error}", collector.name());
+    EXIT_FAILED
 }
 
 /// Resets the state that the child has inherited and must not keep: open files, signal handling and the process name.
@@ -344,6 +330,13 @@ fn encode_line(sample: &Sample) -> Vec<u8> {
     line
 }
 
+/// Encodes a sample and its topic as one line for the pipe.
+fn encode_record(topic: &str, sample: &Sample) -> Vec<u8> {
+    let mut line = Vec::new();
+    write_line(&mut line, topic, &sample.to_json());
+    line
+}
+
 /// Runs the loop of a collector: waits for the next tick, measures, and writes the result as lines. The first tick
 /// comes after `config.interval_us`, and later ticks are `period_us` apart.
 fn collect(
@@ -363,11 +356,13 @@ fn collect(
     let mut aligner = TimestampAligner::new(Duration::from_micros(period_us));
     let mut dropped = 0_u64;
     loop {
-        let is_tick = ticker.try_tick(clock.monotonic_us());
-        let lines = is_tick
-            .then(|| failure_log.observe(read(aligner.align(clock.wall_ms()))))
-            .flatten();
-        for line in lines.into_iter().flatten() {
+        let lines = if ticker.try_tick(clock.monotonic_us()) {
+            let wall_ms = aligner.align(clock.wall_ms());
+            failure_log.observe(read(wall_ms)).unwrap_or_default()
+        } else {
+            Vec::new()
+        };
+        for line in lines {
             match write_atomic(pipe, &line) {
                 Ok(()) => {
                     if dropped > 0 {
@@ -467,7 +462,7 @@ impl CollectorProcess {
         while let Some(pipe) = &self.pipe {
             match nix::unistd::read(pipe, &mut buffer) {
                 Ok(0) => self.pipe = None,
-                Ok(n) => self.split_lines(&buffer[..n], &mut lines),
+                Ok(count) => self.split_lines(&buffer[..count], &mut lines),
                 Err(Errno::EINTR) => {}
                 Err(Errno::EAGAIN) => break,
                 Err(error) => {

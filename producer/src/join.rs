@@ -54,23 +54,23 @@ pub(crate) fn login(token: &JoinToken, brokers: &[String], dir: &Path) -> anyhow
         login: login.clone(),
         ..ClientConfig::new(brokers.to_vec(), &token.host)
     };
-    let join = || {
+    let join = || -> anyhow::Result<()> {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()?;
-        save(&format!(
-            "{checksum}{}\n",
-            runtime.block_on(Client::join(config, &token.secret))?
-        ))
+        let key = runtime.block_on(Client::join(config, &token.secret))?;
+        save(&format!("{checksum}{key}\n"))
     };
 
     // A runtime leaves descriptors in global state, which collectors would inherit. So a child process has it.
     let (reader, mut writer) = io::pipe()?;
     let child = fork_process(move || {
-        join().map_or_else(
-            |error| i32::from(write!(writer, "{error:#}").is_err()),
-            |()| 0,
-        )
+        if let Err(error) = join()
+            && write!(writer, "{error:#}").is_err()
+        {
+            return 1;
+        }
+        0
     })?;
     let error = io::read_to_string(reader)?;
     waitpid(child, None)?;

@@ -2,10 +2,10 @@
 //! the samples to a broker.
 //!
 //! The producer has up to seven processes. The parent (`supervisor`) forks the collectors (`collector`) before
-//! anything else is started. There is one collector each for CPU use, memory use, disk space, load and processes, the containers of Docker
-//! or Podman ([`docker`]), and the metrics of applications ([`apps`]). Each writes into a pipe. The parent
-//! itself measures disk and network traffic. It also measures the CPU time and memory of the producer's
-//! own processes. The kernel's files are read by [`host`], and each result is a [`sample`].
+//! anything else is started. There is one collector each for CPU use, memory use, disk space, load and processes, the
+//! containers of Docker or Podman ([`docker`]), and the metrics of applications ([`apps`]). Each writes into a pipe.
+//! The parent itself measures disk and network traffic. It also measures the CPU time and memory of the producer's own
+//! processes. The kernel's files are read by [`host`], and each result is a [`sample`].
 //!
 //! All samples go to the `pipeline`, which gives them their topics. Every record then goes
 //! to the `outbox`. It is sent directly if a broker is connected. Otherwise it waits in the `backlog` and its [`spool`]
@@ -43,11 +43,11 @@ use std::process::ExitCode;
 use aklight_app::file_mode;
 use aklight_app::settings::{EXIT_INTERRUPTED, EXIT_SUCCESS};
 use aklight_common::clock::SystemClock;
-pub use args::ProducerArgs;
 use nix::sys::signal::Signal;
 use sysinfo::System;
 use tracing::info;
 
+pub use crate::args::ProducerArgs;
 use crate::collector::CollectorConfig;
 use crate::host::FsRoot;
 use crate::host::cgroup::ProcessCgroups;
@@ -73,9 +73,9 @@ pub fn run(args: ProducerArgs) -> anyhow::Result<ExitCode> {
     }
 
     file_mode::restrict(&settings.spool_dir, spool::is_spool_file);
+
     let system_root = FsRoot::system();
     let mut groups = ProcessCgroups::find(&system_root);
-
     // If the host's whole file tree is mounted, the producer measures the host instead of its own container,
     // because that is the purpose of such a mount.
     let host = &settings.disks.host;
@@ -109,9 +109,10 @@ pub fn run(args: ProducerArgs) -> anyhow::Result<ExitCode> {
         apps: settings.apps.clone(),
     };
     let signal = Supervisor::start(&settings, config)?.run()?;
-    Ok(ExitCode::from(if signal == Signal::SIGINT {
+    let code = if signal == Signal::SIGINT {
         EXIT_INTERRUPTED
     } else {
         EXIT_SUCCESS
-    }))
+    };
+    Ok(ExitCode::from(code))
 }

@@ -103,10 +103,11 @@ impl Outbox {
         };
 
         if self.link.is_connected() && self.backlog.is_empty() && self.is_in_window(sequence) {
-            let Some(unsent) = self.try_send(BacklogEntry {
+            let entry = BacklogEntry {
                 record,
                 spooled: false,
-            }) else {
+            };
+            let Some(unsent) = self.try_send(entry) else {
                 return;
             };
             record = unsent.record;
@@ -168,8 +169,8 @@ impl Outbox {
 
     /// Writes the unacknowledged records to disk, for the next process.
     pub fn close(&mut self) {
-        let lost = self.spool_in_flight() + self.backlog.in_memory();
-        let lost = lost + self.backlog.take_lost();
+        let unspooled = self.spool_in_flight();
+        let lost = unspooled + self.backlog.in_memory() + self.backlog.take_lost();
         if lost > 0 {
             warn!(
                 "{lost} samples are lost: no broker accepted them, and they could not be spooled"
@@ -197,8 +198,10 @@ impl Outbox {
     /// that topic is rejected. Such rejections are therefore logged only each time their count has doubled.
     fn log_rejection(&mut self, sequence: u64, error: &WireError) {
         if error.code != ErrorCode::Forbidden {
-            return warn!("the broker permanently rejected sample {sequence}: {error}");
+            warn!("the broker permanently rejected sample {sequence}: {error}");
+            return;
         }
+
         self.forbidden += 1;
         let count = self.forbidden;
         if count.is_power_of_two() {
@@ -224,11 +227,11 @@ impl Outbox {
     /// id. Records that were already sent are sent again, after the outstanding replies have arrived.
     fn rotate_producer_id(&mut self) {
         let old = self.registered.clone();
-        if !self
+        let is_in_flight = self
             .in_flight
             .values()
-            .any(|sent| sent.record.producer_id == old)
-        {
+            .any(|sent| sent.record.producer_id == old);
+        if !is_in_flight {
             return;
         }
 
@@ -263,9 +266,9 @@ impl Outbox {
         warn!(
             "the key does not allow '{foreign}', the id of spooled samples: they are sent as '{own}'"
         );
-        self.in_flight
-            .values_mut()
-            .for_each(|sent| sent.record.producer_id = own.clone());
+        for sent in self.in_flight.values_mut() {
+            sent.record.producer_id = own.clone();
+        }
         self.backlog.reassign_producer_id(&foreign, &own);
         self.registered = own;
     }
@@ -339,11 +342,11 @@ impl Outbox {
         {
             return Some(entry);
         }
-        if self
+
+        let sent = self
             .link
-            .send_with_sequence(*sequence, topic, key.as_bytes(), payload)
-            .is_err()
-        {
+            .send_with_sequence(*sequence, topic, key.as_bytes(), payload);
+        if sent.is_err() {
             return Some(entry);
         }
         self.in_flight.insert(entry.record.sequence, entry);
@@ -353,8 +356,12 @@ impl Outbox {
     /// Writes the in-flight samples to the spool, unless they are already there.
     /// Returns the number of samples that could not be written.
     fn spool_in_flight(&mut self) -> u64 {
-        let unspooled = self.in_flight.values().filter(|sent| !sent.spooled);
-        let unspooled: Vec<_> = unspooled.map(|sent| sent.record.clone()).collect();
+        let unspooled: Vec<_> = self
+            .in_flight
+            .values()
+            .filter(|sent| !sent.spooled)
+            .map(|sent| sent.record.clone())
+            .collect();
         if unspooled.is_empty() {
             return 0;
         }
@@ -362,9 +369,9 @@ impl Outbox {
             return unspooled.len() as u64;
         }
 
-        self.in_flight
-            .values_mut()
-            .for_each(|sent| sent.spooled = true);
+        for sent in self.in_flight.values_mut() {
+            sent.spooled = true;
+        }
         0
     }
 }

@@ -1,9 +1,9 @@
 //! Writes the records of the container collector or the application collector into the pipe to the parent process.
 //!
-//! Lines are packed into writes of at most `PIPE_BUF` bytes, which are atomic (pipe(7)). Only a scrape is
-//! longer, and the rest of a partly written one is always sent first. If the pipe is full, the writer waits briefly for the parent to read. After that, the remaining samples are dropped and
-//! counted, because newer ones will follow. Events and `info` records are produced only once, so they
-//! are retained and are written first at the next attempt.
+//! Lines are packed into writes of at most `PIPE_BUF` bytes, which are atomic (pipe(7)). Only a scrape is longer, and
+//! the rest of a partly written one is always sent first. If the pipe is full, the writer waits briefly for the parent
+//! to read. After that, the remaining samples are dropped and counted, because newer ones will follow. Events and
+//! `info` records are produced only once, so they are retained and are written first at the next attempt.
 //!
 //! Invariant: the retained records are written before any sample.
 
@@ -97,6 +97,7 @@ impl PipeBuffer {
             clock,
             deadline_ms,
         };
+
         let finished = writer.write(&self.unfinished)?;
         self.unfinished.drain(..finished);
         if !self.unfinished.is_empty() {
@@ -118,12 +119,12 @@ impl PipeBuffer {
             let fits = |end: &&usize| **end - start <= libc::PIPE_BUF;
             let packed = self.ends[written..].iter().take_while(fits).count().max(1);
             let end = self.ends[written + packed - 1];
-            match writer.write(&self.samples[start..end])? {
-                0 => break,
-                count => self
-                    .unfinished
-                    .extend_from_slice(&self.samples[start + count..end]),
+            let count = writer.write(&self.samples[start..end])?;
+            if count == 0 {
+                break;
             }
+            self.unfinished
+                .extend_from_slice(&self.samples[start + count..end]);
             written += packed;
             start = end;
         }

@@ -45,7 +45,7 @@ impl RecordPipeline {
     /// Accepts a line that a collector process wrote into its pipe.
     pub fn on_line(&mut self, collector: CollectorKind, line: Vec<u8>) {
         if let Some(metric) = collector.metric() {
-            return if is_payload(&line) {
+            if is_payload(&line) {
                 let topic = metric.topic(&self.id);
                 self.submit(Record {
                     topic,
@@ -57,8 +57,10 @@ impl RecordPipeline {
                     collector.name(),
                     line.escape_ascii()
                 );
-            };
+            }
+            return;
         }
+
         match parse_line(&line) {
             Some(PipeMessage::Record(record)) => self.submit(record),
             Some(PipeMessage::Stats(collector_stats)) => self.collector_stats = collector_stats,

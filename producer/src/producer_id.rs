@@ -24,12 +24,9 @@ const RANDOM_DIGITS: usize = 16;
 /// Returns a new producer id, `NAME.RANDOM`, which identifies one process of the producer `name` to the brokers.
 pub fn generate(name: &str) -> Arc<str> {
     let name_len = name.floor_char_boundary(CLIENT_ID_BYTES_MAX - RANDOM_DIGITS - 1);
-    format!(
-        "{}.{:0RANDOM_DIGITS$x}",
-        &name[..name_len],
-        rand::random::<u64>()
-    )
-    .into()
+    let name = &name[..name_len];
+    let random = rand::random::<u64>();
+    format!("{name}.{random:0RANDOM_DIGITS$x}").into()
 }
 
 #[cfg(test)]

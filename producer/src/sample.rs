@@ -31,13 +31,13 @@ impl FieldValue {
     fn write(&self, out: &mut String) {
         // Writing into a String cannot fail.
         let _ = match self {
-            Self::Integer(n) => write!(out, "{n}"),
-            Self::Float(x) => write!(out, "{}", rounded(*x)),
+            Self::Integer(integer) => write!(out, "{integer}"),
+            Self::Float(float) => write!(out, "{}", rounded(*float)),
             Self::Text(text) => write!(out, "{}", serde_json::Value::from(text.as_str())),
             Self::List(values) => {
                 out.push('[');
-                for (n, value) in values.iter().enumerate() {
-                    if n > 0 {
+                for (index, value) in values.iter().enumerate() {
+                    if index > 0 {
                         out.push(',');
                     }
                     value.write(out);
@@ -50,30 +50,30 @@ impl FieldValue {
 }
 
 /// Rounds to two decimals, because counters that are read once a second are not more precise.
-fn rounded(x: f64) -> f64 {
-    if x.is_finite() {
-        (x * 100.0).round() / 100.0
+fn rounded(float: f64) -> f64 {
+    if float.is_finite() {
+        (float * 100.0).round() / 100.0
     } else {
         0.0
     }
 }
 
 impl From<u64> for FieldValue {
-    fn from(n: u64) -> Self {
-        Self::Integer(n)
+    fn from(integer: u64) -> Self {
+        Self::Integer(integer)
     }
 }
 
 impl From<f64> for FieldValue {
-    fn from(x: f64) -> Self {
-        Self::Float(x)
+    fn from(float: f64) -> Self {
+        Self::Float(float)
     }
 }
 
 impl From<i64> for FieldValue {
     #[expect(clippy::cast_precision_loss, reason = "an exit code is small")]
-    fn from(n: i64) -> Self {
-        u64::try_from(n).map_or(Self::Float(n as f64), Self::Integer)
+    fn from(integer: i64) -> Self {
+        u64::try_from(integer).map_or(Self::Float(integer as f64), Self::Integer)
     }
 }
 
@@ -184,8 +184,8 @@ impl Sample {
 )]
 fn as_f64(value: &FieldValue) -> f64 {
     match value {
-        FieldValue::Integer(n) => *n as f64,
-        FieldValue::Float(x) => rounded(*x),
+        FieldValue::Integer(integer) => *integer as f64,
+        FieldValue::Float(float) => rounded(*float),
         FieldValue::Text(_) | FieldValue::List(_) => f64::NAN,
     }
 }
@@ -200,7 +200,8 @@ pub(crate) fn mark_late(payload: &mut Vec<u8>) {
     append_field(payload, "\"late\":true");
 }
 
-/// The measurement interval that readers assume if a sample does not state its interval. Source: docs/reference/monitoring.md.
+/// The measurement interval that readers assume if a sample does not state its interval. Source:
+/// docs/reference/monitoring.md.
 const INTERVAL_US_DEFAULT: u64 = 1_000_000;
 
 const INTERVAL_FIELD: &str = "interval_ms";
@@ -209,10 +210,8 @@ const INTERVAL_FIELD: &str = "interval_ms";
 /// that is the default interval or if the sample already contains the field (`Sample::with_interval`).
 pub fn mark_interval(payload: &mut Vec<u8>, interval_us: u64) {
     if interval_us != INTERVAL_US_DEFAULT && number(payload, INTERVAL_FIELD).is_none() {
-        append_field(
-            payload,
-            &format!("\"{INTERVAL_FIELD}\":{}", interval_us.div_ceil(1000)),
-        );
+        let field = format!("\"{INTERVAL_FIELD}\":{}", interval_us.div_ceil(1000));
+        append_field(payload, &field);
     }
 }
 

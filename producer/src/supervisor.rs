@@ -97,7 +97,9 @@ pub struct Supervisor {
     disk: DiskReader,
     network: NetworkReader,
     self_usage: SelfUsageReader,
-    failure_logs: [FailureLogLimiter; 3],
+    disk_log: FailureLogLimiter,
+    network_log: FailureLogLimiter,
+    self_usage_log: FailureLogLimiter,
     ticker: Ticker,
     self_usage_ticker: Ticker,
     pipeline: RecordPipeline,
@@ -142,7 +144,9 @@ impl Supervisor {
             disk: DiskReader::new(config.root.clone(), &config.groups, config.disks.clone()),
             network: NetworkReader::new(config.root.clone(), &config.groups),
             self_usage: SelfUsageReader::new(FsRoot::system()),
-            failure_logs: ["disk", "network", "cost"].map(FailureLogLimiter::new),
+            disk_log: FailureLogLimiter::new("disk"),
+            network_log: FailureLogLimiter::new("network"),
+            self_usage_log: FailureLogLimiter::new("cost"),
             ticker: Ticker::new(now_us, config.interval_us),
             self_usage_ticker: Ticker::new(now_us, SELF_USAGE_INTERVAL_US),
             config,
@@ -177,16 +181,15 @@ impl Supervisor {
 
     fn wait_ms(&self) -> u64 {
         let now_us = self.config.clock.monotonic_us();
-        let forks = self.slots.iter().filter(|slot| slot.child.is_none());
-        let forks = forks.map(|slot| slot.restart_at_us.saturating_sub(now_us).div_ceil(1000));
-        let link = self
-            .pipeline
-            .outbox
-            .next_wake_ms()
-            .map(|wake| wake.saturating_sub(now_us / 1000));
-        forks
-            .chain(link)
-            .fold(self.ticker.wait_ms(now_us), u64::min)
+        let mut wait_ms = self.ticker.wait_ms(now_us);
+        for slot in self.slots.iter().filter(|slot| slot.child.is_none()) {
+            let restart_in_ms = slot.restart_at_us.saturating_sub(now_us).div_ceil(1000);
+            wait_ms = wait_ms.min(restart_in_ms);
+        }
+        if let Some(wake_ms) = self.pipeline.outbox.next_wake_ms() {
+            wait_ms = wait_ms.min(wake_ms.saturating_sub(now_us / 1000));
+        }
+        wait_ms
     }
 
     /// Waits for a signal, data from a collector or the broker, or the time of the next measurement. The caller then
@@ -236,9 +239,11 @@ impl Supervisor {
     fn reap_children(&mut self) {
         while let Ok(status) = waitpid(None, Some(WaitPidFlag::WNOHANG)) {
             let Some(pid) = status.pid() else { return };
-            let mut slots = self.slots.iter_mut();
-            let Some(slot) = slots.find(|slot| slot.child.as_ref().is_some_and(|c| c.pid == pid))
-            else {
+            let slot = self
+                .slots
+                .iter_mut()
+                .find(|slot| slot.child.as_ref().is_some_and(|child| child.pid == pid));
+            let Some(slot) = slot else {
                 continue;
             };
             if let Some(mut child) = slot.child.take() {
@@ -287,41 +292,50 @@ impl Supervisor {
             return;
         }
 
-        let [disk_log, network_log, usage_log] = &mut self.failure_logs;
-        let disk = disk_log.observe(self.disk.read(now)).flatten();
-        let network = network_log.observe(self.network.read(now)).flatten();
-        for (metric, sample) in [(Metric::Disk, disk), (Metric::Network, network)] {
-            if let Some(sample) = sample {
-                self.pipeline.on_sample(metric, &sample);
-            }
+        let disk = self.disk_log.observe(self.disk.read(now)).flatten();
+        let network = self.network_log.observe(self.network.read(now)).flatten();
+        if let Some(sample) = disk {
+            self.pipeline.on_sample(Metric::Disk, &sample);
+        }
+        if let Some(sample) = network {
+            self.pipeline.on_sample(Metric::Network, &sample);
         }
 
         if self.self_usage_ticker.try_tick(now.monotonic_us) {
-            let children = self.slots.iter().filter_map(|slot| slot.child.as_ref());
-            let children = children.map(|child| child.pid.as_raw());
-            if let Some(Some(self_usage)) = usage_log.observe(self.self_usage.read(now, children)) {
-                let stats = &self.pipeline.collector_stats;
-                let outbox = &self.pipeline.outbox;
-                let self_usage = match stats.engine_error.as_str() {
-                    "" => self_usage.with("engine_lost", 0_u64),
-                    // A host without containers may have no engine at all.
-                    error if stats.containers > 0 => self_usage
-                        .with("engine_lost", 1_u64)
-                        .with("engine_error", error),
-                    error => self_usage.with("engine_error", error),
-                };
-
-                let interval_us =
-                    round_up_to_ticks(SELF_USAGE_INTERVAL_US, self.config.interval_us);
-                let self_usage = self_usage
-                    .with("containers", stats.containers)
-                    .with("dropped", stats.dropped)
-                    .with("refused", outbox.rejected())
-                    .with("instance", self.instance.as_str())
-                    .with_interval(interval_us);
-                self.pipeline.on_sample(Metric::Cost, &self_usage);
-            }
+            self.measure_self_usage(now);
         }
+    }
+
+    /// Sends the `cost` sample: the CPU time and memory of the producer's processes, and their counters.
+    fn measure_self_usage(&mut self, now: ClockReading) {
+        let children = self
+            .slots
+            .iter()
+            .filter_map(|slot| slot.child.as_ref())
+            .map(|child| child.pid.as_raw());
+        let reading = self.self_usage.read(now, children);
+        let Some(sample) = self.self_usage_log.observe(reading).flatten() else {
+            return;
+        };
+
+        let stats = &self.pipeline.collector_stats;
+        let sample = match stats.engine_error.as_str() {
+            "" => sample.with("engine_lost", 0_u64),
+            // A host without containers may have no engine at all.
+            error if stats.containers > 0 => sample
+                .with("engine_lost", 1_u64)
+                .with("engine_error", error),
+            error => sample.with("engine_error", error),
+        };
+
+        let interval_us = round_up_to_ticks(SELF_USAGE_INTERVAL_US, self.config.interval_us);
+        let sample = sample
+            .with("containers", stats.containers)
+            .with("dropped", stats.dropped)
+            .with("refused", self.pipeline.outbox.rejected())
+            .with("instance", self.instance.as_str())
+            .with_interval(interval_us);
+        self.pipeline.on_sample(Metric::Cost, &sample);
     }
 
     fn shutdown(&mut self) -> Result<(), ProducerError> {
@@ -407,9 +421,8 @@ fn create_outbox(settings: &ProducerSettings, clock: &SharedClock) -> Result<Out
     };
 
     let producer_id = producer_id::generate(&settings.id);
-    let login = settings.login.clone();
     let config = ClientConfig {
-        login,
+        login: settings.login.clone(),
         ..ClientConfig::new(settings.brokers.clone(), &producer_id)
     };
 

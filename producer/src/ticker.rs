@@ -28,11 +28,11 @@ impl TimestampAligner {
     /// Returns the timestamp of a measurement that begins at `wall_ms`. It is never in the future.
     pub fn align(&mut self, wall_ms: u64) -> u64 {
         let wall_us = wall_ms * 1000;
+        let tolerance_us = ALIGNMENT_TOLERANCE_US.min(self.interval_us / 10);
         let delay_us = wall_us
             .checked_sub(self.origin_us)
-            .map(|it| it % self.interval_us);
-        let delay_us =
-            delay_us.filter(|it| *it <= ALIGNMENT_TOLERANCE_US.min(self.interval_us / 10));
+            .map(|elapsed_us| elapsed_us % self.interval_us)
+            .filter(|delay_us| *delay_us <= tolerance_us);
         self.origin_us = wall_us - delay_us.unwrap_or(0);
         self.origin_us / 1000
     }

@@ -24,8 +24,8 @@ const REDIRECTS_MAX: usize = 10;
 
 /// The hint that is appended to the error of a container that does not respond. Docker drops the packets between two of
 /// its networks, so a missing common network shows as a timeout.
-const NETWORK_HINT: &str = ". If AKLight runs in a container, the two must share a network: in this container's Compose \
-file, add AKLight's network (`aklight` with deploy/single.yml) as an external network";
+const NETWORK_HINT: &str = ". If AKLight runs in a container, the two must share a network: in this container's \
+    Compose file, add AKLight's network (`aklight` with deploy/single.yml) as an external network";
 
 #[derive(Debug, Clone)]
 pub enum ScrapeCredentials {
@@ -91,13 +91,12 @@ impl ScrapeClient {
             let is_same_origin = attempt
                 .previous()
                 .iter()
-                .all(|it| it.origin() == attempt.url().origin());
-            match follows
-                && attempt.previous().len() <= REDIRECTS_MAX
-                && (is_same_origin || !is_container)
-            {
-                true => attempt.follow(),
-                false => attempt.stop(),
+                .all(|previous| previous.origin() == attempt.url().origin());
+            let is_allowed = is_same_origin || !is_container;
+            if follows && is_allowed && attempt.previous().len() <= REDIRECTS_MAX {
+                attempt.follow()
+            } else {
+                attempt.stop()
             }
         });
 
@@ -124,19 +123,25 @@ impl ScrapeClient {
     /// Returns the body of the target's response. An error does not contain the URL, which may have a password.
     pub async fn fetch(&self, target: &ScrapeTarget) -> Result<Vec<u8>, String> {
         let timeout = target.settings.timeout;
-        let describe_error = |error: reqwest::Error| match error.is_timeout() {
-            true if target.is_container => format!("timed out after {timeout:?}{NETWORK_HINT}"),
-            true => format!("timed out after {timeout:?}; see scrape_timeout of --scrape-config"),
-            false => root_cause(&error),
+        let describe_error = |error: reqwest::Error| {
+            if !error.is_timeout() {
+                root_cause(&error)
+            } else if target.is_container {
+                format!("timed out after {timeout:?}{NETWORK_HINT}")
+            } else {
+                format!("timed out after {timeout:?}; see scrape_timeout of --scrape-config")
+            }
         };
-        let mut request = (self.client.get(self.url.clone()))
+
+        let mut request = self
+            .client
+            .get(self.url.clone())
             .header(ACCEPT, "text/plain;version=0.0.4,*/*;q=0.1")
             // Exporters that probe other hosts limit their own work by it.
             .header(
                 "X-Prometheus-Scrape-Timeout-Seconds",
                 timeout.as_secs_f64().to_string(),
             );
-
         if self.url != target.url {
             request = request.header(HOST, target.url.authority());
         }
@@ -158,7 +163,7 @@ impl ScrapeClient {
         let is_gzip = response
             .headers()
             .get(CONTENT_ENCODING)
-            .is_some_and(|it| it == "gzip");
+            .is_some_and(|encoding| encoding == "gzip");
         let ends_at_close = response.version() < Version::HTTP_2
             && response.content_length().is_none()
             && !response.headers().contains_key(TRANSFER_ENCODING);

@@ -119,11 +119,17 @@ pub fn load(path: &Path, producer: &str, interval: Duration) -> anyhow::Result<V
     let mut targets = Vec::new();
     for mut config in file.scrape_configs {
         let job = config.job_name.clone();
-        let settings = config.take_settings(&global, interval, path.parent().unwrap_or(path));
-        let added = settings.and_then(|settings| config.targets(&Arc::new(settings), producer));
-        targets.extend(added.with_context(|| format!("job '{job}'"))?);
+        let added = config
+            .take_settings(&global, interval, path.parent().unwrap_or(path))
+            .and_then(|settings| config.targets(&Arc::new(settings), producer))
+            .with_context(|| format!("job '{job}'"))?;
+        targets.extend(added);
     }
     Ok(targets)
+}
+
+fn parse_duration(text: &str) -> anyhow::Result<Duration> {
+    crate::args::parse_interval(text).map_err(|error| anyhow!("'{text}': {error}"))
 }
 
 impl ScrapeConfig {
@@ -144,26 +150,24 @@ impl ScrapeConfig {
             "a relabeling rule needs a target_label"
         );
 
-        let parse = |text: Option<&String>| {
-            let parse = |it: &String| {
-                crate::args::parse_interval(it).map_err(|error| anyhow!("'{it}': {error}"))
-            };
-            text.map(parse).transpose()
+        let interval = match self
+            .scrape_interval
+            .as_ref()
+            .or(global.scrape_interval.as_ref())
+        {
+            Some(text) => parse_duration(text)?,
+            None => default_interval,
         };
-        let interval = parse(
-            self.scrape_interval
-                .as_ref()
-                .or(global.scrape_interval.as_ref()),
-        )?;
-        let mut settings = ScrapeSettings::new(interval.unwrap_or(default_interval));
-        if let Some(timeout) = parse(self.scrape_timeout.as_ref())? {
+        let mut settings = ScrapeSettings::new(interval);
+        if let Some(text) = &self.scrape_timeout {
+            let timeout = parse_duration(text)?;
             ensure!(
                 timeout <= settings.interval,
                 "scrape_timeout is longer than scrape_interval"
             );
             settings.timeout = timeout;
-        } else if let Some(timeout) = parse(global.scrape_timeout.as_ref())? {
-            settings.timeout = timeout.min(settings.interval);
+        } else if let Some(text) = &global.scrape_timeout {
+            settings.timeout = parse_duration(text)?.min(settings.interval);
         }
 
         let mut tls = std::mem::take(&mut self.tls_config);
@@ -174,21 +178,24 @@ impl ScrapeConfig {
             *path = dir.join(&path);
         }
 
-        let proxy = self
-            .proxy_url
-            .as_deref()
-            .map(reqwest::Proxy::all)
-            .transpose();
-        let proxy = proxy.map_err(|_| anyhow!("proxy_url is not a URL"))?;
+        let proxy = match self.proxy_url.as_deref() {
+            Some(url) => {
+                let proxy =
+                    reqwest::Proxy::all(url).map_err(|_| anyhow!("proxy_url is not a URL"))?;
+                Some(proxy.no_proxy(reqwest::NoProxy::from_string(&self.no_proxy)))
+            }
+            None => None,
+        };
         let has_proxy = proxy.is_some() || self.proxy_from_environment;
         ensure!(
             !has_proxy || tls.server_name.is_none(),
             "server_name cannot be used with a proxy"
         );
+
         Ok(ScrapeSettings {
             authorization: self.take_authorization(dir)?,
             tls,
-            proxy: proxy.map(|it| it.no_proxy(reqwest::NoProxy::from_string(&self.no_proxy))),
+            proxy,
             proxy_from_environment: self.proxy_from_environment,
             follow_redirects: self.follow_redirects.unwrap_or(true),
             honor_labels: self.honor_labels,
@@ -204,31 +211,22 @@ impl ScrapeConfig {
             (None, Some(file)) => Ok(SecretSource::File(dir.join(file))),
             (text, None) => Ok(SecretSource::Text(text.unwrap_or_default())),
         };
+
         let mut given = Vec::new();
-        if let Some(BasicAuthConfig {
-            username,
-            password,
-            password_file,
-        }) = self.basic_auth.take()
-        {
-            given.push(ScrapeCredentials::Basic(
-                username,
-                secret(password, password_file)?,
-            ));
+        if let Some(basic) = self.basic_auth.take() {
+            let password = secret(basic.password, basic.password_file)?;
+            given.push(ScrapeCredentials::Basic(basic.username, password));
         }
-
-        if let Some(it) = self.authorization.take() {
-            let scheme = it.r#type.unwrap_or_else(|| "Bearer".to_owned());
-            given.push(ScrapeCredentials::Token(
-                scheme,
-                secret(it.credentials, it.credentials_file)?,
-            ));
+        if let Some(authorization) = self.authorization.take() {
+            let scheme = authorization.r#type.unwrap_or_else(|| "Bearer".to_owned());
+            let token = secret(authorization.credentials, authorization.credentials_file)?;
+            given.push(ScrapeCredentials::Token(scheme, token));
         }
-
         if self.bearer_token.is_some() || self.bearer_token_file.is_some() {
             let token = secret(self.bearer_token.take(), self.bearer_token_file.take())?;
             given.push(ScrapeCredentials::Token("Bearer".to_owned(), token));
         }
+
         ensure!(
             given.len() <= 1,
             "give only one of basic_auth, authorization and bearer_token"
@@ -242,45 +240,52 @@ impl ScrapeConfig {
         producer: &str,
     ) -> anyhow::Result<Vec<ScrapeTarget>> {
         let mut targets = Vec::new();
-        for StaticConfig {
-            targets: addresses,
-            labels,
-        } in &self.static_configs
-        {
-            for address in addresses {
-                let defaults = [
-                    ("job", &*self.job_name),
-                    ("__address__", address),
-                    ("__scheme__", self.scheme.as_deref().unwrap_or("http")),
-                    (
-                        "__metrics_path__",
-                        self.metrics_path.as_deref().unwrap_or("/metrics"),
-                    ),
-                ];
-
-                let mut all =
-                    LabelMap::from(defaults.map(|(name, value)| (name.into(), value.into())));
-                for (name, value) in self
-                    .params
+        for static_config in &self.static_configs {
+            for address in &static_config.targets {
+                let mut labels = self.initial_labels(address, static_config);
+                if self
+                    .relabel_configs
                     .iter()
-                    .filter_map(|it| Some((it.0, it.1.first()?)))
+                    .all(|rule| rule.apply(&mut labels))
                 {
-                    all.insert(format!("__param_{name}").into(), value.into());
-                }
-
-                all.extend(
-                    labels
-                        .iter()
-                        .map(|(name, value)| (name.into(), value.into())),
-                );
-                if self.relabel_configs.iter().all(|rule| rule.apply(&mut all)) {
-                    let target = self.target(&all, settings, producer)?;
+                    let target = self.target(&labels, settings, producer)?;
                     ScrapeClient::new(&target)?;
                     targets.push(target);
                 }
             }
         }
         Ok(targets)
+    }
+
+    /// Returns the labels of the target at `address` before relabeling.
+    fn initial_labels<'a>(
+        &'a self,
+        address: &'a str,
+        static_config: &'a StaticConfig,
+    ) -> LabelMap<'a> {
+        let defaults = [
+            ("job", self.job_name.as_str()),
+            ("__address__", address),
+            ("__scheme__", self.scheme.as_deref().unwrap_or("http")),
+            (
+                "__metrics_path__",
+                self.metrics_path.as_deref().unwrap_or("/metrics"),
+            ),
+        ];
+
+        let mut labels = LabelMap::new();
+        for (name, value) in defaults {
+            labels.insert(name.into(), value.into());
+        }
+        for (name, values) in &self.params {
+            if let Some(value) = values.first() {
+                labels.insert(format!("__param_{name}").into(), value.into());
+            }
+        }
+        for (name, value) in &static_config.labels {
+            labels.insert(name.into(), value.into());
+        }
+        labels
     }
 
     /// Creates a target from its labels after relabeling.
@@ -305,41 +310,37 @@ impl ScrapeConfig {
             "scheme must be http or https"
         );
 
-        let url = Url::parse(&format!("{scheme}://{address}"))
-            .ok()
-            .filter(|_| !address.contains(['/', '@']));
-        let mut url =
-            url.context("a target is HOST:PORT, without a scheme, a password or a path")?;
+        let mut url = match Url::parse(&format!("{scheme}://{address}")) {
+            Ok(url) if !address.contains(['/', '@']) => url,
+            _ => bail!("a target is HOST:PORT, without a scheme, a password or a path"),
+        };
         url.set_path(get("__metrics_path__"));
 
-        for (name, value) in labels
-            .iter()
-            .filter_map(|it| Some((it.0.strip_prefix("__param_")?, it.1)))
-        {
-            let further = self
-                .params
-                .get(name)
-                .into_iter()
-                .flatten()
-                .skip(1)
-                .map(String::as_str);
-            url.query_pairs_mut()
-                .extend_pairs([&**value].into_iter().chain(further).map(|it| (name, it)));
+        for (label, first_value) in labels {
+            let Some(name) = label.strip_prefix("__param_") else {
+                continue;
+            };
+            // A label holds only the first value of a parameter.
+            let mut query = url.query_pairs_mut();
+            query.append_pair(name, first_value);
+            for value in self.params.get(name).into_iter().flatten().skip(1) {
+                query.append_pair(name, value);
+            }
         }
 
-        let is_own = |name: &str| name.starts_with("__") || matches!(name, "job" | "instance");
-        let own = labels
+        let is_reserved = |name: &str| name.starts_with("__") || matches!(name, "job" | "instance");
+        let other_labels = labels
             .iter()
-            .filter(|(name, value)| !is_own(name) && !value.is_empty());
+            .filter(|(name, value)| !is_reserved(name) && !value.is_empty())
+            .map(|(name, value)| (name.to_string(), value.to_string()))
+            .collect();
         Ok(ScrapeTarget {
             job: get("job").to_owned(),
             instance: match get("instance") {
                 "" => instance_label(&url, producer),
                 instance => instance.to_owned(),
             },
-            labels: own
-                .map(|(name, value)| (name.to_string(), value.to_string()))
-                .collect(),
+            labels: other_labels,
             url,
             is_container: false,
             settings: settings.clone(),

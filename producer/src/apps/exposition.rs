@@ -41,7 +41,7 @@ impl FamilyComments<'_> {
         let parts: Vec<_> = self
             .help
             .split(r"\\")
-            .map(|it| it.replace(r"\n", "\n"))
+            .map(|part| part.replace(r"\n", "\n"))
             .collect();
         MetricMetadata {
             r#type,
@@ -65,10 +65,8 @@ pub fn parse(response: &[u8]) -> impl Iterator<Item = Result<SampleLine<'_>, usi
                 .ok()
                 .filter(|text| text.len() <= LINE_BYTES_MAX);
             if !line.starts_with(b"#") {
-                return Some(
-                    text.and_then(|text| parse_sample(text, &families))
-                        .ok_or(number),
-                );
+                let sample = text.and_then(|text| parse_sample(text, &families));
+                return Some(sample.ok_or(number));
             }
 
             let (keyword, rest) = text?[1..].trim_start().split_once([' ', '\t'])?;
@@ -95,9 +93,10 @@ fn parse_sample<'a>(
         .next()?
         .parse()
         .ok()?;
-    let (_, name) = labels.iter().find(|label| label.0 == NAME)?;
-    let family = family_names(name).find_map(|name| families.get_key_value(name));
-    let family = family.map(|(name, comments)| (*name, *comments));
+    let (_, name) = labels.iter().find(|(label, _)| *label == NAME)?;
+    let family = family_names(name)
+        .find_map(|name| families.get_key_value(name))
+        .map(|(name, comments)| (*name, *comments));
     Some(SampleLine {
         labels,
         value,
@@ -114,11 +113,14 @@ mod tests {
         let text = b"# HELP a_total x\\ny\n# TYPE a_total counter\na_total 1e3 17\n\n# TYPE h histogram\n\
                      h_bucket { le = \"+Inf\" , } +Inf # {id=\"1\"} 2\n{\"b.c\"} NaN\n<html>\nc{d=\"e} 1\nf\n\
                      g{h=\"\xff\"} 1\n# HELP i \xff\n";
-        let format_line = |it: SampleLine<'_>| {
-            let metadata = it.family.map(|it| it.1.metadata()).unwrap_or_default();
+        let format_line = |line: SampleLine<'_>| {
+            let metadata = line
+                .family
+                .map(|(_, comments)| comments.metadata())
+                .unwrap_or_default();
             format!(
                 "{:?} {:?} {:?} {}",
-                it.labels, metadata.r#type, metadata.help, it.value
+                line.labels, metadata.r#type, metadata.help, line.value
             )
         };
         let lines: Vec<_> = parse(text)

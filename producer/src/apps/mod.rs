@@ -34,13 +34,13 @@ use std::time::Duration;
 use aklight_client::ClientConfig;
 use aklight_common::clock::SharedClock;
 use aklight_common::series::RecordWriter;
-pub use target::ScrapeArg;
-pub(crate) use target::{SCRAPE_LABEL, ScrapeTarget};
 use tokio::sync::{Mutex, mpsc, watch};
 use tokio::time::sleep;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::warn;
 
+pub use self::target::ScrapeArg;
+pub(crate) use self::target::{SCRAPE_LABEL, ScrapeTarget};
 use crate::pipe::PipeBuffer;
 use crate::record::Record;
 
@@ -86,14 +86,12 @@ impl SampleSink {
         for payload in payloads {
             let pause = Duration::from_secs_f64(payload.len() as f64 / BYTES_PER_SECOND);
             let _guard = self.rate_lock.lock().await;
+            let record = Record {
+                topic: topic.clone(),
+                payload,
+            };
             // The receiver is closed only when this process ends.
-            let _ = self
-                .sender
-                .send(Record {
-                    topic: topic.clone(),
-                    payload,
-                })
-                .await;
+            let _ = self.sender.send(record).await;
             sleep(pause).await;
         }
     }
@@ -131,11 +129,9 @@ impl AppCollector {
 
     /// Waits for samples, and adds them to `lines`. This method is cancel safe.
     pub(crate) async fn collect(&mut self, lines: &mut PipeBuffer) {
-        self.records
-            .recv()
-            .await
-            .iter()
-            .for_each(|record| lines.push_record(record));
+        if let Some(record) = self.records.recv().await {
+            lines.push_record(&record);
+        }
     }
 }
 
@@ -148,12 +144,19 @@ pub(crate) fn run(
     clock: &SharedClock,
     pipe: &OwnedFd,
 ) -> io::Result<Infallible> {
-    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
+    runtime.block_on(async {
         let mut apps = AppCollector::new(clock);
         let mut lines = PipeBuffer::default();
         apps.set_targets(config.targets.clone());
         if let Some(address) = config.statsd {
-            tokio::spawn(statsd::run(address, config.producer.clone(), apps.sink.clone()));
+            tokio::spawn(statsd::run(
+                address,
+                config.producer.clone(),
+                apps.sink.clone(),
+            ));
         }
 
         let (targets_tx, mut targets) = watch::channel(Vec::new());
@@ -163,6 +166,7 @@ pub(crate) fn run(
                 () = apps.collect(&mut lines) => {}
                 Ok(()) = targets.changed() => apps.set_targets(targets.borrow_and_update().clone()),
             }
+
             let dropped_before = lines.dropped();
             lines.write(pipe.as_fd(), clock)?;
             let dropped = lines.dropped() - dropped_before;

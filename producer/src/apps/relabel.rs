@@ -95,6 +95,7 @@ impl RelabelRule {
             regex.captures(text)?.expand(template, &mut result);
             Some(result)
         };
+
         let changes: Vec<(String, String)> = match self.action {
             RelabelAction::Keep => return regex.is_match(&value),
             RelabelAction::Drop => return !regex.is_match(&value),
@@ -107,9 +108,13 @@ impl RelabelRule {
             }
             RelabelAction::Lowercase => vec![(self.target_label.clone(), value.to_lowercase())],
             RelabelAction::Uppercase => vec![(self.target_label.clone(), value.to_uppercase())],
-            RelabelAction::Replace => Vec::from_iter(
-                expand(&value, &self.target_label).zip(expand(&value, &self.replacement)),
-            ),
+            RelabelAction::Replace => match (
+                expand(&value, &self.target_label),
+                expand(&value, &self.replacement),
+            ) {
+                (Some(name), Some(replacement)) => vec![(name, replacement)],
+                _ => Vec::new(),
+            },
             RelabelAction::LabelMap => labels
                 .iter()
                 .filter_map(|(name, value)| {
@@ -119,10 +124,11 @@ impl RelabelRule {
         };
 
         for (name, value) in changes {
-            match value.is_empty() {
-                true => labels.remove(name.as_str()),
-                false => labels.insert(name.into(), value.into()),
-            };
+            if value.is_empty() {
+                labels.remove(name.as_str());
+            } else {
+                labels.insert(name.into(), value.into());
+            }
         }
         true
     }

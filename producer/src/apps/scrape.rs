@@ -38,8 +38,7 @@ const SERIES_TTL_MS: u64 = 3_600_000;
 /// The state of one exporter from one scrape to the next.
 struct Scraper {
     target: ScrapeTarget,
-    /// The series by job and instance.
-    sources: BTreeMap<(String, String), SeriesTable<SeriesState>>,
+    sources: BTreeMap<SourceKey, SeriesTable<SeriesState>>,
     /// The metric families whose metadata was sent since `described_since_ms`.
     described: HashSet<String>,
     described_since_ms: u64,
@@ -47,6 +46,22 @@ struct Scraper {
     metadata: BTreeMap<String, MetricMetadata>,
     /// The error of the previous scrape, if any. It is kept so that a persistent error is logged only once.
     last_error: Option<String>,
+}
+
+/// The labels that identify the source of a series.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct SourceKey {
+    job: String,
+    instance: String,
+}
+
+impl SourceKey {
+    fn of(target: &ScrapeTarget) -> Self {
+        Self {
+            job: target.job.clone(),
+            instance: target.instance.clone(),
+        }
+    }
 }
 
 #[derive(Default)]
@@ -90,8 +105,10 @@ async fn fetch(
     cached: &mut Option<ScrapeClient>,
     target: &ScrapeTarget,
 ) -> Result<Vec<u8>, String> {
-    let client = cached.take().map_or_else(|| ScrapeClient::new(target), Ok);
-    let client = client.map_err(|error| error.to_string())?;
+    let client = match cached.take() {
+        Some(client) => client,
+        None => ScrapeClient::new(target).map_err(|error| error.to_string())?,
+    };
     let body = client.fetch(target).await?;
     *cached = Some(client);
     Ok(body)
@@ -99,13 +116,9 @@ async fn fetch(
 
 impl Scraper {
     fn new(target: ScrapeTarget) -> Self {
-        let ScrapeTarget { job, instance, .. } = &target;
+        let series = SeriesTable::new(&target.job, &target.instance);
         Self {
-            sources: [(
-                (job.clone(), instance.clone()),
-                SeriesTable::new(job, instance),
-            )]
-            .into(),
+            sources: BTreeMap::from([(SourceKey::of(&target), series)]),
             target,
             described: HashSet::new(),
             described_since_ms: 0,
@@ -126,6 +139,7 @@ impl Scraper {
             self.described = HashSet::new();
             self.described_since_ms = now_ms;
         }
+
         let mut scraped = 0;
         let mut rejected = 0;
         let mut last_error = response.as_ref().err().cloned();
@@ -141,28 +155,18 @@ impl Scraper {
             };
             match result {
                 Ok(()) => scraped += 1,
-                Err(reason) => (rejected, last_error) = (rejected + 1, last_error.or(Some(reason))),
+                Err(reason) => {
+                    rejected += 1;
+                    last_error = last_error.or(Some(reason));
+                }
             }
-
             if count == LINES_MAX {
                 break;
             }
         }
 
         let mut is_up = response.is_ok() && (scraped > 0 || rejected == 0);
-        let states = self.sources.values_mut().flat_map(SeriesTable::states);
-        let kept: Vec<_> = states.filter(|state| state.value.is_some()).collect();
-        if let Some(limit) = self
-            .target
-            .settings
-            .sample_limit
-            .filter(|limit| kept.len() > *limit)
-        {
-            let error = format!(
-                "the response has {} samples, and sample_limit is {limit}",
-                kept.len()
-            );
-            kept.into_iter().for_each(|state| state.value = None);
+        if let Some(error) = self.enforce_sample_limit() {
             is_up = false;
             last_error = Some(error);
         }
@@ -175,9 +179,8 @@ impl Scraper {
         } = &self.target;
         let own = self
             .sources
-            .get_mut(&(job.clone(), instance.clone()))
+            .get_mut(&SourceKey::of(&self.target))
             .expect("it is never removed");
-
         for (name, value) in [
             ("up", is_up.into()),
             ("scrape_duration_seconds", seconds),
@@ -198,18 +201,40 @@ impl Scraper {
             (Some(_), None) => info!("{job} at {instance} is scraped without errors again"),
             _ => {}
         }
+
         self.last_error = last_error;
-        self.last_error.clone().filter(|_| !is_up)
+        if is_up { None } else { self.last_error.clone() }
+    }
+
+    /// Discards the values of the current scrape if there are more than `sample_limit`, and then returns the error.
+    fn enforce_sample_limit(&mut self) -> Option<String> {
+        let limit = self.target.settings.sample_limit?;
+        let kept: Vec<_> = self
+            .sources
+            .values_mut()
+            .flat_map(SeriesTable::states)
+            .filter(|state| state.value.is_some())
+            .collect();
+        let count = kept.len();
+        if count <= limit {
+            return None;
+        }
+
+        for state in kept {
+            state.value = None;
+        }
+        Some(format!(
+            "the response has {count} samples, and sample_limit is {limit}"
+        ))
     }
 
     fn add_sample(&mut self, line: SampleLine<'_>) -> Result<(), String> {
-        let name = line
+        let (_, name) = line
             .labels
             .iter()
-            .find(|label| label.0 == NAME)
+            .find(|(label, _)| *label == NAME)
             .cloned()
-            .unwrap_or_default()
-            .1;
+            .unwrap_or_default();
         let count = line.labels.len();
         let mut labels = LabelMap::from_iter(line.labels);
         if labels.len() < count {
@@ -231,9 +256,8 @@ impl Scraper {
             if settings.honor_labels && labels.contains_key(name) {
                 continue;
             }
-            if let Some(exported) = labels
-                .insert(name.into(), value.into())
-                .filter(|it| !it.is_empty())
+            if let Some(exported) = labels.insert(name.into(), value.into())
+                && !exported.is_empty()
             {
                 let mut name = format!("exported_{name}");
                 while labels.contains_key(&*name) {
@@ -243,17 +267,18 @@ impl Scraper {
             }
         }
 
-        if !settings
+        let is_kept = settings
             .metric_relabel_rules
             .iter()
-            .all(|rule| rule.apply(&mut labels))
-        {
+            .all(|rule| rule.apply(&mut labels));
+        if !is_kept {
             return Ok(());
         }
 
-        let source = ["job", "instance"]
-            .map(|name| labels.remove(name).unwrap_or_default().into_owned())
-            .into();
+        let source = SourceKey {
+            job: labels.remove("job").unwrap_or_default().into_owned(),
+            instance: labels.remove("instance").unwrap_or_default().into_owned(),
+        };
         if self.sources.len() >= SOURCES_MAX && !self.sources.contains_key(&source) {
             return Err(format!(
                 "the target has more than {SOURCES_MAX} pairs of job and instance"
@@ -263,7 +288,7 @@ impl Scraper {
         let series = self
             .sources
             .entry(source)
-            .or_insert_with_key(|it| SeriesTable::new(&it.0, &it.1));
+            .or_insert_with_key(|source| SeriesTable::new(&source.job, &source.instance));
         let state = series
             .get_or_insert(labels)
             .map_err(|error| format!("{error}: {name:.100}"))?;
@@ -272,7 +297,9 @@ impl Scraper {
         }
 
         state.value = Some(line.value);
-        if let Some((family, comments)) = line.family.filter(|it| !self.described.contains(it.0)) {
+        if let Some((family, comments)) = line.family
+            && !self.described.contains(family)
+        {
             self.described.insert(family.to_owned());
             self.metadata.insert(family.to_owned(), comments.metadata());
         }
@@ -288,33 +315,35 @@ impl Scraper {
         now_ms: u64,
     ) -> Vec<RecordWriter> {
         let mut writers = Vec::new();
-        self.sources.retain(|(job, instance), series| {
-            let is_own = (job, instance) == (&self.target.job, &self.target.instance);
-            let mut writer = RecordWriter::new(RecordHeader {
+        self.sources.retain(|source, series| {
+            let is_own = source.job == self.target.job && source.instance == self.target.instance;
+            let mut header = RecordHeader {
                 ts: Some(ts_ms.cast_signed()),
-                job: job.clone(),
-                instance: instance.clone(),
+                job: source.job.clone(),
+                instance: source.instance.clone(),
                 interval_ms: self.target.settings.interval.as_millis().try_into().ok(),
-                error: error.take_if(|_| is_own).unwrap_or_default(),
-                metadata: if is_own {
-                    std::mem::take(&mut self.metadata)
-                } else {
-                    BTreeMap::new()
-                },
                 ..RecordHeader::default()
-            });
+            };
+            if is_own {
+                header.error = error.take().unwrap_or_default();
+                header.metadata = std::mem::take(&mut self.metadata);
+            }
+            let mut writer = RecordWriter::new(header);
 
             let mut has_samples = false;
             series.retain(|field, state| {
                 let value = state.value.take();
-                if std::mem::replace(&mut state.was_present, value.is_some()) || value.is_some() {
+                let was_present = std::mem::replace(&mut state.was_present, value.is_some());
+                if was_present || value.is_some() {
                     state.last_sample_ms = now_ms;
                     has_samples = true;
                     writer.push(field, &value.unwrap_or(STALE).into());
                 }
                 now_ms - state.last_sample_ms < SERIES_TTL_MS
             });
-            writers.extend(has_samples.then_some(writer));
+            if has_samples {
+                writers.push(writer);
+            }
             is_own || has_samples
         });
         writers

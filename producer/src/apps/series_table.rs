@@ -32,11 +32,9 @@ pub struct SeriesTable<T> {
 
 impl<T: Default> SeriesTable<T> {
     pub fn new(job: &str, instance: &str) -> Self {
-        let job = job.to_owned();
-        let instance = instance.to_owned();
         Self {
-            job,
-            instance,
+            job: job.to_owned(),
+            instance: instance.to_owned(),
             states: BTreeMap::new(),
             field_bytes: 0,
         }
@@ -87,7 +85,9 @@ impl<T: Default> SeriesTable<T> {
     pub fn retain(&mut self, mut keep: impl FnMut(&str, &mut T) -> bool) {
         self.states.retain(|field, state| {
             let is_kept = keep(field, state);
-            self.field_bytes -= if is_kept { 0 } else { field.len() };
+            if !is_kept {
+                self.field_bytes -= field.len();
+            }
             is_kept
         });
     }

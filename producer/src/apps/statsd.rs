@@ -10,8 +10,7 @@
 //!
 //! Each series has the label `job="statsd"`, and its label `instance` is the producer's name. Series that have changed
 //! are sent once a second (a flush), and all series every 15 seconds. A sample that only repeats a value is marked, so
-//! that rules with `absent` can fire. Lines that cannot be used are counted in
-//! `statsd_refused_lines_total`.
+//! that rules with `absent` can fire. Lines that cannot be used are counted in `statsd_refused_lines_total`.
 //!
 //! A new series other than a gauge begins with a sample of 0, timestamped at the previous flush. Without it, rules and
 //! `increase` would miss the first lines of a counter.
@@ -142,29 +141,30 @@ impl StatsdAggregator {
     }
 
     fn ingest(&mut self, packet: &[u8]) {
-        for line in String::from_utf8_lossy(packet)
-            .lines()
-            .map(str::trim)
-            .filter(|line| !line.is_empty())
-        {
-            if self.ingest_line(line).is_some() {
-                continue;
+        for line in String::from_utf8_lossy(packet).lines() {
+            let line = line.trim();
+            if !line.is_empty() && self.ingest_line(line).is_none() {
+                self.count_rejected(line);
             }
-            self.rejected += 1;
-            if self.rejected.is_power_of_two() {
-                let count = self.rejected;
-                let line = line.chars().take(100).collect::<String>();
-                warn!(
-                    "StatsD line is invalid or exceeds the limit of {PER_SOURCE_MAX} series ({count} so far): {line:?}"
-                );
-            }
-
-            let state = self
-                .series
-                .get_or_insert_unlimited("statsd_refused_lines_total".to_owned());
-            (state.r#type, state.value, state.idle_flushes) =
-                (MetricType::Counter, state.value + 1.0, 0);
         }
+    }
+
+    fn count_rejected(&mut self, line: &str) {
+        self.rejected += 1;
+        if self.rejected.is_power_of_two() {
+            let count = self.rejected;
+            let line = line.chars().take(100).collect::<String>();
+            warn!(
+                "StatsD line is invalid or exceeds the limit of {PER_SOURCE_MAX} series ({count} so far): {line:?}"
+            );
+        }
+
+        let state = self
+            .series
+            .get_or_insert_unlimited("statsd_refused_lines_total".to_owned());
+        state.r#type = MetricType::Counter;
+        state.value += 1.0;
+        state.idle_flushes = 0;
     }
 
     fn ingest_line(&mut self, line: &str) -> Option<()> {
@@ -173,6 +173,7 @@ impl StatsdAggregator {
         let name = sanitized(name);
         let text = parts.next()?;
         let kind = parts.next()?;
+
         let mut weight = 1.0;
         let mut tags = Vec::new();
         let mut has_tags = false;
@@ -183,31 +184,32 @@ impl StatsdAggregator {
                     .ok()
                     .filter(|rate| (1e-9..=1.0).contains(rate));
                 weight = 1.0 / rate.unwrap_or(f64::NAN);
+            } else if let Some(list) = part.strip_prefix('#') {
+                has_tags = true;
+                for tag in list.split(',').filter(|tag| !tag.is_empty()) {
+                    let (tag_name, tag_value) = match tag.split_once(':') {
+                        Some((tag_name, "")) => (tag_name, BARE_TAG_VALUE),
+                        Some(pair) => pair,
+                        None => (tag, BARE_TAG_VALUE),
+                    };
+                    tags.push((sanitized(tag_name), tag_value));
+                }
             }
-
-            has_tags |= part.starts_with('#');
-            let pairs = part
-                .strip_prefix('#')
-                .into_iter()
-                .flat_map(|tags| tags.split(','));
-            let pairs = pairs
-                .filter(|tag| !tag.is_empty())
-                .map(|tag| match tag.split_once(':') {
-                    Some((name, "")) => (name, BARE_TAG_VALUE),
-                    pair => pair.unwrap_or((tag, BARE_TAG_VALUE)),
-                });
-            tags.extend(pairs.map(|(name, text)| (sanitized(name), text)));
         }
 
         let tags: Vec<_> = tags.iter().map(|(name, text)| (&**name, *text)).collect();
         if name.is_empty() || tags.len() > TAGS_MAX || weight.is_nan() {
             return None;
         }
+
         if kind == "s" {
             let member = self.members.hasher().hash_one((&name, &tags, text));
             let is_new = self.members.len() < SET_MEMBERS_MAX && self.members.insert(member);
             let state = self.series_mut(&name, MetricType::Gauge, &tags)?;
-            (state.is_set, state.value) = (true, state.value + f64::from(is_new));
+            state.is_set = true;
+            if is_new {
+                state.value += 1.0;
+            }
             return Some(());
         }
         if kind == "g" {
@@ -228,17 +230,18 @@ impl StatsdAggregator {
             let is_change = !is_absolute && text.starts_with(['+', '-']);
             text.parse::<f64>()
                 .ok()
-                .filter(|it| it.is_finite())
+                .filter(|number| number.is_finite())
                 .map(|value| (value, is_change))
         };
         let values: Vec<_> = text.split(':').map(parse).collect::<Option<_>>()?;
+
         let state = self.series_mut(name, MetricType::Gauge, tags)?;
         for (value, is_change) in values {
-            state.value = if is_change {
-                state.value + value
+            if is_change {
+                state.value += value;
             } else {
-                value
-            };
+                state.value = value;
+            }
         }
         Some(())
     }
@@ -254,7 +257,7 @@ impl StatsdAggregator {
     ) -> Option<()> {
         let values: Vec<f64> = text
             .split(':')
-            .map(|it| it.parse().ok())
+            .map(|number| number.parse().ok())
             .collect::<Option<_>>()?;
         let count = values.len() as f64 * weight;
         let sum = values.iter().sum::<f64>() * weight;
@@ -264,11 +267,11 @@ impl StatsdAggregator {
 
         let mut add = |suffix: &str, kind, tags: &[(&str, &str)], amount: f64| {
             let name = [name.strip_suffix(suffix).unwrap_or(name), suffix].concat();
-            self.series_mut(&name, kind, tags)
-                .map(|state| state.value += amount)
+            self.series_mut(&name, kind, tags)?.value += amount;
+            Some(())
         };
         match kind {
-            "c" if values.iter().all(|it| *it >= 0.0) => {
+            "c" if values.iter().all(|value| *value >= 0.0) => {
                 add("_total", MetricType::Counter, &tags, sum)
             }
             "h" | "d" => {
@@ -278,18 +281,22 @@ impl StatsdAggregator {
             "ms" => {
                 add("_seconds_count", MetricType::Histogram, &tags, count)?;
                 add("_seconds_sum", MetricType::Histogram, &tags, sum / 1000.0)?;
-                BUCKET_BOUNDS.into_iter().try_for_each(|bound| {
+                for bound in BUCKET_BOUNDS {
+                    let seconds_max: f64 = bound.parse().ok()?;
+                    let within = values
+                        .iter()
+                        .filter(|ms| **ms / 1000.0 <= seconds_max)
+                        .count();
                     tags.push(("le", bound));
-                    let bound: f64 = bound.parse().ok()?;
-                    let within = values.iter().filter(|ms| **ms / 1000.0 <= bound).count();
                     add(
                         "_seconds_bucket",
                         MetricType::Histogram,
                         &tags,
                         within as f64 * weight,
                     )?;
-                    tags.pop().map(drop)
-                })
+                    tags.pop();
+                }
+                Some(())
             }
             _ => None,
         }
@@ -318,6 +325,7 @@ impl StatsdAggregator {
     fn flush(&mut self, zero_ms: u64, now_ms: u64) -> [RecordWriter; 3] {
         self.flushes = self.flushes.wrapping_add(1);
         self.members.clear();
+
         let header = |ts_ms: u64, repeated| RecordHeader {
             ts: Some(ts_ms.cast_signed()),
             job: JOB.to_owned(),
@@ -334,6 +342,7 @@ impl StatsdAggregator {
             header(now_ms, false),
             header(now_ms, true),
         ];
+
         let describes_all = u64::from(self.flushes)
             .is_multiple_of(METADATA_INTERVAL.as_secs() / FLUSH_INTERVAL.as_secs());
         self.series.retain(|field, state| {
@@ -351,21 +360,28 @@ impl StatsdAggregator {
         let [mut zeros, mut changed, mut repeated] = headers.map(RecordWriter::new);
         let is_full_flush = self.flushes.is_multiple_of(FULL_FLUSH_EVERY);
         self.series.retain(|field, state| {
-            if !std::mem::replace(&mut state.is_sent, true) && state.r#type != MetricType::Gauge {
+            if !state.is_sent && state.r#type != MetricType::Gauge {
                 zeros.push(field, &0.0.into());
             }
+            state.is_sent = true;
+
             let is_active = state.idle_flushes < IDLE_FLUSHES_MAX;
-            if is_full_flush || !is_active || state.idle_flushes <= u32::from(state.is_set) {
+            // A set also changes one flush after its last line, when it returns to 0.
+            let has_changed = state.idle_flushes == 0 || (state.is_set && state.idle_flushes == 1);
+            if is_full_flush || !is_active || has_changed {
                 let writer = if state.idle_flushes > 0 {
                     &mut repeated
                 } else {
                     &mut changed
                 };
-                writer.push(field, &if is_active { state.value } else { STALE }.into());
+                let value = if is_active { state.value } else { STALE };
+                writer.push(field, &value.into());
             }
 
             state.idle_flushes += 1;
-            state.value = if state.is_set { 0.0 } else { state.value };
+            if state.is_set {
+                state.value = 0.0;
+            }
             is_active
         });
         [zeros, changed, repeated]
@@ -391,7 +407,7 @@ mod tests {
         {
             for record in payloads
                 .iter()
-                .map(|it| SeriesRecord::parse(&topic, it).expect("valid"))
+                .map(|payload| SeriesRecord::parse(&topic, payload).expect("valid"))
             {
                 let mark = if record.header.repeated {
                     " repeated"

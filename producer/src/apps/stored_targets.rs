@@ -60,10 +60,8 @@ async fn fetch(
     match client {
         Some(client) => client.settings(scope).await,
         None => {
-            client
-                .insert(Client::connect(config.clone()).await?)
-                .settings(scope)
-                .await
+            let connected = Client::connect(config.clone()).await?;
+            client.insert(connected).settings(scope).await
         }
     }
 }
@@ -87,7 +85,10 @@ fn merge(config: &AppsConfig, stored: &[SettingView]) -> Vec<ScrapeTarget> {
 }
 
 fn to_target(config: &AppsConfig, view: &SettingView) -> Result<ScrapeTarget, String> {
-    view.error.clone().map_or(Ok(()), Err)?;
+    if let Some(error) = &view.error {
+        return Err(error.clone());
+    }
+
     // The error of the parser may quote the password.
     let setting = TargetSetting::deserialize(&view.value)
         .map_err(|_| "it has unknown fields: upgrade this producer")?;
@@ -99,18 +100,18 @@ fn to_target(config: &AppsConfig, view: &SettingView) -> Result<ScrapeTarget, St
     .into_target(&config.producer, config.interval);
 
     // The key of a host may write only series whose instance names that host.
-    if let Some((host, port)) = target
-        .instance
-        .rsplit_once(':')
-        .filter(|(host, _)| *host != config.producer)
+    if let Some((host, port)) = target.instance.rsplit_once(':')
+        && host != config.producer
     {
         target.instance = format!("{host}@{}:{port}", config.producer);
     }
 
     // The setters leave a percent sign as it is, and the client decodes both values. They fail only without a host.
-    let [username, password] =
-        [setting.username, setting.password].map(|it| it.map(|it| it.replace('%', "%25")));
-    let _ = target.url.set_username(&username.unwrap_or_default());
+    let username = setting.username.unwrap_or_default().replace('%', "%25");
+    let password = setting
+        .password
+        .map(|password| password.replace('%', "%25"));
+    let _ = target.url.set_username(&username);
     let _ = target.url.set_password(password.as_deref());
     Ok(target)
 }

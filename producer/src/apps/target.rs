@@ -34,8 +34,14 @@ pub struct ScrapeTarget {
     pub(super) settings: Arc<ScrapeSettings>,
 }
 
-/// What distinguishes two targets: the URL, the job, the instance and the other labels.
-pub(super) type TargetKey = (Url, String, String, Vec<(String, String)>);
+/// What distinguishes two targets.
+#[derive(PartialEq, Eq, Hash)]
+pub(super) struct TargetKey {
+    url: Url,
+    job: String,
+    instance: String,
+    labels: Vec<(String, String)>,
+}
 
 /// How the targets of a job are scraped. The fields have the meaning of Prometheus's settings.
 #[derive(Debug, Default)]
@@ -66,8 +72,8 @@ impl ScrapeSettings {
     }
 }
 
-/// Returns the default of the label `instance`. If the URL names the local host, the label contains the producer's name,
-/// because `localhost` would be the same on every host.
+/// Returns the default of the label `instance`. If the URL names the local host, the label contains the producer's
+/// name, because `localhost` would be the same on every host.
 pub(super) fn instance_label(url: &Url, producer: &str) -> String {
     let host = url.host_str().unwrap_or_default();
     let is_local = matches!(host, "localhost" | "host.docker.internal")
@@ -131,12 +137,12 @@ impl ScrapeArg {
 
 impl ScrapeTarget {
     pub(super) fn key(&self) -> TargetKey {
-        (
-            self.url.clone(),
-            self.job.clone(),
-            self.instance.clone(),
-            self.labels.clone(),
-        )
+        TargetKey {
+            url: self.url.clone(),
+            job: self.job.clone(),
+            instance: self.instance.clone(),
+            labels: self.labels.clone(),
+        }
     }
 
     /// If two of the targets have the same labels, returns their job and instance as a text for an error.
@@ -145,7 +151,7 @@ impl ScrapeTarget {
         let mut sources = HashSet::new();
         let duplicate = targets
             .iter()
-            .find(|it| !sources.insert((&it.job, &it.instance, &it.labels)))?;
+            .find(|target| !sources.insert((&target.job, &target.instance, &target.labels)))?;
         Some(format!("{} at {}", duplicate.job, duplicate.instance))
     }
 
@@ -206,7 +212,7 @@ mod tests {
             arg("http://[::1]:1/m?a=b").as_deref(),
             Ok("http://[::1]:1/m?a=b exporter nas:1")
         );
-        assert!(arg("http://host.docker.internal:1").is_ok_and(|it| it.ends_with(" nas:1")));
+        assert!(arg("http://host.docker.internal:1").is_ok_and(|text| text.ends_with(" nas:1")));
         assert!(arg("localhost:9100").is_err());
 
         let labelled = |label| {

@@ -55,26 +55,19 @@ impl CgroupHierarchies {
         let host_bytes = memory::read_host(&root).map_or(u64::MAX, |usage| usage.limit_bytes);
         let host_cpus = HostCpuTimes::read(&root).map_or(0, |times| times.cpus);
         let host_network = root.inode("/proc/1/net/dev");
+
         let mut v1 = Vec::new();
         let mut v2 = None;
         if root.exists(&cgroup_root.join("cgroup.controllers")) {
             v2 = Some(cgroup_root.to_owned());
-            return Self {
-                root,
-                v1,
-                v2,
-                host_bytes,
-                host_cpus,
-                host_network,
-            };
-        }
-
-        for name in root.subdirs(cgroup_root) {
-            let dir = cgroup_root.join(&name);
-            if root.exists(&dir.join("cgroup.controllers")) {
-                v2 = Some(dir);
-            } else {
-                v1.push((name, dir));
+        } else {
+            for name in root.subdirs(cgroup_root) {
+                let dir = cgroup_root.join(&name);
+                if root.exists(&dir.join("cgroup.controllers")) {
+                    v2 = Some(dir);
+                } else {
+                    v1.push((name, dir));
+                }
             }
         }
 
@@ -104,14 +97,9 @@ impl CgroupHierarchies {
     /// Opens the kernel's files of a container. Returns `None` if the container's cgroup is not visible to this
     /// process.
     pub(crate) fn open(&self, id: &str, pid: i32) -> Option<ContainerFiles> {
-        let proc_cgroup = self
-            .root
-            .read(format!("/proc/{pid}/cgroup"))
-            .unwrap_or_default();
-        let proc_cgroup = if proc_cgroup.contains(id) {
-            proc_cgroup
-        } else {
-            String::new()
+        let proc_cgroup = match self.root.read(format!("/proc/{pid}/cgroup")) {
+            Ok(text) if text.contains(id) => text,
+            _ => String::new(),
         };
         let find = |controller| self.find_cgroup(controller, id, &proc_cgroup);
         let memory = find("memory")?;
@@ -123,6 +111,15 @@ impl CgroupHierarchies {
         // With cgroup v1, the CPU throttling counters are read from the `cpu` cgroup. With v2, they are in the same
         // file as the CPU time.
         let quota = find("cpu");
+        let throttling = match &quota {
+            Some(group) if !v2 => in_group(group, "cpu.stat"),
+            _ => None,
+        };
+        let (swap, oom_file) = if v2 {
+            (in_group(&memory, "memory.swap.current"), "memory.events")
+        } else {
+            (None, "memory.oom_control")
+        };
         let blkio = find("blkio").and_then(|group| {
             let file = open(disk::group_file(&self.root, &group)?)?;
             Some((group, file))
@@ -137,31 +134,28 @@ impl CgroupHierarchies {
             .and_then(|mount_point| self.container_dir(mount_point, "", id, &proc_cgroup));
         let pressure =
             |resource: &str| open(unified.as_ref()?.join(format!("{resource}.pressure")));
+
         let network = PathBuf::from(format!("/proc/{pid}/net/dev"));
+        let network_inodes = match (self.root.inode(&network), self.host_network) {
+            (Some(container), Some(host)) => Some(NetworkInodes { container, host }),
+            _ => None,
+        };
+        let is_process_visible = !proc_cgroup.is_empty();
+
         Some(ContainerFiles {
             cpu: open(cpu::usage_file(&usage))?,
-            throttling: quota
-                .as_ref()
-                .filter(|_| !v2)
-                .and_then(|group| in_group(group, "cpu.stat")),
+            throttling,
             memory_usage: open(memory::usage_file(&memory))?,
             memory_stat: in_group(&memory, "memory.stat")?,
-            swap: in_group(&memory, "memory.swap.current").filter(|_| v2),
-            oom: in_group(
-                &memory,
-                if v2 {
-                    "memory.events"
-                } else {
-                    "memory.oom_control"
-                },
-            ),
+            swap,
+            oom: in_group(&memory, oom_file),
             disk: blkio,
             pids: pids
                 .as_ref()
                 .and_then(|group| in_group(group, "pids.current")),
             pressure: ["cpu", "memory", "io"].map(pressure),
-            network_inodes: self.root.inode(&network).zip(self.host_network),
-            network: Some(network).filter(|_| !proc_cgroup.is_empty()),
+            network_inodes,
+            network: is_process_visible.then_some(network),
             has_own_network: true,
             limits: ContainerLimits::default(),
             usage,
@@ -176,8 +170,10 @@ impl CgroupHierarchies {
     /// Reads a container's limits, which may change while it runs. Returns the CPU limit in CPUs and the memory
     /// limit in bytes. Each is 0 if there is no limit.
     pub(crate) fn read_limits(&self, files: &mut ContainerFiles) -> (f64, u64) {
-        let pids = files.pids_group.as_ref();
-        let pids = pids.and_then(|group| self.root.read(group.dir().join("pids.max")).ok());
+        let pids_max = files
+            .pids_group
+            .as_ref()
+            .and_then(|group| self.root.read(group.dir().join("pids.max")).ok());
         files.limits = ContainerLimits {
             cpus: cpu::limit_cpus(
                 &self.root,
@@ -188,14 +184,12 @@ impl CgroupHierarchies {
             bytes: memory::limit_bytes(&self.root, &files.memory, self.host_bytes),
             // If there is no limit, `pids.max` contains "max" (in cgroup v1 and v2). Parsing then fails, which gives
             // `None`.
-            pids: pids.and_then(|text| text.trim().parse().ok()),
+            pids: pids_max.and_then(|text| text.trim().parse().ok()),
         };
 
         let ContainerLimits { cpus, bytes, .. } = files.limits;
-        (
-            cpus.unwrap_or(0.0),
-            if bytes < self.host_bytes { bytes } else { 0 },
-        )
+        let limit_bytes = if bytes < self.host_bytes { bytes } else { 0 };
+        (cpus.unwrap_or(0.0), limit_bytes)
     }
 
     fn find_cgroup(&self, controller: &str, id: &str, proc_cgroup: &str) -> Option<Cgroup> {
@@ -217,8 +211,8 @@ impl CgroupHierarchies {
         id: &str,
         proc_cgroup: &str,
     ) -> Option<PathBuf> {
-        let proc_cgroup = cgroup_path(proc_cgroup, controller).filter(|path| !path.contains("/.."));
-        let dir = proc_cgroup
+        let dir = cgroup_path(proc_cgroup, controller)
+            .filter(|path| !path.contains("/.."))
             .and_then(|path| truncate_after_id(path, id))
             .map(|path| mount_point.join(path));
         match dir {
@@ -257,6 +251,13 @@ fn truncate_after_id<'a>(path: &'a str, id: &str) -> Option<&'a str> {
     Some(&path[..end + rest])
 }
 
+/// The inodes that identify the network namespaces of a container and of the host.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct NetworkInodes {
+    pub(super) container: u64,
+    pub(super) host: u64,
+}
+
 /// The kernel's files of one container, which are kept open.
 #[derive(Debug)]
 pub(crate) struct ContainerFiles {
@@ -277,8 +278,7 @@ pub(crate) struct ContainerFiles {
     pids: Option<KernelFile>,
     pressure: [Option<KernelFile>; 3],
     network: Option<PathBuf>,
-    /// The inodes that identify the network namespaces of the container and of the host.
-    pub(super) network_inodes: Option<(u64, u64)>,
+    pub(super) network_inodes: Option<NetworkInodes>,
     /// Whether the container uses its own network, so that the network's counters belong to this container.
     pub(super) has_own_network: bool,
     limits: ContainerLimits,
@@ -307,44 +307,55 @@ impl ContainerFiles {
         include_slow: bool,
     ) -> Result<ContainerReading, ReadError> {
         let text = self.cpu.read(buffer)?;
-        let used = cpu::usage_ns(&self.usage, text);
-        let used = used.ok_or_else(|| self.cpu.invalid_content("CPU time"))?;
-        let mut throttled = ThrottlingCounters::parse(text).filter(|_| include_slow);
-        if let Some(file) = self.throttling.as_ref().filter(|_| include_slow) {
-            throttled = ThrottlingCounters::parse(file.read(buffer)?);
-        }
+        let used =
+            cpu::usage_ns(&self.usage, text).ok_or_else(|| self.cpu.invalid_content("CPU time"))?;
+        let throttled = match &self.throttling {
+            _ if !include_slow => None,
+            Some(file) => ThrottlingCounters::parse(file.read(buffer)?),
+            None => ThrottlingCounters::parse(text),
+        };
 
-        let usage = self.memory_usage.read(buffer)?.trim().parse();
-        let usage = usage.map_err(|_| self.memory_usage.invalid_content("number of bytes"))?;
+        let usage = self
+            .memory_usage
+            .read(buffer)?
+            .trim()
+            .parse()
+            .map_err(|_| self.memory_usage.invalid_content("number of bytes"))?;
         let stat = self.memory_stat.read(buffer)?;
         let memory = MemoryUsage::from_cgroup(&self.memory, usage, stat, self.limits.bytes);
-        let mut swap = parse_value(stat, "total_swap").filter(|_| include_slow);
-        if let Some(file) = self.swap.as_ref().filter(|_| include_slow) {
-            swap = file
-                .read(buffer)
-                .ok()
-                .and_then(|text| text.trim().parse().ok());
-        }
+        let swap = match &self.swap {
+            _ if !include_slow => None,
+            Some(file) => read_number(file, buffer),
+            None => parse_value(stat, "total_swap"),
+        };
+        let oom_kills = self
+            .oom
+            .as_ref()
+            .and_then(|file| parse_value(file.read(buffer).ok()?, "oom_kill"));
 
-        let oom_kills = self.oom.as_ref();
-        let oom_kills = oom_kills.and_then(|file| parse_value(file.read(buffer).ok()?, "oom_kill"));
-        let pids = self.pids.as_ref().filter(|_| include_slow);
-        let pids = pids.and_then(|file| file.read(buffer).ok()?.trim().parse().ok());
+        let pids = match &self.pids {
+            Some(file) if include_slow => read_number(file, buffer),
+            _ => None,
+        };
         let disk = self.disk.as_ref().and_then(|(group, file)| {
             let mut devices = disk::parse(group, file.read(buffer).ok()?);
             self.disk_filter
                 .retain(&mut devices, |device| block_device_rank(root, device));
             Some(devices)
         });
-        let mut pressure = |file: &Option<KernelFile>| {
-            let file = file.as_ref().filter(|_| include_slow)?;
-            parse_some_avg10(file.read(buffer).ok()?)
+        let pressure = self.pressure.each_ref().map(|file| match file {
+            Some(file) if include_slow => parse_some_avg10(file.read(buffer).ok()?),
+            _ => None,
+        });
+        let network = if self.has_own_network
+            && let Some(path) = &self.network
+            && let Some(file) = KernelFile::open(root, path)
+        {
+            file.read(buffer).ok().map(network::parse)
+        } else {
+            None
         };
-        let [cpu, memory_pressure, io] = &self.pressure;
-        let pressure = [pressure(cpu), pressure(memory_pressure), pressure(io)];
-        let network = self.network.as_ref().filter(|_| self.has_own_network);
-        let network = network.and_then(|path| KernelFile::open(root, path));
-        let network = network.and_then(|file| file.read(buffer).ok().map(network::parse));
+
         Ok(ContainerReading {
             time: now,
             cpu: Some(host_cpu.times(used)),
@@ -359,6 +370,11 @@ impl ContainerFiles {
             oom_kills,
         })
     }
+}
+
+/// Reads a file that holds one number.
+fn read_number(file: &KernelFile, buffer: &mut Vec<u8>) -> Option<u64> {
+    file.read(buffer).ok()?.trim().parse().ok()
 }
 
 /// Parses `some avg10=7.97 avg60=1.43 …`. Returns the percentage of the last ten seconds in which a task waited.

@@ -36,7 +36,10 @@ use super::logs::{LOG_LINES_MAX, join_frames, last_lines};
 use super::transport::EngineTransport;
 
 /// The newest version of the container engine's API that was tested. Docker 29 supports it.
-const API_VERSION_MAX: ApiVersion = ApiVersion(1, 52);
+const API_VERSION_MAX: ApiVersion = ApiVersion {
+    major: 1,
+    minor: 52,
+};
 
 /// The response timeout. A busy container engine takes a second or two.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -52,8 +55,9 @@ const EVENT_BYTES_MAX: usize = 1 << 20;
 /// when the process already runs, so the first lines, and all lines of an immediate crash, can have an earlier time.
 const OUTPUT_BEFORE_START_MS: u64 = 1_000;
 
-/// The number of lines that are requested from a container that was started again. Docker applies `tail` before `until`,
-/// so the lines of the new run count too. Docker splits lines at 16 KiB, so the response fits `RESPONSE_BYTES_MAX`.
+/// The number of lines that are requested from a container that was started again. Docker applies `tail` before
+/// `until`, so the lines of the new run count too. Docker splits lines at 16 KiB, so the response fits
+/// `RESPONSE_BYTES_MAX`.
 const LOG_LINES_AFTER_RESTART: usize = 1_000;
 
 const EVENTS_PATH: &str = "/events";
@@ -69,10 +73,10 @@ impl FromStr for DockerHostArg {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        (!text.is_empty())
-            .then(|| text.parse())
-            .transpose()
-            .map(Self)
+        if text.is_empty() {
+            return Ok(Self(None));
+        }
+        Ok(Self(Some(text.parse()?)))
     }
 }
 
@@ -94,9 +98,8 @@ impl FromStr for EngineAddress {
                  for TLS or ssh, use the address of a proxy or a tunnel"
             )
         };
-        if let Some(path) = text
-            .strip_prefix("unix://")
-            .filter(|path| path.starts_with('/'))
+        if let Some(path) = text.strip_prefix("unix://")
+            && path.starts_with('/')
         {
             return Ok(Self::Unix(PathBuf::from(path)));
         }
@@ -128,12 +131,24 @@ impl fmt::Display for EngineAddress {
 
 /// A version of the container engine's API, such as `1.41`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct ApiVersion(usize, usize);
+struct ApiVersion {
+    major: usize,
+    minor: usize,
+}
 
 impl ApiVersion {
     fn parse(text: &str) -> Option<Self> {
         let (major, minor) = text.split_once('.')?;
-        Some(Self(major.parse().ok()?, minor.parse().ok()?))
+        Some(Self {
+            major: major.parse().ok()?,
+            minor: minor.parse().ok()?,
+        })
+    }
+}
+
+impl fmt::Display for ApiVersion {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{}", self.major, self.minor)
     }
 }
 
@@ -224,6 +239,7 @@ impl DockerClient {
             product: String::new(),
             is_podman: false,
         };
+
         let path = "/version";
         let info = client
             .call(
@@ -231,6 +247,7 @@ impl DockerClient {
                 |docker| async move { unversioned(docker).version().await },
             )
             .await?;
+
         let newest = info.api_version.unwrap_or_default();
         let newest = ApiVersion::parse(&newest)
             .ok_or_else(|| EngineError::invalid(path, format!("'{newest}' is not a version")))?;
@@ -246,7 +263,7 @@ impl DockerClient {
             .components
             .iter()
             .flatten()
-            .any(|it| it.name.contains("Podman"));
+            .any(|component| component.name.contains("Podman"));
         let name = if client.is_podman { "Podman" } else { "Docker" };
         client.product = format!("{name} {}", info.version.unwrap_or_default());
         Ok(client)
@@ -254,8 +271,7 @@ impl DockerClient {
 
     /// Returns the container engine's name, address and API version, for the log.
     pub fn description(&self) -> String {
-        let ApiVersion(major, minor) = self.version;
-        format!("{} at {}, API {major}.{minor}", self.product, self.address)
+        format!("{} at {}, API {}", self.product, self.address, self.version)
     }
 
     /// Lists all containers, the newest first.
@@ -297,8 +313,8 @@ impl DockerClient {
     /// Returns the last lines of the run of a container that ended before `until_ms`. The result is empty if the
     /// container engine does not provide the output, as with some logging drivers.
     ///
-    /// `started_ms` is the last start of the container, which may be that of a later run. `until_ms` must not be earlier
-    /// than the `die` event: the engine timestamps a line when it reads it, which can be after the exit.
+    /// `started_ms` is the last start of the container, which may be that of a later run. `until_ms` must not be
+    /// earlier than the `die` event: the engine timestamps a line when it reads it, which can be after the exit.
     pub async fn last_logs(&self, id: &str, started_ms: Option<u64>, until_ms: u64) -> String {
         let timestamp = |ms: u64| format!("{}.{:03}", ms / 1000, ms % 1000);
         let (since, tail) = match started_ms.filter(|ms| *ms <= until_ms) {
@@ -309,9 +325,9 @@ impl DockerClient {
             None => (String::new(), LOG_LINES_AFTER_RESTART),
         };
         let range = format!("{since}&until={}999999", timestamp(until_ms));
-        let ApiVersion(major, minor) = self.version;
+        let version = self.version;
         let path = format!("/containers/{id}/logs");
-        let uri = format!("/v{major}.{minor}{path}?stdout=true&stderr=true{range}&tail={tail}");
+        let uri = format!("/v{version}{path}?stdout=true&stderr=true{range}&tail={tail}");
 
         // bollard's `logs` is not used. It offers only whole seconds, which would include the runs before and after a
         // restart. With Podman, it also inspects the container again, and discards the output if that fails.
@@ -328,8 +344,8 @@ impl DockerClient {
         }
     }
 
-    /// Requests an event stream. `since` and `until` are Unix times in nanoseconds. The stream begins at `since`, or now
-    /// if `since` is `None`. It ends at `until`, or never if `until` is `None`. It includes past events only if the
+    /// Requests an event stream. `since` and `until` are Unix times in nanoseconds. The stream begins at `since`, or
+    /// now if `since` is `None`. It ends at `until`, or never if `until` is `None`. It includes past events only if the
     /// container engine still retains them.
     ///
     /// # Errors
@@ -348,13 +364,12 @@ impl DockerClient {
                 EVENT_ACTIONS.map(str::to_owned).to_vec(),
             ),
         ]);
-        let since = since.map(timestamp);
-        let until = until.map(timestamp);
         let options = EventsOptions {
-            since,
-            until,
+            since: since.map(timestamp),
+            until: until.map(timestamp),
             filters: Some(filters),
         };
+
         let transport = EngineTransport::new(&self.address, EVENT_BYTES_MAX);
         let accepted = &transport.accepted;
         let events = self.call_with_transport(&transport, EVENTS_PATH, |docker| async move {
@@ -380,8 +395,7 @@ impl DockerClient {
         query: &str,
         parse: fn(Value) -> Result<T, Error>,
     ) -> Result<T, EngineError> {
-        let ApiVersion(major, minor) = self.version;
-        let uri = format!("/v{major}.{minor}{path}{query}");
+        let uri = format!("/v{}{path}{query}", self.version);
         let transport = EngineTransport::new(&self.address, RESPONSE_BYTES_MAX);
         let request = |_| async {
             let body = transport.clone().get(uri).await?;
@@ -395,12 +409,8 @@ impl DockerClient {
         path: &str,
         request: impl FnOnce(Docker) -> F,
     ) -> Result<T, EngineError> {
-        self.call_with_transport(
-            &EngineTransport::new(&self.address, RESPONSE_BYTES_MAX),
-            path,
-            request,
-        )
-        .await
+        let transport = EngineTransport::new(&self.address, RESPONSE_BYTES_MAX);
+        self.call_with_transport(&transport, path, request).await
     }
 
     /// Runs `request` within the timeout. `path` names the request in errors.
@@ -410,25 +420,21 @@ impl DockerClient {
         path: &str,
         request: impl FnOnce(Docker) -> F,
     ) -> Result<T, EngineError> {
-        let ApiVersion(major_version, minor_version) = self.version;
         let sender = transport.clone();
         let docker = Docker::connect_with_custom_transport(
             move |request| sender.clone().send(request),
             Some("http://engine"),
             RESPONSE_TIMEOUT.as_secs(),
             &ClientVersion {
-                major_version,
-                minor_version,
+                major_version: self.version.major,
+                minor_version: self.version.minor,
             },
         );
 
         let to_engine_error = |error| EngineError::new(error, path, transport);
+        let response = Box::pin(request(docker.map_err(to_engine_error)?));
         // bollard's own timeout ends when the header of the response has arrived.
-        let response = timeout(
-            RESPONSE_TIMEOUT,
-            Box::pin(request(docker.map_err(to_engine_error)?)),
-        );
-        response
+        timeout(RESPONSE_TIMEOUT, response)
             .await
             .unwrap_or(Err(Error::RequestTimeoutError))
             .map_err(to_engine_error)
@@ -451,8 +457,8 @@ impl EventStream {
             .events
             .next()
             .await
-            .ok_or(EngineError::EventStreamClosed)?;
-        let event = event.map_err(|error| EngineError::new(error, EVENTS_PATH, &self.transport))?;
+            .ok_or(EngineError::EventStreamClosed)?
+            .map_err(|error| EngineError::new(error, EVENTS_PATH, &self.transport))?;
         self.transport.reset_limit();
         Ok(event)
     }
@@ -460,7 +466,7 @@ impl EventStream {
 
 /// Removes the API version from the URI of each request, which bollard's options cannot express.
 fn unversioned(docker: Docker) -> Docker {
-    let version = format!("/v{}.{}/", API_VERSION_MAX.0, API_VERSION_MAX.1);
+    let version = format!("/v{API_VERSION_MAX}/");
     docker.with_request_modifier(move |mut request| {
         if let Ok(uri) = request.uri().to_string().replacen(&version, "/", 1).parse() {
             *request.uri_mut() = uri;

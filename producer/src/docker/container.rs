@@ -9,7 +9,7 @@ use std::rc::Rc;
 use aklight_common::metrics::Metric;
 use tracing::debug;
 
-use super::cgroup::{CgroupHierarchies, ContainerFiles};
+use super::cgroup::{CgroupHierarchies, ContainerFiles, NetworkInodes};
 use super::details::{ContainerDetails, EXIT_CODE_SIGKILL, EXIT_CODE_UNKNOWN};
 use super::events::{ContainerEvent, EngineEventKind, RecentUsage, ReportedEvent};
 use super::reading::{ContainerReading, ContainerSampler};
@@ -32,7 +32,8 @@ const FAILED_READS_MAX: u32 = 5;
 /// limited because new events also have earlier timestamps if the wall clock is set back.
 const DUPLICATE_EVENT_WINDOW_US: u64 = 30_000_000;
 
-/// How long state samples wait for the event of an exit, in microseconds. The event usually follows within milliseconds.
+/// How long state samples wait for the event of an exit, in microseconds. The event usually follows within
+/// milliseconds.
 const EXIT_EVENT_TIMEOUT_US: u64 = 5_000_000;
 
 /// The memory use, in percent of the limit, from which a container counts as nearly out of memory. Such
@@ -83,8 +84,8 @@ pub struct Container {
     /// When the producer last inferred missed events from the container's state. If the container engine later delivers
     /// an event from before this time, the event counts as already reported.
     reconciled_at: Option<ClockReading>,
-    /// Until this time of the monotonic clock, no state is sampled, because the details show an exit whose event has not
-    /// arrived. Only that event tells whether the exit is a failure.
+    /// Until this time of the monotonic clock, no state is sampled, because the details show an exit whose event has
+    /// not arrived. Only that event tells whether the exit is a failure.
     exit_event_deadline_us: u64,
     /// The time of the newest state sample.
     state_ms: u64,
@@ -181,7 +182,9 @@ impl Container {
                 details.limit_bytes = before.limit_bytes;
             }
         }
-        self.details.oom_killed |= self.exited_by_oom;
+        if self.exited_by_oom {
+            self.details.oom_killed = true;
+        }
         before
     }
 
@@ -312,13 +315,16 @@ impl Container {
     /// the container engine. If the engine has restarted the container, also reports that restart.
     pub(super) fn report_missed_exit(&mut self, now: ClockReading, out: &mut PipeBuffer) {
         let details = &self.details;
-        let exited = match details.previous_exit {
-            _ if !details.is_running() => details.clone(),
+        let exited = if !details.is_running() {
+            details.clone()
+        } else if !details.was_restarted() {
             // A user has started the container since, and so knows of the exit.
-            _ if !details.was_restarted() => return,
-            Some((code, oom_killed)) => details.as_exited(code, oom_killed, Some(false)),
+            return;
+        } else if let Some(exit) = details.previous_exit {
+            details.as_exited(exit.code, exit.oom_killed, Some(false))
+        } else {
             // The container engine restarts only containers that were not stopped on request.
-            None => details.as_exited(EXIT_CODE_UNKNOWN, false, Some(false)),
+            details.as_exited(EXIT_CODE_UNKNOWN, false, Some(false))
         };
         let finished_ms = details.finished_ms.unwrap_or(now.wall_ms);
         self.write_event(ReportedEvent::Die, finished_ms, &exited, out);
@@ -329,7 +335,10 @@ impl Container {
             &self.topics.metric(Metric::State),
             &exited.state_sample(self.state_ms),
         );
-        if let Some(started_ms) = details.started_ms.filter(|_| details.is_running()) {
+
+        if details.is_running()
+            && let Some(started_ms) = details.started_ms
+        {
             self.write_event(ReportedEvent::Restart, started_ms, details, out);
             self.restarts_reported = details.restarts;
             self.stop_requests = StopRequests::default();
@@ -367,14 +376,17 @@ impl Container {
     /// the last measurement.
     pub(super) fn infer_oom_kill(&mut self, event: &ContainerEvent, root: &FsRoot) {
         let is_exit = matches!(event.action, EngineEventKind::Die(_));
+        let was_near_limit = self
+            .recent
+            .memory()
+            .is_some_and(|percent| percent >= NEAR_LIMIT_PERCENT);
         if is_exit
-            && self
-                .recent
-                .memory()
-                .is_some_and(|percent| percent >= NEAR_LIMIT_PERCENT)
+            && was_near_limit
+            && let Some(kills) = host_oom_kills(root)
+            && let Some(kills_before) = self.host_oom_kills
+            && kills > kills_before
         {
-            let kills = host_oom_kills(root).zip(self.host_oom_kills);
-            self.oom_detected |= kills.is_some_and(|(now, before)| now > before);
+            self.oom_detected = true;
         }
     }
 
@@ -416,6 +428,7 @@ impl Container {
         if !self.details.is_running() {
             return;
         }
+
         let pid = self.details.pid.unwrap_or(0);
         let Some(mut files) = hierarchies.open(&self.details.id, pid) else {
             self.source_name = "engine";
@@ -471,8 +484,12 @@ impl Container {
                 reading.swap = reading.swap.filter(|bytes| tick.has_swap || *bytes > 0);
                 // New OOM kills are detected by comparing the counter with its previous value. Without a previous
                 // value, the counted kills are ignored, because they may have happened long ago.
-                let kills = reading.oom_kills.zip(self.oom_kills);
-                self.oom_detected |= kills.is_some_and(|(now, before)| now > before);
+                if let Some(kills) = reading.oom_kills
+                    && let Some(kills_before) = self.oom_kills
+                    && kills > kills_before
+                {
+                    self.oom_detected = true;
+                }
                 self.oom_kills = reading.oom_kills.or(self.oom_kills);
                 self.write_samples(reading, Some(self.slow_interval_us), out);
                 true
@@ -492,7 +509,7 @@ impl Container {
 
     /// Returns the inodes that identify the container's network namespace and the host's network
     /// namespace. Returns `None` if they are not visible to this process.
-    pub(super) fn network_inodes(&self) -> Option<(u64, u64)> {
+    pub(super) fn network_inodes(&self) -> Option<NetworkInodes> {
         let MetricSource::Files(files) = &self.source else {
             return None;
         };
@@ -526,24 +543,28 @@ impl Container {
     ) {
         // The container engine reports network counters even if the container uses the network of another container or
         // of the host. They are then omitted, because the traffic does not belong only to this container.
-        reading.network = reading.network.filter(|_| self.network == NetworkMode::Own);
+        if self.network != NetworkMode::Own {
+            reading.network = None;
+        }
+
         let ts_ms = reading.time.wall_ms;
         let samples = self.sampler.samples(reading);
         let find = |metric| {
             samples
                 .iter()
-                .find(|(m, _)| *m == metric)
+                .find(|(sampled, _)| *sampled == metric)
                 .map(|(_, sample)| sample)
         };
         if let (Some(cpu), Some(memory)) = (find(Metric::Cpu), find(Metric::Memory)) {
             self.recent.push(ts_ms, cpu, memory);
         }
 
-        for (metric, sample) in samples {
-            let sample = match slow_interval_us.filter(|_| metric.descriptor().is_low_frequency) {
-                Some(interval_us) => sample.with_interval(interval_us),
-                None => sample,
-            };
+        for (metric, mut sample) in samples {
+            if metric.descriptor().is_low_frequency
+                && let Some(interval_us) = slow_interval_us
+            {
+                sample = sample.with_interval(interval_us);
+            }
             out.push_sample(&self.topics.metric(metric), &sample);
         }
     }
@@ -553,6 +574,7 @@ impl Container {
         if tick.now.monotonic_us < self.exit_event_deadline_us {
             return;
         }
+
         let ts_ms = tick.now.wall_ms;
         self.state_ms = ts_ms;
         out.push_sample(

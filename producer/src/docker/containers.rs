@@ -76,6 +76,13 @@ enum EngineStatus {
     Disconnected(String),
 }
 
+/// A container that is watched, or that an earlier run of the producer saved.
+struct KnownContainer<'a> {
+    id: &'a str,
+    engine: &'a str,
+    name: &'a str,
+}
+
 /// All containers that the producer watches, and whether their engines are available.
 #[derive(Debug)]
 pub struct ContainerRegistry {
@@ -139,32 +146,34 @@ impl ContainerRegistry {
         if self.engines.is_empty() {
             return "no Docker or Podman socket was found";
         }
-        let all_count = self.has_configured_engines
-            || self
-                .engines
-                .values()
-                .all(|it| matches!(it, EngineStatus::Disconnected(_)));
-        let has_containers = |engine| self.containers.values().any(|it| &it.engine == engine);
-        let error = self
-            .engines
-            .iter()
-            .find_map(|(engine, status)| match status {
-                EngineStatus::Disconnected(error) if all_count || has_containers(engine) => {
-                    Some(error)
-                }
-                _ => None,
-            });
-        error.map_or("", String::as_str)
+
+        let is_disconnected =
+            |status: &EngineStatus| matches!(status, EngineStatus::Disconnected(_));
+        let every_error_counts =
+            self.has_configured_engines || self.engines.values().all(is_disconnected);
+        for (engine, status) in &self.engines {
+            if let EngineStatus::Disconnected(error) = status
+                && (every_error_counts || self.has_containers(engine))
+            {
+                return error;
+            }
+        }
+        ""
+    }
+
+    fn has_containers(&self, engine: &str) -> bool {
+        self.containers
+            .values()
+            .any(|container| *container.engine == *engine)
     }
 
     /// Returns the engines and ids of the containers that their engine must measure, because their files are not
     /// visible to this process.
     pub(crate) fn stats_targets(&self) -> impl Iterator<Item = (Rc<str>, String)> {
-        let targets = self
-            .containers
+        self.containers
             .iter()
-            .filter(|it| matches!(it.1.source, MetricSource::Engine));
-        targets.map(|(id, container)| (container.engine.clone(), id.clone()))
+            .filter(|(_, container)| matches!(container.source, MetricSource::Engine))
+            .map(|(id, container)| (container.engine.clone(), id.clone()))
     }
 
     /// Returns the exporters of the running containers that have the label `aklight.scrape`.
@@ -172,10 +181,10 @@ impl ContainerRegistry {
         self.containers
             .values()
             .filter_map(move |Container { details, .. }| {
-                let label = details
-                    .labels
-                    .get(SCRAPE_LABEL)
-                    .filter(|_| details.is_running())?;
+                if !details.is_running() {
+                    return None;
+                }
+                let label = details.labels.get(SCRAPE_LABEL)?;
                 let owner = details
                     .joined_network()
                     .and_then(|id| self.containers.get(id));
@@ -203,18 +212,15 @@ impl ContainerRegistry {
         now: ClockReading,
         out: &mut PipeBuffer,
     ) {
-        let status = self
-            .engines
-            .entry(engine.into())
-            .or_insert(EngineStatus::Connecting);
-        match &update {
-            DockerUpdate::Disconnected(reason) => {
-                *status = EngineStatus::Disconnected(reason.clone())
-            }
-            _ => *status = EngineStatus::Connected,
+        let status = match &update {
+            DockerUpdate::Disconnected(reason) => EngineStatus::Disconnected(reason.clone()),
+            _ => EngineStatus::Connected,
+        };
+        self.engines.insert(engine.into(), status);
+        if !matches!(update, DockerUpdate::Stats(..)) {
+            self.changed = true;
         }
 
-        self.changed |= !matches!(update, DockerUpdate::Stats(..));
         match update {
             DockerUpdate::Inspected(details, _) if !self.claim(engine, &details.id) => {}
             DockerUpdate::Event(id, _) if !self.claim(engine, &id) => {}
@@ -222,42 +228,53 @@ impl ContainerRegistry {
                 self.on_inspected(engine, *details, cause, now, out)
             }
             DockerUpdate::Event(id, event) => self.on_event(&id, &event, now, out),
-            DockerUpdate::Listed(ids) => {
-                let own = self
-                    .containers
-                    .iter()
-                    .filter(|(_, it)| *it.engine == *engine);
-                let removed = own.map(|(id, _)| id).filter(|id| !ids.contains(*id));
-                for id in removed.cloned().collect::<Vec<_>>() {
-                    let destroyed = ContainerEvent {
-                        action: EngineEventKind::Destroy,
-                        ts_ms: now.wall_ms,
-                    };
-                    self.on_event(&id, &destroyed, now, out);
-                }
-
-                // An engine's address may have changed since the last run, so any engine may have its containers.
-                let all_responded = self
-                    .engines
-                    .values()
-                    .all(|it| *it != EngineStatus::Connecting);
-                let is_complete =
-                    |it: &str| it == engine || (all_responded && !self.engines.contains_key(it));
-                for (id, saved) in self.state_file.take_missing(engine, &ids, is_complete) {
-                    self.report_removed(&id, &saved, now, out);
-                }
-            }
+            DockerUpdate::Listed(ids) => self.on_listed(engine, &ids, now, out),
             DockerUpdate::Stats(id, stats, time) => {
                 if let Some(container) = self.containers.get_mut(&id)
                     && matches!(container.source, MetricSource::Engine)
                 {
-                    let limit_cpus = container.details.limit_cpus;
-                    let limit_cpus = Some(limit_cpus).filter(|limit| *limit > 0.0);
+                    let limit_cpus =
+                        Some(container.details.limit_cpus).filter(|limit| *limit > 0.0);
                     let reading = ContainerReading::from_stats(*stats, time, limit_cpus);
                     container.write_samples(reading, None, out);
                 }
             }
             DockerUpdate::Disconnected(_) => {}
+        }
+    }
+
+    /// Reports the containers of `engine` that are missing from its list `ids` as removed.
+    fn on_listed(
+        &mut self,
+        engine: &str,
+        ids: &HashSet<String>,
+        now: ClockReading,
+        out: &mut PipeBuffer,
+    ) {
+        let removed: Vec<String> = self
+            .containers
+            .iter()
+            .filter(|(id, container)| *container.engine == *engine && !ids.contains(*id))
+            .map(|(id, _)| id.clone())
+            .collect();
+        for id in removed {
+            let destroyed = ContainerEvent {
+                action: EngineEventKind::Destroy,
+                ts_ms: now.wall_ms,
+            };
+            self.on_event(&id, &destroyed, now, out);
+        }
+
+        // An engine's address may have changed since the last run, so any engine may have its containers.
+        let all_responded = self
+            .engines
+            .values()
+            .all(|status| *status != EngineStatus::Connecting);
+        let is_complete = |address: &str| {
+            address == engine || (all_responded && !self.engines.contains_key(address))
+        };
+        for (id, saved) in self.state_file.take_missing(engine, ids, is_complete) {
+            self.report_removed(&id, &saved, now, out);
         }
     }
 
@@ -273,39 +290,52 @@ impl ContainerRegistry {
         *container.engine == *engine
     }
 
-    /// Returns the name under which a container of `engine` is reported.
-    fn unique_name(
-        &self,
-        engine: &str,
-        ContainerDetails { id, name, .. }: &ContainerDetails,
-    ) -> String {
+    /// Returns the watched containers, and the saved ones whose engine is known.
+    fn known_containers(&self) -> impl Iterator<Item = KnownContainer<'_>> {
         let watched = self
             .containers
             .iter()
-            .map(|(id, it)| (id, &*it.engine, &it.details.name));
+            .map(|(id, container)| KnownContainer {
+                id,
+                engine: &container.engine,
+                name: &container.details.name,
+            });
         let saved = self
             .state_file
             .previous()
             .iter()
-            .map(|(id, it)| (id, &*it.engine, &it.name));
-        let known = watched.chain(saved.filter(|it| self.engines.contains_key(it.1)));
-        let prefix = format!("{name}@");
-        if let Some((.., former)) = known
-            .clone()
-            .find(|it| it.0 == id && it.2.starts_with(&prefix))
-        {
-            return former.clone();
+            .filter(|(_, saved)| self.engines.contains_key(saved.engine.as_str()))
+            .map(|(id, saved)| KnownContainer {
+                id,
+                engine: &saved.engine,
+                name: &saved.name,
+            });
+        watched.chain(saved)
+    }
+
+    /// Returns the name under which a container of `engine` is reported.
+    fn unique_name(&self, engine: &str, details: &ContainerDetails) -> String {
+        let id = details.id.as_str();
+        let prefix = format!("{}@", details.name);
+        let former = self
+            .known_containers()
+            .find(|known| known.id == id && known.name.starts_with(&prefix));
+        if let Some(former) = former {
+            return former.name.to_owned();
         }
 
-        let is_free = |name: &String| {
-            !known
-                .clone()
-                .any(|it| it.0 != id && it.1 != engine && it.2 == name)
+        let is_taken = |name: &str| {
+            self.known_containers()
+                .any(|known| known.id != id && known.engine != engine && known.name == name)
         };
-        let mut names = [name.clone(), format!("{prefix}{}", short_name(engine))].into_iter();
-        names
-            .find(is_free)
-            .unwrap_or_else(|| format!("{prefix}{id:.12}"))
+        if !is_taken(&details.name) {
+            return details.name.clone();
+        }
+        let qualified = format!("{prefix}{}", short_name(engine));
+        if !is_taken(&qualified) {
+            return qualified;
+        }
+        format!("{prefix}{id:.12}")
     }
 
     /// Measures all running containers, and writes the state of each container.
@@ -324,6 +354,7 @@ impl ContainerRegistry {
             has_swap,
         };
         let kills = host_oom_kills(self.hierarchies.root());
+
         if std::mem::take(&mut self.changed) {
             self.state_file.write(self.containers.values());
             for (id, network) in resolve_networks(&self.containers) {
@@ -391,9 +422,10 @@ impl ContainerRegistry {
                 container.rename(topics, now, out);
             }
             let after = &container.details;
-            if (after.pid, after.started_ms, after.is_running())
-                != (before.pid, before.started_ms, before.is_running())
-            {
+            let is_other_run = after.pid != before.pid
+                || after.started_ms != before.started_ms
+                || after.is_running() != before.is_running();
+            if is_other_run {
                 container.open(&self.hierarchies, now, &mut self.buffer);
             }
 
@@ -401,9 +433,21 @@ impl ContainerRegistry {
             if renamed || container.details.info_differs_from(&before) {
                 container.report_info(now, true, out);
             }
-            return;
+        } else {
+            self.add_container(engine, details, topics, cause, now, out);
         }
+    }
 
+    /// Begins to watch a container, if there is room for it.
+    fn add_container(
+        &mut self,
+        engine: &str,
+        mut details: ContainerDetails,
+        topics: ContainerTopics,
+        cause: Option<ContainerEvent>,
+        now: ClockReading,
+        out: &mut PipeBuffer,
+    ) {
         if self.containers.len() >= CONTAINERS_MAX {
             if !std::mem::replace(&mut self.overflowed, true) {
                 warn!(
@@ -416,6 +460,7 @@ impl ContainerRegistry {
             }
         }
 
+        let id = details.id.clone();
         let has_missed_exit = cause.is_none() && self.state_file.has_missed_exit(&details);
         let mut before = topics.clone();
         if let Some(saved) = self.state_file.take(&id) {
@@ -443,6 +488,7 @@ impl ContainerRegistry {
 
         container.open(&self.hierarchies, now, &mut self.buffer);
         container.report_info(now, true, out);
+
         let ContainerDetails { name, labels, .. } = &container.details;
         let label = labels.get(SCRAPE_LABEL);
         if label.is_some_and(|label| ScrapeTarget::port_and_path(label).is_none()) {
@@ -469,12 +515,12 @@ impl ContainerRegistry {
     /// Frees a slot for a new container by removing the container that exited first. Returns whether a container was
     /// removed.
     fn evict_oldest_exited(&mut self, now: ClockReading, out: &mut PipeBuffer) -> bool {
-        let exited = self
+        let oldest = self
             .containers
             .iter()
-            .filter(|(_, container)| !container.details.is_running());
-        let first = exited.min_by_key(|(_, container)| container.details.finished_ms);
-        let Some(id) = first.map(|(id, _)| id.clone()) else {
+            .filter(|(_, container)| !container.details.is_running())
+            .min_by_key(|(_, container)| container.details.finished_ms);
+        let Some(id) = oldest.map(|(id, _)| id.clone()) else {
             return false;
         };
 

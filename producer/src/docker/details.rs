@@ -44,6 +44,15 @@ const LABEL_BYTES_MAX: usize = 2_400;
 /// The kernel's default period for CPU quotas (sched-bwc.rst).
 const CPU_PERIOD_US: i64 = 100_000;
 
+/// How the previous run of a restarted container ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PreviousExit {
+    /// The exit code.
+    pub code: i64,
+    /// Whether the run was OOM-killed.
+    pub oom_killed: bool,
+}
+
 /// A container as the container engine describes it.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ContainerDetails {
@@ -70,9 +79,9 @@ pub struct ContainerDetails {
     pub health: String,
     /// The output of the last health check if the container is unhealthy, and otherwise empty.
     pub health_output: String,
-    /// For a container that was restarted automatically: the exit code of its previous run, and whether that run was
-    /// OOM-killed. `None` unless this was read from the container engine's past events.
-    pub previous_exit: Option<(i64, bool)>,
+    /// For a container that was restarted automatically: how its previous run ended. `None` unless this was read from
+    /// the container engine's past events.
+    pub previous_exit: Option<PreviousExit>,
     /// The exit code with which the container last exited.
     pub exit_code: i64,
     /// Whether the container was OOM-killed.
@@ -108,39 +117,37 @@ impl ContainerDetails {
         let host_config = inspected.host_config.unwrap_or_default();
         let networks = inspected
             .network_settings
-            .and_then(|it| it.networks)
+            .and_then(|settings| settings.networks)
             .unwrap_or_default();
         let address = match host_config.network_mode.as_deref() {
             Some("host") => Some(Ipv4Addr::LOCALHOST.into()),
-            _ => reachable_address(
-                networks
+            _ => {
+                let addresses = networks
                     .into_values()
-                    .filter_map(|it| it.ip_address?.parse().ok())
-                    .collect(),
-            ),
+                    .filter_map(|network| network.ip_address?.parse().ok())
+                    .collect();
+                reachable_address(addresses)
+            }
         };
 
         let status = state_name(state.status);
         // Docker reports a paused or stopped container as unhealthy, although its health is not checked.
-        let checked = state
-            .health
-            .filter(|_| status == RUNNING)
-            .unwrap_or_default();
+        let checked = match state.health {
+            Some(health) if status == RUNNING => health,
+            _ => Default::default(),
+        };
         let health = checked
             .status
             .map(|status| status.to_string())
             .unwrap_or_default();
-        let failed_check = checked
-            .log
-            .unwrap_or_default()
-            .pop()
-            .filter(|_| health == "unhealthy");
-        let output = last_lines(
-            failed_check
-                .and_then(|it| it.output)
-                .unwrap_or_default()
-                .as_bytes(),
-        );
+        let output = if health == "unhealthy"
+            && let Some(last_check) = checked.log.unwrap_or_default().pop()
+        {
+            last_lines(last_check.output.unwrap_or_default().as_bytes())
+        } else {
+            String::new()
+        };
+
         let is_stopping = status == STOPPING;
         Self {
             id: inspected.id.unwrap_or_default(),
@@ -199,7 +206,8 @@ impl ContainerDetails {
 
     /// Returns the output of the failed health check, if the container is unhealthy and the check printed anything.
     pub(crate) fn failed_check_output(&self) -> Option<&str> {
-        Some(self.health_output.as_str()).filter(|it| !it.is_empty() && self.is_running())
+        let has_output = self.is_running() && !self.health_output.is_empty();
+        has_output.then_some(self.health_output.as_str())
     }
 
     /// If this container was configured to join another container's network, returns the id of that other
@@ -234,11 +242,9 @@ impl ContainerDetails {
         oom_killed: bool,
         stop_requested: Option<bool>,
     ) -> Self {
-        let state = "exited".to_owned();
-        let health = "none".to_owned();
         Self {
-            state,
-            health,
+            state: "exited".to_owned(),
+            health: "none".to_owned(),
             exit_code,
             oom_killed,
             stop_requested,
@@ -264,6 +270,7 @@ impl ContainerDetails {
             .with_some("started", self.started_ms)
             .with("limit_cpus", self.limit_cpus)
             .with("limit_bytes", self.limit_bytes);
+
         let mut remaining = LABEL_BYTES_MAX;
         for (name, value) in self
             .labels
@@ -320,20 +327,23 @@ fn is_reported_label(label: &str) -> bool {
 fn limit_cpus(host: &HostConfig) -> f64 {
     let to_cpus = |part: i64, whole: i64| {
         let in_thousandths = part.saturating_mul(1000) / whole;
-        u32::try_from(in_thousandths).map_or(0.0, |n| f64::from(n) / 1000.0)
+        u32::try_from(in_thousandths).map_or(0.0, |thousandths| f64::from(thousandths) / 1000.0)
     };
     let positive = |value: Option<i64>| value.filter(|value| *value > 0);
+
     let period = positive(host.cpu_period).unwrap_or(CPU_PERIOD_US);
-    let quota = positive(host.nano_cpus).map(|nano_cpus| to_cpus(nano_cpus, 1_000_000_000));
-    let quota = quota.or(positive(host.cpu_quota).map(|quota| to_cpus(quota, period)));
+    let quota = match positive(host.nano_cpus) {
+        Some(nano_cpus) => Some(to_cpus(nano_cpus, 1_000_000_000)),
+        None => positive(host.cpu_quota).map(|quota| to_cpus(quota, period)),
+    };
     let pinned = host
         .cpuset_cpus
         .as_deref()
         .and_then(crate::host::cpu::count_cpus)
         .map(f64::from);
-    quota
+    [quota, pinned]
         .into_iter()
-        .chain(pinned)
+        .flatten()
         .reduce(f64::min)
         .unwrap_or(0.0)
 }
@@ -356,16 +366,13 @@ fn reachable_address(addresses: Vec<Ipv4Addr>) -> Option<IpAddr> {
         let IpAddr::V4(local) = socket.local_addr().ok()?.ip() else {
             return None;
         };
-        Some(
-            (local.to_bits() ^ address.to_bits())
-                .checked_ilog2()
-                .unwrap_or(0),
-        )
+        let difference = local.to_bits() ^ address.to_bits();
+        Some(difference.checked_ilog2().unwrap_or(0))
     };
-    let nearest = addresses
+    addresses
         .into_iter()
-        .min_by_key(|it| (differing_bits(it).unwrap_or(u32::MAX), *it));
-    nearest.map(IpAddr::V4)
+        .min_by_key(|address| (differing_bits(address).unwrap_or(u32::MAX), *address))
+        .map(IpAddr::V4)
 }
 
 #[cfg(test)]

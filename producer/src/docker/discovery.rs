@@ -27,7 +27,7 @@ pub fn find_sockets(host: &FsRoot) -> Vec<EngineAddress> {
     let mut seen = HashSet::new();
     paths.retain(|path| {
         path.metadata()
-            .is_ok_and(|it| it.file_type().is_socket() && seen.insert((it.dev(), it.ino())))
+            .is_ok_and(|file| file.file_type().is_socket() && seen.insert((file.dev(), file.ino())))
     });
     paths.into_iter().map(EngineAddress::Unix).collect()
 }
@@ -64,17 +64,19 @@ mod tests {
         .map(path);
         let _listeners = sockets
             .each_ref()
-            .map(|it| UnixListener::bind(it).expect("a socket"));
+            .map(|socket| UnixListener::bind(socket).expect("a socket"));
         std::fs::create_dir(path("/run/user/1002")).expect("a directory");
         std::os::unix::fs::symlink(&sockets[0], path("/run/user/1002/docker.sock"))
             .expect("a link");
 
         let found = find_sockets(&tree.root())
             .into_iter()
-            .map(|it| it.to_string());
-        let found = found.filter(|it| it.contains(&*path("/").to_string_lossy()));
+            .map(|address| address.to_string());
+        let found = found.filter(|address| address.contains(&*path("/").to_string_lossy()));
         assert_eq!(
-            found.map(|it| short_name(&it)).collect::<Vec<_>>(),
+            found
+                .map(|address| short_name(&address))
+                .collect::<Vec<_>>(),
             ["podman-1000", "docker-1001"]
         );
     }

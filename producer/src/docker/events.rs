@@ -98,14 +98,11 @@ impl ContainerEvent {
 
 /// Returns the Unix time of an event in nanoseconds. It is a whole second if the container engine gives no exact time.
 pub(crate) fn event_nanos(event: &EventMessage) -> u64 {
-    let whole_second = || event.time.unwrap_or(0).saturating_mul(1_000_000_000);
-    u64::try_from(
-        event
-            .time_nano
-            .filter(|nanos| *nanos > 0)
-            .unwrap_or_else(whole_second),
-    )
-    .unwrap_or(0)
+    let nanos = match event.time_nano {
+        Some(nanos) if nanos > 0 => nanos,
+        _ => event.time.unwrap_or(0).saturating_mul(1_000_000_000),
+    };
+    u64::try_from(nanos).unwrap_or(0)
 }
 
 pub(crate) fn container_id(event: &EventMessage) -> &str {
@@ -175,10 +172,8 @@ impl ReportedEvent<'_> {
                 if health != "unhealthy" {
                     return event;
                 }
-                recent.add_to(
-                    event.with_some("health_output", container.failed_check_output()),
-                    ts_ms,
-                )
+                let event = event.with_some("health_output", container.failed_check_output());
+                recent.add_to(event, ts_ms)
             }
             Self::Start | Self::Stop | Self::Destroy => event,
         }
@@ -205,14 +200,11 @@ impl RecentUsage {
         if self.samples.len() == RECENT_SAMPLES_MAX {
             self.samples.pop_front();
         }
-        let memory_bytes = memory.field("bytes").unwrap_or(0.0);
-        let cpu_percent = cpu.value();
-        let memory_percent = memory.value();
         self.samples.push_back(UsageSample {
             ts_ms,
-            cpu_percent,
-            memory_percent,
-            memory_bytes,
+            cpu_percent: cpu.value(),
+            memory_percent: memory.value(),
+            memory_bytes: memory.field("bytes").unwrap_or(0.0),
         });
     }
 
@@ -228,7 +220,7 @@ impl RecentUsage {
                 .filter(|sample| ts_ms < sample.ts_ms + RECENT_MS_MAX)
         };
         let list = |field: fn(&UsageSample) -> f64| {
-            FieldValue::List(recent().map(|it| field(it).into()).collect())
+            FieldValue::List(recent().map(|sample| field(sample).into()).collect())
         };
         event
             .with("last_cpu", list(|sample| sample.cpu_percent))

@@ -15,10 +15,9 @@ const LOGIN_TOKEN_PREFIX: &str = "#login=";
 /// Returns the last lines of a container's output, without colours, empty lines and the tokens of login links.
 pub fn last_lines(output: &[u8]) -> String {
     let text = strip_control(&String::from_utf8_lossy(output));
-    let lines = text
+    let lines: Vec<&str> = text
         .lines()
-        .map(|line| line.split(LOGIN_TOKEN_PREFIX).next().unwrap_or_default());
-    let lines: Vec<&str> = lines
+        .map(|line| line.split(LOGIN_TOKEN_PREFIX).next().unwrap_or_default())
         .map(str::trim_end)
         .filter(|line| !line.is_empty())
         .collect();
@@ -27,7 +26,8 @@ pub fn last_lines(output: &[u8]) -> String {
     last.chars().skip(skipped).collect()
 }
 
-/// Removes the frame headers from a container's output. Returns the output unchanged if it has none, as with a terminal.
+/// Removes the frame headers from a container's output. Returns the output unchanged if it has none, as with a
+/// terminal.
 ///
 /// A header has one byte for the stream, three zero bytes, and four bytes with the length of the frame. Source:
 /// <https://docs.docker.com/reference/api/engine/version/v1.52/#tag/Container/operation/ContainerAttach>.

@@ -46,10 +46,6 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use aklight_common::clock::SharedClock;
-use cgroup::CgroupHierarchies;
-use client::EngineAddress;
-use containers::{ContainerRegistry, DockerUpdate};
-use filter::ContainerFilter;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use nix::errno::Errno;
@@ -57,8 +53,12 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 use tracing::info;
-use watcher::{EngineWatcher, StatsTargets};
 
+use self::cgroup::CgroupHierarchies;
+use self::client::EngineAddress;
+use self::containers::{ContainerRegistry, DockerUpdate};
+use self::filter::ContainerFilter;
+use self::watcher::{EngineWatcher, StatsTargets};
 use crate::apps::AppCollector;
 use crate::host::{ClockReading, FsRoot};
 use crate::pipe::PipeBuffer;
@@ -151,18 +151,18 @@ async fn collect(
     let mut stats_ticker = Ticker::new(clock.monotonic_us(), STATS_INTERVAL_US);
     loop {
         if discovery_ticker.try_tick(clock.monotonic_us()) {
-            let addresses = match config.addresses.is_empty() {
-                true => discovery::find_sockets(&config.host),
-                false => config.addresses.clone(),
+            let addresses = if config.addresses.is_empty() {
+                discovery::find_sockets(&config.host)
+            } else {
+                config.addresses.clone()
             };
             for address in addresses {
                 if watchers.len() < ENGINES_MAX && containers.add_engine(&address.to_string()) {
                     let updates = sender.clone();
                     let targets = stats_targets.clone();
-                    watchers.push(
-                        EngineWatcher::new(address, config, clock, interval, updates, targets)
-                            .run(),
-                    );
+                    let watcher =
+                        EngineWatcher::new(address, config, clock, interval, updates, targets);
+                    watchers.push(watcher.run());
                 }
             }
         }
@@ -184,14 +184,9 @@ async fn collect(
         }
 
         if ticker.try_tick(clock.monotonic_us()) {
-            let now = ClockReading::now(clock);
-            containers.tick(
-                ClockReading {
-                    wall_ms: aligner.align(now.wall_ms),
-                    ..now
-                },
-                &mut lines,
-            );
+            let mut now = ClockReading::now(clock);
+            now.wall_ms = aligner.align(now.wall_ms);
+            containers.tick(now, &mut lines);
         }
 
         if stats_ticker.try_tick(clock.monotonic_us()) {

@@ -20,6 +20,14 @@ use super::container::{Container, NetworkMode};
 /// many steps of such a chain are followed.
 const JOIN_DEPTH_MAX: usize = 8;
 
+/// A container that may own a network. The fields are compared from first to last, and the least candidate is chosen.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct OwnerCandidate<'a> {
+    has_joined: bool,
+    started_ms: Option<u64>,
+    id: &'a str,
+}
+
 /// Returns the network of each running container. The keys of the map are container ids.
 pub fn resolve_networks(containers: &BTreeMap<String, Container>) -> HashMap<String, NetworkMode> {
     let running = || {
@@ -31,15 +39,15 @@ pub fn resolve_networks(containers: &BTreeMap<String, Container>) -> HashMap<Str
     // One container is chosen as the owner of each network, and the network's traffic is counted only for
     // the owner. Containers that were not configured to join another container's network are preferred.
     // Among equal candidates, the container that started first is the owner.
-    let mut owners: HashMap<String, (bool, Option<u64>, &str)> = HashMap::new();
+    let mut owners: HashMap<String, OwnerCandidate<'_>> = HashMap::new();
     for (id, container) in running() {
         if let Some(ns) = namespace(containers, id, container) {
             let details = &container.details;
-            let candidate = (
-                details.joined_network().is_some(),
-                details.started_ms,
-                id.as_str(),
-            );
+            let candidate = OwnerCandidate {
+                has_joined: details.joined_network().is_some(),
+                started_ms: details.started_ms,
+                id: id.as_str(),
+            };
             let owner = owners.entry(ns).or_insert(candidate);
             *owner = candidate.min(*owner);
         }
@@ -50,8 +58,8 @@ pub fn resolve_networks(containers: &BTreeMap<String, Container>) -> HashMap<Str
             return NetworkMode::Host;
         };
         match owners.get(&ns) {
-            Some((_, _, owner)) if owner != id => {
-                NetworkMode::Container(containers[*owner].topics.name().to_owned())
+            Some(owner) if owner.id != id.as_str() => {
+                NetworkMode::Container(containers[owner.id].topics.name().to_owned())
             }
             _ => NetworkMode::Own,
         }
@@ -68,7 +76,8 @@ fn namespace(
     container: &Container,
 ) -> Option<String> {
     match container.network_inodes() {
-        Some((own, host)) => (own != host).then(|| own.to_string()),
+        Some(inodes) if inodes.container == inodes.host => None,
+        Some(inodes) => Some(inodes.container.to_string()),
         None => configured_owner(containers, id).map(str::to_owned),
     }
 }

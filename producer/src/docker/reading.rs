@@ -101,12 +101,12 @@ impl ContainerReading {
             rss_bytes: stat("total_rss").or_else(|| stat("anon")),
         });
 
-        let mut devices = DeviceBytes::new();
-        for entry in stats
+        let io_entries = stats
             .blkio_stats
-            .and_then(|it| it.io_service_bytes_recursive)
-            .unwrap_or_default()
-        {
+            .and_then(|blkio| blkio.io_service_bytes_recursive)
+            .unwrap_or_default();
+        let mut devices = DeviceBytes::new();
+        for entry in io_entries {
             let counter = match entry.op.unwrap_or_default().to_ascii_lowercase().as_str() {
                 "read" => READ,
                 "write" => WRITTEN,
@@ -171,14 +171,14 @@ impl ContainerReading {
 }
 
 fn interface_counters(stats: HashMap<String, ContainerNetworkStats>) -> InterfaceCounters {
-    let in_order = |s: ContainerNetworkStats| {
+    let in_order = |interface: ContainerNetworkStats| {
         [
-            s.rx_bytes,
-            s.tx_bytes,
-            s.rx_errors,
-            s.tx_errors,
-            s.rx_dropped,
-            s.tx_dropped,
+            interface.rx_bytes,
+            interface.tx_bytes,
+            interface.rx_errors,
+            interface.tx_errors,
+            interface.rx_dropped,
+            interface.tx_dropped,
         ]
         .map(Option::unwrap_or_default)
     };
@@ -221,16 +221,20 @@ impl ContainerSampler {
             .pids
             .map(|pids| Sample::new(now.wall_ms, pids, "count").with_some("limit", limit_pids));
         let throttling = reading.throttled.and_then(|throttled| {
-            let value = throttled.percent_since(self.throttled.replace(throttled)?)?;
+            let last = self.throttled.replace(throttled)?;
+            let value = throttled.percent_since(last)?;
             let sample = Sample::new(now.wall_ms, value, "percent");
             Some(sample.with("throttled_us", throttled.throttled_us))
         });
         let swap = reading
             .swap
             .map(|swap| Sample::new(now.wall_ms, swap, "bytes"));
+
         let mut samples = Vec::with_capacity(8);
         let mut add = |metric, sample: Option<Sample>| {
-            samples.extend(sample.map(|sample| (metric, sample)));
+            if let Some(sample) = sample {
+                samples.push((metric, sample));
+            }
         };
         add(Metric::Cpu, cpu);
         add(Metric::Memory, memory);
@@ -249,11 +253,11 @@ impl ContainerSampler {
 
 fn pressure_sample(now: ClockReading, percentages: [Option<f64>; 3]) -> Option<Sample> {
     let max = percentages.into_iter().flatten().reduce(f64::max)?;
-    let sample = Sample::new(now.wall_ms, max, "percent");
-    let fields = ["cpu", "memory", "io"].into_iter().zip(percentages);
-    Some(fields.fold(sample, |sample, (name, value)| {
-        sample.with_some(name, value)
-    }))
+    let mut sample = Sample::new(now.wall_ms, max, "percent");
+    for (name, percentage) in ["cpu", "memory", "io"].into_iter().zip(percentages) {
+        sample = sample.with_some(name, percentage);
+    }
+    Some(sample)
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use bollard::models::ContainerStatsResponse;
 use tokio::time::timeout;
 
 use super::client::{DockerClient, EngineError};
-use super::details::{ContainerDetails, EXIT_CODE_SIGKILL};
+use super::details::{ContainerDetails, EXIT_CODE_SIGKILL, PreviousExit};
 use super::events::{ContainerEvent, EngineEventKind, container_id};
 use super::stop_reason::StopRequests;
 
@@ -87,70 +87,73 @@ async fn inspect(
     cause: Option<&ContainerEvent>,
     with_logs: bool,
 ) -> Result<ContainerData, EngineError> {
-    let inspected = client.inspect(id).await?;
-    let mut details = inspected.map(|inspected| Box::new(ContainerDetails::new(inspected)));
+    let Some(inspected) = client.inspect(id).await? else {
+        return Ok(ContainerData::Details(None));
+    };
+    let mut details = Box::new(ContainerDetails::new(inspected));
+    if !with_logs {
+        details.health_output.clear();
+    }
+
     // A container's events show whether a stop was requested. If this call was caused by the container's `die`
     // event (`exit`), the earlier events have already been received. Otherwise they may have to be fetched from the
     // container engine.
     let exit = cause.filter(|cause| matches!(cause.action, EngineEventKind::Die(_)));
-    if let Some(details) = &mut details {
-        if !with_logs {
-            details.health_output.clear();
+    match exit {
+        // The container's last output is fetched unless it exited with code 0. The exit code comes from the `die`
+        // event, because `details` may already describe the restarted container.
+        Some(exit) if with_logs && exit.action != EngineEventKind::Die(Some(0)) => {
+            details.last_logs = client.last_logs(id, details.started_ms, exit.ts_ms).await;
         }
-        match exit {
-            // The container's last output is fetched unless it exited with code 0. The exit code comes from the `die`
-            // event, because `details` may already describe the restarted container.
-            Some(exit) if with_logs && exit.action != EngineEventKind::Die(Some(0)) => {
-                details.last_logs = client.last_logs(id, details.started_ms, exit.ts_ms).await;
+        None if details.exited_abnormally() => {
+            let since_ms = details.started_ms.unwrap_or_default();
+            let until_ms = details
+                .finished_ms
+                .map(|ms| ms.saturating_add(EVENTS_AFTER_EXIT_MS));
+            let past = past_events(client, id, since_ms, until_ms).await?;
+            details.stop_requested =
+                StopRequests::was_last_exit_requested(&past, details.stop_signal);
+        }
+        _ => {}
+    }
+
+    // Without an event, the container may have exited while it was not watched.
+    if cause.is_none()
+        && let Some(finished_ms) = details.finished_ms
+    {
+        let mut output_until_ms = finished_ms.saturating_add(EVENTS_AFTER_EXIT_MS);
+        if details.was_restarted() {
+            let since_ms = finished_ms.saturating_sub(OOM_BEFORE_EXIT_MS);
+            let until_ms = details.started_ms.map(|ms| ms.saturating_add(1));
+            let past = past_events(client, id, since_ms, until_ms).await?;
+            if let Some((die_ms, exit)) = last_exit(&past) {
+                output_until_ms = die_ms;
+                details.previous_exit = Some(exit);
             }
-            None if details.exited_abnormally() => {
-                let until_ms = details
-                    .finished_ms
-                    .map(|ms| ms.saturating_add(EVENTS_AFTER_EXIT_MS));
-                let past =
-                    past_events(client, id, details.started_ms.unwrap_or_default(), until_ms)
-                        .await?;
-                details.stop_requested =
-                    StopRequests::was_last_exit_requested(&past, details.stop_signal);
-            }
-            _ => {}
         }
 
-        // Without an event, the container may have exited while it was not watched.
-        if let (None, Some(finished_ms)) = (cause, details.finished_ms) {
-            let mut output_until_ms = finished_ms.saturating_add(EVENTS_AFTER_EXIT_MS);
-            if details.was_restarted() {
-                let since_ms = finished_ms.saturating_sub(OOM_BEFORE_EXIT_MS);
-                let until_ms = details.started_ms.map(|ms| ms.saturating_add(1));
-                let past = past_events(client, id, since_ms, until_ms).await?;
-                if let Some((die_ms, exit)) = last_exit(&past) {
-                    output_until_ms = die_ms;
-                    details.previous_exit = Some(exit);
-                }
-            }
-
-            let has_failed =
-                details.is_failed() || details.previous_exit.is_some_and(|(code, _)| code != 0);
-            if with_logs && has_failed {
-                details.last_logs = client
-                    .last_logs(id, details.started_ms, output_until_ms)
-                    .await;
-            }
+        let has_failed =
+            details.is_failed() || details.previous_exit.is_some_and(|exit| exit.code != 0);
+        if with_logs && has_failed {
+            details.last_logs = client
+                .last_logs(id, details.started_ms, output_until_ms)
+                .await;
         }
     }
-    Ok(ContainerData::Details(details))
+    Ok(ContainerData::Details(Some(details)))
 }
 
-/// Returns the time of the last `die` event among a container's events, with its code and whether it was an OOM kill.
-fn last_exit(past: &[ContainerEvent]) -> Option<(u64, (i64, bool))> {
-    let mut runs = past.rsplit(|it| it.action == EngineEventKind::Start);
+/// Returns the time of the last `die` event among a container's events, and how that run ended.
+fn last_exit(past: &[ContainerEvent]) -> Option<(u64, PreviousExit)> {
+    let mut runs = past.rsplit(|event| event.action == EngineEventKind::Start);
     runs.find_map(|run| {
-        let (die_ms, code) = run.iter().find_map(|it| match it.action {
-            EngineEventKind::Die(code) => Some((it.ts_ms, code?)),
+        let (die_ms, code) = run.iter().find_map(|event| match event.action {
+            EngineEventKind::Die(Some(code)) => Some((event.ts_ms, code)),
             _ => None,
         })?;
-        let has_oom_event = run.iter().any(|it| it.action == EngineEventKind::Oom);
-        Some((die_ms, (code, code == EXIT_CODE_SIGKILL && has_oom_event)))
+        let has_oom_event = run.iter().any(|event| event.action == EngineEventKind::Oom);
+        let oom_killed = code == EXIT_CODE_SIGKILL && has_oom_event;
+        Some((die_ms, PreviousExit { code, oom_killed }))
     })
 }
 

@@ -45,23 +45,14 @@ pub struct SavedContainer {
 }
 
 impl SavedContainer {
-    fn new(
-        Container {
-            details, engine, ..
-        }: &Container,
-    ) -> Self {
-        let ContainerDetails {
-            started_ms,
-            stop_requested,
-            ..
-        } = *details;
-        let finished_ms = details.finished_ms.unwrap_or(0);
+    fn new(container: &Container) -> Self {
+        let details = &container.details;
         Self {
             name: details.name.clone(),
-            started_ms,
-            stop_requested,
-            finished_ms,
-            engine: engine.to_string(),
+            started_ms: details.started_ms,
+            stop_requested: details.stop_requested,
+            finished_ms: details.finished_ms.unwrap_or(0),
+            engine: container.engine.to_string(),
         }
     }
 
@@ -89,6 +80,12 @@ pub(crate) fn has_other_version(path: &Path) -> bool {
     serde_json::from_slice::<serde_json::Value>(&text).is_ok_and(|file| file["version"] != VERSION)
 }
 
+/// Returns when a file was last written, in Unix milliseconds.
+fn modified_ms(path: &Path) -> Option<u128> {
+    let modified = fs::metadata(path).ok()?.modified().ok()?;
+    Some(modified.duration_since(UNIX_EPOCH).ok()?.as_millis())
+}
+
 /// The file in which a producer stores the containers that it knows, for the next producer process.
 #[derive(Debug)]
 pub struct StateFile {
@@ -107,15 +104,10 @@ impl StateFile {
     pub fn open(dir: &Path) -> Self {
         let path = dir.join(FILE_NAME);
         let text = fs::read(&path).unwrap_or_default();
-        let previous = serde_json::from_slice::<FileContent>(&text)
-            .ok()
-            .map(|file| file.containers);
-        let modified = previous
-            .as_ref()
-            .and_then(|_| fs::metadata(&path).ok()?.modified().ok());
-        let saved_ms =
-            modified.and_then(|it| Some(it.duration_since(UNIX_EPOCH).ok()?.as_millis()));
-        let previous = previous.unwrap_or_default();
+        let (previous, saved_ms) = match serde_json::from_slice::<FileContent>(&text) {
+            Ok(file) => (file.containers, modified_ms(&path)),
+            Err(_) => (SavedContainers::new(), None),
+        };
         Self {
             path,
             written: previous.clone(),
@@ -160,7 +152,9 @@ impl StateFile {
             engine.clone_into(&mut saved.engine);
         }
         self.previous
-            .extract_if(.., |id, it| !ids.contains(id) && is_complete(&it.engine))
+            .extract_if(.., |id, saved| {
+                !ids.contains(id) && is_complete(&saved.engine)
+            })
             .collect()
     }
 
@@ -168,7 +162,10 @@ impl StateFile {
     /// write.
     pub(super) fn write<'a>(&mut self, containers: impl Iterator<Item = &'a Container>) {
         let mut saved = self.previous.clone();
-        saved.extend(containers.map(|it| (it.details.id.clone(), SavedContainer::new(it))));
+        saved.extend(
+            containers
+                .map(|container| (container.details.id.clone(), SavedContainer::new(container))),
+        );
         if saved == self.written {
             return;
         }

@@ -63,8 +63,12 @@ impl StopRequests {
             }
             EngineEventKind::Stop | EngineEventKind::Kill(Some(SIGKILL)) => self.stopped = true,
             EngineEventKind::Restart => {
-                let since_start = self.started_ms.map(|started_ms| ts_ms.abs_diff(started_ms));
-                self.stopped |= since_start.is_none_or(|ms| ms > RESTART_AFTER_START_MS_MAX);
+                let follows_start = self.started_ms.is_some_and(|started_ms| {
+                    ts_ms.abs_diff(started_ms) <= RESTART_AFTER_START_MS_MAX
+                });
+                if !follows_start {
+                    self.stopped = true;
+                }
             }
             EngineEventKind::Kill(Some(signal))
                 if ![SIGINT, SIGTERM, stop_signal].contains(&signal) =>
@@ -94,7 +98,10 @@ impl StopRequests {
             || self.signal.is_some_and(|(signal, sent_ms)| {
                 exit_code.checked_sub(signal) == Some(SIGNAL_EXIT_BASE) && is_in_time(sent_ms)
             });
-        (is_requested || !self.missed).then_some(is_requested)
+        if self.missed && !is_requested {
+            return None;
+        }
+        Some(is_requested)
     }
 
     /// Whether a container's last exit was requested, according to its events in `history`. Returns `None` if the
@@ -111,7 +118,7 @@ impl StopRequests {
                 }
                 // A `stop` event may arrive after the `die` event. It then shows that the container was stopped on
                 // request.
-                EngineEventKind::Stop => requested = requested.map(|_| true),
+                EngineEventKind::Stop if requested.is_some() => requested = Some(true),
                 _ => {}
             }
         }

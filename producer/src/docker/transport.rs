@@ -36,12 +36,11 @@ pub struct EngineTransport {
 impl EngineTransport {
     /// Creates a transport that fails when it has read more than `limit_bytes`.
     pub fn new(address: &EngineAddress, limit_bytes: usize) -> Arc<Self> {
-        let (read_bytes, accepted) = Default::default();
         Arc::new(Self {
             address: address.clone(),
             limit_bytes,
-            read_bytes,
-            accepted,
+            read_bytes: AtomicUsize::new(0),
+            accepted: Notify::new(),
         })
     }
 
@@ -65,6 +64,7 @@ impl EngineTransport {
         if request.method() != Method::GET {
             return Err(io::Error::other("only GET requests are allowed").into());
         }
+
         let unreachable = |source| {
             io::Error::other(EngineError::Unreachable {
                 address: self.address.clone(),
@@ -73,18 +73,12 @@ impl EngineTransport {
         };
         match &self.address {
             EngineAddress::Unix(path) => {
-                self.send_on(
-                    UnixStream::connect(path).await.map_err(unreachable)?,
-                    request,
-                )
-                .await
+                let socket = UnixStream::connect(path).await.map_err(unreachable)?;
+                self.send_on(socket, request).await
             }
             EngineAddress::Tcp(host) => {
-                self.send_on(
-                    TcpStream::connect(host).await.map_err(unreachable)?,
-                    request,
-                )
-                .await
+                let socket = TcpStream::connect(host).await.map_err(unreachable)?;
+                self.send_on(socket, request).await
             }
         }
     }
@@ -113,25 +107,24 @@ impl EngineTransport {
         mut request: BollardRequest,
     ) -> Result<Response<Incoming>, Error> {
         let (reader, writer) = tokio::io::split(socket);
-        let socket = tokio::io::join(
-            LimitedReader {
-                reader,
-                transport: self.clone(),
-            },
-            writer,
-        );
+        let reader = LimitedReader {
+            reader,
+            transport: self.clone(),
+        };
+        let socket = tokio::io::join(reader, writer);
         let (mut sender, connection) = http1::handshake(TokioIo::new(socket)).await?;
-
-        // This task ends with the response. Its result is ignored, because the reader of the response gets the same errors.
+        // This task ends with the response. Its result is ignored, because the reader of the response gets the same
+        // errors.
         tokio::spawn(connection);
+
         // hyper sends the URI as it is, and only a proxy expects the scheme and the host in it.
         if let Some(path) = request.uri().path_and_query().cloned() {
             *request.uri_mut() = path.into();
         }
-
         request
             .headers_mut()
             .insert(HOST, HeaderValue::from_static("engine"));
+
         let response = sender.send_request(request).await?;
         if response.status().is_success() {
             self.accepted.notify_one();

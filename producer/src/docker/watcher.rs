@@ -150,8 +150,10 @@ impl<'a> EngineWatcher<'a> {
 
     /// Runs forever. Connects again when the connection to the container engine is lost.
     pub async fn run(mut self) -> Infallible {
-        let backoff = ExponentialBuilder::new().with_min_delay(BACKOFF_MIN);
-        let backoff = backoff.with_max_delay(BACKOFF_MAX).without_max_times();
+        let backoff = ExponentialBuilder::new()
+            .with_min_delay(BACKOFF_MIN)
+            .with_max_delay(BACKOFF_MAX)
+            .without_max_times();
         let mut delays = backoff.build();
         loop {
             let Err(error) = self.watch_engine().await;
@@ -191,11 +193,12 @@ impl<'a> EngineWatcher<'a> {
         info!("watching {listed} containers of {}", client.description());
         self.logged_state = ConnectionState::Connected;
 
-        let mut list_ticks = interval(if client.is_podman {
+        let list_interval = if client.is_podman {
             LIST_INTERVAL_PODMAN
         } else {
             LIST_INTERVAL
-        });
+        };
+        let mut list_ticks = interval(list_interval);
         let mut stats_ticks = interval(self.stats_interval);
         stats_ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
         list_ticks.tick().await;
@@ -288,12 +291,15 @@ impl<'a> EngineWatcher<'a> {
         if self.deferred.contains_key(id) {
             return Ok(());
         }
-        let wait = match self.skipped.contains(id) {
-            _ if self.deferred.len() >= BACKGROUND_REQUESTS_MAX => Duration::MAX,
+
+        let wait = if self.deferred.len() >= BACKGROUND_REQUESTS_MAX {
+            Duration::MAX
+        } else if self.skipped.contains(id) {
             // An earlier request about this container failed. So the new request runs in the background, and this
             // function does not wait for its response.
-            true => Duration::ZERO,
-            false => INLINE_TIMEOUT,
+            Duration::ZERO
+        } else {
+            INLINE_TIMEOUT
         };
 
         let count = self.response_count;
@@ -363,7 +369,9 @@ impl<'a> EngineWatcher<'a> {
     ) -> Result<Option<ContainerData>, EngineError> {
         let error = match result {
             Err(error @ EngineError::Timeout(_)) => {
-                self.timeouts += u32::from(response_count == self.response_count);
+                if response_count == self.response_count {
+                    self.timeouts += 1;
+                }
                 if self.timeouts >= TIMEOUTS_MAX {
                     return Err(error);
                 }
@@ -374,10 +382,12 @@ impl<'a> EngineWatcher<'a> {
             ) => error,
             Err(error) => return Err(error),
             Ok(result) => {
-                (self.timeouts, self.response_count) = (0, self.response_count + 1);
+                self.timeouts = 0;
+                self.response_count += 1;
                 return Ok(Some(result));
             }
         };
+
         if self.skipped.insert(id.to_owned()) {
             warn!("a container is skipped until the engine responds to requests about it: {error}");
         }
@@ -413,9 +423,14 @@ impl<'a> EngineWatcher<'a> {
         let running = listed.iter().filter(|(_, state)| state == RUNNING).count();
         let mut capacity = (CONTAINERS_MAX + 1).saturating_sub(running);
         listed.retain(|(_, state)| {
-            let fits = state == RUNNING || capacity > 0;
-            capacity -= usize::from(fits && state != RUNNING);
-            fits
+            if state == RUNNING {
+                return true;
+            }
+            if capacity == 0 {
+                return false;
+            }
+            capacity -= 1;
+            true
         });
         listed.truncate(CONTAINERS_MAX + 1);
 
@@ -434,9 +449,10 @@ impl<'a> EngineWatcher<'a> {
     /// Requests the stats of the containers whose cgroup files are not visible to this process.
     async fn measure(&mut self, client: &Arc<DockerClient>) -> Result<(), EngineError> {
         let stats_targets = self.stats_targets.borrow().clone();
-        let engine = self.engine.clone();
-        for (_, id) in stats_targets.into_iter().filter(|it| it.0 == engine) {
-            self.send_request(client, &id, DockerRequest::Stats).await?;
+        for (engine, id) in stats_targets {
+            if engine == self.engine {
+                self.send_request(client, &id, DockerRequest::Stats).await?;
+            }
         }
         Ok(())
     }

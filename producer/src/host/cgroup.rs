@@ -94,6 +94,7 @@ impl ProcessCgroups {
             mounts: &mounts,
             proc_cgroup: &proc_cgroup,
         };
+
         let memory = resolver.find("memory");
         let cpuacct = resolver.find("cpuacct");
         let is_container = [&memory, &cpuacct]
@@ -109,6 +110,15 @@ impl ProcessCgroups {
             blkio: group(resolver.find("blkio")),
             memory: group(memory),
             cpuacct: group(cpuacct),
+        }
+    }
+
+    /// Returns the group to measure: `group` in a container, and `None` on a host, which is measured as a whole.
+    pub fn if_container(&self, group: Option<&Cgroup>) -> Option<Cgroup> {
+        if self.is_container {
+            group.cloned()
+        } else {
+            None
         }
     }
 }
@@ -175,7 +185,8 @@ pub(super) fn unescape(path: &str) -> String {
 /// `controller` is empty.
 pub fn cgroup_path<'a>(proc_cgroup: &'a str, controller: &str) -> Option<&'a str> {
     proc_cgroup.lines().find_map(|line| {
-        let (names, path) = line.split_once(':')?.1.split_once(':')?;
+        let (_hierarchy_id, rest) = line.split_once(':')?;
+        let (names, path) = rest.split_once(':')?;
         names
             .split(',')
             .any(|name| name == controller)
@@ -202,6 +213,7 @@ impl CgroupResolver<'_> {
             .filter(|mount| mount.has_controller(controller));
         let mut v2 = self.mounts.iter().filter(|mount| !mount.v1);
         let mount = v1.next().or_else(|| v2.next())?;
+
         let path =
             cgroup_path(self.proc_cgroup, if mount.v1 { controller } else { "" }).unwrap_or("/");
         let dir = self.dir(mount, path);

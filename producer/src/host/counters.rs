@@ -33,10 +33,10 @@ impl<const N: usize> DeviceCounters<N> {
         let mut increase = [0_u64; N];
         for (device, counters) in &devices {
             let before = self.last.as_ref().and_then(|(_, last)| last.get(device));
-            for n in 0..N {
-                total[n] = total[n].wrapping_add(counters[n]);
-                let before = before.map_or(counters[n], |before| before[n]);
-                increase[n] += counters[n].saturating_sub(before);
+            for index in 0..N {
+                total[index] = total[index].wrapping_add(counters[index]);
+                let before = before.map_or(counters[index], |before| before[index]);
+                increase[index] += counters[index].saturating_sub(before);
             }
         }
 

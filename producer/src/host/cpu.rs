@@ -63,6 +63,7 @@ impl CpuCounter {
             .total
             .checked_sub(last.total)
             .filter(|total| *total > 0)?;
+
         let cpus = f64::from(times.cpus);
         let value = super::percent(used, total) * cpus;
         let limit_cpus = limit_cpus.map_or(cpus, |limit| limit.min(cpus));
@@ -80,17 +81,11 @@ impl CpuReader {
     /// Creates a reader. It measures the container if `groups` belong to a container, and otherwise the
     /// host.
     pub fn new(root: FsRoot, groups: &ProcessCgroups) -> Self {
-        let usage = groups
-            .is_container
-            .then(|| groups.cpuacct.clone())
-            .flatten();
-        let quota = groups.is_container.then(|| groups.cpu.clone()).flatten();
-        let cpuset = groups.is_container.then(|| groups.cpuset.clone()).flatten();
         Self {
             root,
-            usage,
-            quota,
-            cpuset,
+            usage: groups.if_container(groups.cpuacct.as_ref()),
+            quota: groups.if_container(groups.cpu.as_ref()),
+            cpuset: groups.if_container(groups.cpuset.as_ref()),
             counter: CpuCounter::default(),
         }
     }
@@ -127,63 +122,71 @@ pub fn limit_cpus(
     cpuset: Option<&Cgroup>,
     host_cpus: u32,
 ) -> Option<f64> {
-    let pinned = cpuset.and_then(|group| {
-        let file = match group {
-            Cgroup::V1(_) => "cpuset.effective_cpus",
-            Cgroup::V2(_) => "cpuset.cpus.effective",
-        };
-        // In version 2, a group without this controller has the CPUs of its nearest ancestor that has it.
-        count_cpus(
-            &group
-                .dir()
-                .ancestors()
-                .find_map(|dir| root.read(dir.join(file)).ok())?,
-        )
-    });
-    let pinned = pinned.filter(|count| *count < host_cpus).map(f64::from);
-    quota
-        .and_then(|group| quota_cpus(root, group))
-        .into_iter()
-        .chain(pinned)
-        .reduce(f64::min)
+    let pinned = cpuset
+        .and_then(|group| cpuset_cpus(root, group))
+        .filter(|count| *count < host_cpus)
+        .map(f64::from);
+    let quota = quota.and_then(|group| quota_cpus(root, group));
+    [quota, pinned].into_iter().flatten().reduce(f64::min)
+}
+
+/// Returns the number of CPUs on which the group may run.
+fn cpuset_cpus(root: &FsRoot, group: &Cgroup) -> Option<u32> {
+    let file = match group {
+        Cgroup::V1(_) => "cpuset.effective_cpus",
+        Cgroup::V2(_) => "cpuset.cpus.effective",
+    };
+    // In version 2, a group without this controller has the CPUs of its nearest ancestor that has it.
+    let list = group
+        .dir()
+        .ancestors()
+        .find_map(|dir| root.read(dir.join(file)).ok())?;
+    count_cpus(&list)
 }
 
 /// Counts the CPUs of a list such as `0-3,8` (cpuset(7)). Returns `None` if it is empty or invalid.
 pub fn count_cpus(list: &str) -> Option<u32> {
-    list.trim().split(',').try_fold(0_u32, |count, range| {
+    let mut count = 0_u32;
+    for range in list.trim().split(',') {
         let (first, last) = range.split_once('-').unwrap_or((range, range));
         let length = last.parse::<u32>().ok()?.checked_sub(first.parse().ok()?)?;
-        count.checked_add(length)?.checked_add(1)
-    })
+        count = count.checked_add(length)?.checked_add(1)?;
+    }
+    Some(count)
 }
 
 /// Returns the lowest quota of the group and the groups above it, in CPUs.
 fn quota_cpus(root: &FsRoot, group: &Cgroup) -> Option<f64> {
-    let quota = |dir: &Path| -> Option<Option<f64>> {
-        // A directory without a quota file, such as the root group of cgroup v2, gives `None`. This ends the walk up
-        // through the parent directories.
-        let text = match group {
-            Cgroup::V1(_) => {
-                let read = |file| root.read(dir.join(file)).ok();
-                read("cpu.cfs_quota_us")? + " " + &read("cpu.cfs_period_us")?
-            }
-            Cgroup::V2(_) => root.read(dir.join("cpu.max")).ok()?,
-        };
-        let mut numbers = text.split_ascii_whitespace().map(str::parse::<f64>);
-
-        // A value that is not a number means that there is no quota: cgroup v2 writes "max" in that case. (cgroup v1
-        // writes -1, which is handled below.)
-        let (Some(Ok(quota)), Some(Ok(period))) = (numbers.next(), numbers.next()) else {
-            return Some(None);
-        };
-        Some((quota > 0.0 && period > 0.0).then(|| quota / period))
-    };
+    // A directory without a quota file, such as the root group of cgroup v2, ends the walk up through the parent
+    // directories.
     group
         .dir()
         .ancestors()
-        .map_while(quota)
-        .flatten()
+        .map_while(|dir| read_quota(root, group, dir))
+        .filter_map(|text| parse_quota(&text))
         .reduce(f64::min)
+}
+
+/// Reads the quota and the period in `dir`, which is the directory of `group` or one above it. The result has the
+/// format of `cpu.max`.
+fn read_quota(root: &FsRoot, group: &Cgroup, dir: &Path) -> Option<String> {
+    match group {
+        Cgroup::V1(_) => {
+            let quota = root.read(dir.join("cpu.cfs_quota_us")).ok()?;
+            let period = root.read(dir.join("cpu.cfs_period_us")).ok()?;
+            Some(format!("{quota} {period}"))
+        }
+        Cgroup::V2(_) => root.read(dir.join("cpu.max")).ok(),
+    }
+}
+
+/// Converts a quota and a period to CPUs. Returns `None` if there is no quota, for which cgroup v2 writes "max" and
+/// cgroup v1 writes -1.
+fn parse_quota(text: &str) -> Option<f64> {
+    let mut fields = text.split_ascii_whitespace();
+    let quota: f64 = fields.next()?.parse().ok()?;
+    let period: f64 = fields.next()?.parse().ok()?;
+    (quota > 0.0 && period > 0.0).then(|| quota / period)
 }
 
 /// Returns the path of the file that counts a cgroup's CPU time.
@@ -242,7 +245,7 @@ impl HostCpuTimes {
         let ticks: Vec<u64> = sum
             .split_ascii_whitespace()
             .take(FIELDS)
-            .map_while(|n| n.parse().ok())
+            .map_while(|field| field.parse().ok())
             .collect();
         if ticks.len() < FIELDS {
             return None;
@@ -250,9 +253,9 @@ impl HostCpuTimes {
 
         // The sums are allowed to wrap around. On a host with 256 CPUs, the total time in nanoseconds overflows
         // after two years. Only differences between readings are used, so an overflow loses only one sample.
-        let sum = |ticks: &[u64]| ticks.iter().fold(0, |sum: u64, one| sum.wrapping_add(*one));
-        let total = sum(&ticks);
-        let idle = sum(&[ticks[IDLE], ticks[IO_WAIT]]);
+        let total = ticks.iter().copied().fold(0, u64::wrapping_add);
+        let idle = ticks[IDLE].wrapping_add(ticks[IO_WAIT]);
+
         let is_per_cpu_line = |line: &str| {
             line.strip_prefix("cpu")
                 .is_some_and(|rest| rest.starts_with(|c: char| c.is_ascii_digit()))

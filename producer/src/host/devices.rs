@@ -1,7 +1,7 @@
 //! Selects the block devices and network interfaces whose traffic is counted.
 //!
-//! Devices are layered: a write to a logical volume is also a write to a disk, and a container's packet passes a virtual
-//! interface, a bridge and a network card. The kernel counts it at every layer, so only one layer is added up.
+//! Devices are layered: a write to a logical volume is also a write to a disk, and a container's packet passes a
+//! virtual interface, a bridge and a network card. The kernel counts it at every layer, so only one layer is added up.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -35,7 +35,7 @@ impl DeviceFilter {
         rank: impl Fn(&str) -> DeviceRank,
     ) {
         if devices.len() != self.ranks.len()
-            || devices.keys().any(|it| !self.ranks.contains_key(it))
+            || devices.keys().any(|name| !self.ranks.contains_key(name))
         {
             self.ranks = devices
                 .keys()
@@ -53,11 +53,11 @@ pub fn block_device_rank(root: &FsRoot, device: &str) -> DeviceRank {
     let name = link
         .as_deref()
         .ok()
-        .and_then(|it| it.file_name()?.to_str())
+        .and_then(|target| target.file_name()?.to_str())
         .unwrap_or(device);
     let is_numbered = |kind: &str| {
         name.strip_prefix(kind)
-            .is_some_and(|rest| rest.bytes().all(|b| b.is_ascii_digit()))
+            .is_some_and(|rest| rest.bytes().all(|byte| byte.is_ascii_digit()))
     };
 
     // A partition has no directory here. The directory of `cciss/c0d0` is named `cciss!c0d0`.
@@ -83,14 +83,20 @@ pub fn interface_rank(root: &FsRoot, name: &str) -> DeviceRank {
     let has_device = |name: &str| root.exists(&dir(name).join("device"));
     // With accelerated networking (Azure, Hyper-V) and with the ports of a switch chip, both layers have a device.
     let has_upper_device =
-        entries(root, &dir(name)).any(|it| it.strip_prefix("upper_").is_some_and(has_device));
-    let has_lower = entries(root, &dir(name)).any(|it| it.starts_with("lower_"));
+        entries(root, &dir(name)).any(|entry| entry.strip_prefix("upper_").is_some_and(has_device));
+    let has_lower = entries(root, &dir(name)).any(|entry| entry.starts_with("lower_"));
     let is_bridge = root.exists(&dir(name).join("bridge"));
-    match has_device(name) {
-        true if has_upper_device => DeviceRank::Layered,
-        true => DeviceRank::Physical,
-        false if has_lower || is_bridge || name.starts_with("veth") => DeviceRank::Layered,
-        false => DeviceRank::Virtual,
+
+    if has_device(name) {
+        if has_upper_device {
+            DeviceRank::Layered
+        } else {
+            DeviceRank::Physical
+        }
+    } else if has_lower || is_bridge || name.starts_with("veth") {
+        DeviceRank::Layered
+    } else {
+        DeviceRank::Virtual
     }
 }
 

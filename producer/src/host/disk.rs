@@ -42,8 +42,10 @@ pub struct DiskReader {
     counters: DeviceCounters<2>,
     filter: DeviceFilter,
     file_systems: FileSystemReader,
-    /// The usage of the main file system, and the monotonic time until which it is valid.
-    primary_usage: (Option<FsUsage>, u64),
+    /// The usage of the main file system.
+    primary_usage: Option<FsUsage>,
+    /// The monotonic time until which `primary_usage` is valid.
+    primary_valid_until_us: u64,
 }
 
 impl DiskReader {
@@ -53,9 +55,10 @@ impl DiskReader {
         Self {
             filter: DeviceFilter::default(),
             file_systems: FileSystemReader::new(disks),
-            primary_usage: (None, 0),
+            primary_usage: None,
+            primary_valid_until_us: 0,
             root,
-            group: groups.is_container.then(|| groups.blkio.clone()).flatten(),
+            group: groups.if_container(groups.blkio.as_ref()),
             is_container: groups.is_container,
             counters: DeviceCounters::default(),
         }
@@ -83,14 +86,12 @@ impl DiskReader {
             }
         };
 
-        if now.monotonic_us >= self.primary_usage.1 {
-            self.primary_usage = (
-                self.file_systems.read_primary(),
-                now.monotonic_us + FILE_SYSTEMS_INTERVAL_US,
-            );
+        if now.monotonic_us >= self.primary_valid_until_us {
+            self.primary_usage = self.file_systems.read_primary();
+            self.primary_valid_until_us = now.monotonic_us + FILE_SYSTEMS_INTERVAL_US;
         }
 
-        Ok(Some(match self.primary_usage.0 {
+        Ok(Some(match self.primary_usage {
             Some(usage) => usage
                 .add_to(sample)
                 .with("fs_bytes", usage.used)
@@ -149,7 +150,7 @@ fn parse_blkio(text: &str) -> DeviceBytes {
         let (Some(device), Some(operation), Some(bytes)) = (
             fields.next(),
             fields.next(),
-            fields.next().and_then(|n| n.parse::<u64>().ok()),
+            fields.next().and_then(|field| field.parse::<u64>().ok()),
         ) else {
             continue;
         };

@@ -141,9 +141,10 @@ impl FsUsage {
 
     /// Adds to a sample the percentages of space and of inodes in use, and whether the file system became read-only.
     pub fn add_to(self, sample: Sample) -> Sample {
-        let sample = sample.with("fs_used_percent", percent(self.used, self.total));
-        let sample = sample.with_some("fs_inodes_percent", self.inodes_percent);
-        sample.with("fs_read_only", u64::from(self.became_read_only))
+        sample
+            .with("fs_used_percent", percent(self.used, self.total))
+            .with_some("fs_inodes_percent", self.inodes_percent)
+            .with("fs_read_only", u64::from(self.became_read_only))
     }
 }
 
@@ -184,29 +185,27 @@ impl DiskConfig {
 
     /// Gives the datasets that share a pool or a quota the same id and the same usage.
     fn group_datasets(&self, mounts: &mut [Mount]) {
-        // A snapshot, and a clone that holds a layer of Docker, report the data of their origin as used.
-        let datasets = mounts.iter().filter(|it| {
-            it.kind == "zfs" && !it.source.contains('@') && !it.point.contains("/zfs/graph/")
-        });
-        let usages: BTreeMap<String, FsUsage> = datasets
-            .filter_map(|it| {
-                Some((
-                    it.source.clone(),
-                    usage_if_mounted(&self.host.path(Path::new(&it.point)))?,
-                ))
-            })
-            .collect();
+        let mut usages = BTreeMap::new();
+        for mount in mounts.iter().filter(|mount| mount.kind == "zfs") {
+            // A snapshot, and a clone that holds a layer of Docker, report the data of their origin as used.
+            if mount.source.contains('@') || mount.point.contains("/zfs/graph/") {
+                continue;
+            }
+            if let Some(usage) = usage_if_mounted(&self.host.path(Path::new(&mount.point))) {
+                usages.insert(mount.source.clone(), usage);
+            }
+        }
         let datasets: Vec<_> = usages
             .iter()
-            .map(|(name, it)| ZfsDataset {
+            .map(|(name, usage)| ZfsDataset {
                 name,
-                used: it.used,
-                available: it.total - it.used,
+                used: usage.used,
+                available: usage.total - usage.used,
             })
             .collect();
 
-        for mount in mounts.iter_mut().filter(|it| it.kind == "zfs") {
-            let Some(dataset) = datasets.iter().find(|it| it.name == mount.source) else {
+        for mount in mounts.iter_mut().filter(|mount| mount.kind == "zfs") {
+            let Some(dataset) = datasets.iter().find(|dataset| dataset.name == mount.source) else {
                 mount.has_writers = false;
                 continue;
             };
@@ -284,8 +283,10 @@ impl FileSystemReader {
         let seen_writable = std::mem::take(&mut self.seen_writable);
         for mount in &mut mounts {
             let key = (mount.fs_id.clone(), mount.point.clone());
-            if mount.has_writers || seen_writable.contains(&key) {
-                mount.became_read_only |= !mount.has_writers;
+            if mount.has_writers {
+                self.seen_writable.insert(key);
+            } else if seen_writable.contains(&key) {
+                mount.became_read_only = true;
                 self.seen_writable.insert(key);
             }
         }
@@ -303,6 +304,7 @@ impl FileSystemReader {
         let selected = select_mounts(self.mounts()?, primary, &self.disks.filter);
         self.pending
             .retain(|point, _| selected.iter().any(|mount| mount.point == *point));
+
         let samples = selected.into_iter().filter_map(|mount| {
             let usage = mount.shared_usage.or_else(|| self.measure(&mount))?;
             let usage = FsUsage {
@@ -334,16 +336,16 @@ impl FileSystemReader {
             Some(Ok(usage)) => usage,
             Some(Err(TryRecvError::Disconnected)) | None => None,
         };
+
         let (sender, receiver) = channel();
         let task = move || {
             // Sending fails if the file system was unmounted in the meantime, because the receiver is then dropped.
             let _ = sender.send(usage_if_mounted(&path));
         };
-        if thread::Builder::new()
+        let spawned = thread::Builder::new()
             .name("file system".to_owned())
-            .spawn(task)
-            .is_ok()
-        {
+            .spawn(task);
+        if spawned.is_ok() {
             self.pending.insert(mount.point.clone(), receiver);
         }
         previous
@@ -354,8 +356,9 @@ impl FileSystemReader {
 /// process, because measuring `path` would then wrongly give the values of its parent directory's file system.
 fn usage_if_mounted(path: &Path) -> Option<FsUsage> {
     let device = |path: &Path| path.metadata().ok().map(|metadata| metadata.dev());
-    let parent_device = path.parent().map(device);
-    if parent_device.is_some_and(|parent_device| parent_device == device(path)) {
+    if let Some(parent) = path.parent()
+        && device(parent) == device(path)
+    {
         return None;
     }
     FsUsage::from_path(path)
@@ -380,7 +383,7 @@ impl Mount {
         // read-only, and leaves its mounts writable.
         let has_failed = options
             .split(',')
-            .any(|it| matches!(it, "emergency_ro" | "shutdown"))
+            .any(|option| matches!(option, "emergency_ro" | "shutdown"))
             || (is_writable && !has_writers && TYPES_REMOUNTED_ON_ERROR.contains(&kind));
         Some(Self {
             fs_id: device.to_owned(),
@@ -415,16 +418,18 @@ impl Mount {
 /// already reported in the host's `disk` topic.
 fn select_mounts(mounts: Vec<Mount>, primary: Option<&str>, filter: &MountFilter) -> Vec<Mount> {
     // A later mount hides an earlier one at the same point.
-    let indexes = mounts
+    let last: HashMap<String, usize> = mounts
         .iter()
         .enumerate()
-        .map(|(index, mount)| (mount.point.clone(), index));
-    let last: HashMap<String, usize> = indexes.collect();
-    let visible = mounts
+        .map(|(index, mount)| (mount.point.clone(), index))
+        .collect();
+    let visible: Vec<Mount> = mounts
         .into_iter()
         .enumerate()
-        .filter(|(index, mount)| last[&mount.point] == *index);
-    let visible: Vec<Mount> = visible.map(|(_, mount)| mount).collect();
+        .filter(|(index, mount)| last[&mount.point] == *index)
+        .map(|(_, mount)| mount)
+        .collect();
+
     let is_engine_file = |point: &str| ENGINE_BIND_MOUNTS.contains(&point);
     let mut covered: HashSet<String> = visible
         .iter()

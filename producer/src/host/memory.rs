@@ -41,16 +41,14 @@ pub struct MemoryUsage {
 impl MemoryUsage {
     /// Computes the memory use of a cgroup from its `usage` in bytes and the text of its `memory.stat`.
     pub fn from_cgroup(group: &Cgroup, usage: u64, stat: &str, limit_bytes: u64) -> Self {
-        let (inactive, rss) = match group {
+        let (inactive_name, rss_name) = match group {
             Cgroup::V1(_) => ("total_inactive_file", "total_rss"),
             Cgroup::V2(_) => ("inactive_file", "anon"),
         };
-        let inactive = parse_value(stat, inactive);
-        let rss = parse_value(stat, rss);
         Self {
-            bytes: working_set(usage, inactive),
+            bytes: working_set(usage, parse_value(stat, inactive_name)),
             limit_bytes,
-            rss_bytes: rss,
+            rss_bytes: parse_value(stat, rss_name),
         }
     }
 
@@ -110,11 +108,10 @@ pub fn limit_bytes(root: &FsRoot, group: &Cgroup, host_bytes: u64) -> u64 {
         Cgroup::V1(_) => "memory.limit_in_bytes",
         Cgroup::V2(_) => "memory.max",
     };
-    let texts = group
+    group
         .dir()
         .ancestors()
-        .map_while(|dir| root.read(dir.join(file)).ok());
-    texts
+        .map_while(|dir| root.read(dir.join(file)).ok())
         .filter_map(|text| text.trim().parse().ok())
         .fold(host_bytes, u64::min)
 }
@@ -125,7 +122,7 @@ impl MemoryReader {
     pub fn new(root: FsRoot, groups: &ProcessCgroups) -> Self {
         Self {
             root,
-            group: groups.is_container.then(|| groups.memory.clone()).flatten(),
+            group: groups.if_container(groups.memory.as_ref()),
         }
     }
 

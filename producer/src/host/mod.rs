@@ -123,9 +123,10 @@ impl FsRoot {
             // Symbolic links are followed, because `cpuacct` is often a link to `cpu,cpuacct`.
             let kind = entry.file_type().ok()?;
             let is_dir = kind.is_dir() || (kind.is_symlink() && entry.path().is_dir());
-            is_dir
-                .then(|| entry.file_name().into_string().ok())
-                .flatten()
+            if !is_dir {
+                return None;
+            }
+            entry.file_name().into_string().ok()
         };
         entries.filter_map(|entry| dir_name(entry.ok()?)).collect()
     }
@@ -139,9 +140,10 @@ impl FsRoot {
         // The buffer is allocated in advance, because the kernel's files report no size. `read_to_string` would
         // otherwise start with reads of only 32 bytes.
         let mut text = String::with_capacity(READ_BUFFER_BYTES);
-        let read = File::open(&path).and_then(|mut file| file.read_to_string(&mut text));
-        read.map(|_| text)
-            .map_err(|source| ReadError::Unreadable { path, source })
+        File::open(&path)
+            .and_then(|mut file| file.read_to_string(&mut text))
+            .map_err(|source| ReadError::Unreadable { path, source })?;
+        Ok(text)
     }
 
     fn invalid_content(&self, absolute: impl AsRef<Path>, expected: &'static str) -> ReadError {
@@ -157,7 +159,10 @@ impl FsRoot {
 pub(crate) fn parse_value(text: &str, name: &str) -> Option<u64> {
     text.lines().find_map(|line| {
         let mut fields = line.split_ascii_whitespace();
-        (fields.next() == Some(name)).then(|| fields.next()?.parse().ok())?
+        if fields.next()? != name {
+            return None;
+        }
+        fields.next()?.parse().ok()
     })
 }
 

@@ -83,11 +83,13 @@ impl NetworkReader {
 
 pub fn sample(now: ClockReading, rates: CounterRates<{ FIELDS.len() }>) -> Sample {
     let [rx_s, tx_s, ..] = rates.per_second;
-    let sample = Sample::new(now.wall_ms, rx_s.saturating_add(tx_s), "bytes/s")
+    let mut sample = Sample::new(now.wall_ms, rx_s.saturating_add(tx_s), "bytes/s")
         .with("rx_bytes_s", rx_s)
         .with("tx_bytes_s", tx_s);
-    let fields = FIELDS.into_iter().zip(rates.total);
-    fields.fold(sample, |sample, (name, total)| sample.with(name, total))
+    for (name, total) in FIELDS.into_iter().zip(rates.total) {
+        sample = sample.with(name, total);
+    }
+    sample
 }
 
 /// Parses the counters of each interface except the loopback from the text of a `net/dev` file.
@@ -96,14 +98,20 @@ pub fn parse(text: &str) -> InterfaceCounters {
         .filter_map(|line| {
             // The two lines of headings have no colon.
             let (name, counters) = line.rsplit_once(':')?;
-            let counters: Vec<u64> = counters
-                .split_ascii_whitespace()
-                .map_while(|n| n.parse().ok())
-                .collect();
-            let picked = COLUMNS.map(|column| counters.get(column).copied());
             let name = name.trim();
-            (name != "lo" && picked.iter().all(Option::is_some))
-                .then(|| (name.to_owned(), picked.map(Option::unwrap_or_default)))
+            if name == "lo" {
+                return None;
+            }
+
+            let columns: Vec<u64> = counters
+                .split_ascii_whitespace()
+                .map_while(|field| field.parse().ok())
+                .collect();
+            let mut picked = [0; FIELDS.len()];
+            for (counter, column) in picked.iter_mut().zip(COLUMNS) {
+                *counter = *columns.get(column)?;
+            }
+            Some((name.to_owned(), picked))
         })
         .collect()
 }

@@ -23,7 +23,19 @@ const TIMES_AFTER_NAME: usize = 14 - 3;
 #[derive(Debug)]
 pub struct SelfUsageReader {
     root: FsRoot,
-    last: Option<(u64, u64)>,
+    last: Option<CpuReading>,
+}
+
+#[derive(Debug)]
+struct CpuReading {
+    monotonic_us: u64,
+    ticks: u64,
+}
+
+/// The CPU time that processes have used so far, and their current memory.
+struct ProcessUsage {
+    ticks: u64,
+    bytes: u64,
 }
 
 impl SelfUsageReader {
@@ -41,33 +53,42 @@ impl SelfUsageReader {
         now: ClockReading,
         children: impl IntoIterator<Item = i32>,
     ) -> Result<Option<Sample>, ReadError> {
-        let own = self.read_process("self")?;
-        // A child whose files cannot be read has died, and is skipped. Its CPU time is not lost: the kernel adds it to
-        // the parent's once the parent has reaped the child.
-        let running = children
-            .into_iter()
-            .filter_map(|pid| self.read_process(&pid.to_string()).ok());
-        let (ticks, bytes) = running.fold(own, |sum, child| (sum.0 + child.0, sum.1 + child.1));
-        let Some((last_us, last_ticks)) = self.last.replace((now.monotonic_us, ticks)) else {
+        let mut total = self.read_process("self")?;
+        for pid in children {
+            // A child whose files cannot be read has died, and is skipped. Its CPU time is not lost: the kernel adds it
+            // to the parent's once the parent has reaped the child.
+            if let Ok(child) = self.read_process(&pid.to_string()) {
+                total.ticks += child.ticks;
+                total.bytes += child.bytes;
+            }
+        }
+
+        let reading = CpuReading {
+            monotonic_us: now.monotonic_us,
+            ticks: total.ticks,
+        };
+        let Some(last) = self.last.replace(reading) else {
             return Ok(None);
         };
 
-        let elapsed_us = now.monotonic_us.saturating_sub(last_us);
-        let used_us = ticks.saturating_sub(last_ticks) * (1_000_000 / TICKS_PER_SECOND);
+        let elapsed_us = now.monotonic_us.saturating_sub(last.monotonic_us);
+        let used_us = total.ticks.saturating_sub(last.ticks) * (1_000_000 / TICKS_PER_SECOND);
         let value = super::percent(used_us, elapsed_us);
-        Ok(Some(
-            Sample::new(now.wall_ms, value, "percent").with("bytes", bytes),
-        ))
+        let sample = Sample::new(now.wall_ms, value, "percent").with("bytes", total.bytes);
+        Ok(Some(sample))
     }
 
-    /// Returns the CPU ticks and the bytes of memory that a process uses.
-    fn read_process(&self, pid: &str) -> Result<(u64, u64), ReadError> {
+    fn read_process(&self, pid: &str) -> Result<ProcessUsage, ReadError> {
         let path = format!("/proc/{pid}/stat");
         let stat = self.root.read(&path)?;
         let ticks =
             parse_ticks(&stat).ok_or_else(|| self.root.invalid_content(path, "CPU time"))?;
-        let pss = self.root.read(format!("/proc/{pid}/smaps_rollup")).ok();
-        let pss = pss.and_then(|text| parse_value(&text, "Pss:"));
+
+        let pss = self
+            .root
+            .read(format!("/proc/{pid}/smaps_rollup"))
+            .ok()
+            .and_then(|text| parse_value(&text, "Pss:"));
         let kib = match pss {
             Some(kib) => kib,
             None => {
@@ -76,7 +97,10 @@ impl SelfUsageReader {
                 resident.ok_or_else(|| self.root.invalid_content(path, "VmRSS"))?
             }
         };
-        Ok((ticks, kib * KIB))
+        Ok(ProcessUsage {
+            ticks,
+            bytes: kib * KIB,
+        })
     }
 }
 

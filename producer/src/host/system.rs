@@ -47,37 +47,35 @@ impl SystemReader {
 
     /// Returns the samples by the last level of their topics.
     pub(crate) fn read(&mut self, ts_ms: u64) -> Vec<(&'static str, Sample)> {
-        let samples = [
-            ("system", self.read_system(ts_ms)),
-            ("temperature", self.read_temperatures(ts_ms)),
-            (
-                "processes",
-                self.sees_processes
-                    .then(|| self.read_processes(ts_ms))
-                    .flatten(),
-            ),
-        ];
+        let mut samples = Vec::new();
+        if let Some(sample) = self.read_system(ts_ms) {
+            samples.push(("system", sample));
+        }
+        if let Some(sample) = self.read_temperatures(ts_ms) {
+            samples.push(("temperature", sample));
+        }
+        if self.sees_processes
+            && let Some(sample) = self.read_processes(ts_ms)
+        {
+            samples.push(("processes", sample));
+        }
         samples
-            .into_iter()
-            .filter_map(|(name, sample)| Some((name, sample?)))
-            .collect()
     }
 
     fn read_system(&mut self, ts_ms: u64) -> Option<Sample> {
         let load = System::load_average().ok()?;
         let system = self.system.as_mut()?;
         system.refresh_memory_specifics(MemoryRefreshKind::nothing().with_swap());
+        let kernel = short(&System::kernel_version().unwrap_or_default());
+
         let sample = Sample::new(ts_ms, load.one, "count")
             .with("load5", load.five)
             .with("load15", load.fifteen)
             .with("swap_bytes", system.used_swap())
             .with("swap_limit_bytes", system.total_swap())
             .with_some("uptime_s", System::uptime().ok())
-            .with("os", &*self.os)
-            .with(
-                "kernel",
-                &*short(&System::kernel_version().unwrap_or_default()),
-            )
+            .with("os", self.os.as_str())
+            .with("kernel", kernel.as_str())
             .with("version", env!("CARGO_PKG_VERSION"));
         Some(sample)
     }
@@ -85,12 +83,10 @@ impl SystemReader {
     fn read_temperatures(&mut self, ts_ms: u64) -> Option<Sample> {
         let sensors = self.sensors.as_mut()?;
         sensors.refresh(true);
-        temperatures(
-            ts_ms,
-            sensors
-                .iter()
-                .filter_map(|it| Some((it.label(), it.temperature()?))),
-        )
+        let readings = sensors
+            .iter()
+            .filter_map(|sensor| Some((sensor.label(), sensor.temperature()?)));
+        temperatures(ts_ms, readings)
     }
 
     fn read_processes(&mut self, ts_ms: u64) -> Option<Sample> {
@@ -103,10 +99,13 @@ impl SystemReader {
 
         let mut all: Vec<_> = system.processes().values().collect();
         let count = all.len() as u64;
+        if count == 0 {
+            return None;
+        }
         all.sort_by(|a, b| b.cpu_usage().total_cmp(&a.cpu_usage()));
-        all.get_mut(TOP_PROCESSES..)
-            .unwrap_or_default()
-            .sort_by_key(|it| Reverse(it.memory()));
+        if let Some(others) = all.get_mut(TOP_PROCESSES..) {
+            others.sort_by_key(|process| Reverse(process.memory()));
+        }
 
         let rows = all.iter().take(2 * TOP_PROCESSES).map(|process| {
             FieldValue::List(vec![
@@ -116,20 +115,14 @@ impl SystemReader {
                 process.memory().into(),
             ])
         });
-        (count > 0).then(|| {
-            Sample::new(ts_ms, count, "count").with("top", FieldValue::List(rows.collect()))
-        })
+        Some(Sample::new(ts_ms, count, "count").with("top", FieldValue::List(rows.collect())))
     }
 }
 
 /// Returns a text whose JSON is short too.
 fn short(text: &str) -> String {
-    shorten(
-        &text.replace(char::is_control, "?"),
-        TEXT_CHARS_MAX,
-        char::len_utf8,
-    )
-    .into_owned()
+    let printable = text.replace(char::is_control, "?");
+    shorten(&printable, TEXT_CHARS_MAX, char::len_utf8).into_owned()
 }
 
 /// Returns the highest temperature, with a field for each sensor. Sensors with the same label are numbered.
@@ -138,20 +131,20 @@ fn temperatures<'a>(ts_ms: u64, sensors: impl Iterator<Item = (&'a str, f32)>) -
     for (label, celsius) in sensors.filter(|(_, celsius)| celsius.is_finite()) {
         let words = label
             .split(|c: char| !c.is_ascii_alphanumeric())
-            .filter(|it| !it.is_empty());
-        let mut stem = words.fold("sensor".to_owned(), |name, word| {
-            format!("{name}_{}", word.to_lowercase())
-        });
+            .filter(|word| !word.is_empty());
+        let mut stem = "sensor".to_owned();
+        for word in words {
+            stem.push('_');
+            stem.push_str(&word.to_lowercase());
+        }
         stem.truncate(TEXT_CHARS_MAX);
 
-        let mut names = (1..).map(|n| {
-            if n == 1 {
-                stem.clone()
-            } else {
-                format!("{stem}_{n}")
-            }
-        });
-        let name = names.find(|name| fields.iter().all(|(used, _)| used != name))?;
+        let mut name = stem.clone();
+        let mut number = 1;
+        while fields.iter().any(|(used, _)| *used == name) {
+            number += 1;
+            name = format!("{stem}_{number}");
+        }
         fields.push((name, celsius.into()));
     }
 
@@ -159,11 +152,11 @@ fn temperatures<'a>(ts_ms: u64, sensors: impl Iterator<Item = (&'a str, f32)>) -
         .iter()
         .map(|(_, celsius)| *celsius)
         .reduce(f64::max)?;
-    let fields = fields.into_iter().take(SENSORS_MAX);
-    Some(fields.fold(
-        Sample::new(ts_ms, highest, "°C"),
-        |sample, (name, celsius)| sample.with(name, celsius),
-    ))
+    let mut sample = Sample::new(ts_ms, highest, "°C");
+    for (name, celsius) in fields.into_iter().take(SENSORS_MAX) {
+        sample = sample.with(name, celsius);
+    }
+    Some(sample)
 }
 
 #[cfg(test)]

@@ -31,11 +31,19 @@ impl<'a> ZfsDataset<'a> {
     /// Returns the name of the pool or of the dataset with the quota that limits this dataset, and the bytes that are
     /// used within that limit. `mounted` has each mounted dataset once.
     pub fn shared_usage(&self, mounted: &[ZfsDataset<'a>]) -> (&'a str, u64) {
-        let within = |name| mounted.iter().filter(move |it| it.is_within(name));
-        let used = |name| within(name).map(|it| it.used).fold(0, u64::saturating_add);
+        let within = |name| {
+            mounted
+                .iter()
+                .filter(move |dataset| dataset.is_within(name))
+        };
+        let used = |name| {
+            within(name)
+                .map(|dataset| dataset.used)
+                .fold(0, u64::saturating_add)
+        };
         let pool = self.name.split('/').next().unwrap_or_default();
         let pool_available = within(pool)
-            .map(|it| it.available)
+            .map(|dataset| dataset.available)
             .max()
             .unwrap_or_default();
         let tolerance = used(pool).saturating_add(pool_available) / TOLERANCE_DIVISOR;
@@ -46,9 +54,9 @@ impl<'a> ZfsDataset<'a> {
 
         let ancestors = mounted
             .iter()
-            .filter(|it| self.is_within(it.name) && has_same_limit(it.available));
+            .filter(|dataset| self.is_within(dataset.name) && has_same_limit(dataset.available));
         let limit = ancestors
-            .map(|it| it.name)
+            .map(|dataset| dataset.name)
             .min_by_key(|name| name.len())
             .unwrap_or(self.name);
         (limit, used(limit))
@@ -59,20 +67,19 @@ impl<'a> ZfsDataset<'a> {
 pub fn reclaimable_arc_bytes(root: &FsRoot) -> u64 {
     let text = root.read(ARCSTATS).unwrap_or_default();
     // A line has a name, a type and a value.
-    let value = |name| {
+    let value = |name: &str| {
         text.lines().find_map(|line| {
             let mut fields = line.split_ascii_whitespace();
-            fields
-                .next()
-                .filter(|it| *it == name)
-                .and(fields.nth(1))?
-                .parse::<u64>()
-                .ok()
+            if fields.next()? != name {
+                return None;
+            }
+            fields.nth(1)?.parse::<u64>().ok()
         })
     };
-    value("size")
-        .zip(value("c_min"))
-        .map_or(0, |(size, min)| size.saturating_sub(min))
+    match (value("size"), value("c_min")) {
+        (Some(size), Some(min)) => size.saturating_sub(min),
+        _ => 0,
+    }
 }
 
 #[cfg(test)]
@@ -96,9 +103,10 @@ mod tests {
             available,
         });
 
-        let (tank, home) = (("tank", 9_614), ("tank/home", 610));
+        let tank = ("tank", 9_614);
+        let home = ("tank/home", 610);
         assert_eq!(
-            mounted.map(|it| it.shared_usage(&mounted)),
+            mounted.map(|dataset| dataset.shared_usage(&mounted)),
             [
                 tank,
                 tank,

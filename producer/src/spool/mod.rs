@@ -89,6 +89,11 @@ pub(crate) fn is_spool_file(name: &str) -> bool {
         || name.rsplit('.').next().is_some_and(is_segment)
 }
 
+fn is_segment_path(path: &Path) -> bool {
+    path.extension()
+        .is_some_and(|extension| extension == EXTENSION)
+}
+
 /// Returns a file in `dir` that has the format of another version of AKLight. A directory that cannot be read has none;
 /// [`Spool::open`] reports it.
 pub(crate) fn find_other_format(dir: &Path) -> Option<PathBuf> {
@@ -97,9 +102,7 @@ pub(crate) fn find_other_format(dir: &Path) -> Option<PathBuf> {
         if path.ends_with(state_file::FILE_NAME) {
             return state_file::has_other_version(path);
         }
-        path.extension()
-            .is_some_and(|extension| extension == EXTENSION)
-            && parse_producer_id(path).is_none()
+        is_segment_path(path) && parse_producer_id(path).is_none()
     })
 }
 
@@ -147,10 +150,10 @@ impl Spool {
             source,
         };
         fs::create_dir_all(dir).map_err(unusable)?;
-
         let lock = File::create(dir.join(LOCK_FILE)).map_err(unusable)?;
         let lock = Flock::lock(lock, FlockArg::LockExclusiveNonblock)
             .map_err(|_| SpoolError::Locked(dir.to_owned()))?;
+
         let mut spool = Self {
             dir: dir.to_owned(),
             bytes_max: bytes_max.max(SPOOL_BYTES_MIN),
@@ -167,9 +170,7 @@ impl Spool {
         let mut found = Vec::new();
         for entry in fs::read_dir(&self.dir)? {
             let path = entry?.path();
-            if path
-                .extension()
-                .is_some_and(|extension| extension == EXTENSION)
+            if is_segment_path(&path)
                 && let Some(segment) = recover_segment(path)?
             {
                 found.push(segment);
@@ -183,8 +184,11 @@ impl Spool {
 
     /// Returns the number of records that were not loaded for sending yet.
     pub(crate) fn unloaded(&self) -> u64 {
-        let unloaded = self.segments.iter().filter(|segment| !segment.loaded);
-        unloaded.map(|segment| segment.unacked).sum()
+        self.segments
+            .iter()
+            .filter(|segment| !segment.loaded)
+            .map(|segment| segment.unacked)
+            .sum()
     }
 
     /// Whether there is a segment whose records were not loaded for sending yet.
@@ -210,6 +214,7 @@ impl Spool {
             self.last_sequence()
                 .is_none_or(|last| last < record.sequence)
         );
+
         let frame = encode_frame(record);
         self.evict_for(frame.len() as u64);
         self.roll_if_full(record, frame.len() as u64);
@@ -377,14 +382,13 @@ impl Spool {
         let producer_id = record.producer_id.clone();
         let path = self.dir.join(file_name(first, &producer_id));
         let writer = SegmentWriter::create(&path)?;
-        let bytes = writer.bytes();
         let segment = Segment {
             path,
             producer_id,
             first,
             last: first,
             unacked: 0,
-            bytes,
+            bytes: writer.bytes(),
             loaded: false,
         };
         self.segments.insert(index, segment);
@@ -442,15 +446,12 @@ fn recover_segment(path: PathBuf) -> io::Result<Option<Segment>> {
     };
 
     let bytes = fs::metadata(&path)?.len();
-    let unacked = content.records.len() as u64;
-    let first = first.sequence;
-    let last = last.sequence;
     Ok(Some(Segment {
         path,
         producer_id,
-        first,
-        last,
-        unacked,
+        first: first.sequence,
+        last: last.sequence,
+        unacked: content.records.len() as u64,
         bytes,
         loaded: false,
     }))

@@ -52,9 +52,10 @@ impl SegmentWriter {
     /// Appends a record. After an error, the file is unchanged or ends with an incomplete record, which [`read`] skips.
     /// The caller must then append no more records to this file.
     pub(super) fn append(&mut self, frame: &[u8]) -> io::Result<()> {
-        self.file.write_all(frame).inspect_err(|_| {
+        if let Err(error) = self.file.write_all(frame) {
             let _ = self.file.set_len(self.bytes);
-        })?;
+            return Err(error);
+        }
         self.bytes += frame.len() as u64;
         Ok(())
     }
@@ -72,8 +73,8 @@ pub(super) fn encode_frame(record: &OutgoingRecord) -> Vec<u8> {
         body.extend_from_slice(&length.to_be_bytes());
         body.extend_from_slice(&text.as_bytes()[..usize::from(length)]);
     }
-
     body.extend_from_slice(&record.payload);
+
     let length = u32::try_from(body.len()).unwrap_or(u32::MAX);
     let mut frame = Vec::with_capacity(FRAME_HEADER_BYTES + body.len());
     frame.extend_from_slice(&length.to_be_bytes());
@@ -126,19 +127,14 @@ fn decode_record<'b>(
     let (sequence, rest) = body.split_first_chunk::<8>()?;
     let (topic, rest) = decode_text(rest)?;
     let (key, payload) = decode_text(rest)?;
-    let sequence = u64::from_be_bytes(*sequence);
-    let producer_id = producer_id.clone();
-    let payload = payload.to_vec();
-    Some((
-        OutgoingRecord {
-            producer_id,
-            sequence,
-            topic,
-            key,
-            payload,
-        },
-        remainder,
-    ))
+    let record = OutgoingRecord {
+        producer_id: producer_id.clone(),
+        sequence: u64::from_be_bytes(*sequence),
+        topic,
+        key,
+        payload: payload.to_vec(),
+    };
+    Some((record, remainder))
 }
 
 fn decode_text(bytes: &[u8]) -> Option<(String, &[u8])> {

@@ -31,7 +31,7 @@ fn load_all(spool: &mut Spool) -> Vec<u64> {
 fn count_segments(dir: &tempfile::TempDir) -> usize {
     let paths = fs::read_dir(dir.path())
         .expect("listed")
-        .map(|it| it.expect("an entry").path());
+        .map(|entry| entry.expect("an entry").path());
     paths
         .filter(|path| {
             path.extension()

@@ -379,8 +379,8 @@ fn exits_while_the_producer_was_stopped_are_reported_by_the_next() {
 
     let _producer = start_producer(&broker, dir.path());
     for (container, code, _) in &cases {
-        let die = wait_for(&broker, &container.topic("events", ""), |it| {
-            it["event"] == "die"
+        let die = wait_for(&broker, &container.topic("events", ""), |record| {
+            record["event"] == "die"
         });
         wait_for(&broker, &container.topic("metrics", "/state"), |state| {
             state["failed"] == 1

@@ -1,6 +1,7 @@
 use serde_json::Value as Json;
 use tempfile::TempDir;
 
+use super::super::details::PreviousExit;
 use super::super::details::tests::running;
 use super::*;
 use crate::host::fixture::{FakeFs, at};
@@ -442,7 +443,11 @@ fn an_exit_is_reported_before_the_state_shows_it() {
 
 #[test]
 fn an_exit_in_the_details_of_an_earlier_event_is_sampled_after_its_own_event() {
-    let has_state = |records: Records| topics(&records).iter().any(|it| it.ends_with("/state"));
+    let has_state = |records: Records| {
+        topics(&records)
+            .iter()
+            .any(|topic| topic.ends_with("/state"))
+    };
     for (mut fixture, earlier) in [
         (Fixture::with_web(), EngineEventKind::Oom),
         (Fixture::new(), EngineEventKind::Start),
@@ -967,9 +972,9 @@ fn without_processes_the_configuration_determines_the_network() {
 
 #[test]
 fn a_crash_and_restart_without_events_is_reported_once() {
-    let crashed = |previous_exit| ContainerDetails {
+    let crashed = |previous_exit: Option<(i64, bool)>| ContainerDetails {
         finished_ms: Some(500),
-        previous_exit,
+        previous_exit: previous_exit.map(|(code, oom_killed)| PreviousExit { code, oom_killed }),
         ..restarted(1)
     };
     for (restarts_producer, previous_exit) in [
