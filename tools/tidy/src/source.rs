@@ -26,13 +26,15 @@ mod tests {",
             .unwrap_or_default()
     }
 
-    /// Whether `fragment` occurs before the unit tests, in a line that is not a comment.
+    /// Whether `fragment` occurs before the unit tests, outside comment lines. A space in it also matches a line break.
     pub fn has_code(&self, fragment: &str) -> bool {
-        let mut code = self
+        let lines: Vec<_> = self
             .before_tests()
             .lines()
-            .filter(|line| !line.trim().starts_with("//"));
-        code.any(|line| line.contains(fragment))
+            .map(str::trim)
+            .filter(|line| !line.starts_with("//"))
+            .collect();
+        lines.join(" ").contains(fragment)
     }
 }
 
