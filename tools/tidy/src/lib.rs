@@ -8,4 +8,5 @@ mod features;
 mod repository;
 mod serialized_names;
 mod source;
+mod style;
 mod terminology;

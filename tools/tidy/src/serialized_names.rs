@@ -90,11 +90,10 @@ impl SerdeOptions {
 fn describe_fields(fields: &Fields, case: Option<&str>) -> String {
     let describe = |field: &syn::Field| {
         let options = SerdeOptions::new(&field.attrs);
-        let ident = field
-            .ident
-            .as_ref()
-            .filter(|_| options.get("flatten").is_none());
-        let name = ident.map_or_else(|| "_".to_owned(), |ident| options.name(ident, case));
+        let name = match &field.ident {
+            Some(ident) if options.get("flatten").is_none() => options.name(ident, case),
+            _ => "_".to_owned(),
+        };
         options
             .get("skip")
             .is_none()
