@@ -127,7 +127,6 @@ fn compare_page(
         let times = samples.iter().map(|sample| sample.ms).collect();
         query.times_by_series.insert(series.clone(), times);
     }
-
     let result = block_on(other.query(&query))?;
 
     for ((series, own_samples), stored) in page.iter().zip(result.series) {

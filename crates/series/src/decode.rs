@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::fmt;
 use std::hash::BuildHasher;
-use std::ops::RangeInclusive;
+use std::ops::{Range, RangeInclusive};
 
 use aklight_common::histogram::{Histogram, ResetHint};
 use aklight_common::labels::{Labels, NAME, ParsedLabel};
@@ -178,11 +178,14 @@ pub(crate) struct AlertSample {
 impl AlertSample {
     /// Returns the labels of the alert.
     pub fn labels(&self) -> Labels {
-        let short = |text| {
-            Some(text)
-                .filter(|text: &&str| text.len() <= series::LABELS_BYTES_MAX)
-                .unwrap_or_default()
-        };
+        fn short(text: &str) -> &str {
+            if text.len() <= series::LABELS_BYTES_MAX {
+                text
+            } else {
+                ""
+            }
+        }
+
         match self.labels.get("alertname") {
             "" => Labels::new([
                 ("alertname", short(&self.rule)),
@@ -219,21 +222,21 @@ impl<'a> PayloadFields<'a> {
     fn parse(payload: &'a [u8]) -> Option<Self> {
         let text = std::str::from_utf8(payload).ok()?.trim_ascii();
         if !text.starts_with('{') {
-            return serde_json::from_str::<f64>(text)
-                .ok()
-                .map(|_| Self(vec![(VALUE.into(), text)]));
+            serde_json::from_str::<f64>(text).ok()?;
+            return Some(Self(vec![(VALUE.into(), text)]));
         }
+
         let mut json = serde_json::Deserializer::from_str(text);
-        json.deserialize_map(Self(Vec::with_capacity(16)))
-            .ok()
-            .filter(|_| json.end().is_ok())
+        let fields = json.deserialize_map(Self(Vec::with_capacity(16))).ok()?;
+        json.end().ok()?;
+        Some(fields)
     }
 
     fn get(&self, name: &str) -> Option<&'a str> {
         self.0
             .iter()
-            .find(|field| field.0 == name)
-            .map(|field| field.1)
+            .find(|(field, _)| field == name)
+            .map(|(_, json)| *json)
     }
 
     fn number(&self, name: &str) -> Option<f64> {
@@ -260,6 +263,15 @@ impl<'a> PayloadFields<'a> {
 
 fn number(json: &str) -> Option<f64> {
     json.parse().ok().filter(|value: &f64| value.is_finite())
+}
+
+/// Returns the kind of the series that holds a field, given the field's value as a number.
+const fn field_kind(number: Option<f64>) -> &'static str {
+    if number.is_some() {
+        kind::NUMBER
+    } else {
+        kind::JSON
+    }
 }
 
 /// Derives the samples of records.
@@ -356,11 +368,9 @@ impl<'a, S: SampleSink> SampleDecoder<'a, S> {
             .newest_ms(&self.key)
             .or_else(|| self.sink.last_ms(&self.key, ms..=i64::MAX));
         let ms = last_ms.map_or(ms, |last_ms| ms.max(last_ms + 1));
-        self.sink.object(
-            &self.key,
-            ms,
-            &serde_json::to_vec(value).unwrap_or_default(),
-        );
+
+        let json = serde_json::to_vec(value).unwrap_or_default();
+        self.sink.object(&self.key, ms, &json);
     }
 
     fn field_record(&mut self, topic: &str, payload: &[u8]) {
@@ -377,7 +387,9 @@ impl<'a, S: SampleSink> SampleDecoder<'a, S> {
         let stored = stored
             .filter(|(name, _)| (1..=FIELD_BYTES_MAX).contains(&name.len()))
             .take(FIELDS_MAX);
-        self.decoded.is_from_agent |= fields.get("interval_ms").is_some();
+        if fields.get("interval_ms").is_some() {
+            self.decoded.is_from_agent = true;
+        }
 
         let mut ms = self.record_ms(fields.timestamp());
         // A time that the broker has set says nothing about whether two records are the same sample.
@@ -388,12 +400,8 @@ impl<'a, S: SampleSink> SampleDecoder<'a, S> {
         if !self.decoded.has_exact_time {
             let stated_ms = ms;
             for (name, json) in stored.clone() {
-                put_field_key(
-                    &mut self.key,
-                    topic,
-                    name,
-                    number(json).map_or(kind::JSON, |_| kind::NUMBER),
-                );
+                let kind = field_kind(number(json));
+                put_field_key(&mut self.key, topic, name, kind);
                 ms = ms.max(self.unused_ms(stated_ms));
             }
         }
@@ -404,12 +412,7 @@ impl<'a, S: SampleSink> SampleDecoder<'a, S> {
         }
         for (name, json) in stored {
             let value = number(json);
-            put_field_key(
-                &mut self.key,
-                topic,
-                name,
-                value.map_or(kind::JSON, |_| kind::NUMBER),
-            );
+            put_field_key(&mut self.key, topic, name, field_kind(value));
             match value {
                 Some(value) => self.sink.number(&self.key, ms, value),
                 None => self.sink.object(&self.key, ms, json.as_bytes()),
@@ -418,23 +421,23 @@ impl<'a, S: SampleSink> SampleDecoder<'a, S> {
     }
 
     fn container_record(&mut self, topic: &str, payload: &[u8]) {
-        let Some((fields, info)) = PayloadFields::parse(payload)
-            .zip(serde_json::from_slice::<ContainerInfo>(payload).ok())
-        else {
+        let Some(fields) = PayloadFields::parse(payload) else {
             return;
         };
+        let Ok(info) = serde_json::from_slice::<ContainerInfo>(payload) else {
+            return;
+        };
+
         let ms = self.stated_ms(&fields).unwrap_or(self.arrival_ms);
+        let json = serde_json::to_vec(&info).unwrap_or_default();
         put_field_key(&mut self.key, topic, CONTAINER_FIELD, kind::JSON);
-        self.sink.object(
-            &self.key,
-            ms,
-            &serde_json::to_vec(&info).unwrap_or_default(),
-        );
+        self.sink.object(&self.key, ms, &json);
+
         for name in ["started", "limit_bytes", "limit_cpus"] {
             put_field_key(&mut self.key, topic, name, kind::NUMBER);
-            fields
-                .number(name)
-                .inspect(|value| self.sink.number(&self.key, ms, *value));
+            if let Some(value) = fields.number(name) {
+                self.sink.number(&self.key, ms, value);
+            }
         }
     }
 
@@ -452,16 +455,21 @@ impl<'a, S: SampleSink> SampleDecoder<'a, S> {
             }
             return;
         };
-        self.decoded.is_from_agent |= record.header.interval_ms.is_some();
+        if record.header.interval_ms.is_some() {
+            self.decoded.is_from_agent = true;
+        }
 
         let topic = &*record.source_topic;
         let ms = self.record_ms(record.header.ts.map(|ts| ts as f64));
         let shifts = !self.decoded.has_exact_time;
-        self.decoded.has_exact_time &= record.header.delta.is_none();
+        if record.header.delta.is_some() {
+            self.decoded.has_exact_time = false;
+        }
 
         if !record.header.metadata.is_empty() {
             self.put_json(topic, METADATA_FIELD, ms, &record.header.metadata);
         }
+
         let mut labels = Vec::new();
         let mut counts = foldhash::HashMap::<u64, i64>::default();
         let count_max = if record.header.delta.is_some() {
@@ -499,8 +507,8 @@ impl<'a, S: SampleSink> SampleDecoder<'a, S> {
                 }
             }
 
-            if let Some(period) = record.header.delta {
-                self.add_delta(&labels, topic, ms, value, period);
+            if let Some((start_ns, end_ns)) = record.header.delta {
+                self.add_delta(&labels, topic, ms, value, start_ns..end_ns);
             } else if shifts {
                 let ms = self.unused_ms(ms);
                 self.put_value(&labels, topic, ms, value);
@@ -526,27 +534,27 @@ impl<'a, S: SampleSink> SampleDecoder<'a, S> {
         topic: &str,
         ms: i64,
         delta: &Value,
-        period: (u64, u64),
+        period_ns: Range<u64>,
     ) {
         let bytes = match delta {
             Value::Float(value) => value.to_le_bytes().to_vec(),
             Value::Histogram(histogram) => histogram.encode(),
         };
-        let id = f64::from(crc32c::crc32c(
-            &[&period.0.to_le_bytes(), &period.1.to_le_bytes(), &bytes[..]].concat(),
-        ));
-        put_series_key(&mut self.key, labels, topic, kind::DELTA_ID);
+        let identity = [
+            &period_ns.start.to_le_bytes(),
+            &period_ns.end.to_le_bytes(),
+            &bytes[..],
+        ]
+        .concat();
+        let id = f64::from(crc32c::crc32c(&identity));
 
+        put_series_key(&mut self.key, labels, topic, kind::DELTA_ID);
         let known = self.sink.samples(&self.key, ms..=ms + DELTAS_AT_ONCE);
         if known.values.contains(&id) {
             return;
         }
-
-        self.sink.number(
-            &self.key,
-            (ms..).find(|ms| !known.times.contains(ms)).unwrap_or(ms),
-            id,
-        );
+        let unused_ms = (ms..).find(|ms| !known.times.contains(ms)).unwrap_or(ms);
+        self.sink.number(&self.key, unused_ms, id);
 
         put_series_key(&mut self.key, labels, topic, kind_of(delta));
         let ms = ms.min(self.arrival_ms + TOTAL_AHEAD_MS_MAX);
@@ -554,48 +562,56 @@ impl<'a, S: SampleSink> SampleDecoder<'a, S> {
             .sink
             .last(&self.key, ms - TOTAL_IDLE_MS_MAX..=ms + TOTAL_IDLE_MS_MAX);
         let Some((last_ms, last)) = stored.iter().next_back() else {
-            // The total is known to begin at 0. Without this sample, `increase` would miss the first delta.
-            let name = labels
-                .iter()
-                .find(|label| label.0 == NAME)
-                .map_or("", |label| &label.1);
-            let zero = match delta {
-                Value::Float(_) => {
-                    (series::family_names(name).count() > 1).then_some(Value::Float(0.0))
-                }
-                Value::Histogram(histogram) => {
-                    Some(Histogram::clone(histogram).map(|_| 0.0).into())
-                }
-            };
-
-            // An earlier total may be in another partition or in a corrupt block. A 0 after it is a counter reset, but a 0
-            // between its samples would count it twice. It ends where this delta's period begins.
-            let start_ms = Some((period.0 / 1_000_000).cast_signed() + 1).filter(|it| *it < ms);
-            let zero_ms = start_ms.unwrap_or_default().max(ms - INITIAL_ZERO_MS);
-            zero.inspect(|zero| self.put_value(labels, topic, zero_ms, zero));
-            return self.put_value(labels, topic, ms, delta);
+            self.put_initial_zero(labels, topic, ms, delta, period_ns.start);
+            self.put_value(labels, topic, ms, delta);
+            return;
         };
 
         let total = match delta {
-            Value::Float(delta) => Value::Float(if last.is_finite() {
-                last + delta
-            } else {
-                *delta
-            }),
+            Value::Float(delta) if last.is_finite() => Value::Float(last + delta),
+            Value::Float(delta) => Value::Float(*delta),
             Value::Histogram(histogram) => {
-                let total = Histogram::decode(stored.object(last))
-                    .and_then(|last| last.add(histogram, 1.0));
-                let total = total.map(|total| Histogram {
-                    reset_hint: ResetHint::Unknown,
-                    ..total
-                });
-                total
-                    .filter(|total| total.validate().is_ok())
-                    .map_or_else(|| delta.clone(), Value::from)
+                let sum = Histogram::decode(stored.object(last))
+                    .and_then(|last| last.add(histogram, 1.0))
+                    .map(|sum| Histogram {
+                        reset_hint: ResetHint::Unknown,
+                        ..sum
+                    });
+                match sum {
+                    Some(sum) if sum.validate().is_ok() => Value::from(sum),
+                    _ => delta.clone(),
+                }
             }
         };
         // Each total gets a later time than the previous one. Otherwise the counter would appear to have been reset.
         self.put_value(labels, topic, ms.max(last_ms + 1), &total);
+    }
+
+    /// Stores the 0 at which a total is known to begin. Without this sample, `increase` would miss the first delta.
+    fn put_initial_zero(
+        &mut self,
+        labels: &[ParsedLabel<'_>],
+        topic: &str,
+        ms: i64,
+        delta: &Value,
+        start_ns: u64,
+    ) {
+        let name = labels
+            .iter()
+            .find(|label| label.0 == NAME)
+            .map_or("", |label| &label.1);
+        let zero: Value = match delta {
+            Value::Float(_) if series::family_names(name).count() > 1 => Value::Float(0.0),
+            Value::Float(_) => return,
+            Value::Histogram(histogram) => Histogram::clone(histogram).map(|_| 0.0).into(),
+        };
+
+        // An earlier total may be in another partition or in a corrupt block. A 0 after it is a counter reset, but a 0
+        // between its samples would count it twice. It ends where this delta's period begins.
+        let start_ms = (start_ns / 1_000_000).cast_signed() + 1;
+        let earliest_ms = if start_ms < ms { start_ms } else { 0 };
+        let zero_ms = earliest_ms.max(ms - INITIAL_ZERO_MS);
+        self.put_value(labels, topic, zero_ms, &zero);
     }
 }
 

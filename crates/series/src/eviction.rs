@@ -61,9 +61,9 @@ fn largest_owners(usage: &BlockUsage, bytes_max: u64) -> Vec<SampleOwner> {
     let account = accounts
         .max_by_key(|owners| total(owners))
         .unwrap_or_default();
+
     let mut by_source = all.clone();
     by_source.sort_by(|one, other| one.source.cmp(&other.source));
-
     let sources = by_source.chunk_by(|one, next| one.source == next.source);
     let source = sources
         .max_by_key(|owners| total(owners))
@@ -181,8 +181,8 @@ impl SeriesTasks {
                     && !stop.is_cancelled()
                 {
                     // Another block may free the space that this one lacks.
-                    result =
-                        result.and(remove_owners(partition, block, owners, &mut writers).await);
+                    let removed = remove_owners(partition, block, owners, &mut writers).await;
+                    result = result.and(removed);
                 }
             }
         }

@@ -16,6 +16,9 @@ use aklight_raft::blocking::spawn_blocking_io;
 
 use crate::decode::SampleDecoder;
 
+/// The number of reads of the log, of up to 256 KiB each, for which [`catch_up`] holds the lock.
+const READS_PER_LOCK: usize = 8;
+
 /// Passes the batches that may have samples to `visit`, until it returns false. `visit` also gets the offsets that the
 /// batches cover, which include any that were skipped. Deleted records are read too, so that all replicas see the same.
 ///
@@ -23,28 +26,34 @@ use crate::decode::SampleDecoder;
 /// A [`LogGap`](aklight_partition::LogGap) if records are purged or lost, and the other errors of a read.
 pub(crate) fn read_records(
     partition: &Partition,
-    Range {
-        start: mut next,
-        end,
-    }: Range<Offset>,
+    offsets: Range<Offset>,
     mut visit: impl FnMut(Range<Offset>, &[Batch]) -> Result<bool, StoreError>,
 ) -> Result<(), StoreError> {
     let predicate = |topic: &str| is_sample_topic(topic.as_bytes());
     let mut search = partition.log.topic_search(&predicate);
     let mut read_ahead = ReadAheadSize::default();
+    let mut next = offsets.start;
+    let end = offsets.end;
     while next < end {
-        let found = match partition.series().has_samples_from(next.0) {
-            false => end,
-            true if reader::is_short_range(next, end) => next,
-            true => Some(search.next(next, end))
-                .filter(|_| partition.is_indexed(next))
-                .unwrap_or(next),
+        let found = if !partition.series().has_samples_from(next.0) {
+            end
+        } else if reader::is_short_range(next, end) {
+            next
+        } else {
+            let candidate = search.next(next, end);
+            if partition.is_indexed(next) {
+                candidate
+            } else {
+                next
+            }
         };
+
         let batches =
             reader::read_including_deleted(partition, found, end, read_ahead.next(next, found))?;
-        let covered = next..batches
+        let covered_end = batches
             .last()
             .map_or(end, |batch| batch.header.end_offset());
+        let covered = next..covered_end;
         next = covered.end;
         if !visit(covered, &batches)? {
             break;
@@ -91,9 +100,6 @@ pub fn catch_up(
     Ok(true)
 }
 
-/// The number of reads of the log, of up to 256 KiB each, for which [`catch_up`] holds the lock.
-const READS_PER_LOCK: usize = 8;
-
 /// Returns false if a snapshot has replaced the store since the batches were requested.
 fn append(
     partition: &Partition,
@@ -107,25 +113,20 @@ fn append(
     }
 
     let mut decoder = SampleDecoder::new(&mut appender);
-    for record in batches
+    let irregular_samples = &series.shared.irregular_samples;
+    let records = batches
         .iter()
-        .flat_map(|batch| reader::filtered_records(batch, offsets.start, is_sample_topic))
-    {
+        .flat_map(|batch| reader::filtered_records(batch, offsets.start, is_sample_topic));
+    for record in records {
         let (offset, record) = record?;
         if may_have_samples(record.payload) {
             let arrival_ms = (record.time_us / 1000).cast_signed();
             decoder.sink().begin_record(offset.0, arrival_ms);
             let decoded = decoder.decode(&record);
             if decoded.invalid.is_some() {
-                series
-                    .shared
-                    .irregular_samples
-                    .add(record.topic, Irregularity::Invalid, 1);
+                irregular_samples.add(record.topic, Irregularity::Invalid, 1);
             } else if decoded.has_replaced_time {
-                series
-                    .shared
-                    .irregular_samples
-                    .add(record.topic, Irregularity::ReplacedTime, 1);
+                irregular_samples.add(record.topic, Irregularity::ReplacedTime, 1);
             }
             series.appended_ms.store(arrival_ms, Ordering::Relaxed);
         }
@@ -157,9 +158,10 @@ fn skip_gap(partition: &Partition, resume: Offset) {
 /// Returns the time up to which a store has seen its log, in Unix milliseconds. It is the clock's unless the store lags.
 pub(crate) fn log_time_ms(partition: &Partition) -> i64 {
     let series = partition.series();
-    match series.has_samples_from(series.tsdb.next_offset()) {
-        true => series.appended_ms.load(Ordering::Relaxed),
-        false => (partition.now_us() / 1000).cast_signed(),
+    if series.has_samples_from(series.tsdb.next_offset()) {
+        series.appended_ms.load(Ordering::Relaxed)
+    } else {
+        (partition.now_us() / 1000).cast_signed()
     }
 }
 

@@ -113,26 +113,26 @@ pub fn sample_patterns() -> Vec<Pattern> {
 #[inline]
 pub fn put_field_key(key: &mut String, topic: &str, field: &str, kind: &str) {
     key.clear();
-    [(TOPIC, topic), (FIELD, field), (KIND, kind)]
-        .into_iter()
-        .for_each(|(name, value)| encode(key, name, value));
+    encode(key, TOPIC, topic);
+    encode(key, FIELD, field);
+    encode(key, KIND, kind);
 }
 
 /// Replaces `key` by the encoded labels under which a sender's series is stored. Its `labels` are normalized.
 pub fn put_series_key<T: AsRef<str>>(key: &mut String, labels: &[(T, T)], topic: &str, kind: &str) {
-    key.clear();
-    let (before, after) = labels.split_at(
-        labels
-            .iter()
-            .take_while(|label| label.0.as_ref() < TOPIC)
-            .count(),
-    );
-    before
+    let topic_position = labels
         .iter()
-        .for_each(|(name, value)| encode(key, name.as_ref(), value.as_ref()));
+        .take_while(|(name, _)| name.as_ref() < TOPIC)
+        .count();
+    let (before, after) = labels.split_at(topic_position);
+
+    key.clear();
+    for (name, value) in before {
+        encode(key, name.as_ref(), value.as_ref());
+    }
     encode(key, TOPIC, topic);
     encode(key, KIND, kind);
-    after
-        .iter()
-        .for_each(|(name, value)| encode(key, name.as_ref(), value.as_ref()));
+    for (name, value) in after {
+        encode(key, name.as_ref(), value.as_ref());
+    }
 }

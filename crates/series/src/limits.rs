@@ -305,10 +305,8 @@ impl SeriesUsage {
             *bytes = bytes.saturating_sub(size.bytes);
         }
 
-        if let Some(bytes) = self
-            .account_bytes
-            .get_mut(&other_account.or_else(|| usage.account.clone()))
-        {
+        let owner = other_account.or_else(|| usage.account.clone());
+        if let Some(bytes) = self.account_bytes.get_mut(&owner) {
             *bytes = bytes.saturating_sub(size.bytes);
         }
 
@@ -463,15 +461,14 @@ impl SeriesLimiter {
                 .entry(topic.clone())
                 .and_modify(|topic| topic.active = active);
         }
-
-        stored
-            .into_iter()
-            .for_each(|(hash, _)| usage.release(hash, true));
+        for (hash, _) in stored {
+            usage.release(hash, true);
+        }
         usage
             .topics
             .retain(|_, topic| topic.active.count + topic.reserved.count > 0);
-        usage.account_bytes.clear();
 
+        usage.account_bytes.clear();
         for topic in usage.topics.values_mut() {
             let mut left = topic.active.bytes + topic.reserved.bytes;
             for (account, bytes) in &mut topic.other_accounts {
@@ -525,9 +522,9 @@ impl SeriesLimiter {
             }
         }
 
-        expired
-            .into_iter()
-            .for_each(|hash| usage.release(hash, false));
+        for hash in expired {
+            usage.release(hash, false);
+        }
         usage.reserved.shrink_to_fit();
     }
 
@@ -610,9 +607,8 @@ impl SeriesReservation {
             }
             newest_ms = newest_ms.max(Some(ms));
             let sample = NewSample { series, ms, value };
-            match self.add(&sample, source, || {
-                StoredState::read(&related, &sample, &mut searches_left)
-            }) {
+            let stored = || StoredState::read(&related, &sample, &mut searches_left);
+            match self.add(&sample, source, stored) {
                 // Metadata gets the next free millisecond.
                 Ok(SampleOutcome::Conflict) if labels::value(series, FIELD) != METADATA_FIELD => {
                     has_conflict = true;
@@ -621,7 +617,6 @@ impl SeriesReservation {
                 Err(exceeded) => limit = Some(exceeded),
             }
         });
-
         let decoded = SampleDecoder::new(&mut sink).decode(record);
 
         if let Some(invalid) = decoded.invalid {
@@ -762,6 +757,7 @@ impl SeriesReservation {
             .clone()
             .or_else(|| topic_usage.account.clone());
         *usage.account_bytes.entry(owner).or_default() += size.bytes;
+
         let labels = source
             .remote
             .is_none()
@@ -866,10 +862,11 @@ impl Drop for SeriesReservation {
         if self.reserved.is_empty() && self.replaced.is_empty() {
             return;
         }
+
         let mut usage = self.limiter.usage.lock();
-        self.reserved
-            .iter()
-            .for_each(|hash| usage.release(*hash, false));
+        for hash in &self.reserved {
+            usage.release(*hash, false);
+        }
         for (hash, previous) in self.replaced.iter().rev() {
             match previous {
                 Some(previous) => usage.last_samples.insert(*hash, *previous),

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use aklight_auth::Authenticator;
 use aklight_common::{PartitionId, boxed};
+use aklight_partition::blocking::run_blocking;
 use aklight_partition::events::EventLog;
 use aklight_partition::partition::series::SharedSeriesState;
 use aklight_partition::partition::{Partition, Partitions};
@@ -80,10 +81,8 @@ impl SeriesConfig {
         let disk_bytes = u64::try_from(stats.disk_bytes_max.get())
             .ok()
             .filter(|bytes| *bytes > 0 && !is_tiered);
-        self.bytes_max
-            .into_iter()
-            .chain(disk_bytes.map(|it| it / 100 * BLOCKS_PERCENT))
-            .min()
+        let disk_share = disk_bytes.map(|bytes| bytes / 100 * BLOCKS_PERCENT);
+        [self.bytes_max, disk_share].into_iter().flatten().min()
     }
 }
 
@@ -110,20 +109,21 @@ pub struct SeriesTasks {
 fn last_deleted_day(
     days: &BTreeMap<i64, u64>,
     config: &SeriesConfig,
-    [expired, overdue]: [Option<i64>; 2],
+    expired: Option<i64>,
+    overdue: Option<i64>,
 ) -> Option<i64> {
-    let retention_days = config.retention.map_or(usize::MAX, |it| {
-        it.as_millis().div_ceil(DAY_MS as u128) as usize
+    let retention_days = config.retention.map_or(usize::MAX, |retention| {
+        retention.as_millis().div_ceil(DAY_MS as u128) as usize
     });
-    let is_deleted = |(later_days, (day, _)): &(usize, (&i64, &u64))| {
-        Some(**day) <= overdue.min(expired)
-            || Some(**day) <= expired && *later_days >= retention_days
-    };
-    days.iter()
-        .rev()
-        .enumerate()
-        .find(is_deleted)
-        .map(|(_, (day, _))| *day)
+
+    for (later_days, &day) in days.keys().rev().enumerate() {
+        let is_expired = Some(day) <= expired;
+        let is_overdue = Some(day) <= overdue;
+        if is_expired && (is_overdue || later_days >= retention_days) {
+            return Some(day);
+        }
+    }
+    None
 }
 
 /// Runs the compactions of a partition that are due at the time `now_ms`. With `i64::MAX`, each day becomes one block.
@@ -313,9 +313,9 @@ impl SeriesTasks {
         {
             let expires_series = expired_at.elapsed() >= EXPIRY_INTERVAL;
             let partitions = self.partitions();
-            if let Some(Ok(bytes)) = partitions.first().map(|partition| {
-                aklight_partition::blocking::run_blocking(|| partition.log.free_bytes())
-            }) {
+            if let Some(partition) = partitions.first()
+                && let Ok(bytes) = run_blocking(|| partition.log.free_bytes())
+            {
                 self.stats
                     .disk_free_bytes
                     .set(bytes.try_into().unwrap_or(i64::MAX));
@@ -323,17 +323,18 @@ impl SeriesTasks {
 
             let last_day = self.plan_retention(&partitions, &mut overdue).await;
             let excessive = self.largest_excessive_head(&partitions);
-            for partition in partitions.iter().filter(|_| !stop.is_cancelled()) {
-                if expires_series {
-                    aklight_partition::blocking::run_blocking(|| {
-                        partition
-                            .series()
-                            .tsdb
-                            .expire_series(log_time_ms(partition))
-                    });
+            for partition in &partitions {
+                if stop.is_cancelled() {
+                    break;
                 }
+                if expires_series {
+                    let tsdb = &partition.series().tsdb;
+                    run_blocking(|| tsdb.expire_series(log_time_ms(partition)));
+                }
+
+                let must_flush = excessive == Some(partition.id);
                 if let Err(error) = self
-                    .maintain_partition(partition, last_day, excessive == Some(partition.id), stop)
+                    .maintain_partition(partition, last_day, must_flush, stop)
                     .await
                 {
                     self.report(partition, &mut last_error, "maintain", &error);
@@ -342,7 +343,7 @@ impl SeriesTasks {
 
             if expires_series {
                 expired_at = Instant::now();
-                aklight_partition::blocking::run_blocking(|| self.limiter.expire(&partitions));
+                run_blocking(|| self.limiter.expire(&partitions));
             }
         }
     }
@@ -379,6 +380,37 @@ impl SeriesTasks {
             .unwrap_or(Ok(()))
     }
 
+    /// Updates the gauges of the series stores. `days` has the bytes of each day.
+    fn update_gauges(
+        &self,
+        partitions: &[Arc<Partition>],
+        days: &BTreeMap<i64, u64>,
+        config: &SeriesConfig,
+    ) {
+        let stores = || partitions.iter().map(|partition| &partition.series().tsdb);
+        let active: i64 = stores()
+            .map(|tsdb| tsdb.stats().active_series.count as i64)
+            .sum();
+        let block_samples: i64 = stores()
+            .map(|tsdb| tsdb.stats().block_samples.cast_signed())
+            .sum();
+        let corrupt_blocks: i64 = stores()
+            .map(|tsdb| tsdb.corrupt_blocks().len() as i64)
+            .sum();
+        let block_bytes: u64 = days.values().sum();
+        let block_bytes_max: i64 = config
+            .bytes_max
+            .map_or(0, |bytes| bytes.try_into().unwrap_or(i64::MAX));
+
+        let stats = &self.stats.series;
+        stats.active.set(active);
+        stats.block_samples.set(block_samples);
+        stats.corrupt_blocks.set(corrupt_blocks);
+        stats.block_bytes.set(block_bytes.cast_signed());
+        stats.block_bytes_max.set(block_bytes_max);
+        stats.history_seconds.set(days.len() as i64 * 86_400);
+    }
+
     /// Returns the last day that is to be deleted, if any is. It is the same for all partitions, so that no sum over
     /// them lacks a part. `overdue` holds the last day that was too old by the clock, and since when it has been.
     async fn plan_retention(
@@ -395,47 +427,22 @@ impl SeriesTasks {
         }
 
         let config = self.effective_config();
-        let stats = &self.stats.series;
-        let stores = || partitions.iter().map(|partition| &partition.series().tsdb);
-        stats.active.set(
-            stores()
-                .map(|tsdb| tsdb.stats().active_series.count as i64)
-                .sum(),
-        );
-        stats.block_samples.set(
-            stores()
-                .map(|tsdb| tsdb.stats().block_samples.cast_signed())
-                .sum(),
-        );
-        stats.corrupt_blocks.set(
-            stores()
-                .map(|tsdb| tsdb.corrupt_blocks().len() as i64)
-                .sum(),
-        );
-        stats
-            .block_bytes
-            .set(days.values().sum::<u64>().cast_signed());
-        stats.block_bytes_max.set(
-            config
-                .bytes_max
-                .map_or(0, |bytes| bytes.try_into().unwrap_or(i64::MAX)),
-        );
-        stats.history_seconds.set(days.len() as i64 * 86_400);
+        self.update_gauges(partitions, &days, &config);
 
         let now_ms = (partitions.first()?.now_us() / 1000).cast_signed();
         let retention_ms = config
             .retention
             .and_then(|retention| i64::try_from(retention.as_millis()).ok());
         let expired = retention_ms.map(|ms| (now_ms - ms).div_euclid(DAY_MS) - 1);
-        let grace = config
-            .retention
-            .map_or(GRACE_MAX, |it| (it / GRACE_DIVISOR).min(GRACE_MAX));
+        let grace = config.retention.map_or(GRACE_MAX, |retention| {
+            (retention / GRACE_DIVISOR).min(GRACE_MAX)
+        });
         let due = overdue
             .take_if(|(day, since)| since.elapsed() >= grace || Some(*day) > expired)
             .map(|(day, _)| day);
         *overdue = overdue.or(expired.map(|day| (day, Instant::now())));
 
-        let day = last_deleted_day(&days, &config, [expired, due])?;
+        let day = last_deleted_day(&days, &config, expired, due)?;
         if !self.partitions.confirm_settings().await
             || self.effective_config().retention != config.retention
         {
@@ -467,7 +474,10 @@ impl SeriesTasks {
             if Instant::now() < next_compaction {
                 continue;
             }
-            for partition in self.partitions().iter().filter(|_| !stop.is_cancelled()) {
+            for partition in &self.partitions() {
+                if stop.is_cancelled() {
+                    break;
+                }
                 if let Err(error) = compact(partition, log_time_ms(partition)).await {
                     self.report(partition, &mut last_error, "compact", &error);
                     next_compaction = Instant::now() + COMPACTION_BACKOFF;
@@ -484,24 +494,20 @@ mod tests {
     #[test]
     fn a_day_is_deleted_for_its_age_only_with_a_second_reason() {
         let days = BTreeMap::from([(10, 5), (11, 5), (12, 5), (13, 5)]);
-        let deleted = |retention_days: u64, limits| {
-            let retention = Some(Duration::from_hours(24 * retention_days));
-            last_deleted_day(
-                &days,
-                &SeriesConfig {
-                    retention,
-                    ..SeriesConfig::default()
-                },
-                limits,
-            )
+        let deleted = |retention_days: u64, expired, overdue| {
+            let config = SeriesConfig {
+                retention: Some(Duration::from_hours(24 * retention_days)),
+                ..SeriesConfig::default()
+            };
+            last_deleted_day(&days, &config, expired, overdue)
         };
-        assert_eq!(deleted(2, [Some(10), None]), Some(10));
+        assert_eq!(deleted(2, Some(10), None), Some(10));
 
         // The clock has jumped years ahead.
-        assert_eq!(deleted(2, [Some(9000), None]), Some(11));
-        assert_eq!(deleted(400, [Some(9000), None]), None);
-        assert_eq!(deleted(400, [Some(9000), Some(12)]), Some(12));
+        assert_eq!(deleted(2, Some(9000), None), Some(11));
+        assert_eq!(deleted(400, Some(9000), None), None);
+        assert_eq!(deleted(400, Some(9000), Some(12)), Some(12));
         // It was corrected during the grace period.
-        assert_eq!(deleted(400, [Some(-387), Some(9000)]), None);
+        assert_eq!(deleted(400, Some(-387), Some(9000)), None);
     }
 }

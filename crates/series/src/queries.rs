@@ -3,7 +3,7 @@
 //! A matcher can be any function, so a selection takes two queries: the first returns the values of the labels, and the
 //! second names those that match.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -225,31 +225,28 @@ impl SeriesQuery for SelectQuery {
             .iter()
             .map(|(_, values)| |value: &str| values.contains(value))
             .collect();
-        let matchers = self
+        let matchers: Vec<_> = self
             .matchers
             .iter()
             .zip(&predicates)
             .map(|((name, values), predicate)| match values.first() {
                 Some(value) if values.len() == 1 => LabelMatcher::equals(name, value),
                 _ => LabelMatcher::satisfies(name, "", predicate),
-            });
+            })
+            .collect();
 
         let range = SelectRange {
             times: self.times.clone(),
             is_last_only: self.is_last_only,
         };
         let mut set = SeriesSet::new(range.clone(), budget.child(self.bytes_max));
-        select_readable(
-            replica,
-            self.readable.as_deref(),
-            &matchers.collect::<Vec<_>>(),
-            &mut set,
-        )?;
+        select_readable(replica, self.readable.as_deref(), &matchers, &mut set)?;
 
         let mut selected = set.into_series();
-        let mut exporter = SeriesExporter::default();
         selected.retain(|series| *series.labels.encoded() > *self.after);
         selected.sort_unstable_by(|one, other| one.labels.encoded().cmp(other.labels.encoded()));
+
+        let mut exporter = SeriesExporter::default();
         for series in &selected {
             exporter.add(series, &range)?;
             if exporter.bytes() >= PAGE_BYTES || budget.check().is_err() {
@@ -278,7 +275,7 @@ impl SeriesQuery for RecentSamplesQuery {
 
     fn read(&self, replica: &Partition, budget: &Budget) -> Result<Self::Output, StoreError> {
         let mut found = Self::Output::default();
-        let bytes = std::cell::Cell::new(0);
+        let bytes = Cell::new(0);
         let mut sink = SampleVisitor(|key: &str, ms, _: SampleValue<'_>| {
             if self.times.contains(&ms) {
                 if !found.contains_key(key) {
@@ -286,33 +283,34 @@ impl SeriesQuery for RecentSamplesQuery {
                     found.insert(key.to_owned(), Vec::new());
                 }
                 bytes.update(|bytes| bytes + 2 * size_of::<i64>());
-                found
-                    .get_mut(key)
-                    .into_iter()
-                    .for_each(|times| times.push(ms));
+                if let Some(times) = found.get_mut(key) {
+                    times.push(ms);
+                }
             }
         });
         let mut decoder = SampleDecoder::new(&mut sink);
+
         let has_series = Pattern::new("metrics/series/#")
-            .is_ok_and(|it| it.intersection(&self.pattern).is_some());
+            .is_ok_and(|series_topics| series_topics.intersection(&self.pattern).is_some());
         let offsets =
             Offset(self.from)..Offset(replica.series().tsdb.next_offset()).min(replica.end());
         let read = read_records(replica, offsets, |offsets, batches| {
-            for record in batches
+            let records = batches
                 .iter()
-                .flat_map(|batch| reader::filtered_records(batch, offsets.start, is_sample_topic))
-            {
+                .flat_map(|batch| reader::filtered_records(batch, offsets.start, is_sample_topic));
+            for record in records {
                 let (_, record) = record?;
                 if has_series || self.pattern.matches(record.topic) {
                     decoder.decode(&record);
                 }
             }
-            match bytes.get() > self.bytes_max || budget.check().is_err() {
-                true => Err(StoreError::Refused(
+
+            if bytes.get() > self.bytes_max || budget.check().is_err() {
+                return Err(StoreError::Refused(
                     "too many samples have arrived since the query began: run it again".to_owned(),
-                )),
-                false => Ok(true),
+                ));
             }
+            Ok(true)
         });
 
         read.map_err(|error| match error {
@@ -334,12 +332,9 @@ impl SeriesQuery for SampleAtQuery {
     type Output = Option<f64>;
 
     fn read(&self, replica: &Partition, _: &Budget) -> Result<Option<f64>, StoreError> {
-        Ok(replica
-            .series()
-            .tsdb
-            .samples(&self.0, self.1..=self.1)?
-            .values
-            .pop())
+        let Self(labels, ms) = self;
+        let mut samples = replica.series().tsdb.samples(labels, *ms..=*ms)?;
+        Ok(samples.values.pop())
     }
 }
 

@@ -50,9 +50,9 @@ pub async fn serve_blocks(partition: &Arc<Partition>, body: &[u8]) -> Result<Byt
             .ok_or_else(|| PeerError::refused("it is busy"))?;
         let partition = partition.clone();
         let flushing = tokio::spawn(async move {
-            flush_before(&partition, Offset(next_offset))
-                .await
-                .map(|()| drop(guard))
+            flush_before(&partition, Offset(next_offset)).await?;
+            drop(guard);
+            io::Result::Ok(())
         });
         flushing
             .await
@@ -79,7 +79,7 @@ pub(crate) async fn repair(partition: &Arc<Partition>, events: &EventLog) -> io:
         for peer in partition.peers.others() {
             match fetch_day(partition, peer.id, &block).await {
                 Ok(blocks) => {
-                    tsdb.replace(|it| *it == block, &blocks);
+                    tsdb.replace(|stored| *stored == block, &blocks);
                     save(partition).await?;
                     events.info(
                         "repair",
@@ -100,7 +100,7 @@ pub(crate) async fn repair(partition: &Arc<Partition>, events: &EventLog) -> io:
             .await
             .is_ok()
         {
-            tsdb.replace(|it| *it == block, &[]);
+            tsdb.replace(|stored| *stored == block, &[]);
             save(partition).await?;
             events.warn(
                 "repair",
@@ -140,7 +140,6 @@ async fn fetch_day(
             RPC_TIMEOUT,
         )
         .await;
-
     let Manifest {
         next_offset,
         blocks,
@@ -156,7 +155,6 @@ async fn fetch_day(
 
     flush_before(partition, Offset(next_offset)).await?;
     let files: Vec<_> = blocks.iter().filter_map(local_block_file).collect();
-    fetch_snapshot_files(&partition.peers, (peer, group), &partition.log, &files)
-        .await
-        .map(|()| blocks)
+    fetch_snapshot_files(&partition.peers, (peer, group), &partition.log, &files).await?;
+    Ok(blocks)
 }

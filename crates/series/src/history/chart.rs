@@ -96,21 +96,18 @@ impl Chart {
                 series: Vec::new(),
             }
         };
-        let first = with_unit(if range.end - range.start <= SHORT_RANGE_MS {
-            1
-        } else {
-            MINUTE_MS
-        });
-        let units = STEP_UNITS_MS
-            .into_iter()
-            .filter(|_| range.end - range.start > SHORT_RANGE_MS);
-        units.fold(first, |chart, unit_ms| {
+
+        if range.end - range.start <= SHORT_RANGE_MS {
+            return with_unit(1);
+        }
+
+        let mut chart = with_unit(MINUTE_MS);
+        for unit_ms in STEP_UNITS_MS {
             if chart.step >= unit_ms {
-                with_unit(unit_ms)
-            } else {
-                chart
+                chart = with_unit(unit_ms);
             }
-        })
+        }
+        chart
     }
 }
 
@@ -142,7 +139,7 @@ impl LineSteps<'_> {
         for (index, info) in chunks.infos.iter().enumerate() {
             let is_in_one_step = self.step_of(info.first_ms) == self.step_of(info.last_ms)
                 && times.contains(&info.last_ms);
-            if let Some(summary) = info.summary.filter(|_| is_in_one_step) {
+            if is_in_one_step && let Some(summary) = info.summary {
                 self.add(summary);
                 continue;
             }
@@ -156,25 +153,25 @@ impl LineSteps<'_> {
                 .peekable();
             while let Some(&(ms, _)) = rest.peek() {
                 let end_ms = times.start() + (self.step_of(ms) + 1) * self.chart.step;
-                Summary::from_samples(std::iter::from_fn(|| rest.next_if(|(ms, _)| *ms < end_ms)))
-                    .inspect(|it| self.add(*it));
+                let in_step = std::iter::from_fn(|| rest.next_if(|(ms, _)| *ms < end_ms));
+                if let Some(summary) = Summary::from_samples(in_step) {
+                    self.add(summary);
+                }
             }
         }
         Ok(())
     }
 
     fn points(&self) -> Vec<(i64, f64, f64, f64)> {
-        // Rounding may put the mean just outside its bounds, and the sum may overflow.
-        let mean = |it: &Summary| rounded(it.sum / it.count as f64).min(it.max).max(it.min);
         self.steps
             .iter()
-            .map(|(step, it)| {
-                (
-                    self.chart.from + step * self.chart.step,
-                    mean(it),
-                    it.min,
-                    it.max,
-                )
+            .map(|(step, summary)| {
+                let start_ms = self.chart.from + step * self.chart.step;
+                // Rounding may put the mean just outside its bounds, and the sum may overflow.
+                let mean = rounded(summary.sum / summary.count as f64)
+                    .min(summary.max)
+                    .max(summary.min);
+                (start_ms, mean, summary.min, summary.max)
             })
             .collect()
     }
@@ -198,6 +195,18 @@ impl TopicSeries {
             .iter()
             .find(|series| field_of(series) == field && series.labels.get(KIND) == kind)
     }
+
+    /// Returns the last value of the field `unit` in a range.
+    fn last_unit(&self, times: &RangeInclusive<i64>) -> Result<Option<String>, StoreError> {
+        let Some(series) = self.find("unit", kind::JSON) else {
+            return Ok(None);
+        };
+        let last = series.last(times)?;
+        Ok(last
+            .values
+            .first()
+            .and_then(|value| serde_json::from_slice(last.object(*value)).ok()))
+    }
 }
 
 impl HistoryReader {
@@ -215,17 +224,21 @@ impl HistoryReader {
         } = request;
 
         // The samples of a host whose clock is further off have the time of their arrival.
-        let offset_ms = Some(request.clock_offset_ms)
-            .filter(|ms| TIME_WINDOW_MS.contains(&ms.saturating_neg()))
-            .unwrap_or_default();
+        let offset_ms = if TIME_WINDOW_MS.contains(&request.clock_offset_ms.saturating_neg()) {
+            request.clock_offset_ms
+        } else {
+            0
+        };
         let slack_ms = if range.end - range.start > SHORT_RANGE_MS {
             STEP_UNITS_MS[3]
         } else {
             0
         };
         let times = range.start - slack_ms - offset_ms..=range.end - 1 - offset_ms;
-        let is_needed = |field: &str| field == "unit" || fields.iter().any(|it| it == field);
+        let is_needed =
+            |field: &str| field == "unit" || fields.iter().any(|requested| requested == field);
         let topics = self.topics(patterns, &is_needed, &times.clone().into())?;
+
         let has_line = |topic: &TopicSeries, field: &str| topic.find(field, kind::NUMBER).is_some();
         let count: usize = topics
             .values()
@@ -247,31 +260,26 @@ impl HistoryReader {
                     offset_ms,
                     steps: BTreeMap::new(),
                 };
-                stored
-                    .find(field, kind::NUMBER)
-                    .map(|it| line.add_samples(self, it))
-                    .transpose()?;
+                if let Some(numbers) = stored.find(field, kind::NUMBER) {
+                    line.add_samples(self, numbers)?;
+                }
+                if line.steps.is_empty() {
+                    continue;
+                }
 
-                let unit = match (&stored.labels, stored.find("unit", kind::JSON)) {
-                    _ if field != VALUE || line.steps.is_empty() => None,
-                    (Some(labels), _) => Some(metadata.of_series(labels)?.unit),
-                    (None, unit) => {
-                        let last = unit
-                            .map(|unit| unit.last(&times))
-                            .transpose()?
-                            .unwrap_or_default();
-                        last.values
-                            .first()
-                            .and_then(|value| serde_json::from_slice(last.object(*value)).ok())
-                    }
+                let unit = if field != VALUE {
+                    None
+                } else if let Some(labels) = &stored.labels {
+                    Some(metadata.of_series(labels)?.unit)
+                } else {
+                    stored.last_unit(&times)?
                 };
-                let line = ChartLine {
+                series.push(ChartLine {
                     topic: topic.clone(),
                     field: field.clone(),
                     unit,
                     points: line.points(),
-                };
-                series.extend(Some(line).filter(|line| !line.points.is_empty()));
+                });
             }
         }
         Ok(Chart { series, ..chart })

@@ -9,12 +9,12 @@
 
 use std::sync::LazyLock;
 
-use MetricNamingScheme::{Cadvisor, Otel};
-use ValueSource::{Computed, Field};
 use aklight_common::metrics::{Metric, VALUE, field, number};
 use aklight_common::text::shorten;
 use aklight_common::topic::unescape;
 
+use self::MetricNamingScheme::{Cadvisor, Otel};
+use self::ValueSource::{Computed, Field};
 pub use crate::decode::ContainerInfo;
 
 /// A set of names for the metrics of containers.
@@ -151,14 +151,14 @@ const CADVISOR: &[ContainerMetric] = &[
         "Packets dropped while transmitting."),
     define("container_fs_reads_bytes_total", "disk", Field("read_bytes", 1.0), "Bytes read from disks."),
     define("container_fs_writes_bytes_total", "disk", Field("written_bytes", 1.0), "Bytes written to disks."),
-    define("container_last_seen", "state", Computed(VALUE, |it| Some((it.ms / 1000) as f64)),
+    define("container_last_seen", "state", Computed(VALUE, last_seen),
         "When the container's state was last measured, in Unix seconds."),
-    define("container_start_time_seconds", INFO, Computed("started", |it| Some(positive(it.number)? / 1000.0)),
+    define("container_start_time_seconds", INFO, Computed("started", start_time),
         "When the container was started, in Unix seconds."),
     define("container_spec_memory_limit_bytes", INFO, Field("limit_bytes", 1.0), "The memory limit; 0 without one."),
-    define("container_spec_cpu_quota", INFO, Computed("limit_cpus", |it| Some((positive(it.number)? * CFS_PERIOD_US).round())),
+    define("container_spec_cpu_quota", INFO, Computed("limit_cpus", cpu_quota),
         "The CPU time that the container may use in a period, in microseconds."),
-    define("container_spec_cpu_period", INFO, Computed("limit_cpus", |it| positive(it.number).map(|_| CFS_PERIOD_US)),
+    define("container_spec_cpu_period", INFO, Computed("limit_cpus", cpu_period),
         "The period of the CPU quota, in microseconds."),
 ];
 
@@ -196,6 +196,22 @@ fn uptime(sample: &FieldSample<'_>) -> Option<f64> {
     let uptime_ms = sample.ms as f64 - positive(sample.number).and(positive(sample.started_ms))?;
     // The uptime is unknown for a sample that is older than the container's latest start.
     (uptime_ms >= 0.0).then_some(uptime_ms / 1000.0)
+}
+
+fn last_seen(sample: &FieldSample<'_>) -> Option<f64> {
+    Some((sample.ms / 1000) as f64)
+}
+
+fn start_time(sample: &FieldSample<'_>) -> Option<f64> {
+    Some(positive(sample.number)? / 1000.0)
+}
+
+fn cpu_quota(sample: &FieldSample<'_>) -> Option<f64> {
+    Some((positive(sample.number)? * CFS_PERIOD_US).round())
+}
+
+fn cpu_period(sample: &FieldSample<'_>) -> Option<f64> {
+    (sample.number > 0.0).then_some(CFS_PERIOD_US)
 }
 
 fn positive(number: f64) -> Option<f64> {
@@ -250,9 +266,10 @@ const LABEL_CHARS_MAX: usize = 512;
 #[must_use]
 pub fn labels(
     scheme: MetricNamingScheme,
-    (producer, name): &ContainerKey,
+    key: &ContainerKey,
     info: &ContainerInfo,
 ) -> Vec<(&'static str, String)> {
+    let (producer, name) = key;
     let text = |text: &str| shorten(text, LABEL_CHARS_MAX, |_| 1).into_owned();
     let name = String::from_utf8_lossy(&unescape(name)).into_owned();
     match scheme {

@@ -40,10 +40,13 @@ pub(crate) type ContainerVersions = Rc<[(i64, ContainerInfo)]>;
 /// Returns the container that a topic of samples or descriptions is about, and the source of metrics that it is.
 fn parse_topic(topic: &str) -> Option<(ContainerKey, &str)> {
     let levels = topic.split('/').count();
-    container_of(topic).filter(|_| {
-        topic.starts_with("metrics/docker/") && levels == 5
-            || topic.starts_with("info/docker/") && levels == 4
-    })
+    let is_sample = topic.starts_with("metrics/docker/") && levels == 5;
+    let is_description = topic.starts_with("info/docker/") && levels == 4;
+    if is_sample || is_description {
+        container_of(topic)
+    } else {
+        None
+    }
 }
 
 pub(crate) fn is_container_topic(topic: &str) -> bool {
@@ -61,10 +64,12 @@ fn versions(
     for index in 0..chunks.infos.len() {
         chunks.decode(index, &mut samples)?;
         let mut previous = None;
-        for (ms, value) in samples
-            .iter()
-            .filter(|(_, value)| previous.replace(*value) != Some(*value))
-        {
+        for (ms, value) in samples.iter() {
+            if previous == Some(value) {
+                continue;
+            }
+            previous = Some(value);
+
             let info: ContainerInfo =
                 serde_json::from_slice(samples.object(value)).unwrap_or_default();
             if versions.last().is_some_and(|(_, last)| *last == info) {
@@ -72,15 +77,15 @@ fn versions(
             }
 
             reader.charge(size_of::<ContainerInfo>() + samples.object(value).len())?;
-            match versions.last() {
+            let valid_from_ms = match versions.last() {
                 // The first samples after a start may precede the description.
-                Some((from_ms, last)) if info.started > last.started => versions.push((
-                    (info.started as i64).clamp(from_ms + 1, ms.max(from_ms + 1)),
-                    info,
-                )),
-                Some(_) => versions.push((ms, info)),
-                None => versions.push((i64::MIN, info)),
-            }
+                Some((from_ms, last)) if info.started > last.started => {
+                    (info.started as i64).clamp(from_ms + 1, ms.max(from_ms + 1))
+                }
+                Some(_) => ms,
+                None => i64::MIN,
+            };
+            versions.push((valid_from_ms, info));
         }
     }
     Ok(versions.into())
@@ -92,6 +97,32 @@ fn is_derived_from(metric: &ContainerMetric, source: &str, labels: &Labels) -> b
     metric.source == source
         && metric.field() == labels.get(FIELD)
         && needs_json == (labels.get(KIND) == kind::JSON)
+}
+
+/// Returns the times at which a container had each set of labels.
+fn periods_by_labels(
+    key: &ContainerKey,
+    versions: &[(i64, ContainerInfo)],
+) -> BTreeMap<Labels, Vec<RangeInclusive<i64>>> {
+    let mut periods = BTreeMap::<_, Vec<RangeInclusive<i64>>>::new();
+    for (index, (from_ms, info)) in versions.iter().enumerate() {
+        let end_ms = versions
+            .get(index + 1)
+            .map_or(i64::MAX, |(next_ms, _)| next_ms - 1);
+        let mut pairs = labels(Otel, key, info);
+        pairs.extend(labels(Cadvisor, key, info));
+        let labels = pairs
+            .iter()
+            .map(|(name, value)| (*name, &**value))
+            .chain([("job", JOB), ("instance", &key.0)]);
+
+        let periods = periods.entry(Labels::new(labels)).or_default();
+        let start_ms = periods
+            .pop_if(|last| *last.end() == from_ms - 1)
+            .map_or(*from_ms, |last| *last.start());
+        periods.push(start_ms..=end_ms);
+    }
+    periods
 }
 
 fn container_topics() -> Vec<Pattern> {
@@ -128,13 +159,12 @@ impl HistoryReader {
                 LabelMatcher::satisfies(TOPIC, "info/docker/", &is_needed),
             ];
             for series in self.select(&matchers, times.clone().into())? {
-                let versions =
-                    Some(versions(self, &series, &times)?).filter(|versions| !versions.is_empty());
-                found.extend(
-                    parse_topic(series.labels.get(TOPIC))
-                        .map(|(key, _)| key)
-                        .zip(versions),
-                );
+                let versions = versions(self, &series, &times)?;
+                if !versions.is_empty()
+                    && let Some((key, _)) = parse_topic(series.labels.get(TOPIC))
+                {
+                    found.insert(key, versions);
+                }
             }
         }
         Ok(found)
@@ -167,23 +197,40 @@ impl HistoryReader {
             times: times.clone(),
             is_last_only: true,
         };
+        let topic = LabelMatcher::satisfies(TOPIC, "", &is_selected);
+        let selected = self.container_series(&missing, topic, range)?;
 
         let mut names = Vec::new();
-        for series in self.container_series(
-            &missing,
-            LabelMatcher::satisfies(TOPIC, "", &is_selected),
-            range,
-        )? {
+        for series in selected {
             let Some((_, source)) = parse_topic(series.labels.get(TOPIC)) else {
                 continue;
             };
-            names.extend(
-                missing
-                    .extract_if(.., |it| is_derived_from(it, source, &series.labels))
-                    .map(|it| it.name),
-            );
+            let derived =
+                missing.extract_if(.., |metric| is_derived_from(metric, source, &series.labels));
+            names.extend(derived.map(|metric| metric.name));
         }
         Ok(names)
+    }
+
+    /// Returns the last interval in a range of each topic that states one, in milliseconds.
+    fn container_intervals(
+        &self,
+        topic: LabelMatcher<'_>,
+        times: &RangeInclusive<i64>,
+    ) -> Result<HashMap<String, i64>, StoreError> {
+        let matchers = [topic, LabelMatcher::equals(FIELD, "interval_ms")];
+        let range = SelectRange {
+            times: times.clone(),
+            is_last_only: true,
+        };
+
+        let mut intervals = HashMap::default();
+        for series in self.select_in(&container_topics(), &matchers, range)? {
+            if let Some(ms) = series.last(times)?.values.pop() {
+                intervals.insert(series.labels.get(TOPIC).to_owned(), ms as i64);
+            }
+        }
+        Ok(intervals)
     }
 
     /// Adds the series of containers that a request selects.
@@ -218,25 +265,8 @@ impl HistoryReader {
             times: request.range.clone(),
             is_last_only: request.is_last_only,
         };
-        let selected = self.container_series(&metrics, topic, range.clone())?;
-
-        let mut intervals = HashMap::default();
-        for series in self.select_in(
-            &container_topics(),
-            &[topic, LabelMatcher::equals(FIELD, "interval_ms")],
-            SelectRange {
-                is_last_only: true,
-                ..range
-            },
-        )? {
-            intervals.extend(
-                series
-                    .last(&request.range)?
-                    .values
-                    .pop()
-                    .map(|ms| (series.labels.get(TOPIC).to_owned(), ms as i64)),
-            );
-        }
+        let selected = self.container_series(&metrics, topic, range)?;
+        let intervals = self.container_intervals(topic, &request.range)?;
 
         let mut containers: Vec<_> = selected
             .iter()
@@ -244,7 +274,6 @@ impl HistoryReader {
             .collect();
         containers.sort_unstable();
         containers.dedup();
-
         let all_versions = self.container_versions(&containers, &request.range)?;
         let unknown = Rc::from([(i64::MIN, ContainerInfo::default())]);
 
@@ -254,47 +283,30 @@ impl HistoryReader {
                 continue;
             };
             let versions = all_versions.get(&key).unwrap_or(&unknown);
-            let interval_ms = intervals.get(topic).copied().unwrap_or(if source == INFO {
+            let default_ms = if source == INFO {
                 INFO_INTERVAL_MS
             } else {
                 INTERVAL_MS
-            });
+            };
+            let interval_ms = intervals.get(topic).copied().unwrap_or(default_ms);
             let lookback_ms = interval_ms
                 .saturating_mul(3)
                 .clamp(STALENESS_MS_MIN, LOOKBACK_MS);
+            let periods = periods_by_labels(&key, versions);
 
-            let mut periods = BTreeMap::<_, Vec<RangeInclusive<i64>>>::new();
-            for (index, (from_ms, info)) in versions.iter().enumerate() {
-                let end_ms = versions
-                    .get(index + 1)
-                    .map_or(i64::MAX, |(next_ms, _)| next_ms - 1);
-                let labels = [Otel, Cadvisor]
-                    .map(|scheme| labels(scheme, &key, info))
-                    .concat();
-                let labels = labels
-                    .iter()
-                    .map(|(name, value)| (*name, &**value))
-                    .chain([("job", JOB), ("instance", &key.0)]);
-                let periods = periods.entry(Labels::new(labels)).or_default();
-                let start_ms = periods
-                    .pop_if(|last| *last.end() == from_ms - 1)
-                    .map_or(*from_ms, |last| *last.start());
-                periods.push(start_ms..=end_ms);
-            }
-
-            for metric in metrics
-                .iter()
-                .filter(|it| is_derived_from(it, source, &series.labels))
-            {
+            for metric in &metrics {
+                if !is_derived_from(metric, source, &series.labels) {
+                    continue;
+                }
                 for (labels, periods) in &periods {
-                    let labels = metric
-                        .label
-                        .into_iter()
-                        .fold(labels.with(NAME, metric.name), |labels, it| {
-                            labels.with(it.0, it.1)
-                        });
-                    let overlaps = |it: &RangeInclusive<i64>| {
-                        it.start() <= request.range.end() && it.end() >= request.range.start()
+                    let mut labels = labels.with(NAME, metric.name);
+                    if let Some((name, value)) = metric.label {
+                        labels = labels.with(name, value);
+                    }
+
+                    let overlaps = |period: &RangeInclusive<i64>| {
+                        period.start() <= request.range.end()
+                            && period.end() >= request.range.start()
                     };
                     if periods.iter().any(overlaps)
                         && matchers.iter().all(|matcher| matcher.matches(&labels))

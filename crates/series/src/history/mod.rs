@@ -27,13 +27,14 @@ use aklight_partition::partition::query::{PartitionQuery, query_all};
 use aklight_partition::partition::{Partition, PartitionProxy, Partitions};
 use aklight_partition::read::barrier::{self, ReadScope};
 use aklight_partition::timestamp::TimestampGenerator;
-use aklight_tsdb::{LabelMatcher, SelectRange, SelectedSeries, SeriesSet};
-pub use chart::{Chart, ChartLine, ChartRequest};
-pub use rows::{RowReader, RowSink};
+use aklight_tsdb::{LabelMatcher, Samples, SelectRange, SelectedSeries, SeriesSet};
 use tokio_util::sync::CancellationToken;
 
 use crate::TOPIC;
 use crate::queries::{DaysQuery, LabelValuesQuery, SelectQuery, select_readable};
+
+pub use chart::{Chart, ChartLine, ChartRequest};
+pub use rows::{RowReader, RowSink};
 
 /// Reads the series stores for one query. Its methods block.
 pub struct HistoryReader {
@@ -162,19 +163,19 @@ impl HistoryReader {
         partitions: &[ConfirmedPartition],
         query: &Q,
     ) -> Result<BTreeMap<PartitionId, Q::Output>, StoreError> {
-        let remote = partitions
+        let proxies: Vec<_> = partitions
             .iter()
-            .filter(|partition| partition.local.is_none());
-        let proxies: Vec<_> = remote.map(|partition| partition.proxy.clone()).collect();
+            .filter(|partition| partition.local.is_none())
+            .map(|partition| partition.proxy.clone())
+            .collect();
         if proxies.is_empty() {
             return Ok(BTreeMap::new());
         }
 
-        let results = block_on(
-            self.cancelled
-                .run_until_cancelled(query_all(proxies, query)),
-        );
-        let results = results.ok_or(BudgetError::Cancelled)?;
+        let querying = self
+            .cancelled
+            .run_until_cancelled(query_all(proxies, query));
+        let results = block_on(querying).ok_or(BudgetError::Cancelled)?;
         self.budget.check()?;
         Ok(results?
             .into_iter()
@@ -189,9 +190,10 @@ impl HistoryReader {
         matchers: &[LabelMatcher<'_>],
         range: &SelectRange,
     ) -> Result<Option<SelectQuery>, StoreError> {
-        let labels = matchers.iter().filter(|it| it.predicate.is_some());
-        let labels = labels
-            .map(|it| (it.name.to_owned(), it.prefix.to_owned()))
+        let labels = matchers
+            .iter()
+            .filter(|matcher| matcher.predicate.is_some())
+            .map(|matcher| (matcher.name.to_owned(), matcher.prefix.to_owned()))
             .collect();
         let query = LabelValuesQuery {
             labels,
@@ -199,41 +201,40 @@ impl HistoryReader {
             times: range.times.clone(),
             bytes_max: self.budget.bytes_left(),
         };
-        let mut found = match query.labels.is_empty() {
-            true => Vec::new(),
-            false => self
-                .query_remote(partitions, &query)?
-                .into_values()
-                .map(Vec::into_iter)
-                .collect(),
-        };
+        // Each partition returns one set of values for each matcher that has a predicate, in their order.
+        let mut found = Vec::new();
+        if !query.labels.is_empty() {
+            let results = self.query_remote(partitions, &query)?;
+            found.extend(results.into_values().map(Vec::into_iter));
+        }
 
-        let resolve = |matcher: &LabelMatcher<'_>| {
-            let values: BTreeSet<_> = match matcher.predicate {
-                None => [matcher.prefix.to_owned()].into(),
-                Some(_) => {
-                    let values = found
-                        .iter_mut()
-                        .filter_map(Iterator::next)
-                        .flatten()
-                        .chain([String::new()]);
-                    values.filter(|value| matcher.accepts(value)).collect()
-                }
+        let mut resolved = Vec::new();
+        for matcher in matchers {
+            let values: BTreeSet<_> = if matcher.predicate.is_some() {
+                found
+                    .iter_mut()
+                    .filter_map(Iterator::next)
+                    .flatten()
+                    .chain([String::new()])
+                    .filter(|value| matcher.accepts(value))
+                    .collect()
+            } else {
+                BTreeSet::from([matcher.prefix.to_owned()])
             };
-            (!values.is_empty()).then(|| (matcher.name.to_owned(), values))
-        };
-        Ok(matchers
-            .iter()
-            .map(resolve)
-            .collect::<Option<_>>()
-            .map(|matchers| SelectQuery {
-                matchers,
-                times: range.times.clone(),
-                is_last_only: range.is_last_only,
-                bytes_max: self.budget.bytes_left(),
-                readable: self.readable.clone(),
-                after: String::new(),
-            }))
+            if values.is_empty() {
+                return Ok(None);
+            }
+            resolved.push((matcher.name.to_owned(), values));
+        }
+
+        Ok(Some(SelectQuery {
+            matchers: resolved,
+            times: range.times.clone(),
+            is_last_only: range.is_last_only,
+            bytes_max: self.budget.bytes_left(),
+            readable: self.readable.clone(),
+            after: String::new(),
+        }))
     }
 
     /// Returns the broker's time in Unix milliseconds.
@@ -256,7 +257,7 @@ impl HistoryReader {
         let remote = self.query_remote(&partitions, &DaysQuery)?.into_values();
         Ok(partitions
             .iter()
-            .flat_map(|partition| &partition.local)
+            .filter_map(|partition| partition.local.as_ref())
             .map(|partition| partition.series().tsdb.days())
             .chain(remote)
             .flatten()
@@ -269,19 +270,17 @@ impl HistoryReader {
     /// # Errors
     /// Those of every query.
     pub fn digest(&self, times: RangeInclusive<i64>) -> Result<(u64, u64), StoreError> {
+        let has_topic = |topic: &str| !topic.is_empty();
+        let matchers = [LabelMatcher::satisfies(TOPIC, "", &has_topic)];
+
         let mut count = 0;
         let mut digest = 0_u64;
         let mut bytes = Vec::new();
-        for series in self.select(
-            &[LabelMatcher::satisfies(TOPIC, "", &|topic| {
-                !topic.is_empty()
-            })],
-            times.clone().into(),
-        )? {
+        for series in self.select(&matchers, times.clone().into())? {
             let chunks = series.chunks(&times)?;
             let count_before = count;
             let mut crc = crc32c::crc32c(series.labels.encoded().as_bytes());
-            let mut samples = aklight_tsdb::Samples::default();
+            let mut samples = Samples::default();
             for index in 0..chunks.infos.len() {
                 self.charge(0)?;
                 chunks.decode(index, &mut samples)?;
@@ -294,13 +293,12 @@ impl HistoryReader {
 
                 bytes.clear();
                 for (ms, value) in samples.iter() {
+                    let bits = objects
+                        .get(value as usize)
+                        .copied()
+                        .unwrap_or(value.to_bits());
                     bytes.extend(ms.to_le_bytes());
-                    bytes.extend(
-                        objects
-                            .get(value as usize)
-                            .unwrap_or(&value.to_bits())
-                            .to_le_bytes(),
-                    );
+                    bytes.extend(bits.to_le_bytes());
                 }
                 crc = crc32c::crc32c_append(crc, &bytes);
                 count += samples.times.len() as u64;
@@ -350,8 +348,13 @@ impl HistoryReader {
         for partition in &partitions {
             while let Some((page, after)) = pages.remove(&partition.proxy.id) {
                 set.import(&page.0)?;
-                if let Some((query, after)) = query.clone().zip(after) {
-                    let next = SelectQuery { after, ..query };
+                if let Some(query) = &query
+                    && let Some(after) = after
+                {
+                    let next = SelectQuery {
+                        after,
+                        ..query.clone()
+                    };
                     pages.append(&mut self.query_remote(std::slice::from_ref(partition), &next)?);
                 }
             }
@@ -359,6 +362,7 @@ impl HistoryReader {
                 select_readable(local, self.readable.as_deref(), matchers, &mut set)?;
             }
         }
+
         self.budget.check()?;
         Ok(set.into_series())
     }

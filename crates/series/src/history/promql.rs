@@ -80,24 +80,13 @@ pub(crate) fn accepts(matchers: &[Matcher], label: &str, value: &str) -> bool {
 }
 
 fn divide(summary: Summary, divisor: f64) -> Summary {
-    let Summary {
-        first,
-        last,
-        min,
-        max,
-        sum,
-        reset_sum,
-        ..
-    } = summary;
-    let [first, last, min, max, sum, reset_sum] =
-        [first, last, min, max, sum, reset_sum].map(|it| it / divisor);
     Summary {
-        first,
-        last,
-        min,
-        max,
-        sum,
-        reset_sum,
+        first: summary.first / divisor,
+        last: summary.last / divisor,
+        min: summary.min / divisor,
+        max: summary.max / divisor,
+        sum: summary.sum / divisor,
+        reset_sum: summary.reset_sum / divisor,
         ..summary
     }
 }
@@ -118,7 +107,7 @@ impl<'a> ViewChunks<'a> {
                 let last_ms = info.last_ms.min(*period.end());
                 let summary = info
                     .summary
-                    .filter(|it| (it.first_ms, it.last_ms) == (first_ms, last_ms));
+                    .filter(|summary| (summary.first_ms, summary.last_ms) == (first_ms, last_ms));
                 let summary = match container.map(|container| container.value) {
                     None => summary,
                     Some(ValueSource::Field(_, divisor)) => {
@@ -214,16 +203,13 @@ impl SeriesChunks for ViewChunks<'_> {
             }
             Some((ValueSource::Computed(_, function), versions)) => {
                 out.extend(samples.iter().map(|(ms, number)| {
-                    let started_ms = versions[versions
-                        .partition_point(|version| version.0 <= ms)
-                        .saturating_sub(1)]
-                    .1
-                    .started;
+                    let begun = versions.partition_point(|(from_ms, _)| *from_ms <= ms);
+                    let (_, info) = &versions[begun.saturating_sub(1)];
                     let value = function(&FieldSample {
                         ms,
                         number,
                         json: samples.object(number),
-                        started_ms,
+                        started_ms: info.started,
                     });
                     Sample {
                         ms,
@@ -263,9 +249,10 @@ impl SeriesView {
 impl Querier for HistoryReader {
     fn select(&self, request: &SelectRequest<'_>, visit: SeriesVisitor<'_>) -> Result<(), Error> {
         let mut views = self.sender_views(request)?;
-        let buffer = RefCell::default();
         views.append(&mut self.derived_views(request)?);
         views.sort_by(|one, other| one.labels.encoded().cmp(other.labels.encoded()));
+
+        let buffer = RefCell::default();
         for equal in views.chunk_by(|one, next| one.labels == next.labels) {
             if let [view] = equal {
                 view.read(&request.range, &buffer, &mut |chunks| {
@@ -278,15 +265,16 @@ impl Querier for HistoryReader {
             let mut samples = Vec::new();
             for view in equal {
                 view.read(&request.range, &buffer, &mut |chunks| {
-                    (0..chunks.infos().len()).try_for_each(|index| {
+                    for index in 0..chunks.infos().len() {
                         let start = samples.len();
                         chunks.decode(index, &mut samples)?;
                         let bytes = |sample: &Sample| {
                             2 * size_of::<Sample>()
                                 + sample.value.histogram().map_or(0, Histogram::memory_bytes)
                         };
-                        Querier::charge(self, samples[start..].iter().map(bytes).sum())
-                    })
+                        Querier::charge(self, samples[start..].iter().map(bytes).sum())?;
+                    }
+                    Ok(())
                 })?;
             }
 
@@ -302,6 +290,13 @@ impl Querier for HistoryReader {
     }
 }
 
+fn select_range(request: &SelectRequest<'_>) -> SelectRange {
+    SelectRange {
+        times: request.range.clone(),
+        is_last_only: request.is_last_only,
+    }
+}
+
 /// Returns the topics that can hold senders' series which satisfy all matchers.
 fn sender_topics(matchers: &[Matcher]) -> Vec<Pattern> {
     let only_value = |name: &str| {
@@ -314,10 +309,9 @@ fn sender_topics(matchers: &[Matcher]) -> Vec<Pattern> {
     let instance = only_value("instance");
 
     let topic = series::source_topic(job.unwrap_or_default(), instance.unwrap_or_default());
-    let levels = topic[series::PREFIX.len()..]
+    let levels: Vec<_> = topic[series::PREFIX.len()..]
         .split('/')
-        .zip([job, instance]);
-    let levels: Vec<_> = levels
+        .zip([job, instance])
         .map(|(level, value)| if value.is_some() { level } else { "+" })
         .collect();
     let patterns = [
@@ -351,7 +345,7 @@ impl HistoryReader {
         let (hidden, visible): (Vec<_>, Vec<_>) = request
             .matchers
             .iter()
-            .partition(|it| it.name.starts_with(RESERVED_PREFIX));
+            .partition(|matcher| matcher.name.starts_with(RESERVED_PREFIX));
         if !hidden.iter().all(|matcher| matcher.accepts("")) {
             return Ok(Vec::new());
         }
@@ -360,36 +354,26 @@ impl HistoryReader {
             .iter()
             .map(|matcher| |value: &str| matcher.accepts(value))
             .collect();
-        let matchers = visible.iter().zip(&predicates).map(|(matcher, predicate)| {
-            match matcher.only_value() {
+        let is_named = |name: &str| !name.is_empty();
+        let mut matchers = Vec::with_capacity(visible.len() + 2);
+        for (matcher, predicate) in visible.iter().zip(&predicates) {
+            matchers.push(match matcher.only_value() {
                 Some(value) => LabelMatcher::equals(&matcher.name, value),
                 None => LabelMatcher::satisfies(&matcher.name, "", predicate),
-            }
-        });
-        let is_named = |name: &str| !name.is_empty();
-        let named = visible
-            .iter()
-            .all(|matcher| matcher.accepts(""))
-            .then_some(LabelMatcher::satisfies(NAME, "", &is_named));
-        let matchers: Vec<_> = matchers
-            .chain(named)
-            .chain([LabelMatcher::satisfies(KIND, "", &is_sample_kind)])
-            .collect();
-        let selected = self.select_in(
-            &sender_topics(request.matchers),
-            &matchers,
-            SelectRange {
-                times: request.range.clone(),
-                is_last_only: request.is_last_only,
-            },
-        )?;
+            });
+        }
+        if visible.iter().all(|matcher| matcher.accepts("")) {
+            matchers.push(LabelMatcher::satisfies(NAME, "", &is_named));
+        }
+        matchers.push(LabelMatcher::satisfies(KIND, "", &is_sample_kind));
 
-        self.charge(
-            selected
-                .iter()
-                .map(|series| size_of::<SeriesView>() + series.labels.encoded().len())
-                .sum(),
-        )?;
+        let topics = sender_topics(request.matchers);
+        let selected = self.select_in(&topics, &matchers, select_range(request))?;
+        let bytes = selected
+            .iter()
+            .map(|series| size_of::<SeriesView>() + series.labels.encoded().len())
+            .sum();
+        self.charge(bytes)?;
 
         let view = |series: SelectedSeries| SeriesView {
             labels: public_labels(&series.labels),
@@ -410,7 +394,8 @@ impl HistoryReader {
     fn topic_views(&self, request: &SelectRequest<'_>) -> Result<Vec<SeriesView>, StoreError> {
         let mut views = Vec::new();
         let labels = |topic: &str| Labels::new([(NAME, CUSTOM_METRIC), ("topic", topic)]);
-        let is_possible = |it: &Matcher| it.name == "topic" || it.matches(&labels(""));
+        let is_possible =
+            |matcher: &Matcher| matcher.name == "topic" || matcher.matches(&labels(""));
         if request.matchers.iter().all(is_possible) {
             let is_selected = |topic: &str| {
                 !is_container_topic(topic) && accepts(request.matchers, "topic", topic)
@@ -420,17 +405,10 @@ impl HistoryReader {
                 LabelMatcher::equals(KIND, kind::NUMBER),
                 LabelMatcher::satisfies(TOPIC, "metrics/", &is_selected),
             ];
-            let selected = Self::select(
-                self,
-                &matchers,
-                SelectRange {
-                    times: request.range.clone(),
-                    is_last_only: request.is_last_only,
-                },
-            )?;
-            views.extend(selected.into_iter().map(|it| SeriesView {
-                labels: labels(it.labels.get(TOPIC)),
-                source: ViewSource::Stored(it, None),
+            let selected = Self::select(self, &matchers, select_range(request))?;
+            views.extend(selected.into_iter().map(|series| SeriesView {
+                labels: labels(series.labels.get(TOPIC)),
+                source: ViewSource::Stored(series, None),
             }));
         }
 
@@ -439,20 +417,19 @@ impl HistoryReader {
                 LabelMatcher::equals(FIELD, "fs_used_percent"),
                 LabelMatcher::equals(KIND, kind::NUMBER),
             ];
-            for series in self.select_in(
-                &Vec::from_iter(Pattern::new("metrics/docker/+/disk/#")),
-                &matchers,
-                SelectRange {
-                    times: request.range.clone(),
-                    is_last_only: request.is_last_only,
-                },
-            )? {
-                let labels = filesystem_labels(series.labels.get(TOPIC))
-                    .filter(|labels| request.matchers.iter().all(|it| it.matches(labels)));
-                views.extend(labels.map(|labels| SeriesView {
-                    labels,
-                    source: ViewSource::Stored(series, None),
-                }));
+            let topics = Vec::from_iter(Pattern::new("metrics/docker/+/disk/#"));
+            for series in self.select_in(&topics, &matchers, select_range(request))? {
+                if let Some(labels) = filesystem_labels(series.labels.get(TOPIC))
+                    && request
+                        .matchers
+                        .iter()
+                        .all(|matcher| matcher.matches(&labels))
+                {
+                    views.push(SeriesView {
+                        labels,
+                        source: ViewSource::Stored(series, None),
+                    });
+                }
             }
         }
 
@@ -490,27 +467,26 @@ impl HistoryReader {
                     .labels()
                     .with(NAME, ALERTS)
                     .with("alertstate", alert.state.get(..7).unwrap_or(&alert.state));
-                (
-                    ms,
-                    Some(labels).filter(|_| ["firing", "pending"].contains(&&*alert.state)),
-                )
+                let is_active = ["firing", "pending"].contains(&&*alert.state);
+                (ms, is_active.then_some(labels))
             };
 
             let mut states: Vec<_> = changes.iter().map(state).collect();
-            states.dedup_by(|next, previous| next.1 == previous.1);
+            states.dedup_by(|(_, next), (_, previous)| next == previous);
             for (index, (start_ms, labels)) in states.iter().enumerate() {
-                let Some(labels) = labels
-                    .as_ref()
-                    .filter(|it| request.matchers.iter().all(|matcher| matcher.matches(it)))
-                else {
+                let Some(labels) = labels else { continue };
+                if !request
+                    .matchers
+                    .iter()
+                    .all(|matcher| matcher.matches(labels))
+                {
                     continue;
-                };
+                }
 
-                let end_ms = states.get(index + 1).map(|next| next.0);
-                let minutes = from_ms.max(*start_ms).div_euclid(ALERT_INTERVAL_MS)
-                    ..=end_ms
-                        .map_or(to_ms, |ms| ms - 1)
-                        .div_euclid(ALERT_INTERVAL_MS);
+                let end_ms = states.get(index + 1).map(|(next_ms, _)| *next_ms);
+                let last_ms = end_ms.map_or(to_ms, |ms| ms - 1);
+                let first_minute = from_ms.max(*start_ms).div_euclid(ALERT_INTERVAL_MS);
+                let minutes = first_minute..=last_ms.div_euclid(ALERT_INTERVAL_MS);
                 self.charge(
                     labels.encoded().len() + 2 * size_of::<Sample>() * minutes.size_hint().0,
                 )?;
@@ -589,9 +565,9 @@ impl HistoryReader {
         };
 
         let mut views = if name == Some(NAME) && matchers.is_empty() {
-            self.container_metric_names(&request.range)?
-                .into_iter()
-                .for_each(&mut add);
+            for metric_name in self.container_metric_names(&request.range)? {
+                add(metric_name);
+            }
             self.topic_views(&request)?
         } else {
             self.derived_views(&request)?
@@ -603,15 +579,16 @@ impl HistoryReader {
                 times: request.range.clone(),
                 bytes_max: self.budget.bytes_left(),
             };
-            self.query_remote(&partitions, &query)?
-                .values()
-                .flatten()
-                .for_each(|text| add(text));
-            for local in partitions.iter().flat_map(|partition| &partition.local) {
-                query
-                    .read(local, &self.budget.child(usize::MAX))?
-                    .iter()
-                    .for_each(|text| add(text));
+            for text in self.query_remote(&partitions, &query)?.values().flatten() {
+                add(text);
+            }
+            for local in partitions
+                .iter()
+                .filter_map(|partition| partition.local.as_ref())
+            {
+                for text in query.read(local, &self.budget.child(usize::MAX))? {
+                    add(&text);
+                }
             }
         } else {
             views.append(&mut self.sender_views(&request)?);
@@ -620,10 +597,16 @@ impl HistoryReader {
         for SeriesView { labels, .. } in &views {
             match name {
                 Some(name) => add(labels.get(name)),
-                None => labels.iter().for_each(|(name, _)| add(name)),
+                None => {
+                    for (name, _) in labels.iter() {
+                        add(name);
+                    }
+                }
             }
         }
-        self.charge(0).map(|()| texts)
+
+        self.charge(0)?;
+        Ok(texts)
     }
 
     /// Returns the metadata of the metrics that have had samples recently, by name.
@@ -635,16 +618,17 @@ impl HistoryReader {
         let mut reader = self.metadata_reader(&|_| true, from_ms)?;
         let mut known = BTreeMap::new();
         for source in reader.sources() {
-            let new = reader
+            let new: Vec<_> = reader
                 .of_source(&source)?
                 .iter()
-                .filter(|(name, _)| !known.contains_key(*name));
-            let new: Vec<_> = new.map(|(name, it)| (name.clone(), it.clone())).collect();
-            self.charge(
-                new.iter()
-                    .map(|(name, it)| name.len() + it.help.len() + it.unit.len())
-                    .sum(),
-            )?;
+                .filter(|(name, _)| !known.contains_key(*name))
+                .map(|(name, metadata)| (name.clone(), metadata.clone()))
+                .collect();
+            let bytes = new
+                .iter()
+                .map(|(name, metadata)| name.len() + metadata.help.len() + metadata.unit.len())
+                .sum();
+            self.charge(bytes)?;
             known.extend(new);
         }
 
@@ -663,14 +647,12 @@ impl HistoryReader {
                 }
                 _ => MetricType::Gauge,
             };
-            (
-                name,
-                MetricMetadata {
-                    r#type,
-                    unit: String::new(),
-                    help: container.map_or("", |it| it.help).to_owned(),
-                },
-            )
+            let metadata = MetricMetadata {
+                r#type,
+                unit: String::new(),
+                help: container.map_or("", |metric| metric.help).to_owned(),
+            };
+            (name, metadata)
         };
 
         Ok(self

@@ -35,8 +35,10 @@ pub struct RowReader<'a> {
     metadata: MetadataReader,
     /// The times of the samples that are left out, by series.
     excluded: HashMap<Labels, Vec<i64>>,
-    /// A topic whose earlier rows are skipped, and the time of its first row.
-    resumed: (String, i64),
+    /// A topic whose earlier rows are skipped.
+    resumed_topic: String,
+    /// The time of that topic's first row.
+    resumed_ms: i64,
     current: Option<TopicRows>,
 }
 
@@ -105,7 +107,9 @@ impl TopicRows {
             if samples.times.get(*next) != Some(&ms) {
                 continue;
             }
-            let value = samples.values[std::mem::replace(next, *next + 1)];
+            let value = samples.values[*next];
+            *next += 1;
+
             if !excluded.is_empty()
                 && excluded
                     .get(&series.labels)
@@ -113,6 +117,7 @@ impl TopicRows {
             {
                 continue;
             }
+
             if let Some(labels) = &self.stored.labels {
                 let value = Histogram::decode(samples.object(value))
                     .map_or(Value::Float(value), Value::from);
@@ -151,10 +156,11 @@ impl RowReader<'_> {
         self.topics = self
             .topics
             .by_ref()
-            .filter(|it| *it.0 >= *topic)
+            .filter(|(other, _)| other.as_str() >= topic)
             .collect::<BTreeMap<_, _>>()
             .into_iter();
-        self.resumed = (topic.to_owned(), ms.saturating_add(1));
+        self.resumed_topic = topic.to_owned();
+        self.resumed_ms = ms.saturating_add(1);
     }
 
     /// Passes the next rows to `sink`, until it returns false or there are no further rows.
@@ -168,28 +174,10 @@ impl RowReader<'_> {
                 let Some((topic, stored)) = self.topics.next() else {
                     return Ok(());
                 };
-                self.reader.charge(0)?;
-                let metadata = stored
-                    .labels
-                    .as_ref()
-                    .map(|labels| self.metadata.of_series(labels))
-                    .transpose()?
-                    .unwrap_or_default();
-                let (from_ms, to_ms) = self.range.times.clone().into_inner();
-                let remaining = if topic == self.resumed.0 {
-                    from_ms.max(self.resumed.1)
-                } else {
-                    from_ms
-                }..=to_ms;
-                self.current = Some(TopicRows {
-                    topic,
-                    stored,
-                    metadata,
-                    remaining,
-                    columns: Vec::new(),
-                });
+                self.current = Some(self.begin_topic(topic, stored)?);
                 continue;
             };
+
             match rows.next_row(&self.excluded, &mut row) {
                 Some(ms) if !row.is_empty() && !sink(&rows.topic, ms, &row) => return Ok(()),
                 Some(_) => {}
@@ -197,6 +185,26 @@ impl RowReader<'_> {
                 None => self.current = None,
             }
         }
+    }
+
+    fn begin_topic(&mut self, topic: String, stored: TopicSeries) -> Result<TopicRows, StoreError> {
+        self.reader.charge(0)?;
+        let metadata = match &stored.labels {
+            Some(labels) => self.metadata.of_series(labels)?,
+            None => MetricMetadata::default(),
+        };
+
+        let (mut from_ms, to_ms) = self.range.times.clone().into_inner();
+        if topic == self.resumed_topic {
+            from_ms = from_ms.max(self.resumed_ms);
+        }
+        Ok(TopicRows {
+            topic,
+            stored,
+            metadata,
+            remaining: from_ms..=to_ms,
+            columns: Vec::new(),
+        })
     }
 }
 
@@ -228,14 +236,11 @@ impl HistoryReader {
         times: RangeInclusive<i64>,
         filter: &dyn Fn(&str, Option<&Labels>) -> bool,
     ) -> Result<RowReader<'_>, StoreError> {
-        self.row_reader(
-            pattern,
-            SelectRange {
-                times,
-                is_last_only: true,
-            },
-            filter,
-        )
+        let range = SelectRange {
+            times,
+            is_last_only: true,
+        };
+        self.row_reader(pattern, range, filter)
     }
 
     fn row_reader(
@@ -260,7 +265,8 @@ impl HistoryReader {
             range,
             metadata,
             excluded: HashMap::default(),
-            resumed: Default::default(),
+            resumed_topic: String::new(),
+            resumed_ms: 0,
             current: None,
         })
     }
@@ -280,22 +286,21 @@ impl HistoryReader {
             .filter(|partition| ends.contains(partition.proxy.id))
         {
             let ConfirmedPartition { proxy, local } = partition;
-            let from = ends.get(proxy.id).0;
-            let pattern = pattern.clone();
-            let times = times.clone();
             let query = RecentSamplesQuery {
-                from,
-                pattern,
-                times,
+                from: ends.get(proxy.id).0,
+                pattern: pattern.clone(),
+                times: times.clone(),
                 bytes_max: self.budget.bytes_left(),
             };
             let samples = match local {
                 Some(local) => query.read(local, &self.budget.child(usize::MAX)),
                 None => self
                     .query_remote(std::slice::from_ref(partition), &query)
-                    .map(|it| it.into_values().next().unwrap_or_default()),
+                    .map(|results| results.into_values().next().unwrap_or_default()),
             };
-            for (key, mut times) in self.charge(0).and(samples)? {
+            self.charge(0)?;
+
+            for (key, mut times) in samples? {
                 self.charge(size_of::<SelectedSeries>() + key.len() + 2 * size_of_val(&times[..]))?;
                 found
                     .entry(Labels::from_encoded(&key))
@@ -303,7 +308,10 @@ impl HistoryReader {
                     .append(&mut times);
             }
         }
-        found.values_mut().for_each(|times| times.sort_unstable());
+
+        for times in found.values_mut() {
+            times.sort_unstable();
+        }
         Ok(found)
     }
 }

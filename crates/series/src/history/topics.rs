@@ -31,8 +31,10 @@ pub(crate) struct TopicSeries {
 #[derive(Default)]
 pub(crate) struct MetadataReader {
     by_topic: HashMap<String, Vec<SelectedSeries>>,
-    /// The source that was read last.
-    current: (String, BTreeMap<String, MetricMetadata>),
+    /// The topic of the source that was read last.
+    current_topic: String,
+    /// The metadata of that source.
+    current: BTreeMap<String, MetricMetadata>,
 }
 
 /// Returns the labels of a stored series as its sender wrote them.
@@ -42,9 +44,8 @@ pub(crate) fn public_labels(stored: &Labels) -> Labels {
 
 /// Returns the name of the field that a series of a [`TopicSeries`] holds.
 pub(crate) fn field_of(series: &SelectedSeries) -> &str {
-    Some(series.labels.get(FIELD))
-        .filter(|field| !field.is_empty())
-        .unwrap_or(VALUE)
+    let field = series.labels.get(FIELD);
+    if field.is_empty() { VALUE } else { field }
 }
 
 /// Whether a series with this kind holds the samples of a sender.
@@ -72,7 +73,9 @@ impl HistoryReader {
             let matches = |topic: &str| {
                 topic.starts_with("metrics/")
                     && pattern.matches(topic)
-                    && !patterns[..index].iter().any(|it| it.matches(topic))
+                    && !patterns[..index]
+                        .iter()
+                        .any(|earlier| earlier.matches(topic))
             };
 
             // The fields of a source's own topic hold metadata.
@@ -93,10 +96,13 @@ impl HistoryReader {
                     .push(series);
             }
 
-            let Some((sources, name)) = series::split_pattern(pattern).filter(|_| is_needed(VALUE))
-            else {
+            let Some((sources, name)) = series::split_pattern(pattern) else {
                 continue;
             };
+            if !is_needed(VALUE) {
+                continue;
+            }
+
             let is_source =
                 |topic: &str| sources.matches(topic) && !topic.starts_with(series::RULES_PREFIX);
             let is_named = |name: &str| !name.is_empty();
@@ -106,23 +112,19 @@ impl HistoryReader {
                 LabelMatcher::satisfies(TOPIC, literal_prefix(&sources), &is_source),
                 LabelMatcher::satisfies(TOPIC, series::RULES_PREFIX, &is_named),
             ] {
-                let name = name
-                    .as_ref()
-                    .map_or(LabelMatcher::satisfies(NAME, "", &is_named), |name| {
-                        LabelMatcher::equals(NAME, name)
-                    });
-                for series in self.select(
-                    &[
-                        name,
-                        source,
-                        LabelMatcher::satisfies(KIND, "", &is_sample_kind),
-                    ],
-                    range.clone(),
-                )? {
+                let name = match &name {
+                    Some(name) => LabelMatcher::equals(NAME, name),
+                    None => LabelMatcher::satisfies(NAME, "", &is_named),
+                };
+                let matchers = [
+                    name,
+                    source,
+                    LabelMatcher::satisfies(KIND, "", &is_sample_kind),
+                ];
+                for series in self.select(&matchers, range.clone())? {
                     let labels = public_labels(&series.labels);
-                    if let Some(topic) =
-                        Some(series::series_topic(&labels)).filter(|topic| matches(topic))
-                    {
+                    let topic = series::series_topic(&labels);
+                    if matches(&topic) {
                         self.charge(
                             size_of::<TopicSeries>() + topic.len() + labels.encoded().len(),
                         )?;
@@ -146,11 +148,10 @@ impl HistoryReader {
             LabelMatcher::satisfies(TOPIC, series::PREFIX, is_needed),
             LabelMatcher::equals(FIELD, METADATA_FIELD),
         ];
+        let times = from_ms.saturating_sub(METADATA_INTERVAL_MS)..=i64::MAX;
+
         let mut reader = MetadataReader::default();
-        for series in self.select(
-            &matchers,
-            (from_ms.saturating_sub(METADATA_INTERVAL_MS)..=i64::MAX).into(),
-        )? {
+        for series in self.select(&matchers, times.into())? {
             reader
                 .by_topic
                 .entry(series.labels.get(TOPIC).to_owned())
@@ -170,13 +171,13 @@ impl HistoryReader {
             .keys()
             .filter_map(|topic| series::source(topic))
             .collect();
-        match sources.is_empty() {
-            true => Ok(MetadataReader::default()),
-            false => self.metadata_reader(
-                &|topic| series::source(topic).is_some_and(|it| sources.contains(it)),
-                from_ms,
-            ),
+        if sources.is_empty() {
+            return Ok(MetadataReader::default());
         }
+
+        let is_needed =
+            |topic: &str| series::source(topic).is_some_and(|source| sources.contains(source));
+        self.metadata_reader(&is_needed, from_ms)
     }
 }
 
@@ -193,7 +194,7 @@ impl MetadataReader {
     ) -> Result<&BTreeMap<String, MetricMetadata>, StoreError> {
         const ALL: RangeInclusive<i64> = i64::MIN..=i64::MAX;
 
-        if self.current.0 != topic {
+        if self.current_topic != topic {
             let mut metadata = BTreeMap::new();
             let mut samples = Samples::default();
             for series in self.by_topic.get(topic).into_iter().flatten() {
@@ -209,17 +210,17 @@ impl MetadataReader {
                     }
                 }
             }
-            self.current = (topic.to_owned(), metadata);
+            self.current_topic = topic.to_owned();
+            self.current = metadata;
         }
-        Ok(&self.current.1)
+        Ok(&self.current)
     }
 
     /// Returns the metadata of a sender's series.
     pub fn of_series(&mut self, labels: &Labels) -> Result<MetricMetadata, StoreError> {
-        let metadata = self.of_source(&series::source_topic(
-            labels.get("job"),
-            labels.get("instance"),
-        ))?;
+        let source = series::source_topic(labels.get("job"), labels.get("instance"));
+        let metadata = self.of_source(&source)?;
+
         let name = labels.get(NAME);
         let mut found = series::family_names(name)
             .find_map(|family| metadata.get(family))
