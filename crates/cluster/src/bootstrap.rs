@@ -228,7 +228,10 @@ impl Bootstrapper<'_> {
                 responses,
                 unreachable,
             } = self.handshake_all().await;
-            if let Some((from, response)) = responses.iter().find(|(_, a)| !a.cluster.is_empty()) {
+            let in_cluster = responses
+                .iter()
+                .find(|(_, response)| !response.cluster.is_empty());
+            if let Some((from, response)) = in_cluster {
                 if let Some(joined) = self.join_existing(*from, response.clone()).await? {
                     return Ok(joined);
                 }
@@ -359,7 +362,7 @@ impl Bootstrapper<'_> {
     ) -> Result<Option<BootstrapMode>, JoinError> {
         if let Some((other, _)) = responses
             .iter()
-            .find(|(_, a)| a.initial_members != self.initial_members)
+            .find(|(_, response)| response.initial_members != self.initial_members)
         {
             self.warn_throttled(&format!(
                 "broker {other} was started with other --peers than this broker"
@@ -379,10 +382,10 @@ impl Bootstrapper<'_> {
         self.dir
             .set_cluster(&cluster, self.initial_members.clone())?;
         self.rpc_handler.set_cluster(&cluster);
-        Ok(Some(
-            self.distribute_cluster_id(self.initial_members.clone())
-                .await,
-        ))
+        let mode = self
+            .distribute_cluster_id(self.initial_members.clone())
+            .await;
+        Ok(Some(mode))
     }
 
     /// Sends the id of the new cluster to the other brokers, until all of them have it.
@@ -449,12 +452,11 @@ impl Bootstrapper<'_> {
 
     async fn handshake_all(&self) -> HandshakeResults {
         let others = self.peers.others();
-        let responses = others.iter().map(|peer| self.handshake(peer.id, false));
+        let requests = others.iter().map(|peer| self.handshake(peer.id, false));
+        let responses = futures_util::future::join_all(requests).await;
+
         let mut results = HandshakeResults::default();
-        for (peer, response) in others
-            .iter()
-            .zip(futures_util::future::join_all(responses).await)
-        {
+        for (peer, response) in others.iter().zip(responses) {
             match response {
                 Ok(response) => results.responses.push((peer.id, response)),
                 Err(error) => {

@@ -92,15 +92,11 @@ pub fn set_restored(disk: &dyn Disk, dir: &Path, is_restored: bool) -> io::Resul
     let Ok(identity) = serde_json::from_slice(&bytes) else {
         return Ok(());
     };
-    replace_file(
-        disk,
-        dir,
-        IDENTITY_FILE,
-        &[&serde_json::to_vec(&BrokerIdentity {
-            is_restored,
-            ..identity
-        })?],
-    )
+    let bytes = serde_json::to_vec(&BrokerIdentity {
+        is_restored,
+        ..identity
+    })?;
+    replace_file(disk, dir, IDENTITY_FILE, &[&bytes])
 }
 
 /// Checks that this release reads the format of the data directory `dir`. Call this before anything in it is written or
@@ -308,21 +304,18 @@ impl DataDir {
                         }
                     })?;
                 if stored.broker != broker.0 {
-                    let dir = dir.to_owned();
-                    let stored = stored.broker;
                     return Err(DataDirError::BrokerIdMismatch {
-                        dir,
-                        stored,
+                        dir: dir.to_owned(),
+                        stored: stored.broker,
                         given: broker,
                     });
                 }
 
                 if stored.is_removed {
-                    let cluster = stored.cluster;
                     return Err(DataDirError::Removed {
                         file: path,
                         broker,
-                        cluster,
+                        cluster: stored.cluster,
                     });
                 }
 
@@ -465,20 +458,17 @@ impl DataDir {
 
     /// Records that the logs of all partitions of these streams have been created in this directory.
     pub fn save_streams(&self, streams: &StreamTable) -> io::Result<()> {
-        replace_file(
-            &*self.disk,
-            &self.dir,
-            STREAMS_FILE,
-            &[&serde_json::to_vec(streams)?],
-        )
+        let bytes = serde_json::to_vec(streams)?;
+        replace_file(&*self.disk, &self.dir, STREAMS_FILE, &[&bytes])
     }
 
     /// Returns the number of consecutive partitions from 0 on that have a log in this directory.
     pub fn count_partition_dirs(&self) -> u32 {
-        (0..)
-            .map(PartitionId)
-            .take_while(|id| self.is_populated(&self.partition(*id)))
-            .fold(0, |found, _| found + 1)
+        let mut count = 0;
+        while self.is_populated(&self.partition(PartitionId(count))) {
+            count += 1;
+        }
+        count
     }
 
     /// Returns the directory of the metadata's log.
@@ -534,12 +524,12 @@ impl DataDir {
             self.disk.sync_dir(&self.dir)
         };
 
-        let what = "a lost partition cannot be replaced";
-        replace().map(|()| true).map_err(|cause| DataDirError::Io {
+        replace().map_err(|cause| DataDirError::Io {
             dir: self.dir.clone(),
-            what,
+            what: "a lost partition cannot be replaced",
             cause,
-        })
+        })?;
+        Ok(true)
     }
 
     /// Returns whether a directory inside this one contains files.

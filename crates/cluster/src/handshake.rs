@@ -36,10 +36,9 @@ pub(crate) struct HandshakeRequest {
 impl HandshakeRequest {
     /// Creates a request for information only, which does not make the sender join.
     pub(crate) fn new(incarnation: String) -> Self {
-        let initial_members = Vec::new();
         Self {
             incarnation,
-            initial_members,
+            initial_members: Vec::new(),
             join: false,
             format_version: FORMAT_VERSION,
         }
@@ -97,46 +96,56 @@ impl HandshakeHandler {
         kind: RpcKind,
         message: &Envelope,
     ) -> Result<Bytes, PeerError> {
-        let from = BrokerId(message.from);
-        let body = &message.body;
         if kind == RpcKind::Bootstrap {
-            if self
-                .initial_members
-                .first()
-                .is_none_or(|(first, _)| *first != from.0)
-            {
-                return Err(PeerError::Refused(format!(
-                    "only the first broker in --peers creates the cluster, not broker {from}"
-                )));
-            }
+            self.handle_bootstrap(message).await
+        } else {
+            self.handle_handshake(info, message).await
+        }
+    }
 
-            let (response, result) = oneshot::channel();
-            let closed = || PeerError::refused("this broker already has a cluster");
-            let pending = (from_json(body)?, response);
-            self.bootstrap_requests
-                .send(pending)
-                .await
-                .map_err(|_| closed())?;
-            result
-                .await
-                .map_err(|_| closed())?
-                .map_err(PeerError::Refused)?;
-            return Ok(Bytes::new());
+    async fn handle_bootstrap(&self, message: &Envelope) -> Result<Bytes, PeerError> {
+        let from = BrokerId(message.from);
+        if self
+            .initial_members
+            .first()
+            .is_none_or(|(first, _)| *first != from.0)
+        {
+            return Err(PeerError::Refused(format!(
+                "only the first broker in --peers creates the cluster, not broker {from}"
+            )));
         }
 
-        let request: HandshakeRequest = from_json(body)?;
+        let (response, result) = oneshot::channel();
+        let closed = || PeerError::refused("this broker already has a cluster");
+        let pending = (from_json(&message.body)?, response);
+        self.bootstrap_requests
+            .send(pending)
+            .await
+            .map_err(|_| closed())?;
+        result
+            .await
+            .map_err(|_| closed())?
+            .map_err(PeerError::Refused)?;
+        Ok(Bytes::new())
+    }
+
+    async fn handle_handshake(
+        &self,
+        info: ClusterInfo,
+        message: &Envelope,
+    ) -> Result<Bytes, PeerError> {
+        let from = BrokerId(message.from);
+        let request: HandshakeRequest = from_json(&message.body)?;
         let ClusterInfo {
             cluster,
             metadata,
             failure_detector,
         } = info;
-        let current_status = || {
-            metadata
-                .as_ref()
-                .map_or(MemberStatus::Undecided, |metadata| {
-                    metadata.state().member_status(from, &request.incarnation)
-                })
+        let current_status = || match &metadata {
+            Some(metadata) => metadata.state().member_status(from, &request.incarnation),
+            None => MemberStatus::Undecided,
         };
+
         if request.join
             && request.format_version < FORMAT_VERSION
             && current_status() == MemberStatus::Expected
@@ -160,7 +169,10 @@ impl HandshakeHandler {
         }
 
         let mut status = current_status();
-        if let (MemberStatus::Expected, true, Some(metadata)) = (status, request.join, &metadata) {
+        if request.join
+            && status == MemberStatus::Expected
+            && let Some(metadata) = &metadata
+        {
             let info = metadata.state().brokers().remove(&from).unwrap_or_default();
             let info = BrokerInfo {
                 incarnation: request.incarnation.clone(),
@@ -257,9 +269,10 @@ pub async fn is_removal_confirmed(peers: &Peers, incarnation: &str) -> bool {
         .flatten()
         .filter(|response| response.cluster == cluster)
         .collect();
-    responses
-        .iter()
-        .for_each(|response| response.update_peers(peers));
+
+    for response in &responses {
+        response.update_peers(peers);
+    }
     responses
         .iter()
         .any(|response| response.confirms_removal(&cluster))

@@ -9,7 +9,7 @@
 //! The replies also contain the time of the other broker's clock. Timestamps follow the median of all clocks, so with
 //! three or more brokers a single wrong clock has no effect on them (see `timestamp.rs`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -68,18 +68,18 @@ pub struct BrokerStatus {
 impl BrokerStatus {
     /// Returns the status of the Raft group with this number, if the broker has reported it.
     pub fn group(&self, number: u32) -> Option<&GroupStatus> {
-        self.groups.get(
-            self.groups
-                .binary_search_by_key(&number, |it| it.group)
-                .ok()?,
-        )
+        let index = self
+            .groups
+            .binary_search_by_key(&number, |status| status.group)
+            .ok()?;
+        self.groups.get(index)
     }
 
     /// Replaces this status by a newer one, and keeps the groups that the newer one leaves out.
     fn merge(&mut self, mut newer: Self) {
         let mut groups = std::mem::take(&mut self.groups);
         for group in newer.groups.drain(..) {
-            match groups.binary_search_by_key(&group.group, |it| it.group) {
+            match groups.binary_search_by_key(&group.group, |known| known.group) {
                 Ok(index) => groups[index] = group,
                 Err(index) => groups.insert(index, group),
             }
@@ -182,7 +182,7 @@ impl FailureDetector {
         let partitions = self.partitions.all();
         let partitions = partitions
             .iter()
-            .filter(|it| predicate(it.group()))
+            .filter(|partition| predicate(partition.group()))
             .map(|partition| GroupStatus {
                 start: partition.start().0,
                 end: partition.end().0,
@@ -236,16 +236,19 @@ impl FailureDetector {
             .lock()
             .get(&broker)
             .map(|last| last.received_at);
-        let since = || {
-            last.unwrap_or_else(|| {
-                *self
-                    .first_missed
-                    .lock()
-                    .entry(broker)
-                    .or_insert_with(Instant::now)
-            })
+        if self.is_alive(broker) {
+            return None;
+        }
+
+        let since = match last {
+            Some(received_at) => received_at,
+            None => *self
+                .first_missed
+                .lock()
+                .entry(broker)
+                .or_insert_with(Instant::now),
         };
-        (!self.is_alive(broker)).then(|| since().elapsed())
+        Some(since.elapsed())
     }
 
     /// Returns the status of a Raft group as its leader reports it. If no leader is known, returns this
@@ -264,9 +267,9 @@ impl FailureDetector {
     pub fn groups_with(&self, local: Arc<BrokerStatus>) -> Vec<GroupStatus> {
         let statuses = self.live_statuses(local);
         let proxies = self.partitions.proxies();
-        let ids = std::iter::once(GroupId::Metadata)
-            .chain(proxies.iter().map(|it| GroupId::Partition(it.id)));
-        ids.map(|id| current_status(id, statuses.iter().map(Arc::as_ref)))
+        std::iter::once(GroupId::Metadata)
+            .chain(proxies.iter().map(|proxy| GroupId::Partition(proxy.id)))
+            .map(|id| current_status(id, statuses.iter().map(Arc::as_ref)))
             .collect()
     }
 
@@ -284,25 +287,17 @@ impl FailureDetector {
             if let GroupId::Partition(id) = GroupId::from_number(group.group)
                 && let Some(proxy) = self.partitions.get(id)
             {
-                let GroupStatus {
-                    start,
-                    end,
-                    bytes,
-                    remote_bytes,
-                    has_client_topics,
-                    ..
-                } = *group;
-                has_records |= proxy.observe_leader(
-                    group.term,
-                    PartitionState {
-                        start,
-                        end,
-                        bytes,
-                        remote_bytes,
-                        leader: Some(broker.0),
-                        has_client_topics,
-                    },
-                );
+                let state = PartitionState {
+                    start: group.start,
+                    end: group.end,
+                    bytes: group.bytes,
+                    remote_bytes: group.remote_bytes,
+                    leader: Some(broker.0),
+                    has_client_topics: group.has_client_topics,
+                };
+                if proxy.observe_leader(group.term, state) {
+                    has_records = true;
+                }
             }
         }
 
@@ -361,19 +356,18 @@ impl FailureDetector {
     }
 
     fn series_reports(&self) -> BTreeMap<BrokerId, SeriesReport> {
-        let live = self
-            .heartbeats()
+        self.heartbeats()
             .into_iter()
-            .filter(|(_, (_, is_alive))| *is_alive);
-        live.map(|(broker, (last, _))| (broker, last.status.series.clone()))
+            .filter(|(_, (_, is_alive))| *is_alive)
+            .map(|(broker, (last, _))| (broker, last.status.series.clone()))
             .collect()
     }
 
     /// Compares this host's clock with those of the other brokers. Returns whether this host's clock is wrong. Emits a
     /// warning when the clock has just become wrong.
     fn compare_clocks(&self, was_skewed: bool) -> bool {
-        let alive = self.live_heartbeats();
-        let clocks: Vec<_> = alive
+        let clocks: Vec<_> = self
+            .live_heartbeats()
             .map(|last| (last.status.clock_us, last.monotonic_us))
             .collect();
         let skew_us = self.timestamps.sync_with_peers(&clocks);
@@ -420,12 +414,12 @@ impl FailureDetector {
                     .filter(|last| now.duration_since(last.received_at) < FAILURE_TIMEOUT);
                 let alive_since = recent.map_or(now, |last| last.alive_since);
                 let has_recovered = recent.is_none();
-                let (status, full_status_due) = match previous.filter(|_| is_partial) {
-                    Some(mut last) => {
+                let (status, full_status_due) = match previous {
+                    Some(mut last) if is_partial => {
                         Arc::make_mut(&mut last.status).merge(status);
                         (last.status, last.full_status_due)
                     }
-                    None => {
+                    _ => {
                         let interval = FULL_STATUS_INTERVAL.mul_f64(rand::random_range(0.5..1.5));
                         (Arc::new(status), now + interval)
                     }
@@ -472,11 +466,10 @@ pub async fn request_status(
     timeout: Duration,
 ) -> Result<BrokerStatus, PeerError> {
     let body = Bytes::copy_from_slice(consumer.as_bytes());
-    from_json(
-        &peers
-            .call(broker, GroupId::Metadata, RpcKind::Status, body, timeout)
-            .await?,
-    )
+    let response = peers
+        .call(broker, GroupId::Metadata, RpcKind::Status, body, timeout)
+        .await?;
+    from_json(&response)
 }
 
 /// Requests the version of another broker's table of streams.
@@ -509,7 +502,7 @@ pub fn current_status<'a>(
         group: id.number(),
         ..GroupStatus::default()
     });
-    latest_leader_status(own, reported.filter(|it| it.is_leader).cloned())
+    latest_leader_status(own, reported.filter(|status| status.is_leader).cloned())
 }
 
 /// Picks the most current status of a Raft group from this broker's view (`local`) and the other brokers' reports
@@ -534,7 +527,7 @@ fn latest_leader_status(
 
 fn group_status(group: &RaftGroup, me: BrokerId) -> GroupStatus {
     let view = group.view();
-    let numbers = |ids: &std::collections::BTreeSet<BrokerId>| ids.iter().map(|id| id.0).collect();
+    let numbers = |ids: &BTreeSet<BrokerId>| ids.iter().map(|id| id.0).collect();
     let replicas = view
         .replicas
         .iter()

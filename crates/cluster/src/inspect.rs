@@ -40,8 +40,8 @@ impl LogInventory {
         // Corruption of the metadata is reported when its log is verified.
         let identity = read(disk, &dir.join(IDENTITY_FILE))
             .ok()
-            .and_then(|it| serde_json::from_slice::<BrokerIdentity>(&it).ok());
-        let broker = BrokerId(identity.map_or(0, |it| it.broker));
+            .and_then(|bytes| serde_json::from_slice::<BrokerIdentity>(&bytes).ok());
+        let broker = BrokerId(identity.map_or(0, |identity| identity.broker));
         Self {
             saved,
             current: read_streams(disk, &dir.join(METADATA_DIR), clock).ok(),
@@ -61,18 +61,19 @@ impl LogInventory {
                 table.is_deleted(id) || table.held_since(id, self.broker).is_some()
             })
         };
-        partition_of_dir(log)
-            .zip(end)
-            .is_none_or(|(id, end)| id < end && is_held(id))
+        match (partition_of_dir(log), end) {
+            (Some(id), Some(end)) => id < end && is_held(id),
+            _ => true,
+        }
     }
 
     /// Returns the logs that the broker has created, and still needs.
     #[must_use]
     pub fn required(&self) -> Vec<String> {
-        let table = self.saved.as_ref().or(self.current.as_ref());
-        let partitions = table.into_iter().flat_map(|table| table.partitions());
         let mut logs = vec![METADATA_DIR.to_owned()];
-        logs.extend(partitions.map(partition_dir_name));
+        if let Some(table) = self.saved.as_ref().or(self.current.as_ref()) {
+            logs.extend(table.partitions().map(partition_dir_name));
+        }
         logs.retain(|log| self.is_created(log) && !self.is_deleted(log));
         logs
     }
@@ -85,9 +86,10 @@ impl LogInventory {
             .iter()
             .chain(&self.current)
             .max_by_key(|table| table.version());
-        partition_of_dir(log)
-            .zip(newest)
-            .is_some_and(|(id, table)| table.is_revoked(id, self.broker))
+        let (Some(id), Some(table)) = (partition_of_dir(log), newest) else {
+            return false;
+        };
+        table.is_revoked(id, self.broker)
     }
 }
 
@@ -139,8 +141,8 @@ pub fn verify_files(disk: &Arc<dyn Disk>, dir: &Path) -> io::Result<FileReport> 
         let named = file.stored.to_snapshot_file();
         match check(&named) {
             Ok(bytes) => {
-                (report.records, report.bytes) =
-                    (report.records + file.records(), report.bytes + bytes)
+                report.records += file.records();
+                report.bytes += bytes;
             }
             Err(problem) if read_manifests()?.0.files.contains(&stored) => {
                 let range = format!(
@@ -159,8 +161,8 @@ pub fn verify_files(disk: &Arc<dyn Disk>, dir: &Path) -> io::Result<FileReport> 
     for block in blocks.iter().filter(|block| !block.is_remote) {
         match check(&block_file(block)) {
             Ok(bytes) => {
-                (report.samples, report.bytes) =
-                    (report.samples + block.samples, report.bytes + bytes)
+                report.samples += block.samples;
+                report.bytes += bytes;
             }
             Err(problem) if read_manifests()?.1.contains(block) => {
                 let text = format!(

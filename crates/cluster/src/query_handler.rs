@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use aklight_common::PartitionId;
-use aklight_common::record::RecordBatch;
+use aklight_common::record::{Record, RecordBatch};
 use aklight_partition::StoreError;
 use aklight_partition::partition::query::{ErasedQuery, PAGE_BYTES, PartitionQuery, QueryError};
 use aklight_partition::partition::remote_cache::SequencesQuery;
@@ -93,32 +93,29 @@ async fn run(
         let leading = || {
             partitions
                 .replica(PartitionId(*id))
-                .filter(|it| it.group().is_leader())
+                .filter(|replica| replica.group().is_leader())
         };
-        replicas.push(
-            partitions
-                .local(PartitionId(*id))
-                .or_else(leading)
-                .map(|it| (it.end().0 < *end, it)),
-        );
+        let replica = partitions.local(PartitionId(*id)).or_else(leading);
+        replicas.push(replica.map(|replica| (replica.end().0 < *end, replica)));
     }
 
     let lagging = replicas
         .iter()
         .flatten()
         .filter(|(is_lagging, _)| *is_lagging)
-        .map(|(_, it)| it)
+        .map(|(_, replica)| replica)
         .collect();
     let mut confirmed = confirm_replicas(lagging, Instant::now() + SHORT_READ_TIMEOUT)
         .await
         .into_iter();
+
     let mut out = with_checksum(256);
     for replica in &replicas {
         let result = async {
             let missing = || StoreError::Unavailable("a broker has no complete replica".to_owned());
             let (is_lagging, replica) = replica.as_ref().ok_or_else(missing)?;
-            if *is_lagging {
-                confirmed.next().transpose()?;
+            if *is_lagging && let Some(confirmation) = confirmed.next() {
+                confirmation?;
             }
             let output = query.run_erased(replica).await?;
             Ok::<_, StoreError>((replica.state(), output))
@@ -151,12 +148,19 @@ pub(crate) fn forward_check(
     has_replica: bool,
 ) -> ForwardCheck {
     Box::new(move |batch| {
-        let replica = partitions.replica(id).filter(|_| !has_replica);
-        let checked = replica
-            .as_ref()
-            .map_or(Ok(()), |replica| check_quotas(&partitions, replica, batch));
+        let replica = if has_replica {
+            None
+        } else {
+            partitions.replica(id)
+        };
+        let checked = match &replica {
+            Some(replica) => check_quotas(&partitions, replica, batch),
+            None => Ok(()),
+        };
         Box::pin(async move {
-            if let Some(replica) = replica.filter(|it| it.series().is_lagging()) {
+            if let Some(replica) = replica
+                && replica.series().is_lagging()
+            {
                 let waited =
                     timeout(PRODUCE_TIMEOUT / 2, replica.series().wait_for_capacity()).await;
                 waited.map_err(|_| "the series store lags behind the log".to_owned())?;
@@ -182,7 +186,7 @@ fn check_quotas(
         ));
     }
 
-    let is_growing = |record: aklight_common::record::Record<'_>| {
+    let is_growing = |record: Record<'_>| {
         record.attributes.header(RETAIN_HEADER).is_some()
             && retained_bytes(&record)
                 > replica

@@ -59,14 +59,13 @@ pub struct QuiescenceMonitor {
 impl QuiescenceMonitor {
     /// Creates a monitor that knows no quiescent group yet.
     pub fn new(peers: Arc<Peers>, partitions: Arc<Partitions>, stats: Stats) -> Arc<Self> {
-        let (own, others, changed) = Default::default();
         Arc::new(Self {
             peers,
             partitions,
             stats,
-            own,
-            others,
-            changed,
+            own: Mutex::default(),
+            others: Mutex::default(),
+            changed: Notify::new(),
         })
     }
 
@@ -74,7 +73,8 @@ impl QuiescenceMonitor {
     pub(crate) fn handle_poll(&self, body: &[u8]) -> Result<Bytes, PeerError> {
         let known: Option<u64> = from_json(body)?;
         let own = self.own.lock().clone();
-        to_json(&Some(own).filter(|own| known != Some(own.generation)))
+        let changed = (known != Some(own.generation)).then_some(own);
+        to_json(&changed)
     }
 
     /// Monitors the groups and the other brokers until the task is dropped.
@@ -114,19 +114,21 @@ impl QuiescenceMonitor {
 
         // The first replicas get the permits. With a fixed order, groups that cannot elect a leader could keep them all.
         let (head, tail) = partitions.split_at(rand::random_range(0..=partitions.len()));
-        for partition in tail
-            .iter()
-            .chain(head)
-            .filter(|it| !self.partitions.is_default(it.id))
-        {
+        for partition in tail.iter().chain(head) {
+            if self.partitions.is_default(partition.id) {
+                continue;
+            }
+
             let group = partition.group();
             let number = group.id().number();
             let announced = |leader| others.get(&leader)?.groups.get(&number).copied();
-            let position = group.update_quiescence(now, announced, &reachable, campaigns);
-            groups.extend(position.map(|it| (number, it)));
-            match group.is_quiescent() {
-                true => quiescent += 1,
-                false => has_active = true,
+            if let Some(position) = group.update_quiescence(now, announced, &reachable, campaigns) {
+                groups.insert(number, position);
+            }
+            if group.is_quiescent() {
+                quiescent += 1;
+            } else {
+                has_active = true;
             }
         }
 
@@ -156,12 +158,11 @@ impl QuiescenceMonitor {
             let response = async {
                 let group = GroupId::Metadata;
                 let kind = RpcKind::IdleGroups;
-                from_json(
-                    &self
-                        .peers
-                        .call(broker, group, kind, to_json(&known)?, wait)
-                        .await?,
-                )
+                let body = self
+                    .peers
+                    .call(broker, group, kind, to_json(&known)?, wait)
+                    .await?;
+                from_json(&body)
             };
             let has_changed = match response.await {
                 Ok(None) => false,
@@ -171,21 +172,21 @@ impl QuiescenceMonitor {
                 }
                 Err(_) => self.others.lock().remove(&broker).is_some(),
             };
-
             if has_changed {
                 self.changed.notify_one();
             }
+
             let is_empty = self
                 .others
                 .lock()
                 .get(&broker)
-                .is_some_and(|it| it.groups.is_empty());
-            sleep(if is_empty {
+                .is_some_and(|announced| announced.groups.is_empty());
+            let pause = if is_empty {
                 EMPTY_POLL_INTERVAL
             } else {
                 interval
-            })
-            .await;
+            };
+            sleep(pause).await;
         }
     }
 }

@@ -14,7 +14,6 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
-
 use std::time::Duration;
 
 use aklight_common::{BrokerId, RaftIndex, boxed};
@@ -118,10 +117,8 @@ impl ReplicaRepair<'_> {
             };
 
             let range = self.repair_range(&report, &report.remaining[0], overlap);
-            if self
-                .skip_purged(id, &range, started.elapsed() < UNREACHABLE_GRACE)
-                .await?
-            {
+            let require_all_peers = started.elapsed() < UNREACHABLE_GRACE;
+            if self.skip_purged(id, &range, require_all_peers).await? {
                 overlap = 1;
                 failed_attempt = None;
                 report = self.write(dir, Vec::new()).await?;
@@ -198,7 +195,7 @@ impl ReplicaRepair<'_> {
         let Some((last, state, peer)) = snapshots.into_iter().min() else {
             return Ok(false);
         };
-        if !self.install_snapshot((peer, id), last, state).await? {
+        if !self.install_snapshot(peer, id, last, state).await? {
             return Ok(false);
         }
 
@@ -214,7 +211,8 @@ impl ReplicaRepair<'_> {
     /// the files cannot be fetched now.
     async fn install_snapshot(
         &self,
-        (peer, id): (BrokerId, GroupId),
+        peer: BrokerId,
+        id: GroupId,
         last: LogPosition,
         state: Bytes,
     ) -> Result<bool, RepairError> {
@@ -255,7 +253,7 @@ impl ReplicaRepair<'_> {
         loop {
             for peer in self.peers.others() {
                 if let Ok(Some((last, state))) = self.fetch_snapshot(peer.id, id, &request).await
-                    && self.install_snapshot((peer.id, id), last, state).await?
+                    && self.install_snapshot(peer.id, id, last, state).await?
                 {
                     self.events.info(
                         "repair",
@@ -355,7 +353,7 @@ impl ReplicaRepair<'_> {
                     Ok(candidate)
                         if entries
                             .as_ref()
-                            .is_none_or(|e| e.last_index() < candidate.last_index()) =>
+                            .is_none_or(|best| best.last_index() < candidate.last_index()) =>
                     {
                         entries = Some(candidate);
                     }
@@ -376,7 +374,8 @@ impl ReplicaRepair<'_> {
             // Stop at a corrupt range that no broker can send in full, because a request for the next range would
             // probably time out. The entries that did arrive (`entries`) are kept only if this is the first corrupt
             // range.
-            let Some(entries) = entries.filter(|f| f.is_complete || fetched.is_empty()) else {
+            let Some(entries) = entries.filter(|entries| entries.is_complete || fetched.is_empty())
+            else {
                 break;
             };
             bytes += entries
@@ -447,11 +446,8 @@ impl ReplicaRepair<'_> {
             }
 
             let overlap = gap.from_index.0 - from;
-            from = gap
-                .from_index
-                .0
-                .saturating_sub(2 * overlap.max(1))
-                .max(first);
+            let next_overlap = 2 * overlap.max(1);
+            from = gap.from_index.0.saturating_sub(next_overlap).max(first);
         }
     }
 
@@ -489,7 +485,7 @@ impl ReplicaRepair<'_> {
                 return Ok(batches);
             }
             batches.extend(fetched_batches);
-            let needed = (1..=batches.len()).find(|n| range.covers_tail(&batches[..*n]));
+            let needed = (1..=batches.len()).find(|count| range.covers_tail(&batches[..*count]));
             batches.truncate(needed.unwrap_or(batches.len()));
         }
     }
@@ -555,10 +551,10 @@ impl RepairRange<'_> {
     /// Returns whether `batches` can replace the entries that were lost at the end of this broker's log. They can if
     /// their last entry is at least as up to date as the last lost entry, by Raft's comparison of term and index.
     fn covers_tail(&self, batches: &[Batch]) -> bool {
-        let last = batches.last().map(|batch| batch.header);
-        self.missing_tail
-            .zip(last)
-            .is_some_and(|(lost, last)| (last.term, last.index) >= (lost.term, lost.upto_index))
+        let (Some(lost), Some(last)) = (self.missing_tail, batches.last()) else {
+            return false;
+        };
+        (last.header.term, last.header.index) >= (lost.term, lost.upto_index)
     }
 
     /// Returns whether `batches` reaches the end of the range of entries that this broker has lost.

@@ -328,12 +328,9 @@ impl PeerRpcHandler {
             RpcKind::LastIndexes => {
                 let last_index =
                     |number| self.group(GroupId::from_number(number)).ok()?.last_index();
-                to_json(
-                    &from_json::<Vec<u32>>(&message.body)?
-                        .into_iter()
-                        .map(last_index)
-                        .collect::<Vec<_>>(),
-                )
+                let groups: Vec<u32> = from_json(&message.body)?;
+                let indexes: Vec<_> = groups.into_iter().map(last_index).collect();
+                to_json(&indexes)
             }
             RpcKind::IdleGroups => {
                 let monitor = self.components.read().quiescence_monitor.clone();
@@ -350,42 +347,15 @@ impl PeerRpcHandler {
                 self.group(id)?.handle(kind, message.body).await
             }
             RpcKind::Status | RpcKind::ActiveStatus => {
-                let detector = self
-                    .components
-                    .read()
-                    .failure_detector
-                    .clone()
-                    .ok_or_else(starting)?;
-                let removed =
-                    self.member_status(BrokerId(message.from), "") == MemberStatus::Removed;
-
-                // The body of a status request may be the id of a consumer. The response states whether that consumer
-                // is connected to this broker.
-                let consumer = std::str::from_utf8(&message.body).unwrap_or_default();
-                let metadata = self.components.read().metadata.clone();
-                let has_consumer = metadata.is_some_and(|metadata| metadata.is_connected(consumer));
-                let encode = move |status| {
-                    to_json(&BrokerStatus {
-                        removed,
-                        has_consumer,
-                        ..status
-                    })
-                };
-
-                if kind == RpcKind::ActiveStatus {
-                    return encode(detector.status_of(|group| !group.is_quiescent()));
-                }
-
-                // With thousands of replicas, this would delay heartbeats.
-                let encoded = spawn_blocking_io(move || Ok(encode(detector.local_status())));
-                encoded.await.map_err(PeerError::refused)?
+                let detector = self.components.read().failure_detector.clone();
+                self.serve_status(detector.ok_or_else(starting)?, kind, &message)
+                    .await
             }
             RpcKind::RequestLeaderTransfer => {
                 let TransferLeaderRequest { to } = from_json(&message.body)?;
                 let transferred = self.group(id)?.transfer_to(BrokerId(to)).await;
-                transferred
-                    .map(|()| Bytes::new())
-                    .map_err(PeerError::refused)
+                transferred.map_err(PeerError::refused)?;
+                Ok(Bytes::new())
             }
             RpcKind::Query => {
                 let partitions = self
@@ -398,19 +368,47 @@ impl PeerRpcHandler {
             }
             RpcKind::FetchBlocks => {
                 let partitions = self.components.read().partitions.clone();
-                aklight_series::serve_blocks(
-                    &find_partition(partitions.as_deref(), id)?,
-                    &message.body,
-                )
-                .await
+                let partition = find_partition(partitions.as_deref(), id)?;
+                aklight_series::serve_blocks(&partition, &message.body).await
             }
             RpcKind::Queue | RpcKind::Receive => {
                 let partitions = self.components.read().partitions.clone();
-                queues::serve_peer(&*find_partition(partitions.as_deref(), id)?, &message.body)
-                    .await
+                let partition = find_partition(partitions.as_deref(), id)?;
+                queues::serve_peer(&partition, &message.body).await
             }
             _ => self.group(id)?.handle(kind, message.body).await,
         }
+    }
+
+    /// Responds to a request of the kind `Status` or `ActiveStatus`.
+    async fn serve_status(
+        &self,
+        detector: Arc<FailureDetector>,
+        kind: RpcKind,
+        message: &Envelope,
+    ) -> Result<Bytes, PeerError> {
+        let removed = self.member_status(BrokerId(message.from), "") == MemberStatus::Removed;
+
+        // The body of a status request may be the id of a consumer. The response states whether that consumer is
+        // connected to this broker.
+        let consumer = std::str::from_utf8(&message.body).unwrap_or_default();
+        let metadata = self.components.read().metadata.clone();
+        let has_consumer = metadata.is_some_and(|metadata| metadata.is_connected(consumer));
+        let encode = move |status| {
+            to_json(&BrokerStatus {
+                removed,
+                has_consumer,
+                ..status
+            })
+        };
+
+        if kind == RpcKind::ActiveStatus {
+            return encode(detector.status_of(|group| !group.is_quiescent()));
+        }
+
+        // With thousands of replicas, this would delay heartbeats.
+        let encoded = spawn_blocking_io(move || Ok(encode(detector.local_status())));
+        encoded.await.map_err(PeerError::refused)?
     }
 
     fn dispatch_stream(
@@ -430,11 +428,11 @@ impl PeerRpcHandler {
         // sender has been removed from the cluster and its vote is no longer needed.
         let bodies = messages
             .scan((), move |(), message| {
-                let is_same = Envelope {
+                let header = Envelope {
                     body: Bytes::new(),
                     ..message.clone()
-                } == first_header;
-                let is_accepted = is_same
+                };
+                let is_accepted = header == first_header
                     && !handler.faults.is_isolated()
                     && handler.check_sender(from, id, kind).is_ok();
                 std::future::ready(is_accepted.then_some(message.body))
@@ -448,11 +446,8 @@ impl PeerRpcHandler {
                 let partitions =
                     partitions.ok_or_else(|| PeerError::refused("this broker is starting"))?;
                 let has_replica = partitions.streams().is_replica(partition, from);
-                Ok(replica.serve_forwarded(
-                    from,
-                    bodies,
-                    forward_check(partitions, partition, has_replica),
-                ))
+                let check = forward_check(partitions, partition, has_replica);
+                Ok(replica.serve_forwarded(from, bodies, check))
             }
             _ => Ok(self.group(id)?.handle_stream(kind, bodies)),
         }

@@ -33,11 +33,11 @@ use aklight_partition::read::backup::{BackupEntry, BackupQuery, PartitionManifes
 use aklight_partition::streams::StreamTable;
 use aklight_raft::{ReplicatedStateMachine, SnapshotFile, end_of_snapshot, state_of_checkpoint};
 use bytes::Bytes;
-pub use restore::ClusterRestore;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::metadata::{FORMAT_VERSION, MetadataStateMachine};
+pub use restore::ClusterRestore;
 
 /// The name of the first part of a cluster's backup.
 pub const FIRST_PART: &str = "cluster/begin";
@@ -162,13 +162,11 @@ pub async fn copy_cluster(
     };
 
     let checkpoint = fetch(&BackupRequest::Metadata).await?;
-    write(
-        FIRST_PART,
-        &serde_json::to_vec(&BackupHeader {
-            format: FORMAT_VERSION,
-            id: rand::random(),
-        })?,
-    )?;
+    let header = BackupHeader {
+        format: FORMAT_VERSION,
+        id: rand::random(),
+    };
+    write(FIRST_PART, &serde_json::to_vec(&header)?)?;
     write(METADATA_PART, &checkpoint)?;
 
     let (metadata, streams) = read_metadata(&checkpoint)?;
@@ -224,7 +222,8 @@ where
         for id in streams.partitions().skip(default.len()) {
             current.store(id.0, Ordering::Relaxed);
             match self.copy_with_retries(&[id]).await {
-                Ok(is_copied) => report.partitions += u64::from(is_copied),
+                Ok(true) => report.partitions += 1,
+                Ok(false) => {}
                 Err(CopyError::Fatal(error)) => return Err(error),
                 Err(error) => {
                     (self.write)(
@@ -237,7 +236,9 @@ where
                 }
             }
         }
-        (self.write)(LAST_PART, &(self.fetch)(&BackupRequest::Metadata).await?)?;
+
+        let checkpoint = (self.fetch)(&BackupRequest::Metadata).await?;
+        (self.write)(LAST_PART, &checkpoint)?;
         Ok(report)
     }
 
@@ -259,7 +260,9 @@ where
 
             attempts += 1;
             let is_offline = matches!(error, CopyError::Offline);
-            self.offline_waits += u32::from(is_offline);
+            if is_offline {
+                self.offline_waits += 1;
+            }
             if attempts == ATTEMPTS_MAX || is_offline && self.offline_waits > OFFLINE_WAITS_MAX {
                 return Err(metadata.err().map_or(error, CopyError::Fatal));
             }
@@ -352,11 +355,10 @@ where
             }
         }
 
-        let purged = manifest
-            .snapshot
-            .map(|snapshot| end_of_snapshot(&snapshot.0))
-            .transpose()?;
-        let mut first = purged.map_or(0, |end| end.index.0 + 1);
+        let mut first = match &manifest.snapshot {
+            Some(snapshot) => end_of_snapshot(&snapshot.0)?.index.0 + 1,
+            None => 0,
+        };
         while let Some(last) = manifest.last_index.filter(|last| first <= *last) {
             let chunk = fetch(BackupQuery::Entries { first, last }).await?;
             let entries: Vec<BackupEntry> = decode(&chunk)?;

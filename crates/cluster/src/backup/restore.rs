@@ -65,20 +65,19 @@ impl ClusterRestore {
         mut peers: Vec<Peer>,
     ) -> Self {
         peers.sort_by_key(|peer| peer.id);
-        let (cluster, metadata, current, reduced_streams, is_complete) = Default::default();
         Self {
             disk,
             clock,
             dir: dir.to_owned(),
             broker,
             peers,
-            cluster,
-            metadata,
+            cluster: 0,
+            metadata: None,
             transactions_version: 0,
-            current,
-            reduced_streams,
+            current: None,
+            reduced_streams: Vec::new(),
             missing: Vec::new(),
-            is_complete,
+            is_complete: false,
         }
     }
 
@@ -96,7 +95,7 @@ impl ClusterRestore {
                 let peers: String = self
                     .peers
                     .iter()
-                    .map(|it| format!("{}@{},", it.id, it.address))
+                    .map(|peer| format!("{}@{},", peer.id, peer.address))
                     .collect();
                 self.cluster = id ^ (u128::from(crc32c::crc32c(peers.as_bytes())) << 96);
 
@@ -109,13 +108,10 @@ impl ClusterRestore {
             METADATA_PART => {
                 let (metadata, streams) = read_metadata(bytes)?;
                 let ids: Vec<_> = self.peers.iter().map(|peer| peer.id.0).collect();
-                let is_reduced = |it: &&Arc<aklight_partition::streams::Stream>| {
-                    it.settings.replicas > Some(ids.len() as u32)
-                };
                 self.reduced_streams = streams
                     .iter()
-                    .filter(is_reduced)
-                    .map(|it| it.name.clone())
+                    .filter(|stream| stream.settings.replicas > Some(ids.len() as u32))
+                    .map(|stream| stream.name.clone())
                     .collect();
 
                 let streams = streams.relocated(&ids);
@@ -140,10 +136,18 @@ impl ClusterRestore {
         let Ok(names) = self.disk.list(&dir) else {
             return Ok(());
         };
-        names
-            .iter()
-            .try_for_each(|name| remove_if_exists(&*self.disk, &dir.join(name)))?;
+        for name in &names {
+            remove_if_exists(&*self.disk, &dir.join(name))?;
+        }
         self.disk.remove_dir(&dir)
+    }
+
+    /// Finishes the log of the partition that is being written, if there is one.
+    fn finish_partition(&mut self) -> io::Result<()> {
+        if let Some((_, log)) = self.current.take() {
+            log.finish()?;
+        }
+        Ok(())
     }
 
     fn add_to_partition(&mut self, part: &str, bytes: &[u8]) -> io::Result<()> {
@@ -161,15 +165,10 @@ impl ClusterRestore {
             return Ok(());
         }
 
-        match (
-            rest,
-            self.current.as_ref().filter(|(current, _)| *current == id),
-        ) {
+        let current = self.current.as_ref().filter(|(current, _)| *current == id);
+        match (rest, current) {
             (["missing"], _) => {
-                self.current
-                    .take()
-                    .map(|(_, log)| log.finish())
-                    .transpose()?;
+                self.finish_partition()?;
                 self.remove_partition(id)?;
 
                 let dir = BaseDir::local(self.disk.clone(), self.partition_dir(id));
@@ -181,10 +180,7 @@ impl ClusterRestore {
                 )
             }
             (["manifest"], _) => {
-                self.current
-                    .take()
-                    .map(|(_, log)| log.finish())
-                    .transpose()?;
+                self.finish_partition()?;
                 self.remove_partition(id)?;
 
                 let log = LogRestorer::create(
@@ -194,10 +190,8 @@ impl ClusterRestore {
                     self.clock.clone(),
                 )?;
                 if let Some(snapshot) = decode::<PartitionManifest>(bytes)?.snapshot {
-                    log.install(
-                        &snapshot.0,
-                        &localized_state(state_of_checkpoint(&snapshot.0)?)?,
-                    )?;
+                    let state = localized_state(state_of_checkpoint(&snapshot.0)?)?;
+                    log.install(&snapshot.0, &state)?;
                 }
                 self.current = Some((id, log));
                 Ok(())
@@ -215,12 +209,11 @@ impl ClusterRestore {
                 write_all_at(&*file, &mut [IoSlice::new(bytes)], position)
             }
             (["entries", _], Some((_, log))) => {
-                let entries = decode::<Vec<BackupEntry>>(bytes)?.into_iter();
-                log.append(
-                    entries
-                        .map(|it| it.without_marker_after(self.transactions_version).into())
-                        .collect(),
-                )
+                let entries = decode::<Vec<BackupEntry>>(bytes)?
+                    .into_iter()
+                    .map(|entry| entry.without_marker_after(self.transactions_version).into())
+                    .collect();
+                log.append(entries)
             }
             _ => Err(invalid(part)),
         }
@@ -229,28 +222,22 @@ impl ClusterRestore {
     /// Writes the metadata and the identity of the broker. `last` is the table of streams at the end of the backup, and
     /// `last_version` the version of the table of transactions then.
     fn finish(&mut self, last: &StreamTable, last_version: u64) -> io::Result<()> {
-        self.current
-            .take()
-            .map(|(_, log)| log.finish())
-            .transpose()?;
+        self.finish_partition()?;
         let (checkpoint, streams) = self.metadata.take().ok_or_else(|| invalid(LAST_PART))?;
-        streams
-            .partitions()
-            .filter(|id| last.is_deleted(*id))
-            .try_for_each(|id| self.remove_partition(id))?;
+        for id in streams.partitions().filter(|id| last.is_deleted(*id)) {
+            self.remove_partition(id)?;
+        }
 
         let streams = Arc::new(streams.without_deleted(last));
         let incarnation =
             |broker: BrokerId| format!("{:032x}", self.cluster ^ u128::from(broker.0));
-        let info = |it: &Peer| {
-            (
-                it.id.0,
-                BrokerInfo {
-                    incarnation: incarnation(it.id),
-                    peer: it.address.clone(),
-                    ..BrokerInfo::default()
-                },
-            )
+        let info = |peer: &Peer| {
+            let info = BrokerInfo {
+                incarnation: incarnation(peer.id),
+                peer: peer.address.clone(),
+                ..BrokerInfo::default()
+            };
+            (peer.id.0, info)
         };
 
         let (metadata, _) = read_metadata(&checkpoint)?;
@@ -280,13 +267,13 @@ impl ClusterRestore {
         let others = self
             .peers
             .iter()
-            .filter(|it| it.id != self.broker)
-            .map(|it| (it.id.0, it.address.clone()));
-        let identified = dir.set_cluster(&format!("{:032x}", self.cluster), Vec::new());
-        identified
-            .and_then(|()| dir.set_peers(others.collect()))
-            .and_then(|()| dir.mark_complete())
+            .filter(|peer| peer.id != self.broker)
+            .map(|peer| (peer.id.0, peer.address.clone()))
+            .collect();
+        dir.set_cluster(&format!("{:032x}", self.cluster), Vec::new())
             .map_err(io::Error::other)?;
+        dir.set_peers(others).map_err(io::Error::other)?;
+        dir.mark_complete().map_err(io::Error::other)?;
         self.is_complete = true;
         Ok(())
     }

@@ -9,6 +9,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
+use aklight_common::quota::QuotaUsage;
 use aklight_common::record::{ProducerSequence, Record, RecordBatchBuilder, Records};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -127,9 +128,13 @@ impl ClientState {
     /// delay is over or the state has expired.
     #[must_use]
     pub fn publishable_will(&self, now_ms: u64) -> Option<&Will> {
+        if self.owner.is_some() {
+            return None;
+        }
         let waited_ms = now_ms.saturating_sub(self.since_ms);
-        let will = self.will.as_ref().filter(|_| self.owner.is_none());
-        will.filter(|will| waited_ms >= will.delay_ms.min(self.keep_ms))
+        self.will
+            .as_ref()
+            .filter(|will| waited_ms >= will.delay_ms.min(self.keep_ms))
     }
 }
 
@@ -185,19 +190,24 @@ impl ClientStateTable {
     /// Applies changes of different states, or none of them if [`Self::apply`] would refuse one. Returns whether it has.
     pub(super) fn apply_all(&mut self, changes: &[ClientStateChange]) -> bool {
         let mut total_bytes = 0;
-        let is_possible = changes.iter().all(|change| {
+        for change in changes {
             let old = self.states.get(&change.key).map(Arc::as_ref);
-            old.map_or(0, |old| old.version) == change.replaces
-                && change.state.as_ref().is_none_or(|new| {
-                    let (added_bytes, reserve) = growth(old, new);
-                    total_bytes += added_bytes;
-                    total_bytes <= self.remaining_bytes(&new.account, reserve)
-                })
-        });
-        if is_possible {
-            changes.iter().for_each(|change| self.replace(change));
+            if old.map_or(0, |old| old.version) != change.replaces {
+                return false;
+            }
+            if let Some(new) = &change.state {
+                let growth = growth(old, new);
+                total_bytes += growth.added_bytes;
+                if total_bytes > self.remaining_bytes(&new.account, growth.reserve_bytes) {
+                    return false;
+                }
+            }
         }
-        is_possible
+
+        for change in changes {
+            self.replace(change);
+        }
+        true
     }
 
     fn replace(&mut self, change: &ClientStateChange) {
@@ -221,20 +231,19 @@ impl ClientStateTable {
     /// Whether a change leaves `RESERVE_BYTES` of its account's quota free. This is checked before the change is
     /// written.
     pub fn leaves_account_reserve(&self, change: &ClientStateChange) -> bool {
-        change.state.as_ref().is_none_or(|new| {
-            let (added_bytes, reserve) = growth(self.get(&change.key).map(Arc::as_ref), new);
-            added_bytes
-                <= self
-                    .account_remaining_bytes(&new.account)
-                    .saturating_sub(reserve)
-        })
+        let Some(new) = &change.state else {
+            return true;
+        };
+        let growth = growth(self.get(&change.key).map(Arc::as_ref), new);
+        let remaining_bytes = self.account_remaining_bytes(&new.account);
+        growth.added_bytes <= remaining_bytes.saturating_sub(growth.reserve_bytes)
     }
 
     /// Returns the bytes of an account's states and of all states.
-    pub fn usage(&self, account: &str) -> aklight_common::quota::QuotaUsage {
+    pub fn usage(&self, account: &str) -> QuotaUsage {
         let own = self.bytes.get(account).copied().unwrap_or(0);
         let used = self.bytes.values().sum();
-        aklight_common::quota::QuotaUsage {
+        QuotaUsage {
             own,
             used,
             limit: STATES_BYTES_MAX,
@@ -248,16 +257,28 @@ impl ClientStateTable {
     }
 
     fn account_remaining_bytes(&self, account: &str) -> u64 {
-        let own = self.bytes.get(account).filter(|_| !account.is_empty());
-        own.map_or(u64::MAX, |own| ACCOUNT_BYTES_MAX.saturating_sub(*own))
+        match self.bytes.get(account) {
+            Some(own) if !account.is_empty() => ACCOUNT_BYTES_MAX.saturating_sub(*own),
+            _ => u64::MAX,
+        }
     }
 }
 
-/// Returns by how many bytes a state grows, and how many bytes of the quota must remain free after the change.
-fn growth(old: Option<&ClientState>, new: &ClientState) -> (u64, u64) {
+/// The space that the change of a state needs.
+struct Growth {
+    /// By how much the state grows.
+    added_bytes: u64,
+    /// How much of the quota must remain free after the change.
+    reserve_bytes: u64,
+}
+
+fn growth(old: Option<&ClientState>, new: &ClientState) -> Growth {
     let added_bytes = new.bytes.saturating_sub(old.map_or(0, |old| old.bytes));
     let may_use_reserve = new.keep_ms == 0 || old.is_some() && new.bytes <= SMALL_STATE_BYTES_MAX;
-    (added_bytes, if may_use_reserve { 0 } else { RESERVE_BYTES })
+    Growth {
+        added_bytes,
+        reserve_bytes: if may_use_reserve { 0 } else { RESERVE_BYTES },
+    }
 }
 
 /// Wakes the connections of this broker that wait for the change of a state.
@@ -280,17 +301,15 @@ impl StateListeners {
     }
 
     pub(super) fn wake(&self, key: &str) {
-        self.0
-            .lock()
-            .get(key)
-            .inspect(|sender| sender.send_replace(()));
+        if let Some(sender) = self.0.lock().get(key) {
+            sender.send_replace(());
+        }
     }
 
     pub(super) fn wake_all(&self) {
-        self.0
-            .lock()
-            .values()
-            .for_each(|sender| sender.send_replace(()));
+        for sender in self.0.lock().values() {
+            sender.send_replace(());
+        }
     }
 }
 
@@ -402,7 +421,7 @@ mod tests {
 
         let stored: Vec<_> = table
             .with_prefix("")
-            .map(|(key, it)| (key.as_str(), it.version))
+            .map(|(key, state)| (key.as_str(), state.version))
             .collect();
         assert_eq!(stored, [("a", 2), ("c", 1)]);
     }

@@ -103,10 +103,8 @@ impl MetadataStore {
                     .collect()
             };
 
-            if let Err(error) = self
-                .write(&MetadataCommand::SetPatterns(changes.clone()))
-                .await
-            {
+            let command = MetadataCommand::SetPatterns(changes.clone());
+            if let Err(error) = self.write(&command).await {
                 tracing::debug!(%error, "the patterns of consumers cannot be stored yet");
                 let mut pending = self.pending_patterns.lock();
                 for (id, patterns) in changes {

@@ -26,6 +26,11 @@ use aklight_partition::StoreError;
 use aklight_partition::streams::StreamTable;
 use aklight_partition::timestamp::TimestampGenerator;
 use aklight_raft::{Proposal, ProposeError, RaftGroup};
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
 pub use client_state::{
     ClientState, ClientStateChange, STATES_BYTES_MAX, StateOwner, Will, create_will,
 };
@@ -33,15 +38,11 @@ pub use consumer_expiry::{ConsumerExpiry, OverdueConsumers};
 pub use consumer_patterns::{CONSUMER_PATTERNS_MAX, ConsumerPatterns};
 pub use format_version::{FORMAT_VERSION, FormatError};
 pub(crate) use format_version::{FORMAT_VERSION_MIN, check_format_version};
-use parking_lot::Mutex;
 pub use settings::{SettingChange, StoredSetting, setting_key};
 pub use state_machine::offline_accounts::read_accounts;
 pub(crate) use state_machine::offline_accounts::read_streams;
 pub(crate) use state_machine::strip_format_line;
 pub use state_machine::{BrokerInfo, MemberStatus, MetadataCommand, MetadataStateMachine};
-use tokio::sync::{Notify, watch};
-use tokio::time::{sleep, timeout};
-use tokio_util::sync::CancellationToken;
 pub use topics::{DeletedRange, TOPIC_MARKERS_MAX, TopicChange};
 
 /// The maximum number of persistent consumers. Each takes about 100 bytes in memory and in every checkpoint. Without a
@@ -114,10 +115,9 @@ struct PendingOffsets {
 }
 
 fn register_command(consumer: &str, positions: &PartitionOffsets) -> MetadataCommand {
-    let positions = positions.clone();
     MetadataCommand::Register {
         consumer: consumer.to_owned(),
-        positions,
+        positions: positions.clone(),
     }
 }
 
@@ -402,14 +402,13 @@ impl MetadataStore {
         brokers: BTreeMap<u64, BrokerInfo>,
         streams: Option<Arc<StreamTable>>,
     ) -> Result<(), MetadataError> {
-        let format_version = FORMAT_VERSION_MIN;
-        self.write(&MetadataCommand::Create {
-            format_version,
+        let command = MetadataCommand::Create {
+            format_version: FORMAT_VERSION_MIN,
             partitions,
             brokers,
             streams,
-        })
-        .await?;
+        };
+        self.write(&command).await?;
         self.group.request_checkpoint();
         Ok(())
     }
@@ -504,16 +503,10 @@ impl MetadataStore {
     /// When the command cannot be written in time.
     #[boxed]
     pub async fn write(&self, command: &MetadataCommand) -> Result<(), MetadataError> {
-        let body = serde_json::to_vec(command);
-        let body = body
-            .map_err(|e| MetadataError::Unavailable(e.to_string()))?
-            .into();
-        self.group
-            .write(
-                Proposal::command(body, self.timestamps.now_us()),
-                WRITE_TIMEOUT,
-            )
-            .await?;
+        let body = serde_json::to_vec(command)
+            .map_err(|error| MetadataError::Unavailable(error.to_string()))?;
+        let proposal = Proposal::command(body.into(), self.timestamps.now_us());
+        self.group.write(proposal, WRITE_TIMEOUT).await?;
         Ok(())
     }
 }

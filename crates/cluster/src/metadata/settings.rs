@@ -66,18 +66,16 @@ impl SettingTable {
             .0
             .get(&setting_key(SettingKind::Retention, RetentionSetting::NAME));
         stored
-            .and_then(|it| RetentionSetting::deserialize(&it.fields).ok())
+            .and_then(|setting| RetentionSetting::deserialize(&setting.fields).ok())
             .unwrap_or_default()
     }
 
-    pub(super) fn apply(
-        &mut self,
-        SettingChange {
+    pub(super) fn apply(&mut self, change: SettingChange) {
+        let SettingChange {
             key,
             replaces,
             setting,
-        }: SettingChange,
-    ) {
+        } = change;
         if self.revision(&key) == replaces {
             match setting {
                 Some(setting) => self.0.insert(key, setting),

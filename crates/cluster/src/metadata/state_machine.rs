@@ -226,13 +226,12 @@ pub struct MetadataStateMachine {
 
 impl Default for MetadataStateMachine {
     fn default() -> Self {
-        let (retention, authenticator, state, listeners) = Default::default();
         Self {
             streams: watch::channel(Arc::new(StreamTable::new(0))).0,
-            retention,
-            authenticator,
-            state,
-            listeners,
+            retention: watch::Sender::default(),
+            authenticator: OnceLock::new(),
+            state: RwLock::default(),
+            listeners: StateListeners::default(),
         }
     }
 }
@@ -264,6 +263,7 @@ impl MetadataStateMachine {
             is_newer
         });
     }
+
     /// Passes the accounts and sessions to the authenticator. From now on, it gets each change before
     /// the command counts as applied.
     pub fn connect(&self, authenticator: Arc<Authenticator>) {
@@ -311,11 +311,12 @@ impl MetadataStateMachine {
     ) {
         let state = &mut *self.state.write();
         state.transactions.fence_all(transactions_version);
-        (state.retired, state.decommissioning, state.preferred) = Default::default();
-        state
-            .consumers
-            .values_mut()
-            .for_each(|it| it.retain(|id, _| !streams.is_deleted(id)));
+        state.retired.clear();
+        state.decommissioning.clear();
+        state.preferred.clear();
+        for positions in state.consumers.values_mut() {
+            positions.retain(|id, _| !streams.is_deleted(id));
+        }
         state.streams = state.streams.is_some().then_some(streams);
         state.object_directory = (brokers.len() > 1).then_some(ObjectDirectory::Undecided);
         state.brokers = brokers;
@@ -417,11 +418,10 @@ impl MetadataStateMachine {
     /// is returned with the time of that last activity.
     pub(crate) fn last_seen_before(&self, time_us: u64) -> Vec<(String, u64)> {
         let state = self.state.read();
-        let before = state
+        state
             .last_seen_us
             .iter()
-            .filter(|(_, last_seen_us)| **last_seen_us < time_us);
-        before
+            .filter(|(_, last_seen_us)| **last_seen_us < time_us)
             .map(|(consumer, last_seen_us)| (consumer.clone(), *last_seen_us))
             .collect()
     }
@@ -439,8 +439,9 @@ impl MetadataStateMachine {
     /// Returns the number of persistent consumers whose id begins with `prefix`.
     pub fn count_consumers_with_prefix(&self, prefix: &str) -> usize {
         let state = self.state.read();
-        let from_prefix = state.consumers.range(prefix.to_owned()..);
-        from_prefix
+        state
+            .consumers
+            .range(prefix.to_owned()..)
             .take_while(|(id, _)| id.starts_with(prefix))
             .count()
     }
@@ -470,15 +471,16 @@ impl Metadata {
         };
 
         if matches!(change, StreamChange::Delete { .. }) {
-            self.consumers
-                .values_mut()
-                .for_each(|it| it.retain(|id, _| !streams.is_deleted(id)));
+            for positions in self.consumers.values_mut() {
+                positions.retain(|id, _| !streams.is_deleted(id));
+            }
             self.preferred.retain(|group, _| {
                 !matches!(GroupId::from_number(*group), GroupId::Partition(id) if streams.is_deleted(id))
             });
         }
         self.streams = Some(Arc::new(streams));
     }
+
     /// Applies the command of the log entry `index`, which was proposed at `time_us`.
     fn apply_command(&mut self, command: MetadataCommand, index: u64, time_us: u64) {
         match command {
@@ -525,10 +527,11 @@ impl Metadata {
                 broker,
                 is_decommissioning,
             } => {
-                match is_decommissioning && self.brokers.contains_key(&broker) {
-                    true => self.decommissioning.insert(broker),
-                    false => self.decommissioning.remove(&broker),
-                };
+                if is_decommissioning && self.brokers.contains_key(&broker) {
+                    self.decommissioning.insert(broker);
+                } else {
+                    self.decommissioning.remove(&broker);
+                }
             }
             MetadataCommand::SetPreferredLeader { group, broker } => {
                 if self.brokers.contains_key(&broker) {
@@ -546,20 +549,7 @@ impl Metadata {
             MetadataCommand::SetPositions {
                 consumer,
                 positions,
-            } => {
-                let streams = self.streams();
-                if let Some(stored) = self.consumers.get_mut(&consumer) {
-                    positions
-                        .iter()
-                        .for_each(|(id, offset)| stored.set(id, offset));
-                    // Position 0 needs an entry only in the stream `default`.
-                    stored.retain(|id, offset| {
-                        streams
-                            .for_partition(id)
-                            .is_some_and(|it| offset.0 > 0 || it.is_default())
-                    });
-                }
-            }
+            } => self.set_positions(&consumer, &positions),
             MetadataCommand::SetPatterns(mut changes) => {
                 changes.retain(|id, _| self.consumers.contains_key(id));
                 consumer_patterns::apply(&mut self.patterns, changes);
@@ -569,7 +559,11 @@ impl Metadata {
                 self.transactions.apply(change, time_us, &mut self.states)
             }
             MetadataCommand::Topic(change) => self.topics.apply(change),
-            MetadataCommand::States(changes) => changes.iter().for_each(|it| self.states.apply(it)),
+            MetadataCommand::States(changes) => {
+                for change in &changes {
+                    self.states.apply(change);
+                }
+            }
             MetadataCommand::Register {
                 consumer,
                 positions,
@@ -578,14 +572,37 @@ impl Metadata {
                 self.consumers.entry(consumer).or_insert(positions);
             }
             MetadataCommand::Acknowledge { acknowledged } => {
-                let streams = self.streams();
-                for (consumer, partition, next) in acknowledged {
-                    let exists = streams.for_partition(PartitionId(partition)).is_some();
-                    if let Some(positions) = self.consumers.get_mut(&consumer).filter(|_| exists) {
-                        positions.raise(PartitionId(partition), Offset(next));
-                        self.last_seen_us.insert(consumer, time_us);
-                    }
-                }
+                self.acknowledge(acknowledged, time_us)
+            }
+        }
+    }
+
+    fn set_positions(&mut self, consumer: &str, positions: &PartitionOffsets) {
+        let streams = self.streams();
+        let Some(stored) = self.consumers.get_mut(consumer) else {
+            return;
+        };
+
+        for (id, offset) in positions.iter() {
+            stored.set(id, offset);
+        }
+        // Position 0 needs an entry only in the stream `default`.
+        stored.retain(|id, offset| {
+            streams
+                .for_partition(id)
+                .is_some_and(|stream| offset.0 > 0 || stream.is_default())
+        });
+    }
+
+    fn acknowledge(&mut self, acknowledged: Vec<(String, u32, u64)>, time_us: u64) {
+        let streams = self.streams();
+        for (consumer, partition, next) in acknowledged {
+            let partition = PartitionId(partition);
+            if streams.for_partition(partition).is_some()
+                && let Some(positions) = self.consumers.get_mut(&consumer)
+            {
+                positions.raise(partition, Offset(next));
+                self.last_seen_us.insert(consumer, time_us);
             }
         }
     }
@@ -645,13 +662,18 @@ impl ReplicatedStateMachine for MetadataStateMachine {
             MetadataCommand::Stream(_) | MetadataCommand::Create { .. }
         );
         let keys = match &command {
-            MetadataCommand::States(changes) => changes.iter().map(|it| it.key.clone()).collect(),
+            MetadataCommand::States(changes) => {
+                changes.iter().map(|change| change.key.clone()).collect()
+            }
             _ => Vec::new(),
         };
         self.state
             .write()
             .apply_command(command, entry.index.0, entry.body.first_time_us);
-        keys.iter().for_each(|key| self.listeners.wake(key));
+
+        for key in &keys {
+            self.listeners.wake(key);
+        }
         if changes_streams {
             self.publish_streams(self.state.read().streams());
         }

@@ -66,9 +66,7 @@ impl TopicRegistry {
     /// Whether `change` has taken effect. It may not have, if the registry was full.
     pub fn has_applied(&self, change: &TopicChange) -> bool {
         let is_recorded = |deleted: &DeletedRange| {
-            self.deleted_before(&change.name, PartitionId(deleted.partition))
-                .0
-                >= deleted.end
+            self.deleted_before(&change.name, PartitionId(deleted.partition)) >= Offset(deleted.end)
         };
         change.deleted.iter().all(is_recorded)
     }
@@ -97,8 +95,13 @@ impl TopicRegistry {
     }
 
     fn has_capacity(&self, topic: &str, markers: &[DeletedRange]) -> bool {
-        let others = self.0.iter().filter(|(name, _)| *name != topic);
-        others.map(|(_, markers)| markers.len()).sum::<usize>() + markers.len() <= TOPIC_MARKERS_MAX
+        let other_markers: usize = self
+            .0
+            .iter()
+            .filter(|(name, _)| *name != topic)
+            .map(|(_, markers)| markers.len())
+            .sum();
+        other_markers + markers.len() <= TOPIC_MARKERS_MAX
     }
 
     fn prune_before(&mut self, starts: &PartitionOffsets) {

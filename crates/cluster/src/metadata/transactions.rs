@@ -208,12 +208,12 @@ impl TransactionTable {
         prefix: &'a str,
         before_ms: u64,
     ) -> impl Iterator<Item = &'a String> {
-        let producers = self
-            .producers
+        self.producers
             .range(prefix.to_owned()..)
-            .take_while(move |(key, _)| key.starts_with(prefix));
-        producers
-            .filter(move |(key, it)| it.updated_ms < before_ms && !self.unfinished.contains(*key))
+            .take_while(move |(key, _)| key.starts_with(prefix))
+            .filter(move |(key, producer)| {
+                producer.updated_ms < before_ms && !self.unfinished.contains(*key)
+            })
             .map(|(key, _)| key)
     }
 
@@ -242,22 +242,20 @@ impl TransactionTable {
             .collect();
         for (_, producer) in self.unfinished() {
             for (id, branch) in &producer.transaction.branches {
-                match (
-                    producer.transaction.state,
-                    markers.get_mut(&PartitionId(*id)),
-                ) {
-                    (TransactionState::Ongoing, Some(marker)) => marker.ongoing.push(*branch),
-                    (TransactionState::PrepareCommit, Some(marker)) => {
-                        marker.committed.push(*branch)
-                    }
+                let Some(marker) = markers.get_mut(&PartitionId(*id)) else {
+                    continue;
+                };
+                match producer.transaction.state {
+                    TransactionState::Ongoing => marker.ongoing.push(*branch),
+                    TransactionState::PrepareCommit => marker.committed.push(*branch),
                     _ => {}
                 }
             }
         }
 
-        markers
-            .values_mut()
-            .for_each(|marker| marker.ongoing.sort_unstable());
+        for marker in markers.values_mut() {
+            marker.ongoing.sort_unstable();
+        }
         markers
     }
 
@@ -287,15 +285,14 @@ impl TransactionTable {
                     return;
                 }
 
-                let TransactionMetadata {
-                    number, branches, ..
-                } = &mut producer.transaction;
-                for unassigned in branches
-                    .values_mut()
-                    .chain([number])
-                    .filter(|it| **it == UNASSIGNED)
-                {
-                    *unassigned = self.version;
+                let transaction = &mut producer.transaction;
+                if transaction.number == UNASSIGNED {
+                    transaction.number = self.version;
+                }
+                for branch in transaction.branches.values_mut() {
+                    if *branch == UNASSIGNED {
+                        *branch = self.version;
+                    }
                 }
                 self.set(key, Some(*producer));
             }
@@ -317,11 +314,8 @@ impl TransactionTable {
                 })
             }),
             TransactionChange::Expire { prefix, before_ms } => {
-                for key in self
-                    .expired(&prefix, before_ms)
-                    .cloned()
-                    .collect::<Vec<_>>()
-                {
+                let expired: Vec<_> = self.expired(&prefix, before_ms).cloned().collect();
+                for key in expired {
                     self.set(key, None);
                 }
             }
@@ -334,8 +328,8 @@ impl TransactionTable {
         if !self.is_unused() {
             self.version = self.version.max(version) + 1;
         }
-        self.update_unfinished(|it| {
-            (it.transaction.state == TransactionState::Ongoing).then(|| it.fenced(None))
+        self.update_unfinished(|producer| {
+            (producer.transaction.state == TransactionState::Ongoing).then(|| producer.fenced(None))
         });
         for producer in self.producers.values_mut().map(Arc::make_mut) {
             producer.current.epoch = i16::MAX;
@@ -347,20 +341,22 @@ impl TransactionTable {
         &mut self,
         update: impl Fn(&TransactionalProducer) -> Option<TransactionalProducer>,
     ) {
-        let updated = self
+        let updated: Vec<_> = self
             .unfinished()
-            .filter_map(|(key, old)| Some((key.clone(), update(old)?)));
-        for (key, new) in updated.collect::<Vec<_>>() {
+            .filter_map(|(key, old)| Some((key.clone(), update(old)?)))
+            .collect();
+        for (key, new) in updated {
             self.set(key, Some(new));
         }
     }
 
     fn set(&mut self, key: String, new: Option<TransactionalProducer>) {
         let old = self.producers.remove(&key);
-        let account = split_key(&key).0;
-        let bytes =
-            self.bytes.remove(account).unwrap_or(0) + new.as_ref().map_or(0, |it| it.bytes(&key));
-        let bytes = bytes.saturating_sub(old.map_or(0, |it| it.bytes(&key)));
+        let (account, _) = split_key(&key);
+        let old_bytes = old.map_or(0, |old| old.bytes(&key));
+        let new_bytes = new.as_ref().map_or(0, |new| new.bytes(&key));
+        let account_bytes = self.bytes.remove(account).unwrap_or(0);
+        let bytes = (account_bytes + new_bytes).saturating_sub(old_bytes);
         if bytes > 0 {
             self.bytes.insert(account.to_owned(), bytes);
         }
@@ -395,7 +391,11 @@ mod tests {
             state: TransactionState,
             offsets: Vec<ClientStateChange>,
         ) -> TransactionChange {
-            let old = self.0.get(key).map(|it| (**it).clone()).unwrap_or_default();
+            let old = self
+                .0
+                .get(key)
+                .map(|producer| (**producer).clone())
+                .unwrap_or_default();
             let mut producer = Box::new(TransactionalProducer {
                 revision: old.revision + 1,
                 ..old
@@ -501,7 +501,7 @@ mod tests {
                 .0
                 .producers
                 .values()
-                .all(|it| it.current.epoch == i16::MAX)
+                .all(|producer| producer.current.epoch == i16::MAX)
         );
     }
 }

@@ -132,7 +132,7 @@ pub(super) async fn clean(
 
     let plan = CleanupPlan {
         start: plan.start.min(end).max(partition.start()),
-        purge: purge.map(|it| it.0),
+        purge: purge.map(|(index, _)| index),
         ..plan
     };
     let cleaner = {
@@ -144,6 +144,7 @@ pub(super) async fn clean(
 
     // Compaction and the purge both remove records, whose samples must be in blocks by then.
     aklight_series::flush_before(partition, end).await?;
+
     let mut remote_result = Ok(());
     for file in partition.base().files.clone() {
         let stale = file.clone();
@@ -169,48 +170,27 @@ pub(super) async fn clean(
     }
 
     while let Some(upto) = plan.purge.filter(|upto| Some(*upto) > purged()) {
-        group
-            .purge(
-                cleaner
-                    .run(move |cleaner| cleaner.move_to_base(upto, end))
-                    .await?,
-            )
+        let moved = cleaner
+            .run(move |cleaner| cleaner.move_to_base(upto, end))
             .await?;
+        group.purge(moved).await?;
     }
-
     partition
         .transactions()
         .end_purge(partition.log.bounds().start_offset);
-    loop {
-        let files = partition.base().files.clone();
-        let is_mergeable = |[first, second]: &&[Arc<BaseFile>; 2]| {
-            let is_local = first.stored.object.is_none() && second.stored.object.is_none();
-            let first = first.stored.bytes;
-            let second = second.stored.bytes;
-            is_local && first + second <= cleaner.file_bytes_max && first <= MERGE_RATIO * second
-        };
-        let Some(pair) = files.array_windows().find(is_mergeable) else {
-            break;
-        };
-        cleaner.replace_files(pair.to_vec()).await?;
-    }
-    cleaner.finish().await.and(remote_result)
+
+    cleaner.merge_small_files().await?;
+    cleaner.finish().await?;
+    remote_result
 }
 
 /// Returns the offset after the last record of an entry.
 pub(super) fn end_of(partition: &Partition, index: RaftIndex) -> Option<Offset> {
-    let read = || {
-        Some(
-            partition
-                .log
-                .read_indexes(index, index.next(), 1)
-                .ok()?
-                .first()?
-                .header
-                .end_offset(),
-        )
-    };
-    partition.log.offset_of(index.next()).or_else(read)
+    if let Some(offset) = partition.log.offset_of(index.next()) {
+        return Some(offset);
+    }
+    let batches = partition.log.read_indexes(index, index.next(), 1).ok()?;
+    Some(batches.first()?.header.end_offset())
 }
 
 /// Returns the last applied entry that precedes all open transactions.
@@ -238,7 +218,7 @@ fn last_purged_entry(
     if offset > log.bounds().start_offset
         && upto.and_then(|upto| end_of(partition, upto)) < Some(offset)
     {
-        upto = upto.max(if end_of(partition, stable) <= Some(offset) {
+        let needed = if end_of(partition, stable) <= Some(offset) {
             // The entries after the last record are purged too, because they would keep its segment on the disk.
             Some(stable)
         } else {
@@ -246,7 +226,8 @@ fn last_purged_entry(
                 .read_offsets(Offset(offset.0 - 1), Offset(u64::MAX), 1)
                 .map_err(io::Error::other)?;
             batches.first().map(|batch| batch.header.index)
-        });
+        };
+        upto = upto.max(needed);
     }
 
     let upto = upto
@@ -258,9 +239,9 @@ fn last_purged_entry(
 /// Writes the topic and the key of a record to `buffer`. The separator is a byte that UTF-8 does not have.
 fn compaction_key<'a>(buffer: &'a mut Vec<u8>, record: &Record<'_>) -> &'a [u8] {
     buffer.clear();
-    [record.topic.as_bytes(), &[0xFF], record.key]
-        .iter()
-        .for_each(|part| buffer.extend_from_slice(part));
+    buffer.extend_from_slice(record.topic.as_bytes());
+    buffer.push(0xFF);
+    buffer.extend_from_slice(record.key);
     buffer
 }
 
@@ -283,11 +264,10 @@ impl Cleaner {
             file_bytes_max,
         };
         if let Some(compaction_end) = cleaner.plan.compaction_end {
-            cleaner.plan.compaction_end = Some(
-                cleaner
-                    .read_keys(compaction_end.min(end))
-                    .map_err(io::Error::other)?,
-            );
+            let reached = cleaner
+                .read_keys(compaction_end.min(end))
+                .map_err(io::Error::other)?;
+            cleaner.plan.compaction_end = Some(reached);
         }
         Ok(cleaner)
     }
@@ -310,9 +290,11 @@ impl Cleaner {
                 .flat_map(|batch| reader::records(batch, next))
             {
                 let (offset, record) = record?;
+                if offset >= end {
+                    break;
+                }
                 let key = compaction_key(&mut buffer, &record);
                 match self.newest.get_mut(key) {
-                    _ if offset >= end => break,
                     Some(newest) => *newest = offset,
                     None => {
                         bytes += key.len() + KEY_OVERHEAD_BYTES;
@@ -395,12 +377,11 @@ impl Cleaner {
                 }
                 Err(error) => match reader::base_error(&self.partition, &error) {
                     StoreError::Gap(gap) => {
-                        let offsets = next..gap.resume;
-                        let is_recorded = error.is_recorded_loss;
-                        if !visit(ScanItem::Loss {
-                            offsets,
-                            is_recorded,
-                        })? {
+                        let loss = ScanItem::Loss {
+                            offsets: next..gap.resume,
+                            is_recorded: error.is_recorded_loss,
+                        };
+                        if !visit(loss)? {
                             return Ok(false);
                         }
                         next = gap.resume;
@@ -413,13 +394,17 @@ impl Cleaner {
     }
 
     fn needs_rewrite(&self, file: &BaseFile) -> io::Result<bool> {
-        let Range { start: first, end } = file.stored.first..file.stored.end;
+        let first = file.stored.first;
+        let end = file.stored.end;
         let start = self.plan.start.0;
         if end <= start {
             let records = file.records();
             let required = self.required.count(first..end);
-            let is_backlog = file.stored.object.map_or(file.stored.bytes, |it| it.bytes)
-                > SMALL_FILE_BYTES
+            let bytes = file
+                .stored
+                .object
+                .map_or(file.stored.bytes, |object| object.bytes);
+            let is_backlog = bytes > SMALL_FILE_BYTES
                 && file
                     .topics()
                     .keys()
@@ -438,8 +423,8 @@ impl Cleaner {
 
         let mut buffer = Vec::new();
         let all_survive = self.scan_file(file, |item| match item {
-            ScanItem::Batch(batch) => Ok(reader::records(batch, Offset(0)).all(|it| {
-                it.is_ok_and(|(offset, record)| self.survives(offset, &record, &mut buffer))
+            ScanItem::Batch(batch) => Ok(reader::records(batch, Offset(0)).all(|read| {
+                read.is_ok_and(|(offset, record)| self.survives(offset, &record, &mut buffer))
             })),
             ScanItem::Loss { is_recorded, .. } => Ok(is_recorded),
         });
@@ -456,6 +441,23 @@ impl Cleaner {
         }
         let cleaner = self.clone();
         spawn_blocking_io(move || step(&cleaner)).await
+    }
+
+    /// Merges neighboring local files of the base until no two can be merged.
+    async fn merge_small_files(self: &Arc<Self>) -> io::Result<()> {
+        loop {
+            let files = self.partition.base().files.clone();
+            let is_mergeable = |[first, second]: &&[Arc<BaseFile>; 2]| {
+                let is_local = first.stored.object.is_none() && second.stored.object.is_none();
+                let first = first.stored.bytes;
+                let second = second.stored.bytes;
+                is_local && first + second <= self.file_bytes_max && first <= MERGE_RATIO * second
+            };
+            let Some(pair) = files.array_windows().find(is_mergeable) else {
+                return Ok(());
+            };
+            self.replace_files(pair.to_vec()).await?;
+        }
     }
 
     /// Replaces consecutive files of the base by one file with their surviving records.
@@ -501,7 +503,7 @@ impl Cleaner {
             .plan
             .remote
             .as_ref()
-            .filter(|(it, _)| (it.file.first, it.file.end) == (first.0, end.0));
+            .filter(|(segment, _)| segment.file.first == first.0 && segment.file.end == end.0);
 
         let mut next = if remote.is_some() {
             end
@@ -521,9 +523,9 @@ impl Cleaner {
                 }
                 read => read.map_err(io::Error::other)?,
             };
-            batches
-                .iter()
-                .try_for_each(|batch| self.copy(batch, &mut writer))?;
+            for batch in &batches {
+                self.copy(batch, &mut writer)?;
+            }
 
             let Some(last) = batches.last() else { break };
             next = self.next_candidate(last.header.end_offset());
@@ -626,14 +628,12 @@ impl Cleaner {
         if bounds == old.bounds && !self.plan.removes_unused {
             return Ok(());
         }
-        self.partition.replace_base(
-            PartitionBase {
-                bounds,
-                files: old.files.clone(),
-            },
-            &TopicCounts::new(),
-            None,
-        );
+
+        let base = PartitionBase {
+            bounds,
+            files: old.files.clone(),
+        };
+        self.partition.replace_base(base, &TopicCounts::new(), None);
         self.save().await
     }
 }

@@ -86,14 +86,11 @@ fn unflushed_bytes(partitions: &Partitions) -> u64 {
         .iter()
         .map(|partition| partition.series().tsdb.stats().unflushed_disk_bytes)
         .sum();
-    estimate.min(
-        partitions
-            .configured_defaults
-            .disk_bytes
-            .unwrap_or(u64::MAX)
-            / 100
-            * UNFLUSHED_PERCENT,
-    )
+    let disk_bytes = partitions
+        .configured_defaults
+        .disk_bytes
+        .unwrap_or(u64::MAX);
+    estimate.min(disk_bytes / 100 * UNFLUSHED_PERCENT)
 }
 
 impl RetentionTask {
@@ -104,9 +101,9 @@ impl RetentionTask {
         let limit_queues = |bytes_max: u64| {
             let share = bytes_max / default_partitions.len() as u64;
             let bytes = defaults.retention.bytes.unwrap_or(u64::MAX).min(share);
-            default_partitions
-                .iter()
-                .for_each(|partition| partition.queues.set_retention_bytes(bytes));
+            for partition in default_partitions.iter() {
+                partition.queues.set_retention_bytes(bytes);
+            }
         };
         let Some(disk_bytes) = defaults.disk_bytes else {
             return limit_queues(u64::MAX);
@@ -119,7 +116,7 @@ impl RetentionTask {
             .partitions
             .all()
             .iter()
-            .all(|it| it.log.bounds().end_offset.0 == 0);
+            .all(|partition| partition.log.bounds().end_offset.0 == 0);
         let mut capacity = DiskCapacity::new(if is_empty { 0 } else { disk_bytes });
         let mut low_space = LowSpaceCounter(0);
         let mut warned = false;
@@ -161,21 +158,23 @@ impl RetentionTask {
         let streams = self.partitions.streams();
         let mut shares = BTreeMap::<_, DiskShare>::new();
         for partition in self.partitions.all().iter() {
-            let stream = streams.for_partition(partition.id);
-            let Some(stream) =
-                stream.filter(|it| it.is_default() || it.is_series() || !it.is_built_in())
-            else {
+            let Some(stream) = streams.for_partition(partition.id) else {
                 continue;
             };
-            let key = (
-                stream.owner.as_str(),
-                if stream.owner.is_empty() {
-                    stream.id
-                } else {
-                    0
-                },
-            );
-            let share = shares.entry(key).or_default();
+            let has_share = stream.is_default() || stream.is_series() || !stream.is_built_in();
+            if !has_share {
+                continue;
+            }
+
+            // All streams of an account have the same key.
+            let stream_id = if stream.owner.is_empty() {
+                stream.id
+            } else {
+                0
+            };
+            let share = shares
+                .entry((stream.owner.as_str(), stream_id))
+                .or_default();
 
             // Deleting the oldest records would free no space if they are in the object store.
             if stream
@@ -211,9 +210,10 @@ impl RetentionTask {
         let tombstone_bytes = unlimited_max
             .midpoint(bytes_max)
             .saturating_sub(unlimited_bytes);
-        let guaranteed = |share: &DiskShare| match share.unlimited.is_empty() {
-            true => 0,
-            false => {
+        let guaranteed = |share: &DiskShare| {
+            if share.unlimited.is_empty() {
+                0
+            } else {
                 (bytes_max / 100 * UNLIMITED_PERCENT / count).saturating_sub(share.unlimited_bytes)
             }
         };
@@ -228,11 +228,15 @@ impl RetentionTask {
             .store(free, Ordering::Relaxed);
 
         let unstable = |partition: &Partition| partition.transactions().unstable_bytes();
-        let (unstable_count, unstable_bytes) = (shares.iter().flat_map(|share| &share.deletable))
-            .map(|partition| unstable(partition))
-            .fold((0, 0), |(count, sum), bytes| {
-                (count + u64::from(bytes > 0), sum + bytes)
-            });
+        let mut unstable_count: u64 = 0;
+        let mut unstable_bytes: u64 = 0;
+        for partition in shares.iter().flat_map(|share| &share.deletable) {
+            let bytes = unstable(partition);
+            if bytes > 0 {
+                unstable_count += 1;
+                unstable_bytes += bytes;
+            }
+        }
         let has_too_many_unstable = |partition: &Partition| {
             unstable_bytes > bytes_max / 100 * UNSTABLE_PERCENT
                 && unstable(partition) >= unstable_bytes / unstable_count
@@ -247,11 +251,12 @@ impl RetentionTask {
             }
 
             for partition in &share.deletable {
-                partition.set_quota(if has_too_many_unstable(partition) {
+                let quota = if has_too_many_unstable(partition) {
                     0
                 } else {
                     u64::MAX
-                });
+                };
+                partition.set_quota(quota);
             }
         }
     }
@@ -283,7 +288,7 @@ impl RetentionTask {
                 .deletable
                 .sort_by_cached_key(|partition| Reverse(deletable_bytes(partition)));
             let partition = &share.deletable[0];
-            let rolls = !self.partitions.is_default(share.deletable[0].id);
+            let rolls = !self.partitions.is_default(partition.id);
             let largest = partition.clone();
             let start = partition.start();
             let plan = spawn_blocking_io(move || {
@@ -298,7 +303,7 @@ impl RetentionTask {
                     .base()
                     .files
                     .iter()
-                    .map(|it| it.stored.end)
+                    .map(|file| file.stored.end)
                     .find(|end| *end > start.0);
                 Ok(match oldest_file {
                     Some(end) => CleanupPlan {
@@ -367,10 +372,11 @@ impl RetentionTask {
     /// Whether a segment can be compressed, so that its partition will soon use less space.
     async fn can_compress(&self) -> bool {
         let partitions = self.partitions.all();
-        let can_compress = |it: &Arc<Partition>| {
-            it.group
+        let can_compress = |partition: &Arc<Partition>| {
+            partition
+                .group
                 .applied()
-                .is_some_and(|applied| it.log.can_compress(applied))
+                .is_some_and(|applied| partition.log.can_compress(applied))
         };
         self.compression_enabled
             && spawn_blocking_io(move || io::Result::Ok(partitions.iter().any(can_compress)))
@@ -429,12 +435,12 @@ impl LowSpaceCounter {
         // New records are refused when only `reserve_bytes` are free. To delete old records before that happens, the
         // disk counts as nearly full at twice that amount.
         let is_low = free < 2 * reserve_bytes;
-        self.0 = if is_low {
+        let checks = if is_low {
             self.0 + 1
         } else {
             self.0.saturating_sub(1)
-        }
-        .min(2 * LOW_SPACE_CHECKS);
+        };
+        self.0 = checks.min(2 * LOW_SPACE_CHECKS);
 
         let is_sustained = is_low && self.0 > LOW_SPACE_CHECKS;
         if is_sustained {

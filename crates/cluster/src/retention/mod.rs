@@ -32,11 +32,12 @@ use aklight_partition::read::time_range::{offset_at_time, offset_for_time};
 use aklight_partition::stats::Stats;
 use aklight_partition::streams::{RetentionPolicy, STATE_STREAM, Stream};
 use aklight_raft::blocking::spawn_blocking_io;
-use cleaner::CleanupPlan;
-pub use required::release_older;
-pub use tiering::TieringTask;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
+
+use self::cleaner::CleanupPlan;
+pub use self::required::release_older;
+pub use self::tiering::TieringTask;
 
 /// The time between two rounds, each of which applies the policy of every partition.
 const ROUND_INTERVAL: Duration = Duration::from_secs(10);
@@ -159,10 +160,9 @@ impl RetentionTask {
                         ..CleanupPlan::default()
                     };
                 }
-                if let Some(partition) = self
-                    .partitions
-                    .replica(id)
-                    .filter(|it| !stop.is_cancelled() && !it.is_pinned())
+                if let Some(partition) = self.partitions.replica(id)
+                    && !stop.is_cancelled()
+                    && !partition.is_pinned()
                 {
                     self.clean(&partition, plan).await;
                 }
@@ -219,34 +219,31 @@ fn plan_round(
     let mut plans = Vec::new();
     schedules.retain(|id, _| partitions.replica(*id).is_some());
     for partition in partitions.all().iter() {
-        let Some(stream) = streams
-            .for_partition(partition.id)
-            .filter(|_| !partition.is_pinned())
-        else {
+        let Some(stream) = streams.for_partition(partition.id) else {
             continue;
         };
+        if partition.is_pinned() {
+            continue;
+        }
+
         let policy = stream.policy(&partitions.stream_defaults());
         if stream.name == STATE_STREAM {
-            partition.topics.set_over_quota(
-                policy
-                    .retention
-                    .bytes
-                    .is_some_and(|it| partition.base().bytes() > it),
-            );
+            let is_over_quota = policy
+                .retention
+                .bytes
+                .is_some_and(|bytes_max| partition.base().bytes() > bytes_max);
+            partition.topics.set_over_quota(is_over_quota);
         }
 
         let keeps_tombstones = || has_older_records(partitions, stream, partition.id);
-        let plan = schedules.entry(partition.id).or_default().plan(
-            partition,
-            &policy,
-            keeps_tombstones,
-            now,
-        );
-        plans.extend(plan.map(|plan| PlannedCleanup {
-            partition: partition.id,
-            policy,
-            plan,
-        }));
+        let schedule = schedules.entry(partition.id).or_default();
+        if let Some(plan) = schedule.plan(partition, &policy, keeps_tombstones, now) {
+            plans.push(PlannedCleanup {
+                partition: partition.id,
+                policy,
+                plan,
+            });
+        }
     }
     plans
 }
@@ -254,11 +251,10 @@ fn plan_round(
 /// Whether the partitions that held a partition's topics before it may still have records of them. Compaction cannot
 /// remove those, so a key would come back if its tombstone expired.
 fn has_older_records(partitions: &Partitions, stream: &Stream, id: PartitionId) -> bool {
-    let mut fences = stream
-        .range_of(id)
-        .into_iter()
-        .flat_map(|range| &range.fences);
-    fences.any(|(older, fence)| {
+    let Some(range) = stream.range_of(id) else {
+        return false;
+    };
+    range.fences.iter().any(|(older, fence)| {
         partitions.get(PartitionId(*older)).is_some_and(|older| {
             let has_topics = |local: Arc<Partition>| {
                 stream
@@ -300,11 +296,10 @@ impl PartitionSchedule {
             };
         }
 
-        if partition
+        let deleted_before = partition
             .deleted_before()
-            .max(Offset(partition.remote_log().start))
-            > bounds.start_offset.min(Offset(base.bounds.start))
-        {
+            .max(Offset(partition.remote_log().start));
+        if deleted_before > bounds.start_offset.min(Offset(base.bounds.start)) {
             plan.start = plan.start.max(partition.start());
         }
 
@@ -335,8 +330,10 @@ impl PartitionSchedule {
         }
 
         plan.purge = plan.purge.max(partition.group().take_snapshot_request());
-        plan.removes_unused = std::mem::replace(&mut self.base_bounds, base.bounds) != base.bounds
-            && partition.base_dir().has_unused(&base.files);
+        plan.removes_unused =
+            self.base_bounds != base.bounds && partition.base_dir().has_unused(&base.files);
+        self.base_bounds = base.bounds;
+
         let is_interrupted =
             partition.topics.subtracted_upto() > bounds.purged.map(|(_, index)| index);
         let checks_required = base
@@ -348,10 +345,12 @@ impl PartitionSchedule {
                 .is_none_or(|at| now >= at + REQUIRED_CHECK_INTERVAL)
             && !partition.group().is_sending_files();
         let is_needed = plan != CleanupPlan::default() || is_interrupted || checks_required;
-        is_needed.then(|| {
-            self.required_checked_at = Some(now);
-            plan
-        })
+        if !is_needed {
+            return None;
+        }
+
+        self.required_checked_at = Some(now);
+        Some(plan)
     }
 
     /// Returns the offset before which the records have been too old for the grace period, or 0.
@@ -361,13 +360,12 @@ impl PartitionSchedule {
         policy: &RetentionPolicy,
         now: Instant,
     ) -> Offset {
-        let Some(age_us) = policy
-            .retention
-            .age_us
-            .filter(|_| partition.start() < partition.end())
-        else {
-            self.retention_grace = GracePeriod::default();
-            return Offset(0);
+        let age_us = match policy.retention.age_us {
+            Some(age_us) if partition.start() < partition.end() => age_us,
+            _ => {
+                self.retention_grace = GracePeriod::default();
+                return Offset(0);
+            }
         };
 
         // Only a record's own timestamp counts. For `offset_for_time`, one record with a timestamp far in the past
@@ -388,11 +386,11 @@ impl PartitionSchedule {
             }
         };
 
-        if_stored(self.retention_grace.confirm(
-            if_stored(overdue_end),
-            Duration::from_micros(age_us),
-            now,
-        ))
+        let age = Duration::from_micros(age_us);
+        let confirmed = self
+            .retention_grace
+            .confirm(if_stored(overdue_end), age, now);
+        if_stored(confirmed)
     }
 
     /// Returns the offset up to which records are to be compacted now, if any are.
@@ -409,11 +407,8 @@ impl PartitionSchedule {
         }
 
         let older_than = |ms: u64| {
-            offset_for_time(
-                partition,
-                partition.now_us().saturating_sub(ms.saturating_mul(1000)),
-            )
-            .unwrap_or_default()
+            let time_us = partition.now_us().saturating_sub(ms.saturating_mul(1000));
+            offset_for_time(partition, time_us).unwrap_or_default()
         };
         let end = self
             .previous_end
@@ -435,10 +430,12 @@ impl PartitionSchedule {
             && (is_worthwhile
                 || partition.is_over_quota()
                 || older_than(policy.compaction_lag_ms_max) > dirty_start);
-        is_due.then(|| {
-            self.compacted_at = Some(now);
-            end
-        })
+        if !is_due {
+            return None;
+        }
+
+        self.compacted_at = Some(now);
+        Some(end)
     }
 }
 

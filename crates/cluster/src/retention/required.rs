@@ -71,14 +71,15 @@ fn state_records(
     let patterns = STATE_TOPICS
         .iter()
         .filter_map(|text| Pattern::new(text).ok());
-    for (topic, stats) in patterns
-        .flat_map(|it| partition.topics.matching(&it))
-        .filter(|(_, it)| it.last < below.0)
-    {
-        let others = related.iter().filter(|other| other.id != partition.id);
-        let times = others
+    for (topic, stats) in patterns.flat_map(|pattern| partition.topics.matching(&pattern)) {
+        if stats.last >= below.0 {
+            continue;
+        }
+        let times = related
+            .iter()
+            .filter(|other| other.id != partition.id)
             .flat_map(|other| other.topics.lookup_many(&[&topic]))
-            .map(|(_, it)| it.last_time_us);
+            .map(|(_, other_stats)| other_stats.last_time_us);
         match times.max() {
             Some(time_us) if time_us > stats.last_time_us => {}
             // Without this record, an older one would become the newest.
@@ -89,7 +90,9 @@ fn state_records(
 
     unless_final.sort_unstable();
     reader::read_at_offsets(partition, &unless_final, &mut |_, offset, record| {
-        required.extend((!is_final(record)).then_some(offset.0));
+        if !is_final(record) {
+            required.push(offset.0);
+        }
     })?;
     Ok(required)
 }
@@ -111,24 +114,22 @@ pub async fn release_older(
     patterns: Vec<Pattern>,
 ) -> Result<BTreeMap<String, (u64, PartitionId)>, StoreError> {
     let found = query_all(partitions, &RetainedQuery(patterns)).await?;
+
     let mut newest = BTreeMap::new();
-    for (proxy, entry) in found
-        .iter()
-        .flat_map(|(proxy, entries)| entries.iter().map(move |it| (proxy, it)))
-    {
-        let known: &mut (u64, PartitionId) = newest.entry(entry.topic.clone()).or_default();
-        *known = (*known).max((entry.time_us, proxy.id));
+    for (proxy, entries) in &found {
+        for entry in entries {
+            let known: &mut (u64, PartitionId) = newest.entry(entry.topic.clone()).or_default();
+            *known = (*known).max((entry.time_us, proxy.id));
+        }
     }
 
     for (proxy, entries) in found {
-        let superseded = entries
+        let superseded: Vec<_> = entries
             .into_iter()
-            .filter(|it| newest[&it.topic].1 != proxy.id);
-        for records in superseded
+            .filter(|entry| newest[&entry.topic].1 != proxy.id)
             .map(|entry| (entry.topic, entry.offset))
-            .collect::<Vec<_>>()
-            .chunks(RELEASED_MAX)
-        {
+            .collect();
+        for records in superseded.chunks(RELEASED_MAX) {
             proxy.query(&ReleaseRetainedQuery(records.to_vec())).await?;
         }
     }
@@ -148,27 +149,25 @@ pub(super) async fn release_superseded(
 ) -> Result<(), StoreError> {
     let streams = partitions.streams();
     let now_us = partition.now_us();
-    let mut by_stream = BTreeMap::<_, Vec<_>>::new();
     let is_clock_steady = partition.has_steady_clock();
+
+    let mut by_stream = BTreeMap::<_, Vec<_>>::new();
     for (topic, entry) in partition.retained().before(below) {
         let stream = streams.for_topic(&topic);
         by_stream.entry(stream.id).or_default().push((topic, entry));
     }
 
-    for (stream, entries) in by_stream
-        .iter()
-        .filter_map(|(id, entries)| Some((streams.by_id(*id)?, entries)))
-    {
+    for (stream_id, entries) in &by_stream {
+        let Some(stream) = streams.by_id(*stream_id) else {
+            continue;
+        };
         let related = partitions.select(stream.related_partitions());
         for entries in entries.chunks(RELEASED_MAX) {
-            let newest = release_older(
-                related.clone(),
-                entries
-                    .iter()
-                    .filter_map(|(topic, _)| Pattern::new(topic).ok())
-                    .collect(),
-            )
-            .await?;
+            let patterns = entries
+                .iter()
+                .filter_map(|(topic, _)| Pattern::new(topic).ok())
+                .collect();
+            let newest = release_older(related.clone(), patterns).await?;
             for (topic, entry) in entries {
                 let is_live = entry.is_required(now_us, is_clock_steady)
                     && entry.offset >= partition.deleted_before().0;

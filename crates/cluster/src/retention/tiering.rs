@@ -26,6 +26,7 @@ use aklight_partition::base::{
 };
 use aklight_partition::events::EventLog;
 use aklight_partition::partition::remote_log::{RemoteLogChange, RemoteSegment, UploadId};
+use aklight_partition::partition::series::block_file;
 use aklight_partition::partition::{Partition, Partitions};
 use aklight_partition::read::queries::{ReplicaStart, ReplicaStartQuery};
 use aklight_partition::read::reader;
@@ -98,6 +99,7 @@ impl TieringTask {
             let text = "this directory was restored from a backup, so the broker deletes nothing in the object store. If the original is gone for good, stop the broker, and set \"is_restored\" to false in broker.json";
             self.events.warn("tiering", text.to_owned());
         }
+
         let mut states = BTreeMap::<PartitionId, TieringState>::new();
         let mut next_probe = Instant::now();
         let mut pause = Duration::ZERO;
@@ -105,11 +107,11 @@ impl TieringTask {
         while stop.run_until_cancelled(sleep(pause)).await.is_some() {
             let mut result = Ok(false);
             let streams = self.partitions.streams();
-            let deleted = streams.next_partition().0
-                - streams.iter().map(|it| it.partition_count()).sum::<u32>();
-            if std::mem::replace(&mut deleted_partitions, deleted) != deleted
-                || Instant::now() >= next_probe
-            {
+            let existing: u32 = streams.iter().map(|stream| stream.partition_count()).sum();
+            let deleted = streams.next_partition().0 - existing;
+            let has_new_deletions = deleted != deleted_partitions;
+            deleted_partitions = deleted;
+            if has_new_deletions || Instant::now() >= next_probe {
                 result = self.delete_directories().await.map(|()| false);
                 next_probe = Instant::now() + PROBE_INTERVAL;
             }
@@ -152,13 +154,15 @@ impl TieringTask {
         let may_delete = self.metadata.group().is_leader() && !self.is_restored;
         spawn_blocking_io(move || {
             let names = storage.objects.list(&directory)?;
-            let ids = names
+            for id in names
                 .iter()
-                .filter_map(|name| RemoteDir::partition_of(name));
-            ids.filter(|id| may_delete && streams.is_deleted(*id))
-                .try_for_each(|id| {
-                    RemoteDir::new(Some(storage.clone()), &directory, id).delete_where(|_| true)
-                })
+                .filter_map(|name| RemoteDir::partition_of(name))
+            {
+                if may_delete && streams.is_deleted(id) {
+                    RemoteDir::new(Some(storage.clone()), &directory, id).delete_where(|_| true)?;
+                }
+            }
+            Ok(())
         })
         .await
     }
@@ -177,24 +181,22 @@ impl TieringTask {
         states.retain(|id, _| self.partitions.replica(*id).is_some());
 
         let mut result = Ok(false);
-        for partition in self
-            .partitions
-            .all()
-            .iter()
-            .filter(|_| !stop.is_cancelled())
-        {
-            let Some(stream) = streams
-                .for_partition(partition.id)
-                .filter(|_| is_pressed || !partition.is_pinned())
-            else {
+        for partition in self.partitions.all().iter() {
+            if stop.is_cancelled() {
+                break;
+            }
+            let Some(stream) = streams.for_partition(partition.id) else {
                 continue;
             };
+            if !is_pressed && partition.is_pinned() {
+                continue;
+            }
 
             let moves_all = is_pressed || partition.transactions().has_many_aborted();
             let local_bytes = stream
                 .policy(&defaults)
                 .local_bytes
-                .map(|it| if moves_all { 0 } else { it });
+                .map(|bytes| if moves_all { 0 } else { bytes });
             let step = async {
                 self.restore_indexes(partition).await?;
                 let mut has_moved = self.purge_uploaded(partition).await?;
@@ -202,11 +204,14 @@ impl TieringTask {
                     let state = states.entry(partition.id).or_default();
                     self.release_expired(partition, term, state).await?;
                     self.delete_unused(partition, term, state).await?;
-                    if let Some(bytes) = local_bytes {
-                        has_moved |= upload_records(partition, term, bytes).await?;
+                    if let Some(bytes) = local_bytes
+                        && upload_records(partition, term, bytes).await?
+                    {
+                        has_moved = true;
                     }
                 }
-                io::Result::Ok(has_moved | self.upload_block(partition, is_pressed).await?)
+                let has_moved_block = self.upload_block(partition, is_pressed).await?;
+                io::Result::Ok(has_moved || has_moved_block)
             };
 
             result = match (step.await, result) {
@@ -227,7 +232,7 @@ impl TieringTask {
         let first = partition.log.bounds().first;
         let next = remote
             .segments
-            .partition_point(|it| it.last_index < first.0);
+            .partition_point(|segment| segment.last_index < first.0);
         let Some(&segment) = remote.segments.get(next) else {
             return Ok(false);
         };
@@ -236,13 +241,11 @@ impl TieringTask {
             purge: Some(RaftIndex(segment.last_index)),
             ..CleanupPlan::default()
         };
-        if partition
+        let log_start = partition
             .base()
             .end()
-            .max(partition.log.bounds().start_offset)
-            .0
-            < segment.file.first
-        {
+            .max(partition.log.bounds().start_offset);
+        if log_start.0 < segment.file.first {
             // The leader had already purged the entries before the object.
             plan.purge = Some(RaftIndex(segment.first_index - 1));
         } else {
@@ -356,12 +359,8 @@ impl TieringTask {
             .collect();
         let last_day = last_day.min(Some(start.day - 1));
         if !segments.is_empty() || last_day > remote.last_deleted_day {
-            commit(
-                partition,
-                RemoteLogChange::Delete { segments, last_day },
-                term,
-            )
-            .await;
+            let change = RemoteLogChange::Delete { segments, last_day };
+            commit(partition, change, term).await;
         }
         Ok(())
     }
@@ -443,11 +442,11 @@ impl TieringTask {
         let tsdb = &partition.series().tsdb;
         let deleted_day = partition.remote_log().last_deleted_day;
         let blocks = tsdb.manifest().blocks;
-        let is_due = |it: &BlockMeta| {
-            !it.is_remote
-                && it.day() < end_day
-                && Some(it.day()) > deleted_day
-                && !tsdb.corrupt_blocks().contains(it)
+        let is_due = |block: &BlockMeta| {
+            !block.is_remote
+                && block.day() < end_day
+                && Some(block.day()) > deleted_day
+                && !tsdb.corrupt_blocks().contains(block)
         };
 
         // A day with several blocks is going to be compacted.
@@ -465,7 +464,7 @@ impl TieringTask {
             }
 
             // A corrupt file must not replace the object of another replica.
-            if !aklight_partition::partition::series::block_file(&block)
+            if !block_file(&block)
                 .verify(&*dir.disk, &dir.path)
                 .unwrap_or(false)
             {
@@ -477,18 +476,22 @@ impl TieringTask {
                 position: 0,
             };
             dir.remote
-                .upload(&name, &mut content, block.bytes, block.crc)
-                .map(|()| true)
+                .upload(&name, &mut content, block.bytes, block.crc)?;
+            Ok(true)
         });
 
         if !is_uploaded.await? {
             tsdb.mark_corrupt(&block.file_name());
             return Ok(false);
         }
+
         let group = partition.group();
-        let Some(_guard) = group.try_lock_files().filter(|_| !group.is_sending_files()) else {
+        let Some(_guard) = group.try_lock_files() else {
             return Ok(false);
         };
+        if group.is_sending_files() {
+            return Ok(false);
+        }
         tsdb.mark_remote(&block);
         Ok(aklight_series::save(partition).await.is_ok())
     }
@@ -501,20 +504,19 @@ struct FileReader {
 
 impl Read for FileReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.file
-            .read_at(buffer, self.position)
-            .inspect(|bytes| self.position += *bytes as u64)
+        let bytes = self.file.read_at(buffer, self.position)?;
+        self.position += bytes as u64;
+        Ok(bytes)
     }
 }
 
 /// Returns whether a change is committed. The loss of the leadership is not a failure of the object store.
 async fn commit(partition: &Partition, change: RemoteLogChange, term: Term) -> bool {
     let committed = partition.change_remote_log(change, term).await;
-    committed
-        .inspect_err(
-            |error| tracing::debug!(%partition.id, %error, "the remote log is not changed"),
-        )
-        .is_ok()
+    if let Err(error) = &committed {
+        tracing::debug!(%partition.id, %error, "the remote log is not changed");
+    }
+    committed.is_ok()
 }
 
 /// Uploads the oldest records that exceed `local_bytes`, and commits the object. Returns whether it has done so.
@@ -548,31 +550,27 @@ async fn upload_records(
     if first > upto {
         return Ok(false);
     }
+
     let uploading = partition.clone();
-    let Some(PendingObject {
+    let read = spawn_blocking_io(move || read_records(&uploading, first, upto)).await;
+    let PendingObject {
         writer,
         offsets,
         last,
-    }) = spawn_blocking_io(move || read_records(&uploading, first, upto))
-        .await
-        .unwrap_or_else(|error| {
+    } = match read {
+        Ok(Some(object)) => object,
+        Ok(None) => return Ok(false),
+        Err(error) => {
             tracing::debug!(%partition.id, %error, "the log cannot be read for an upload");
-            None
-        })
-    else {
-        return Ok(false);
+            return Ok(false);
+        }
     };
 
-    if !commit(
-        partition,
-        RemoteLogChange::Begin(UploadId {
-            first: offsets.start,
-            term: term.0,
-        }),
-        term,
-    )
-    .await
-    {
+    let upload = UploadId {
+        first: offsets.start,
+        term: term.0,
+    };
+    if !commit(partition, RemoteLogChange::Begin(upload), term).await {
         return Ok(false);
     }
 
@@ -600,10 +598,13 @@ fn read_records(
     first: RaftIndex,
     upto: RaftIndex,
 ) -> io::Result<Option<PendingObject>> {
-    let range = partition.log.offset_of(first).zip(end_of(partition, upto));
-    let Some((mut next, end)) = range.filter(|(start, end)| start < end) else {
+    let (Some(mut next), Some(end)) = (partition.log.offset_of(first), end_of(partition, upto))
+    else {
         return Ok(None);
     };
+    if next >= end {
+        return Ok(None);
+    }
 
     let mut writer = BaseFileWriter::for_object();
     let start = next.0;
