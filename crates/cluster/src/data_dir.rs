@@ -36,11 +36,12 @@ const DISK_ERROR_FILE: &str = "disk_error";
 pub const STREAMS_FILE: &str = "streams.json";
 
 /// The file that a backup locks while it determines the ends of the logs. The broker writes no marker of a transaction
-/// meanwhile, because the backup could have it without the decision, and moves no message between queues. The file is in
-/// the directory of the metadata's log, and exists from the first marker or move on.
+/// meanwhile, because the backup could have it without the decision, and moves no message between queues. The file is
+/// in the directory of the metadata's log, and exists from the first marker or move on.
 pub const BACKUP_LOCK_FILE: &str = "backup.lock";
 
-/// A file with the name of a partition's directory and this suffix says that an operator accepts the loss of its records.
+/// A file with the name of a partition's directory and this suffix says that an operator accepts the loss of its
+/// records.
 const LOST_SUFFIX: &str = ".lost";
 
 /// The directory of the metadata's log.
@@ -82,8 +83,8 @@ pub fn has_peers(disk: &dyn Disk, dir: &Path) -> bool {
         .is_ok_and(|identity| !identity.peers.is_empty())
 }
 
-/// Sets [`BrokerIdentity::is_restored`] in a directory in which no broker runs. A file that cannot be decoded is left as it
-/// is, because no broker starts with it.
+/// Sets [`BrokerIdentity::is_restored`] in a directory in which no broker runs. A file that cannot be decoded is left
+/// as it is, because no broker starts with it.
 ///
 /// # Errors
 /// When the file cannot be written.
@@ -100,7 +101,8 @@ pub fn set_restored(disk: &dyn Disk, dir: &Path, is_restored: bool) -> io::Resul
 }
 
 /// Checks that this release reads the format of the data directory `dir`. Call this before anything in it is written or
-/// locked. A directory whose format cannot be determined passes, because it is new, or reading it reports its corruption.
+/// locked. A directory whose format cannot be determined passes, because it is new, or reading it reports its
+/// corruption.
 ///
 /// # Errors
 /// `Format` if the directory needs another release. Trying again does not help.
@@ -236,8 +238,8 @@ pub struct BrokerIdentity {
     /// be unable to check again at its next start: the brokers that reported the removal may no longer exist by then.
     #[serde(default)]
     pub is_removed: bool,
-    /// Whether the directory was restored from a backup of another one. Both have the same objects in the object store, so
-    /// this broker deletes none.
+    /// Whether the directory was restored from a backup of another one. Both have the same objects in the object store,
+    /// so this broker deletes none.
     #[serde(default)]
     pub is_restored: bool,
 }

@@ -491,8 +491,8 @@ pub async fn request_streams_version(
     Ok(from_json::<BrokerStatus>(&response)?.streams_version)
 }
 
-/// Picks the most current status of a Raft group from the statuses of brokers, of which the first is this broker's. If it
-/// has no replica, that of another broker stands for its own view.
+/// Picks the most current status of a Raft group from the statuses of brokers, of which the first is this broker's. If
+/// it has no replica, that of another broker stands for its own view.
 pub fn current_status<'a>(
     id: GroupId,
     statuses: impl Iterator<Item = &'a BrokerStatus>,

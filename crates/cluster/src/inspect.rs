@@ -78,7 +78,8 @@ impl LogInventory {
         logs
     }
 
-    /// Whether the stream of a log was deleted, or its partition has moved away. Some or all of the log's files may still exist.
+    /// Whether the stream of a log was deleted, or its partition has moved away. Some or all of the log's files may
+    /// still exist.
     #[must_use]
     pub fn is_deleted(&self, log: &str) -> bool {
         let newest = self
@@ -106,8 +107,8 @@ pub struct FileReport {
     pub problems: Vec<(PathBuf, String)>,
 }
 
-/// Verifies the checksum of each `.base` file and each block that the checkpoint of the log in `dir` names. An unreadable
-/// checkpoint names no file, and is reported by [`aklight_log::verify()`].
+/// Verifies the checksum of each `.base` file and each block that the checkpoint of the log in `dir` names. An
+/// unreadable checkpoint names no file, and is reported by [`aklight_log::verify()`].
 ///
 /// # Errors
 /// When the checkpoint is intact, but is not that of a partition. Trying again does not help.
@@ -135,7 +136,8 @@ pub fn verify_files(disk: &Arc<dyn Disk>, dir: &Path) -> io::Result<FileReport> 
         Err(error) => Err(format!("cannot be read ({error})")),
     };
 
-    // A file is reported only if the checkpoint still names it, because compaction may have replaced it in the meantime.
+    // A file is reported only if the checkpoint still names it, because compaction may have replaced it in the
+    // meantime.
     for file in &PartitionBase::open(&BaseDir::local(disk.clone(), dir.to_owned()), base).files {
         let stored = file.stored;
         let named = file.stored.to_snapshot_file();

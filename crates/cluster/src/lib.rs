@@ -9,8 +9,8 @@
 //! corrupt log    ─▶ repair      fetches lost entries from other brokers
 //! ```
 //!
-//! The [`metadata`] holds the list of brokers. The module `control` of crate `aklight-store` changes that list, and then
-//! changes the members of the Raft groups to match it. [`retention`] deletes, compacts and uploads old records.
+//! The [`metadata`] holds the list of brokers. The module `control` of crate `aklight-store` changes that list, and
+//! then changes the members of the Raft groups to match it. [`retention`] deletes, compacts and uploads old records.
 //! [`data_dir`] is a broker's directory, which [`inspect`] reads from outside, and [`backup`] copies a running cluster.
 //!
 //! Nothing here checks the permissions of a client, so only crate `aklight-store` may use this crate.

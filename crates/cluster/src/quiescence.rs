@@ -1,7 +1,7 @@
 //! Replaces the heartbeats of idle Raft groups by one request between each pair of brokers.
 //!
-//! Each broker announces the idle groups that it leads. The other brokers poll this list, which is sent only when it has
-//! changed. If a poll fails, the followers of these groups campaign, at a pace that [`CampaignLimiter`] sets. See
+//! Each broker announces the idle groups that it leads. The other brokers poll this list, which is sent only when it
+//! has changed. If a poll fails, the followers of these groups campaign, at a pace that [`CampaignLimiter`] sets. See
 //! `crates/raft/src/quiescence.rs`.
 //!
 //! The metadata and the partitions of the stream `default` are always active.
@@ -33,8 +33,8 @@ const UPDATE_INTERVAL_MIN: Duration = Duration::from_millis(50);
 /// The longest time between two updates. A changed announcement, or a wait for a permit, causes one earlier.
 const UPDATE_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The same while all replicas are quiescent. It is shorter than the time after which a follower campaigns, so a replica
-/// that has become the leader resumes its heartbeats in time.
+/// The same while all replicas are quiescent. It is shorter than the time after which a follower campaigns, so a
+/// replica that has become the leader resumes its heartbeats in time.
 const QUIESCENT_UPDATE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The idle groups that a broker leads.
@@ -69,7 +69,8 @@ impl QuiescenceMonitor {
         })
     }
 
-    /// Handles a poll, whose body is the generation that the other broker knows. The response is null if that is current.
+    /// Handles a poll, whose body is the generation that the other broker knows. The response is null if that is
+    /// current.
     pub(crate) fn handle_poll(&self, body: &[u8]) -> Result<Bytes, PeerError> {
         let known: Option<u64> = from_json(body)?;
         let own = self.own.lock().clone();
@@ -112,7 +113,8 @@ impl QuiescenceMonitor {
         let mut quiescent = 0;
         let mut has_active = false;
 
-        // The first replicas get the permits. With a fixed order, groups that cannot elect a leader could keep them all.
+        // The first replicas get the permits. With a fixed order, groups that cannot elect a leader could keep them
+        // all.
         let (head, tail) = partitions.split_at(rand::random_range(0..=partitions.len()));
         for partition in tail.iter().chain(head) {
             if self.partitions.is_default(partition.id) {

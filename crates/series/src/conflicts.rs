@@ -1,11 +1,11 @@
 //! Counts the samples for which another partition has another value at the same time.
 //!
-//! A series store notices the conflicts within its partition. But records without a key, or with different keys, spread a
-//! series over several partitions, which may be on different brokers. A query returns only one of the values.
+//! A series store notices the conflicts within its partition. But records without a key, or with different keys, spread
+//! a series over several partitions, which may be on different brokers. A query returns only one of the values.
 //!
-//! So each replica regularly compares its new samples with those of the related partitions. Whichever sample was committed
-//! later is compared after both were. If both are new, each side counts the conflict. Usually no topic is in two
-//! partitions, and only the indexes are read.
+//! So each replica regularly compares its new samples with those of the related partitions. Whichever sample was
+//! committed later is compared after both were. If both are new, each side counts the conflict. Usually no topic is in
+//! two partitions, and only the indexes are read.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -29,7 +29,8 @@ use crate::{FIELD, METADATA_FIELD, SeriesTasks, TOPIC};
 /// The time between two comparisons. It is the default interval at which a broker stores its counters.
 const INTERVAL: Duration = Duration::from_secs(15);
 
-/// A comparison is tried for ten minutes. Later samples wait meanwhile, so a corrupt block must not hold them up for good.
+/// A comparison is tried for ten minutes. Later samples wait meanwhile, so a corrupt block must not hold them up for
+/// good.
 const ATTEMPTS_MAX: u32 = 40;
 
 /// The memory for the topics that a partition has on one day, in bytes. It suffices for about two million.
@@ -163,8 +164,8 @@ async fn compare_series(
 }
 
 impl SeriesTasks {
-    /// Compares new samples until the future is dropped. A partition that is unavailable delays only the streams to which
-    /// it is related.
+    /// Compares new samples until the future is dropped. A partition that is unavailable delays only the streams to
+    /// which it is related.
     #[boxed]
     pub(crate) async fn count_conflicts(&self) {
         let mut pending_by_stream: BTreeMap<u64, PendingSamples> = BTreeMap::new();

@@ -3,8 +3,8 @@
 //! A topic belongs to the account with the narrowest permission to write it. All brokers agree on that, also after a
 //! restart. The account with the most bytes loses its days in the future, and then its oldest days. If one host, job or
 //! application has most of that account's bytes, only it does. If no account has a large part, or one job or
-//! application of several accounts has more, many lose the same day, so that sums over hosts stay complete. Those far below
-//! their average lose nothing.
+//! application of several accounts has more, many lose the same day, so that sums over hosts stay complete. Those far
+//! below their average lose nothing.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

@@ -62,7 +62,8 @@ pub(crate) fn read_records(
     Ok(())
 }
 
-/// Appends the records that are committed now. Returns false if `is_cancelled` has ended that early. Blocks on the disk.
+/// Appends the records that are committed now. Returns false if `is_cancelled` has ended that early. Blocks on the
+/// disk.
 ///
 /// # Errors
 /// When the log cannot be read.
@@ -155,7 +156,8 @@ fn skip_gap(partition: &Partition, resume: Offset) {
     appender.advance(resume.0);
 }
 
-/// Returns the time up to which a store has seen its log, in Unix milliseconds. It is the clock's unless the store lags.
+/// Returns the time up to which a store has seen its log, in Unix milliseconds. It is the clock's unless the store
+/// lags.
 pub(crate) fn log_time_ms(partition: &Partition) -> i64 {
     let series = partition.series();
     if series.has_samples_from(series.tsdb.next_offset()) {

@@ -6,8 +6,8 @@
 //!
 //! [`history`] reads the series stores of all partitions.
 //!
-//! Each replica does this by itself, outside the path that applies Raft entries. The manifest of the blocks is a part of
-//! the partition's checkpoint and of its snapshot. So a backup has the blocks, and a replica that needs a snapshot
+//! Each replica does this by itself, outside the path that applies Raft entries. The manifest of the blocks is a part
+//! of the partition's checkpoint and of its snapshot. So a backup has the blocks, and a replica that needs a snapshot
 //! fetches them first.
 //!
 //! Invariant: purged ≤ flushed ≤ committed. Retention calls [`flush_before`] before it purges the log.

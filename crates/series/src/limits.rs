@@ -1,13 +1,13 @@
-//! Admits samples before they are written, whichever protocol sends them. So their client gets an error, and the replicas
-//! need not agree on what to drop.
+//! Admits samples before they are written, whichever protocol sends them. So their client gets an error, and the
+//! replicas need not agree on what to drop.
 //!
 //! The memory of the active series, those that have had a sample within an hour, is limited in total, for each account
 //! (`aklight_common::quota`), and by their number for each topic. A new series is *reserved* from its admission until a
 //! series store has it. The last admitted sample of each series is remembered, because the stores lag behind the log.
 //!
 //! The log does not say which account wrote a record. So a broker counts the series of a topic for the account that
-//! first wrote to that topic at this broker, except for those that another account has added. The brokers exchange these
-//! counts with their heartbeats, so that an account does not get its share again at each of them.
+//! first wrote to that topic at this broker, except for those that another account has added. The brokers exchange
+//! these counts with their heartbeats, so that an account does not get its share again at each of them.
 //!
 //! The series of alerts do not count. They are never refused, so a source with many alerts would lock out all others.
 //!
@@ -40,8 +40,8 @@ use crate::{FIELD, FILESYSTEM_METRIC, METADATA_FIELD, SeriesConfig};
 /// alerts depend on them. So a sender of OTLP or remote write that has reached a limit must not lock them out.
 const RECORD_HEADROOM_DIVISOR: usize = 10;
 
-/// Brokers that admit series at the same moment can together exceed the limit. So that this silences no host, the records of
-/// an account may always have this part of the limit, or half of an equal share if that is less.
+/// Brokers that admit series at the same moment can together exceed the limit. So that this silences no host, the
+/// records of an account may always have this part of the limit, or half of an equal share if that is less.
 const GUARANTEED_DIVISOR: usize = 100;
 
 /// A longer payload takes over a millisecond to decode, and must not block a thread of the runtime.
@@ -91,7 +91,8 @@ struct TopicUsage {
 
 #[derive(Default)]
 struct SeriesUsage {
-    /// The memory of the series that the local stores had at the last refresh, and of those reserved for them, in bytes.
+    /// The memory of the series that the local stores had at the last refresh, and of those reserved for them, in
+    /// bytes.
     active_bytes: usize,
     reserved_bytes: usize,
     /// The memory of the series of alerts at the last refresh, which is not a part of `active_bytes`.
@@ -236,7 +237,8 @@ const fn with_headroom(limit: usize) -> usize {
 }
 
 impl StoredState {
-    /// Each search for a conflict decodes chunks, and takes one of `searches_left`. The stores count those that it misses.
+    /// Each search for a conflict decodes chunks, and takes one of `searches_left`. The stores count those that it
+    /// misses.
     fn read(
         partitions: &[Arc<Partition>],
         sample: &NewSample<'_>,

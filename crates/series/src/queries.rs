@@ -42,7 +42,8 @@ pub trait SeriesQuery: Clone + Serialize + for<'a> Deserialize<'a> + Send + Sync
     fn read(&self, replica: &Partition, budget: &Budget) -> Result<Self::Output, StoreError>;
 }
 
-/// Implements [`PartitionQuery`] for each [`SeriesQuery`]. The trait is foreign, so a blanket implementation is not allowed.
+/// Implements [`PartitionQuery`] for each [`SeriesQuery`]. The trait is foreign, so a blanket implementation is not
+/// allowed.
 macro_rules! impl_partition_query {
     ($($query:ty),*) => {
         $(impl PartitionQuery for $query {
@@ -97,8 +98,8 @@ async fn run_query<Q: SeriesQuery>(
     .await?
 }
 
-/// Adds the series of a replica that satisfy all matchers to `set`. If there are `readable` patterns, the matchers see only
-/// the series of those topics.
+/// Adds the series of a replica that satisfy all matchers to `set`. If there are `readable` patterns, the matchers see
+/// only the series of those topics.
 pub(crate) fn select_readable(
     replica: &Partition,
     readable: Option<&[Pattern]>,
@@ -260,7 +261,8 @@ impl SeriesQuery for SelectQuery {
     }
 }
 
-/// Returns the series and the time of each sample in a range that the records from an offset on have added to the store.
+/// Returns the series and the time of each sample in a range that the records from an offset on have added to the
+/// store.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct RecentSamplesQuery {
     pub(crate) from: u64,
@@ -338,8 +340,8 @@ impl SeriesQuery for SampleAtQuery {
     }
 }
 
-/// Returns what is needed to compare new samples with the stored ones, and to admit them. The result is at most about as
-/// large as the query.
+/// Returns what is needed to compare new samples with the stored ones, and to admit them. The result is at most about
+/// as large as the query.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub struct StoredSeriesQuery {
     /// The times of the new samples in ascending order, by the encoded labels of their series.

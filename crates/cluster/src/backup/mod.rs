@@ -17,8 +17,8 @@
 //! the stream `default` share one moment, because messages move between their queues.
 //!
 //! Transactions are as of the moment of the metadata: a restore leaves out the later markers, and aborts what they had
-//! decided. That is impossible for records that have been moved to the base since. So all partitions with transactions are
-//! pinned from the beginning, and the backup fails if one of them has been purged regardless.
+//! decided. That is impossible for records that have been moved to the base since. So all partitions with transactions
+//! are pinned from the beginning, and the backup fails if one of them has been purged regardless.
 
 mod restore;
 
@@ -44,8 +44,8 @@ pub const FIRST_PART: &str = "cluster/begin";
 const METADATA_PART: &str = "cluster/metadata";
 const LAST_PART: &str = "cluster/end";
 
-/// How often the copy of a partition is begun, and the time between two attempts. Together they outlast an election, and
-/// the time until the retention of a pinned replica runs again.
+/// How often the copy of a partition is begun, and the time between two attempts. Together they outlast an election,
+/// and the time until the retention of a pinned replica runs again.
 const ATTEMPTS_MAX: u32 = 40;
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -134,11 +134,12 @@ fn files_of(manifest: &PartitionManifest) -> io::Result<Vec<SnapshotFile>> {
     snapshot_files(&localized_state(state_of_checkpoint(&snapshot.0)?)?)
 }
 
-/// Copies a cluster. `fetch` sends a request to a broker, and `write` stores a part under its name. `now_us` is the time in
-/// Unix microseconds.
+/// Copies a cluster. `fetch` sends a request to a broker, and `write` stores a part under its name. `now_us` is the
+/// time in Unix microseconds.
 ///
 /// # Errors
-/// When the metadata or the stream `default` cannot be read, or `write` fails. Other partitions are reported as missing.
+/// When the metadata or the stream `default` cannot be read, or `write` fails. Other partitions are reported as
+/// missing.
 pub async fn copy_cluster(
     fetch: impl AsyncFn(&BackupRequest) -> io::Result<Bytes>,
     mut write: impl FnMut(&str, &[u8]) -> io::Result<()>,

@@ -55,7 +55,8 @@ fn invalid(part: &str) -> io::Error {
 }
 
 impl ClusterRestore {
-    /// Prepares to restore into the empty directory `dir`. `peers` lists all brokers of the new cluster, `broker` included.
+    /// Prepares to restore into the empty directory `dir`. `peers` lists all brokers of the new cluster, `broker`
+    /// included.
     #[must_use]
     pub fn new(
         disk: Arc<dyn Disk>,
@@ -99,7 +100,8 @@ impl ClusterRestore {
                     .collect();
                 self.cluster = id ^ (u128::from(crc32c::crc32c(peers.as_bytes())) << 96);
 
-                // A single broker has nobody to agree with, and two restores of one backup must not share their objects.
+                // A single broker has nobody to agree with, and two restores of one backup must not share their
+                // objects.
                 if self.peers.len() == 1 {
                     self.cluster = rand::random();
                 }

@@ -187,7 +187,8 @@ impl ClientStateTable {
         self.apply_all(std::slice::from_ref(change));
     }
 
-    /// Applies changes of different states, or none of them if [`Self::apply`] would refuse one. Returns whether it has.
+    /// Applies changes of different states, or none of them if [`Self::apply`] would refuse one. Returns whether it
+    /// has.
     pub(super) fn apply_all(&mut self, changes: &[ClientStateChange]) -> bool {
         let mut total_bytes = 0;
         for change in changes {

@@ -301,8 +301,8 @@ impl MetadataStateMachine {
         f(&self.state.read().transactions)
     }
 
-    /// Makes restored metadata that of a new cluster with these brokers and streams. `transactions_version` is the version
-    /// that the table of transactions had at the end of the backup.
+    /// Makes restored metadata that of a new cluster with these brokers and streams. `transactions_version` is the
+    /// version that the table of transactions had at the end of the backup.
     pub(crate) fn relocate(
         &self,
         brokers: BTreeMap<u64, BrokerInfo>,

@@ -5,11 +5,11 @@
 //!                   └─▶ PrepareAbort ───markers──▶ CompleteAbort ──┘
 //! ```
 //!
-//! A producer is replaced as a whole, by a compare-and-swap on its revision, so a command may be repeated. The command that
-//! commits a transaction also stores its offsets. `partition/transactions.rs` describes branches and markers.
+//! A producer is replaced as a whole, by a compare-and-swap on its revision, so a command may be repeated. The command
+//! that commits a transaction also stores its offsets. `partition/transactions.rs` describes branches and markers.
 //!
-//! Invariant: a transaction leaves a `Prepare` state only after all its partitions have a marker. So a broker whose metadata
-//! lags cannot add the records of a producer's next transaction to its previous one.
+//! Invariant: a transaction leaves a `Prepare` state only after all its partitions have a marker. So a broker whose
+//! metadata lags cannot add the records of a producer's next transaction to its previous one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -144,7 +144,8 @@ pub enum TransactionChange {
     },
     /// Reports that all partitions of the transactions with these numbers have a marker.
     Complete(BTreeSet<u64>),
-    /// Removes the producers with this prefix of their keys that have been idle since before a time in Unix milliseconds.
+    /// Removes the producers with this prefix of their keys that have been idle since before a time in Unix
+    /// milliseconds.
     Expire {
         /// The prefix of the keys.
         prefix: String,
@@ -166,8 +167,8 @@ pub fn split_key(key: &str) -> (&str, &str) {
 /// All transactional producers, by their keys.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct TransactionTable {
-    /// Rises with each command, to at least its time in microseconds since the Unix epoch. So a cluster that has lost the
-    /// end of its metadata does not assign the branches again that its partitions have ended.
+    /// Rises with each command, to at least its time in microseconds since the Unix epoch. So a cluster that has lost
+    /// the end of its metadata does not assign the branches again that its partitions have ended.
     version: u64,
     producers: BTreeMap<String, Arc<TransactionalProducer>>,
     /// The keys of the producers whose transaction is ongoing or prepared.
@@ -322,8 +323,8 @@ impl TransactionTable {
         }
     }
 
-    /// Aborts all ongoing transactions and fences all producers, because the partitions of a backup lack some of their records.
-    /// No branch in these partitions is above `version`.
+    /// Aborts all ongoing transactions and fences all producers, because the partitions of a backup lack some of their
+    /// records. No branch in these partitions is above `version`.
     pub(super) fn fence_all(&mut self, version: u64) {
         if !self.is_unused() {
             self.version = self.version.max(version) + 1;

@@ -37,8 +37,8 @@ const KEY_OVERHEAD_BYTES: usize = 64;
 
 const READ_BYTES: usize = 256 << 10;
 
-/// A file is merged with the next one unless it is more than this many times as large. A record is then rewritten only a
-/// logarithmic number of times.
+/// A file is merged with the next one unless it is more than this many times as large. A record is then rewritten only
+/// a logarithmic number of times.
 const MERGE_RATIO: u64 = 4;
 
 /// Above this size in bytes, a file with messages of queues is rewritten only when half of its records are finished.
@@ -492,8 +492,8 @@ impl Cleaner {
         self.save().await
     }
 
-    /// Writes the surviving records of the first entries of the log to a new file of the base. Stops at the entry `upto`,
-    /// which ends at the offset `end`, or when the file is full. Returns the last entry that can now be purged.
+    /// Writes the surviving records of the first entries of the log to a new file of the base. Stops at the entry
+    /// `upto`, which ends at the offset `end`, or when the file is full. Returns the last entry that can now be purged.
     fn move_to_base(&self, mut upto: RaftIndex, mut end: Offset) -> io::Result<RaftIndex> {
         let log = &self.partition.log;
         let mut writer = BaseFileWriter::new(self.partition.base_dir().clone());

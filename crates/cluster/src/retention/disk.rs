@@ -9,9 +9,10 @@
 //!
 //! When space is short, the stream that uses most loses its oldest records. The streams of one account count as one, so
 //! that more streams give an account no larger share. The streams `audit` and `state` are never shortened, and neither
-//! is a stream without limits or with tiered storage. Such a stream refuses records instead, before other streams lose theirs. The blocks of the
-//! series stores count as used space, and crate `aklight-series` keeps them within half of it. The records after an
-//! open transaction cannot be deleted either, so a partition with too many of them also refuses records when space is short.
+//! is a stream without limits or with tiered storage. Such a stream refuses records instead, before other streams lose
+//! theirs. The blocks of the series stores count as used space, and crate `aklight-series` keeps them within half of
+//! it. The records after an open transaction cannot be deleted either, so a partition with too many of them also
+//! refuses records when space is short.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -78,8 +79,9 @@ pub(super) fn used_bytes(partitions: &Partitions) -> u64 {
     partitions.all().iter().map(stored_bytes).sum::<u64>() + unflushed_bytes(partitions)
 }
 
-/// Returns the space that is kept free for the heads of the series stores, in bytes. Their estimate can be far too high, and
-/// must not delete records. Larger heads are flushed at once, and the logs refuse records while that could fail.
+/// Returns the space that is kept free for the heads of the series stores, in bytes. Their estimate can be far too
+/// high, and must not delete records. Larger heads are flushed at once, and the logs refuse records while that could
+/// fail.
 fn unflushed_bytes(partitions: &Partitions) -> u64 {
     let estimate: u64 = partitions
         .all()

@@ -11,8 +11,8 @@
 //!
 //! The minimum compaction lag and the retention of tombstones have the same grace period.
 //!
-//! A stale setting must not delete records either. So a plan is carried out only after a majority has confirmed that this
-//! broker has the current settings. docs/internals/deletion.md lists all deletions.
+//! A stale setting must not delete records either. So a plan is carried out only after a majority has confirmed that
+//! this broker has the current settings. docs/internals/deletion.md lists all deletions.
 
 mod cleaner;
 mod disk;
@@ -72,8 +72,8 @@ struct GracePeriod {
 }
 
 impl GracePeriod {
-    /// Takes the offset before which the wall clock says that records are older than `age`. Returns the offset before which
-    /// that has held throughout the grace period.
+    /// Takes the offset before which the wall clock says that records are older than `age`. Returns the offset before
+    /// which that has held throughout the grace period.
     fn confirm(&mut self, end: Offset, age: Duration, now: Instant) -> Offset {
         let grace = (age / GRACE_DIVISOR).min(GRACE_MAX);
         self.confirmed = self.confirmed.min(end);
@@ -117,8 +117,8 @@ struct PartitionSchedule {
     retention_grace: GracePeriod,
     compaction_grace: GracePeriod,
     tombstone_grace: GracePeriod,
-    /// The last stable offset in the previous round. Compaction stops there, because a follower that lacks a purged entry
-    /// needs the whole base.
+    /// The last stable offset in the previous round. Compaction stops there, because a follower that lacks a purged
+    /// entry needs the whole base.
     previous_end: Offset,
     compacted_at: Option<Instant>,
     required_checked_at: Option<Instant>,
@@ -449,7 +449,8 @@ fn deletable_bytes(partition: &Partition) -> u64 {
     in_base + partition.log.bounds().stored_bytes
 }
 
-/// Returns the plan that deletes the oldest segments of the log, and the oldest blocks of the base, that exceed a limit.
+/// Returns the plan that deletes the oldest segments of the log, and the oldest blocks of the base, that exceed a
+/// limit.
 fn plan_for_limits(partition: &Partition, retention: &Retention) -> CleanupPlan {
     let is_applied = |upto: &RaftIndex| partition.group().applied() >= Some(*upto);
     if let Some(upto) = partition.log.expired(retention).filter(is_applied) {

@@ -103,8 +103,8 @@ fn is_final(record: &Record<'_>) -> bool {
     record.payload.is_empty() || matches!(state.as_deref(), Some("ok" | "forgotten"))
 }
 
-/// Removes all but the newest retained entry of the matching topics in these partitions, on all replicas. Returns the time
-/// and the partition of each remaining entry.
+/// Removes all but the newest retained entry of the matching topics in these partitions, on all replicas. Returns the
+/// time and the partition of each remaining entry.
 ///
 /// # Errors
 /// When it is not certain that they are removed.
@@ -137,8 +137,8 @@ pub async fn release_older(
 }
 
 /// Finds the topics whose retained entry in `partition` lies before `below`, and which have entries in other partitions
-/// too. Removes all but the newest entry of each, on all replicas. An entry that has expired or was cleared is kept only
-/// while it hides one in another partition, so it is otherwise removed from this replica.
+/// too. Removes all but the newest entry of each, on all replicas. An entry that has expired or was cleared is kept
+/// only while it hides one in another partition, so it is otherwise removed from this replica.
 ///
 /// # Errors
 /// When it is not certain that they are removed.

@@ -1,4 +1,5 @@
-//! Tiered storage: moves old records and series blocks to the object store, and deletes the objects that are not needed.
+//! Tiered storage: moves old records and series blocks to the object store, and deletes the objects that are not
+//! needed.
 //!
 //! ```text
 //! records   the leader commits its intent ─▶ uploads ─▶ reads back ─▶ commits the object's name ─▶ each replica purges its log
@@ -7,8 +8,8 @@
 //!
 //! Invariant: a local copy is deleted only after the object is verified and durably named.
 //!
-//! Only a leader deletes objects, and only directly after it has committed an entry. Each segment is committed in the term
-//! that is in its name. So one that is not committed by then, and is not from a later term, never will be.
+//! Only a leader deletes objects, and only directly after it has committed an entry. Each segment is committed in the
+//! term that is in its name. So one that is not committed by then, and is not from a later term, never will be.
 //!
 //! Invariant: an object is deleted only if the log names it as unused, and no replica keeps its data. That an object is
 //! unknown is no reason, because the log may be a restored copy.
@@ -48,7 +49,8 @@ const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 const PROBE_INTERVAL: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// A former leader may still be uploading. So unused objects are searched once more after this time, and then forgotten.
+/// A former leader may still be uploading. So unused objects are searched once more after this time, and then
+/// forgotten.
 const FORGET_DELAY: Duration = Duration::from_secs(600);
 
 /// An object is built in memory, and ends when it has this size in bytes.
@@ -591,8 +593,8 @@ struct PendingObject {
     last: RaftIndex,
 }
 
-/// Encodes the committed records of the stable entries from `first` up to `upto`, or fewer if the object is full. Returns
-/// `None` if the entries have no record.
+/// Encodes the committed records of the stable entries from `first` up to `upto`, or fewer if the object is full.
+/// Returns `None` if the entries have no record.
 fn read_records(
     partition: &Partition,
     first: RaftIndex,

@@ -177,8 +177,9 @@ impl LineSteps<'_> {
     }
 }
 
-/// Rounds to three decimals, because a chart shows no more, and rounding shortens the response. A number below 0.1 keeps
-/// three digits, so that a latency in seconds does not become 0. A number that would overflow is returned unchanged.
+/// Rounds to three decimals, because a chart shows no more, and rounding shortens the response. A number below 0.1
+/// keeps three digits, so that a latency in seconds does not become 0. A number that would overflow is returned
+/// unchanged.
 fn rounded(value: f64) -> f64 {
     let scale = 10_f64.powf((2.0 - value.abs().log10().floor()).max(3.0));
     let scaled = (value * scale).round();

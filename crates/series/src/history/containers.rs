@@ -185,8 +185,8 @@ impl HistoryReader {
         )
     }
 
-    /// Returns the names of the container metrics that have samples in `times`. Unlike [`Self::container_views`], it does
-    /// not read the descriptions of the containers, or build their labels.
+    /// Returns the names of the container metrics that have samples in `times`. Unlike [`Self::container_views`], it
+    /// does not read the descriptions of the containers, or build their labels.
     pub(super) fn container_metric_names(
         &self,
         times: &RangeInclusive<i64>,

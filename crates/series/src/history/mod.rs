@@ -264,8 +264,8 @@ impl HistoryReader {
             .collect())
     }
 
-    /// Returns the number of readable samples in a range, and a checksum of them and their labels. It does not depend on
-    /// how the samples are divided into blocks, so it is the same on all brokers.
+    /// Returns the number of readable samples in a range, and a checksum of them and their labels. It does not depend
+    /// on how the samples are divided into blocks, so it is the same on all brokers.
     ///
     /// # Errors
     /// Those of every query.
@@ -324,8 +324,8 @@ impl HistoryReader {
         self.select_in(&[topics.unwrap_or_else(Pattern::all)], matchers, range)
     }
 
-    /// Returns the readable series that satisfy all matchers, in no particular order. All of them must belong to `topics`,
-    /// because other partitions are not read.
+    /// Returns the readable series that satisfy all matchers, in no particular order. All of them must belong to
+    /// `topics`, because other partitions are not read.
     fn select_in(
         &self,
         topics: &[Pattern],

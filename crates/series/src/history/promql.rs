@@ -37,8 +37,8 @@ use crate::{ALERT_FIELD, FIELD, FILESYSTEM_METRIC, KIND, TOPIC, kind};
 const CUSTOM_METRIC: &str = "aklight_value";
 const ALERTS: &str = "ALERTS";
 
-/// An alert has a sample at each multiple of this while it is pending or firing. It is the default evaluation interval of
-/// Prometheus.
+/// An alert has a sample at each multiple of this while it is pending or firing. It is the default evaluation interval
+/// of Prometheus.
 const ALERT_INTERVAL_MS: i64 = 60_000;
 
 /// The metadata of a metric is listed for this long after its last sample. It allows for a daily job.
@@ -534,8 +534,8 @@ impl HistoryReader {
             .collect())
     }
 
-    /// Returns the values of a label, or the names of all labels if there is no `name`. They are those of the series that
-    /// satisfy all matchers. Without matchers, series count if their block overlaps the range.
+    /// Returns the values of a label, or the names of all labels if there is no `name`. They are those of the series
+    /// that satisfy all matchers. Without matchers, series count if their block overlaps the range.
     ///
     /// # Errors
     /// Those of every query.

@@ -225,8 +225,8 @@ impl HistoryReader {
         Ok(rows)
     }
 
-    /// Selects the last row in a range of each matching topic that satisfies `filter`. For a sender's series, the filter
-    /// also gets its labels.
+    /// Selects the last row in a range of each matching topic that satisfies `filter`. For a sender's series, the
+    /// filter also gets its labels.
     ///
     /// # Errors
     /// Those of every query.
