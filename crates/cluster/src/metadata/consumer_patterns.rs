@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     fn patterns(count: usize) -> ConsumerPatterns {
-        let pattern = |n| Pattern::new(&format!("{n:097}")).expect("a pattern");
+        let pattern = |number| Pattern::new(&format!("{number:097}")).expect("a pattern");
         ConsumerPatterns::new("", (0..count).map(pattern).collect())
     }
 
@@ -135,7 +135,7 @@ mod tests {
         apply(
             &mut all,
             (0..600)
-                .map(|n| (format!("{n:03}"), patterns(40)))
+                .map(|number| (format!("{number:03}"), patterns(40)))
                 .collect(),
         );
         assert_eq!(["523", "524"].map(|id| all[id].patterns.len()), [40, 0]);
