@@ -36,11 +36,12 @@ const DISK_ERROR_FILE: &str = "disk_error";
 pub const STREAMS_FILE: &str = "streams.json";
 
 /// The file that a backup locks while it determines the ends of the logs. The broker writes no marker of a transaction
-/// meanwhile, because the backup could have it without the decision, and moves no message between queues. The file is in
-/// the directory of the metadata's log, and exists from the first marker or move on.
+/// meanwhile, because the backup could have it without the decision, and moves no message between queues. The file is
+/// in the directory of the metadata's log, and exists from the first marker or move on.
 pub const BACKUP_LOCK_FILE: &str = "backup.lock";
 
-/// A file with the name of a partition's directory and this suffix says that an operator accepts the loss of its records.
+/// A file with the name of a partition's directory and this suffix says that an operator accepts the loss of its
+/// records.
 const LOST_SUFFIX: &str = ".lost";
 
 /// The directory of the metadata's log.
@@ -82,8 +83,8 @@ pub fn has_peers(disk: &dyn Disk, dir: &Path) -> bool {
         .is_ok_and(|identity| !identity.peers.is_empty())
 }
 
-/// Sets [`BrokerIdentity::is_restored`] in a directory in which no broker runs. A file that cannot be decoded is left as it
-/// is, because no broker starts with it.
+/// Sets [`BrokerIdentity::is_restored`] in a directory in which no broker runs. A file that cannot be decoded is left
+/// as it is, because no broker starts with it.
 ///
 /// # Errors
 /// When the file cannot be written.
@@ -92,19 +93,16 @@ pub fn set_restored(disk: &dyn Disk, dir: &Path, is_restored: bool) -> io::Resul
     let Ok(identity) = serde_json::from_slice(&bytes) else {
         return Ok(());
     };
-    replace_file(
-        disk,
-        dir,
-        IDENTITY_FILE,
-        &[&serde_json::to_vec(&BrokerIdentity {
-            is_restored,
-            ..identity
-        })?],
-    )
+    let bytes = serde_json::to_vec(&BrokerIdentity {
+        is_restored,
+        ..identity
+    })?;
+    replace_file(disk, dir, IDENTITY_FILE, &[&bytes])
 }
 
 /// Checks that this release reads the format of the data directory `dir`. Call this before anything in it is written or
-/// locked. A directory whose format cannot be determined passes, because it is new, or reading it reports its corruption.
+/// locked. A directory whose format cannot be determined passes, because it is new, or reading it reports its
+/// corruption.
 ///
 /// # Errors
 /// `Format` if the directory needs another release. Trying again does not help.
@@ -240,8 +238,8 @@ pub struct BrokerIdentity {
     /// be unable to check again at its next start: the brokers that reported the removal may no longer exist by then.
     #[serde(default)]
     pub is_removed: bool,
-    /// Whether the directory was restored from a backup of another one. Both have the same objects in the object store, so
-    /// this broker deletes none.
+    /// Whether the directory was restored from a backup of another one. Both have the same objects in the object store,
+    /// so this broker deletes none.
     #[serde(default)]
     pub is_restored: bool,
 }
@@ -308,21 +306,18 @@ impl DataDir {
                         }
                     })?;
                 if stored.broker != broker.0 {
-                    let dir = dir.to_owned();
-                    let stored = stored.broker;
                     return Err(DataDirError::BrokerIdMismatch {
-                        dir,
-                        stored,
+                        dir: dir.to_owned(),
+                        stored: stored.broker,
                         given: broker,
                     });
                 }
 
                 if stored.is_removed {
-                    let cluster = stored.cluster;
                     return Err(DataDirError::Removed {
                         file: path,
                         broker,
-                        cluster,
+                        cluster: stored.cluster,
                     });
                 }
 
@@ -465,20 +460,17 @@ impl DataDir {
 
     /// Records that the logs of all partitions of these streams have been created in this directory.
     pub fn save_streams(&self, streams: &StreamTable) -> io::Result<()> {
-        replace_file(
-            &*self.disk,
-            &self.dir,
-            STREAMS_FILE,
-            &[&serde_json::to_vec(streams)?],
-        )
+        let bytes = serde_json::to_vec(streams)?;
+        replace_file(&*self.disk, &self.dir, STREAMS_FILE, &[&bytes])
     }
 
     /// Returns the number of consecutive partitions from 0 on that have a log in this directory.
     pub fn count_partition_dirs(&self) -> u32 {
-        (0..)
-            .map(PartitionId)
-            .take_while(|id| self.is_populated(&self.partition(*id)))
-            .fold(0, |found, _| found + 1)
+        let mut count = 0;
+        while self.is_populated(&self.partition(PartitionId(count))) {
+            count += 1;
+        }
+        count
     }
 
     /// Returns the directory of the metadata's log.
@@ -534,12 +526,12 @@ impl DataDir {
             self.disk.sync_dir(&self.dir)
         };
 
-        let what = "a lost partition cannot be replaced";
-        replace().map(|()| true).map_err(|cause| DataDirError::Io {
+        replace().map_err(|cause| DataDirError::Io {
             dir: self.dir.clone(),
-            what,
+            what: "a lost partition cannot be replaced",
             cause,
-        })
+        })?;
+        Ok(true)
     }
 
     /// Returns whether a directory inside this one contains files.

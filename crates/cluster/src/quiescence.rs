@@ -1,7 +1,7 @@
 //! Replaces the heartbeats of idle Raft groups by one request between each pair of brokers.
 //!
-//! Each broker announces the idle groups that it leads. The other brokers poll this list, which is sent only when it has
-//! changed. If a poll fails, the followers of these groups campaign, at a pace that [`CampaignLimiter`] sets. See
+//! Each broker announces the idle groups that it leads. The other brokers poll this list, which is sent only when it
+//! has changed. If a poll fails, the followers of these groups campaign, at a pace that [`CampaignLimiter`] sets. See
 //! `crates/raft/src/quiescence.rs`.
 //!
 //! The metadata and the partitions of the stream `default` are always active.
@@ -33,8 +33,8 @@ const UPDATE_INTERVAL_MIN: Duration = Duration::from_millis(50);
 /// The longest time between two updates. A changed announcement, or a wait for a permit, causes one earlier.
 const UPDATE_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The same while all replicas are quiescent. It is shorter than the time after which a follower campaigns, so a replica
-/// that has become the leader resumes its heartbeats in time.
+/// The same while all replicas are quiescent. It is shorter than the time after which a follower campaigns, so a
+/// replica that has become the leader resumes its heartbeats in time.
 const QUIESCENT_UPDATE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The idle groups that a broker leads.
@@ -59,22 +59,23 @@ pub struct QuiescenceMonitor {
 impl QuiescenceMonitor {
     /// Creates a monitor that knows no quiescent group yet.
     pub fn new(peers: Arc<Peers>, partitions: Arc<Partitions>, stats: Stats) -> Arc<Self> {
-        let (own, others, changed) = Default::default();
         Arc::new(Self {
             peers,
             partitions,
             stats,
-            own,
-            others,
-            changed,
+            own: Mutex::default(),
+            others: Mutex::default(),
+            changed: Notify::new(),
         })
     }
 
-    /// Handles a poll, whose body is the generation that the other broker knows. The response is null if that is current.
+    /// Handles a poll, whose body is the generation that the other broker knows. The response is null if that is
+    /// current.
     pub(crate) fn handle_poll(&self, body: &[u8]) -> Result<Bytes, PeerError> {
         let known: Option<u64> = from_json(body)?;
         let own = self.own.lock().clone();
-        to_json(&Some(own).filter(|own| known != Some(own.generation)))
+        let changed = (known != Some(own.generation)).then_some(own);
+        to_json(&changed)
     }
 
     /// Monitors the groups and the other brokers until the task is dropped.
@@ -112,21 +113,24 @@ impl QuiescenceMonitor {
         let mut quiescent = 0;
         let mut has_active = false;
 
-        // The first replicas get the permits. With a fixed order, groups that cannot elect a leader could keep them all.
+        // The first replicas get the permits. With a fixed order, groups that cannot elect a leader could keep them
+        // all.
         let (head, tail) = partitions.split_at(rand::random_range(0..=partitions.len()));
-        for partition in tail
-            .iter()
-            .chain(head)
-            .filter(|it| !self.partitions.is_default(it.id))
-        {
+        for partition in tail.iter().chain(head) {
+            if self.partitions.is_default(partition.id) {
+                continue;
+            }
+
             let group = partition.group();
             let number = group.id().number();
             let announced = |leader| others.get(&leader)?.groups.get(&number).copied();
-            let position = group.update_quiescence(now, announced, &reachable, campaigns);
-            groups.extend(position.map(|it| (number, it)));
-            match group.is_quiescent() {
-                true => quiescent += 1,
-                false => has_active = true,
+            if let Some(position) = group.update_quiescence(now, announced, &reachable, campaigns) {
+                groups.insert(number, position);
+            }
+            if group.is_quiescent() {
+                quiescent += 1;
+            } else {
+                has_active = true;
             }
         }
 
@@ -156,12 +160,11 @@ impl QuiescenceMonitor {
             let response = async {
                 let group = GroupId::Metadata;
                 let kind = RpcKind::IdleGroups;
-                from_json(
-                    &self
-                        .peers
-                        .call(broker, group, kind, to_json(&known)?, wait)
-                        .await?,
-                )
+                let body = self
+                    .peers
+                    .call(broker, group, kind, to_json(&known)?, wait)
+                    .await?;
+                from_json(&body)
             };
             let has_changed = match response.await {
                 Ok(None) => false,
@@ -171,21 +174,21 @@ impl QuiescenceMonitor {
                 }
                 Err(_) => self.others.lock().remove(&broker).is_some(),
             };
-
             if has_changed {
                 self.changed.notify_one();
             }
+
             let is_empty = self
                 .others
                 .lock()
                 .get(&broker)
-                .is_some_and(|it| it.groups.is_empty());
-            sleep(if is_empty {
+                .is_some_and(|announced| announced.groups.is_empty());
+            let pause = if is_empty {
                 EMPTY_POLL_INTERVAL
             } else {
                 interval
-            })
-            .await;
+            };
+            sleep(pause).await;
         }
     }
 }

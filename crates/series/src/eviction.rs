@@ -3,8 +3,8 @@
 //! A topic belongs to the account with the narrowest permission to write it. All brokers agree on that, also after a
 //! restart. The account with the most bytes loses its days in the future, and then its oldest days. If one host, job or
 //! application has most of that account's bytes, only it does. If no account has a large part, or one job or
-//! application of several accounts has more, many lose the same day, so that sums over hosts stay complete. Those far below
-//! their average lose nothing.
+//! application of several accounts has more, many lose the same day, so that sums over hosts stay complete. Those far
+//! below their average lose nothing.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -61,9 +61,9 @@ fn largest_owners(usage: &BlockUsage, bytes_max: u64) -> Vec<SampleOwner> {
     let account = accounts
         .max_by_key(|owners| total(owners))
         .unwrap_or_default();
+
     let mut by_source = all.clone();
     by_source.sort_by(|one, other| one.source.cmp(&other.source));
-
     let sources = by_source.chunk_by(|one, next| one.source == next.source);
     let source = sources
         .max_by_key(|owners| total(owners))
@@ -181,8 +181,8 @@ impl SeriesTasks {
                     && !stop.is_cancelled()
                 {
                     // Another block may free the space that this one lacks.
-                    result =
-                        result.and(remove_owners(partition, block, owners, &mut writers).await);
+                    let removed = remove_owners(partition, block, owners, &mut writers).await;
+                    result = result.and(removed);
                 }
             }
         }

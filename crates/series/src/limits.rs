@@ -1,13 +1,13 @@
-//! Admits samples before they are written, whichever protocol sends them. So their client gets an error, and the replicas
-//! need not agree on what to drop.
+//! Admits samples before they are written, whichever protocol sends them. So their client gets an error, and the
+//! replicas need not agree on what to drop.
 //!
 //! The memory of the active series, those that have had a sample within an hour, is limited in total, for each account
 //! (`aklight_common::quota`), and by their number for each topic. A new series is *reserved* from its admission until a
 //! series store has it. The last admitted sample of each series is remembered, because the stores lag behind the log.
 //!
 //! The log does not say which account wrote a record. So a broker counts the series of a topic for the account that
-//! first wrote to that topic at this broker, except for those that another account has added. The brokers exchange these
-//! counts with their heartbeats, so that an account does not get its share again at each of them.
+//! first wrote to that topic at this broker, except for those that another account has added. The brokers exchange
+//! these counts with their heartbeats, so that an account does not get its share again at each of them.
 //!
 //! The series of alerts do not count. They are never refused, so a source with many alerts would lock out all others.
 //!
@@ -41,8 +41,8 @@ use crate::{FIELD, FILESYSTEM_METRIC, METADATA_FIELD, SeriesConfig};
 /// alerts depend on them. So a sender of OTLP or remote write that has reached a limit must not lock them out.
 const RECORD_HEADROOM_DIVISOR: usize = 10;
 
-/// Brokers that admit series at the same moment can together exceed the limit. So that this silences no host, the records of
-/// an account may always have this part of the limit, or half of an equal share if that is less.
+/// Brokers that admit series at the same moment can together exceed the limit. So that this silences no host, the
+/// records of an account may always have this part of the limit, or half of an equal share if that is less.
 const GUARANTEED_DIVISOR: usize = 100;
 
 /// A longer payload takes over a millisecond to decode, and must not block a thread of the runtime.
@@ -92,7 +92,8 @@ struct TopicUsage {
 
 #[derive(Default)]
 struct SeriesUsage {
-    /// The memory of the series that the local stores had at the last refresh, and of those reserved for them, in bytes.
+    /// The memory of the series that the local stores had at the last refresh, and of those reserved for them, in
+    /// bytes.
     active_bytes: usize,
     reserved_bytes: usize,
     /// The memory of the series of alerts at the last refresh, which is not a part of `active_bytes`.
@@ -237,7 +238,8 @@ const fn with_headroom(limit: usize) -> usize {
 }
 
 impl StoredState {
-    /// Each search for a conflict decodes chunks, and takes one of `searches_left`. The stores count those that it misses.
+    /// Each search for a conflict decodes chunks, and takes one of `searches_left`. The stores count those that it
+    /// misses.
     fn read(
         partitions: &[Arc<Partition>],
         sample: &NewSample<'_>,
@@ -306,10 +308,8 @@ impl SeriesUsage {
             *bytes = bytes.saturating_sub(size.bytes);
         }
 
-        if let Some(bytes) = self
-            .account_bytes
-            .get_mut(&other_account.or_else(|| usage.account.clone()))
-        {
+        let owner = other_account.or_else(|| usage.account.clone());
+        if let Some(bytes) = self.account_bytes.get_mut(&owner) {
             *bytes = bytes.saturating_sub(size.bytes);
         }
 
@@ -464,15 +464,14 @@ impl SeriesLimiter {
                 .entry(topic.clone())
                 .and_modify(|topic| topic.active = active);
         }
-
-        stored
-            .into_iter()
-            .for_each(|(hash, _)| usage.release(hash, true));
+        for (hash, _) in stored {
+            usage.release(hash, true);
+        }
         usage
             .topics
             .retain(|_, topic| topic.active.count + topic.reserved.count > 0);
-        usage.account_bytes.clear();
 
+        usage.account_bytes.clear();
         for topic in usage.topics.values_mut() {
             let mut left = topic.active.bytes + topic.reserved.bytes;
             for (account, bytes) in &mut topic.other_accounts {
@@ -526,9 +525,9 @@ impl SeriesLimiter {
             }
         }
 
-        expired
-            .into_iter()
-            .for_each(|hash| usage.release(hash, false));
+        for hash in expired {
+            usage.release(hash, false);
+        }
         usage.reserved.shrink_to_fit();
     }
 
@@ -611,9 +610,8 @@ impl SeriesReservation {
             }
             newest_ms = newest_ms.max(Some(ms));
             let sample = NewSample { series, ms, value };
-            match self.add(&sample, source, || {
-                StoredState::read(&related, &sample, &mut searches_left)
-            }) {
+            let stored = || StoredState::read(&related, &sample, &mut searches_left);
+            match self.add(&sample, source, stored) {
                 // Metadata gets the next free millisecond.
                 Ok(SampleOutcome::Conflict) if labels::value(series, FIELD) != METADATA_FIELD => {
                     has_conflict = true;
@@ -622,7 +620,6 @@ impl SeriesReservation {
                 Err(exceeded) => limit = Some(exceeded),
             }
         });
-
         let decoded = SampleDecoder::new(&mut sink).decode(record);
 
         if let Some(invalid) = decoded.invalid {
@@ -763,6 +760,7 @@ impl SeriesReservation {
             .clone()
             .or_else(|| topic_usage.account.clone());
         *usage.account_bytes.entry(owner).or_default() += size.bytes;
+
         let labels = source
             .remote
             .is_none()
@@ -867,10 +865,11 @@ impl Drop for SeriesReservation {
         if self.reserved.is_empty() && self.replaced.is_empty() {
             return;
         }
+
         let mut usage = self.limiter.usage.lock();
-        self.reserved
-            .iter()
-            .for_each(|hash| usage.release(*hash, false));
+        for hash in &self.reserved {
+            usage.release(*hash, false);
+        }
         for (hash, previous) in self.replaced.iter().rev() {
             match previous {
                 Some(previous) => usage.last_samples.insert(*hash, *previous),

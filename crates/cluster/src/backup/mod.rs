@@ -17,8 +17,8 @@
 //! the stream `default` share one moment, because messages move between their queues.
 //!
 //! Transactions are as of the moment of the metadata: a restore leaves out the later markers, and aborts what they had
-//! decided. That is impossible for records that have been moved to the base since. So all partitions with transactions are
-//! pinned from the beginning, and the backup fails if one of them has been purged regardless.
+//! decided. That is impossible for records that have been moved to the base since. So all partitions with transactions
+//! are pinned from the beginning, and the backup fails if one of them has been purged regardless.
 
 mod restore;
 
@@ -33,19 +33,19 @@ use aklight_partition::read::backup::{BackupEntry, BackupQuery, PartitionManifes
 use aklight_partition::streams::StreamTable;
 use aklight_raft::{ReplicatedStateMachine, SnapshotFile, end_of_snapshot, state_of_checkpoint};
 use bytes::Bytes;
-pub use restore::ClusterRestore;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::metadata::{FORMAT_VERSION, MetadataStateMachine};
+pub use restore::ClusterRestore;
 
 /// The name of the first part of a cluster's backup.
 pub const FIRST_PART: &str = "cluster/begin";
 const METADATA_PART: &str = "cluster/metadata";
 const LAST_PART: &str = "cluster/end";
 
-/// How often the copy of a partition is begun, and the time between two attempts. Together they outlast an election, and
-/// the time until the retention of a pinned replica runs again.
+/// How often the copy of a partition is begun, and the time between two attempts. Together they outlast an election,
+/// and the time until the retention of a pinned replica runs again.
 const ATTEMPTS_MAX: u32 = 40;
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -134,11 +134,12 @@ fn files_of(manifest: &PartitionManifest) -> io::Result<Vec<SnapshotFile>> {
     snapshot_files(&localized_state(state_of_checkpoint(&snapshot.0)?)?)
 }
 
-/// Copies a cluster. `fetch` sends a request to a broker, and `write` stores a part under its name. `now_us` is the time in
-/// Unix microseconds.
+/// Copies a cluster. `fetch` sends a request to a broker, and `write` stores a part under its name. `now_us` is the
+/// time in Unix microseconds.
 ///
 /// # Errors
-/// When the metadata or the stream `default` cannot be read, or `write` fails. Other partitions are reported as missing.
+/// When the metadata or the stream `default` cannot be read, or `write` fails. Other partitions are reported as
+/// missing.
 pub async fn copy_cluster(
     fetch: impl AsyncFn(&BackupRequest) -> io::Result<Bytes>,
     mut write: impl FnMut(&str, &[u8]) -> io::Result<()>,
@@ -162,13 +163,11 @@ pub async fn copy_cluster(
     };
 
     let checkpoint = fetch(&BackupRequest::Metadata).await?;
-    write(
-        FIRST_PART,
-        &serde_json::to_vec(&BackupHeader {
-            format: FORMAT_VERSION,
-            id: rand::random(),
-        })?,
-    )?;
+    let header = BackupHeader {
+        format: FORMAT_VERSION,
+        id: rand::random(),
+    };
+    write(FIRST_PART, &serde_json::to_vec(&header)?)?;
     write(METADATA_PART, &checkpoint)?;
 
     let (metadata, streams) = read_metadata(&checkpoint)?;
@@ -224,7 +223,8 @@ where
         for id in streams.partitions().skip(default.len()) {
             current.store(id.0, Ordering::Relaxed);
             match self.copy_with_retries(&[id]).await {
-                Ok(is_copied) => report.partitions += u64::from(is_copied),
+                Ok(true) => report.partitions += 1,
+                Ok(false) => {}
                 Err(CopyError::Fatal(error)) => return Err(error),
                 Err(error) => {
                     (self.write)(
@@ -237,7 +237,9 @@ where
                 }
             }
         }
-        (self.write)(LAST_PART, &(self.fetch)(&BackupRequest::Metadata).await?)?;
+
+        let checkpoint = (self.fetch)(&BackupRequest::Metadata).await?;
+        (self.write)(LAST_PART, &checkpoint)?;
         Ok(report)
     }
 
@@ -259,7 +261,9 @@ where
 
             attempts += 1;
             let is_offline = matches!(error, CopyError::Offline);
-            self.offline_waits += u32::from(is_offline);
+            if is_offline {
+                self.offline_waits += 1;
+            }
             if attempts == ATTEMPTS_MAX || is_offline && self.offline_waits > OFFLINE_WAITS_MAX {
                 return Err(metadata.err().map_or(error, CopyError::Fatal));
             }
@@ -352,11 +356,10 @@ where
             }
         }
 
-        let purged = manifest
-            .snapshot
-            .map(|snapshot| end_of_snapshot(&snapshot.0))
-            .transpose()?;
-        let mut first = purged.map_or(0, |end| end.index.0 + 1);
+        let mut first = match &manifest.snapshot {
+            Some(snapshot) => end_of_snapshot(&snapshot.0)?.index.0 + 1,
+            None => 0,
+        };
         while let Some(last) = manifest.last_index.filter(|last| first <= *last) {
             let chunk = fetch(BackupQuery::Entries { first, last }).await?;
             let entries: Vec<BackupEntry> = decode(&chunk)?;

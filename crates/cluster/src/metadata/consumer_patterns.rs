@@ -103,10 +103,8 @@ impl MetadataStore {
                     .collect()
             };
 
-            if let Err(error) = self
-                .write(&MetadataCommand::SetPatterns(changes.clone()))
-                .await
-            {
+            let command = MetadataCommand::SetPatterns(changes.clone());
+            if let Err(error) = self.write(&command).await {
                 tracing::debug!(%error, "the patterns of consumers cannot be stored yet");
                 let mut pending = self.pending_patterns.lock();
                 for (id, patterns) in changes {
@@ -122,7 +120,7 @@ mod tests {
     use super::*;
 
     fn patterns(count: usize) -> ConsumerPatterns {
-        let pattern = |n| Pattern::new(&format!("{n:097}")).expect("a pattern");
+        let pattern = |number| Pattern::new(&format!("{number:097}")).expect("a pattern");
         ConsumerPatterns::new("", (0..count).map(pattern).collect())
     }
 
@@ -137,7 +135,7 @@ mod tests {
         apply(
             &mut all,
             (0..600)
-                .map(|n| (format!("{n:03}"), patterns(40)))
+                .map(|number| (format!("{number:03}"), patterns(40)))
                 .collect(),
         );
         assert_eq!(["523", "524"].map(|id| all[id].patterns.len()), [40, 0]);
