@@ -104,7 +104,7 @@ impl Alert {
             severity: change
                 .details
                 .as_ref()
-                .map_or(rule.severity, |it| it.severity()),
+                .map_or(rule.severity, |details| details.severity()),
             value: change.value,
             unit,
             measure,
@@ -136,15 +136,11 @@ impl Alert {
     pub fn test(consumer: &str, by: &str, now_ms: u64) -> Self {
         let custom_text =
             format!("Test notification from AKLight (consumer {consumer}, requested by {by})");
-        let rule = "test".to_owned();
-        let topic = topics::ACTIONS.to_owned();
-        let severity = Severity::Info;
-        let at_ms = now_ms;
         Self {
-            rule,
-            topic,
-            severity,
-            at_ms,
+            rule: "test".to_owned(),
+            topic: topics::ACTIONS.to_owned(),
+            severity: Severity::Info,
+            at_ms: now_ms,
             since_ms: None,
             custom_text,
             ..Self::example()
@@ -159,7 +155,7 @@ impl Alert {
 
     /// Whether both alerts have the same rule and the same topic.
     pub fn has_same_identity(&self, other: &Self) -> bool {
-        (&self.rule, &self.topic) == (&other.rule, &other.topic)
+        self.rule == other.rule && self.topic == other.topic
     }
 
     /// Coalesces this change with a later change of the same alert. Call it only if users were not notified of either
@@ -182,13 +178,11 @@ impl Alert {
     /// # Errors
     /// If this topic would be too long or have too many levels.
     pub fn record_topic(&self) -> Result<Topic, TopicError> {
-        Topic::new(
-            &MonitoringTopic::Alert {
-                rule: &self.rule,
-                topic: &self.topic,
-            }
-            .to_string(),
-        )
+        let topic = MonitoringTopic::Alert {
+            rule: &self.rule,
+            topic: &self.topic,
+        };
+        Topic::new(&topic.to_string())
     }
 
     /// Returns the state of the alert after this change, as it is written in records.
@@ -286,12 +280,11 @@ impl ConditionText {
         } = match condition {
             Condition::Value(condition) => condition,
             Condition::Query(_) => {
-                let [measure, unit, limit] = Default::default();
                 return Self {
                     value_kind: ValueKind::Value,
-                    measure,
-                    unit,
-                    limit,
+                    measure: String::new(),
+                    unit: String::new(),
+                    limit: String::new(),
                 };
             }
             Condition::Absent { after_ms } => {
@@ -299,14 +292,11 @@ impl ConditionText {
                     unit
                 } else {
                     "s"
-                }
-                .to_owned();
-                let value_kind = ValueKind::Value;
-                let measure = String::new();
+                };
                 return Self {
-                    value_kind,
-                    measure,
-                    unit,
+                    value_kind: ValueKind::Value,
+                    measure: String::new(),
+                    unit: unit.to_owned(),
                     limit: format_duration(*after_ms),
                 };
             }
@@ -398,6 +388,7 @@ pub fn describe(alert: &Alert) -> String {
     if !alert.custom_text.is_empty() {
         return truncate_line(&alert.custom_text);
     }
+
     let elapsed = alert
         .since_ms
         .map(|since| format_duration(whole_seconds(alert.at_ms.saturating_sub(since))));
@@ -414,11 +405,10 @@ pub fn describe(alert: &Alert) -> String {
     };
 
     // The description has the value of the last result in which the condition held, so it is omitted at the end.
-    let details = alert
-        .details
-        .as_ref()
-        .filter(|_| alert.kind != ChangeKind::Resolved);
-    let context = details.and_then(|it| annotation_texts(it).nth(1));
+    let context = match &alert.details {
+        Some(details) if alert.kind != ChangeKind::Resolved => annotation_texts(details).nth(1),
+        _ => None,
+    };
     let context = context.as_ref().unwrap_or(&alert.context);
     let context = if context.is_empty() {
         String::new()
@@ -440,10 +430,10 @@ pub fn summarize(alert: &Alert) -> String {
     let name = alert.subject();
     let value = format_value(alert.value, &alert.unit);
     let is_resolved = alert.kind == ChangeKind::Resolved;
-    if let Some(details) = alert
-        .details
-        .as_ref()
-        .filter(|_| custom_text.is_empty() && reason.is_empty())
+
+    if let Some(details) = &alert.details
+        && custom_text.is_empty()
+        && reason.is_empty()
     {
         return match annotation_texts(details).next() {
             // Many summaries are the same for all series, and the description then names the series.
@@ -500,7 +490,7 @@ fn annotation_texts(details: &AlertDetails) -> impl Iterator<Item = String> {
     ["summary", "description", "message"]
         .into_iter()
         .map(|name| Vec::from_iter(details.annotations.get(name).split_whitespace()).join(" "))
-        .filter(|it| !it.is_empty())
+        .filter(|text| !text.is_empty())
 }
 
 /// Returns the rule's time window in words if the alert counts the restarts of a container. The window is read from the

@@ -150,10 +150,10 @@ impl AlertContext {
 
         // The event's own timestamp is used only if the event reached this consumer with a delay (`delayed`). Otherwise
         // the current time is used, because the sender's clock may be wrong.
-        let at_ms = event
-            .at_ms
-            .filter(|_| event.delayed)
-            .map_or(now_ms, |ms| ms.min(now_ms));
+        let at_ms = match event.at_ms {
+            Some(event_ms) if event.delayed => event_ms.min(now_ms),
+            _ => now_ms,
+        };
         let mut merged = history.event.take().unwrap_or_default();
         if at_ms.saturating_sub(merged.at_ms) > EVENT_AGE_MS_MAX {
             merged = ExitEvent::default();
@@ -166,7 +166,9 @@ impl AlertContext {
             merged.output = last_lines(event.text("last_output").unwrap_or_default());
         }
 
-        merged.oom_killed |= kind == "oom" || event.flag("oom_killed") == Some(true);
+        if kind == "oom" || event.flag("oom_killed") == Some(true) {
+            merged.oom_killed = true;
+        }
         merged.restarts = event.number("restarts").or(merged.restarts);
         for (field, series) in [
             ("last_cpu", &mut merged.cpu),
@@ -234,11 +236,11 @@ impl AlertContext {
             .as_ref()
             .filter(is_recent)
             .or(history.failed.as_ref());
-        let event = history
-            .failed_exit
-            .as_ref()
-            .filter(|_| alert.measure == FAILED)
-            .or(event);
+        let event = match &history.failed_exit {
+            Some(failed_exit) if alert.measure == FAILED => Some(failed_exit),
+            _ => event,
+        };
+
         let mut exit = None;
         let mut restarts = None;
         let mut output = None;
@@ -264,7 +266,9 @@ impl AlertContext {
                     1.0 => "1 restart".to_owned(),
                     restarts => format!("{restarts} restarts"),
                 });
-            output = Some(event.output.clone()).filter(|output| !output.is_empty());
+            if !event.output.is_empty() {
+                output = Some(event.output.clone());
+            }
             cpu.clone_from(&event.cpu);
             memory.clone_from(&event.memory);
         }

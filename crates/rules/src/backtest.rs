@@ -87,10 +87,10 @@ impl Backtest {
             }
             Err(_) => return Vec::new(),
         };
-        if series::parts(topic.as_str()).is_some() {
-            self.series
-                .estimate_interval_ms(topic, at_ms)
-                .inspect(|ms| sample.set_series_interval(*ms));
+        if series::parts(topic.as_str()).is_some()
+            && let Some(interval_ms) = self.series.estimate_interval_ms(topic, at_ms)
+        {
+            sample.set_series_interval(interval_ms);
         }
 
         let mut alerts = self.advance_to(at_ms);
@@ -163,11 +163,11 @@ impl Backtest {
         budget: &Budget,
     ) -> Result<Vec<BacktestAlert>, String> {
         let mut by_time = BTreeMap::<u64, Vec<_>>::new();
-        let mut alerts = Vec::new();
-        samples
-            .into_iter()
-            .for_each(|sample| by_time.entry(sample.ms).or_default().push(sample));
+        for sample in samples {
+            by_time.entry(sample.ms).or_default().push(sample);
+        }
 
+        let mut alerts = Vec::new();
         for at_ms in times {
             self.now_ms = at_ms;
             let result = by_time.remove(&at_ms).unwrap_or_default();
@@ -210,18 +210,22 @@ impl Backtest {
     }
 
     fn to_alerts(&self, transitions: &[AlertTransition], unit: &str) -> Vec<BacktestAlert> {
-        let notifiable = transitions
-            .iter()
-            .filter(|it| it.change.kind.is_notifiable());
-        let alerts = notifiable.map(|transition| {
+        let mut alerts = Vec::new();
+        for transition in transitions {
+            if !transition.change.kind.is_notifiable() {
+                continue;
+            }
+
             let mut alert = Alert::new(transition, unit);
             self.context.enrich(&mut alert, self.now_ms);
-            let suppresses = |hours: &QuietHours| hours.suppresses(alert.severity, self.now_ms);
-            let is_quiet = self.quiet_hours.as_ref().is_some_and(suppresses);
+            let is_quiet = self
+                .quiet_hours
+                .as_ref()
+                .is_some_and(|hours| hours.suppresses(alert.severity, self.now_ms));
             let is_sent = transition.change.scope != NotifyScope::ConsoleOnly && !is_quiet;
-            BacktestAlert { alert, is_sent }
-        });
-        alerts.collect()
+            alerts.push(BacktestAlert { alert, is_sent });
+        }
+        alerts
     }
 }
 

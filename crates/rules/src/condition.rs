@@ -169,16 +169,19 @@ impl FromStr for Predicate {
         if let Ok(threshold) = text.parse() {
             return Ok(Self::Number(threshold));
         }
+
         let trimmed = text.trim();
-        [("==", true), ("!=", false)]
-            .into_iter()
-            .find_map(|(symbol, is_equal)| Some((trimmed.strip_prefix(symbol)?.trim(), is_equal)))
-            .filter(|(word, _)| is_word(word))
-            .map(|(word, is_equal)| Self::Text {
-                is_equal,
-                word: word.to_owned(),
-            })
-            .ok_or_else(|| PredicateError(text.to_owned()))
+        for (symbol, is_equal) in [("==", true), ("!=", false)] {
+            if let Some(word) = trimmed.strip_prefix(symbol).map(str::trim)
+                && is_word(word)
+            {
+                return Ok(Self::Text {
+                    is_equal,
+                    word: word.to_owned(),
+                });
+            }
+        }
+        Err(PredicateError(text.to_owned()))
     }
 }
 
@@ -255,11 +258,10 @@ impl CounterIncrease {
 
     /// Returns the increase within the `window_ms` before `at_ms`.
     pub fn within(&self, at_ms: u64, window_ms: u64) -> f64 {
-        let recent = self
-            .steps
+        self.steps
             .iter()
-            .filter(|(ms, _)| ms.saturating_add(window_ms) > at_ms);
-        recent.fold(0.0, |sum, (_, delta)| saturating_add(sum, *delta))
+            .filter(|(step_ms, _)| step_ms.saturating_add(window_ms) > at_ms)
+            .fold(0.0, |sum, (_, delta)| saturating_add(sum, *delta))
     }
 
     /// Whether the counter has been observed for the whole window before `at_ms`.
@@ -329,15 +331,12 @@ impl WindowMean {
             }),
         }
 
-        let (sum, count) = self
-            .buckets
-            .iter()
-            .fold((0.0, 0.0), |(sum, count), bucket| {
-                (
-                    saturating_add(sum, bucket.sum),
-                    count + f64::from(bucket.count),
-                )
-            });
+        let mut sum = 0.0;
+        let mut count = 0.0;
+        for bucket in &self.buckets {
+            sum = saturating_add(sum, bucket.sum);
+            count += f64::from(bucket.count);
+        }
         (at_ms.saturating_sub(self.started_ms) >= window_ms).then(|| sum / count)
     }
 

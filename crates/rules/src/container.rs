@@ -102,11 +102,11 @@ pub(crate) fn dependent_prefix(topic: &Topic) -> Option<String> {
 
 /// Whether a topic holds samples of a host or of one of its containers.
 pub fn belongs_to_host(topic: &Topic, producer: &str) -> bool {
-    let rest = topic
+    topic
         .as_str()
         .strip_prefix(SAMPLES_PREFIX)
-        .and_then(|rest| rest.strip_prefix(producer));
-    rest.is_some_and(|rest| rest.starts_with('/'))
+        .and_then(|rest| rest.strip_prefix(producer))
+        .is_some_and(|rest| rest.starts_with('/'))
 }
 
 /// Returns the entries whose topics begin with a prefix. A record must not cause a scan of all topics, because any host
@@ -151,23 +151,21 @@ impl Container {
 
     /// Whether a topic holds samples of this container.
     pub fn owns(&self, topic: &Topic) -> bool {
-        let rest = topic.as_str().strip_prefix(SAMPLES_PREFIX);
-        let rest = rest.and_then(|rest| rest.strip_prefix(&self.producer)?.strip_prefix('/'));
-        rest.and_then(|rest| rest.strip_prefix(&self.name))
-            .is_some_and(|end| {
-                end.strip_prefix('/')
-                    .is_some_and(|metric| !metric.contains('/'))
-            })
+        topic
+            .as_str()
+            .strip_prefix(SAMPLES_PREFIX)
+            .and_then(|rest| rest.strip_prefix(&self.producer)?.strip_prefix('/'))
+            .and_then(|rest| rest.strip_prefix(&self.name)?.strip_prefix('/'))
+            .is_some_and(|metric| !metric.contains('/'))
     }
 
     /// Returns the new name of one of this container's topics after the container is renamed to `to`.
     #[must_use]
     pub fn renamed(&self, topic: &Topic, to: &Self) -> Option<Topic> {
-        let metric = topic
-            .as_str()
-            .rsplit('/')
-            .next()
-            .filter(|_| self.owns(topic))?;
+        if !self.owns(topic) {
+            return None;
+        }
+        let metric = topic.as_str().rsplit('/').next()?;
         Topic::new(&to.topic_of(metric)).ok()
     }
 

@@ -51,9 +51,10 @@ impl ContainerNames {
     pub fn from_saved(names: Vec<NamedContainer>) -> Self {
         let by_id = names
             .into_iter()
-            .map(|NamedContainer { id, container }| ((container.producer.clone(), id), container));
+            .map(|NamedContainer { id, container }| ((container.producer.clone(), id), container))
+            .collect();
         Self {
-            by_id: by_id.collect(),
+            by_id,
             former_names: HashSet::new(),
         }
     }
@@ -70,17 +71,15 @@ impl ContainerNames {
 
     /// Processes a record under `info/docker/…`, which describes a container.
     pub fn on_info(&mut self, container: &Container, info: &Sample) -> ContainerUpdate {
-        let id = (
-            container.producer.clone(),
-            info.name("id").unwrap_or_default().to_owned(),
-        );
+        let id = info.name("id").unwrap_or_default();
+        let key = (container.producer.clone(), id.to_owned());
         let is_tracked =
-            !id.1.is_empty() && (self.by_id.len() < CONTAINERS_MAX || self.by_id.contains_key(&id));
+            !id.is_empty() && (self.by_id.len() < CONTAINERS_MAX || self.by_id.contains_key(&key));
         self.former_names.remove(container);
 
         if info.value == 0.0 {
             let Some(name) = info.name("renamed") else {
-                self.by_id.remove(&id);
+                self.by_id.remove(&key);
                 return ContainerUpdate::Removed;
             };
             let to = Container {
@@ -88,7 +87,7 @@ impl ContainerNames {
                 ..container.clone()
             };
             if is_tracked {
-                self.by_id.insert(id, to.clone());
+                self.by_id.insert(key, to.clone());
             }
             return ContainerUpdate::Renamed(container.clone(), to);
         }
@@ -96,7 +95,7 @@ impl ContainerNames {
         if !is_tracked {
             return ContainerUpdate::Present;
         }
-        match self.by_id.insert(id, container.clone()) {
+        match self.by_id.insert(key, container.clone()) {
             Some(before) if info.text("formerly") == Some(&before.name) => {
                 if self.former_names.len() < CONTAINERS_MAX {
                     self.former_names.insert(before.clone());

@@ -51,29 +51,32 @@ impl DuplicateIdDetector {
     pub(super) fn count(&mut self, topic: &Topic, sample: &Sample, now_ms: u64) -> Option<Sample> {
         // A sample that is marked `late` may have been spooled by an earlier process of the producer. So it does not
         // prove that the process that measured it is still running.
-        let instance = sample
-            .name("instance")
-            .filter(|_| sample.flag("late") != Some(true))?;
+        if sample.flag("late") == Some(true) {
+            return None;
+        }
+        let instance = sample.name("instance")?;
         if !self.names.contains_key(topic) && self.names.len() >= NAMES_MAX {
             return None;
         }
 
-        let new = || ProducerInstances {
-            since_ms: now_ms,
-            last_seen: Vec::new(),
-            interleaved_ms: None,
-        };
-        let name = self.names.entry(topic.clone()).or_insert_with(new);
+        let name = self
+            .names
+            .entry(topic.clone())
+            .or_insert_with(|| ProducerInstances {
+                since_ms: now_ms,
+                last_seen: Vec::new(),
+                interleaved_ms: None,
+            });
         let expiry_ms = sample.interval_ms.saturating_mul(EXPIRY_INTERVALS);
         let is_recent = |last_seen_ms: u64| now_ms.saturating_sub(last_seen_ms) < expiry_ms;
         name.last_seen
             .retain(|(_, last_seen_ms)| is_recent(*last_seen_ms));
 
-        if let Some(index) = name
+        let position = name
             .last_seen
             .iter()
-            .position(|(other, _)| other == instance)
-        {
+            .position(|(other, _)| other == instance);
+        if let Some(index) = position {
             if index + 1 < name.last_seen.len() {
                 name.interleaved_ms = Some(now_ms);
             }
@@ -81,8 +84,8 @@ impl DuplicateIdDetector {
         } else if name.last_seen.len() == INSTANCES_MAX {
             name.last_seen.remove(0);
         }
-
         name.last_seen.push((instance.to_owned(), now_ms));
+
         let others = if name.interleaved_ms.is_some_and(is_recent) {
             (name.last_seen.len() - 1).max(1)
         } else if is_recent(name.since_ms) {

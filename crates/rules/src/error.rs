@@ -49,6 +49,7 @@ impl<'a> ErrorCollector<'a> {
         if self.errors.is_empty() {
             return Ok(value);
         }
+
         self.errors.sort_by_key(|(position, _)| *position);
         let describe = |(position, text): &(usize, String)| {
             let column = self

@@ -35,7 +35,7 @@ use crate::state_machine::{
     AlertInstanceState, AlertPhase, ChangeKind, NotifyScope, RuleInput, StateChange, end_alert,
     on_sample, on_tick,
 };
-use crate::{Condition, Container, Rule, Severity};
+use crate::{Condition, Container, Rule, Severity, TopicSubject};
 
 /// The maximum number of topics for which rules are evaluated. It limits the memory use to some tens of megabytes, at a
 /// few hundred bytes per topic and rule. A typical installation has only thousands of topics.
@@ -94,10 +94,9 @@ pub struct ContainerLabels {
 impl ContainerLabels {
     /// Reads the labels from `info`, the record that describes the container.
     pub fn from_info(container: Container, info: &Sample) -> Self {
-        let fields = info
+        let labels = info
             .text_fields()
-            .filter(|(name, _)| name.starts_with(labels::PREFIX));
-        let labels = fields
+            .filter(|(name, _)| name.starts_with(labels::PREFIX))
             .map(|(name, text)| (name.to_owned(), text.to_owned()))
             .collect();
         Self { container, labels }
@@ -168,12 +167,15 @@ impl RuleEvaluator {
             }
 
             let source = SampleSource::from_topic(topic.as_str());
-            let usage = (self.topics.len(), TOPICS_MAX);
+            let used = self.topics.len();
             let existing = self
                 .topics
                 .keys()
                 .map(|topic| SampleSource::from_topic(topic.as_str()));
-            if !self.topic_quota.admit(source, usage, existing, now_ms) {
+            if !self
+                .topic_quota
+                .admit(source, used, TOPICS_MAX, existing, now_ms)
+            {
                 return EvalResult::TooManyTopics;
             }
             self.topics.insert(topic.clone(), states);
@@ -193,8 +195,11 @@ impl RuleEvaluator {
             };
             let (after, change) = on_sample(rule, state, input, now_ms);
             *state = after;
-            transitions.extend(change.map(|it| AlertTransition::new(rule, topic, it)));
+            if let Some(change) = change {
+                transitions.push(AlertTransition::new(rule, topic, change));
+            }
         }
+
         self.inhibit(&mut transitions);
         EvalResult::Changed(transitions)
     }
@@ -204,8 +209,9 @@ impl RuleEvaluator {
     pub fn tick(&mut self, now_ms: u64, receiving_since_ms: u64) -> Vec<AlertTransition> {
         let mut transitions = self.report_refusals(now_ms);
         for (topic, rule, state) in std::mem::take(&mut self.orphaned) {
-            let change = cancel_alert(&state, RULE_REMOVED, now_ms);
-            transitions.extend(change.map(|it| AlertTransition::new(&rule, &topic, it)));
+            if let Some(change) = cancel_alert(&state, RULE_REMOVED, now_ms) {
+                transitions.push(AlertTransition::new(&rule, &topic, change));
+            }
         }
 
         self.topics.retain(|topic, states| {
@@ -223,10 +229,13 @@ impl RuleEvaluator {
                 state.checked_ms = now_ms;
                 let (after, change) = on_tick(rule, state, now_ms, receiving_since_ms);
                 *state = after;
-                transitions.extend(change.map(|it| AlertTransition::new(rule, topic, it)));
+                if let Some(change) = change {
+                    transitions.push(AlertTransition::new(rule, topic, change));
+                }
             }
             true
         });
+
         self.resolve_absent_sources(now_ms, receiving_since_ms, &mut transitions);
         self.resolve_stale_series(now_ms, receiving_since_ms, &mut transitions);
         transitions
@@ -254,13 +263,16 @@ impl RuleEvaluator {
         let existing = self.containers.get(&container);
         let is_unchanged = existing.map_or(labels.is_empty(), |existing| existing.labels == labels);
         let source = SampleSource::from_host(&container.producer);
-        let usage = (self.containers.len(), CONTAINERS_MAX);
+        let used = self.containers.len();
         let producers = self
             .containers
             .keys()
             .map(|other| SampleSource::from_host(&other.producer));
         if is_unchanged
-            || (existing.is_none() && !self.label_quota.admit(source, usage, producers, now_ms))
+            || (existing.is_none()
+                && !self
+                    .label_quota
+                    .admit(source, used, CONTAINERS_MAX, producers, now_ms))
         {
             return (Vec::new(), Vec::new());
         }
@@ -284,8 +296,14 @@ impl RuleEvaluator {
             );
         }
 
+        (self.reapply_rules(&container, now_ms), errors)
+    }
+
+    /// Matches the topics of a container against the rules again. A rule that still applies keeps its state, and the
+    /// alerts of the others are cancelled.
+    fn reapply_rules(&mut self, container: &Container, now_ms: u64) -> Vec<AlertTransition> {
         let mut transitions = Vec::new();
-        for topic in self.topics_of(&container) {
+        for topic in self.topics_of(container) {
             let initial = self.new_states(&topic);
             let Some(states) = self.topics.get_mut(&topic) else {
                 continue;
@@ -294,20 +312,17 @@ impl RuleEvaluator {
             set_last_seen(states, last_seen(&before));
 
             for (rule, state) in before {
-                match states
+                let kept = states
                     .iter_mut()
-                    .find(|(target, _)| target.name == rule.name)
-                {
-                    Some((_, target)) => *target = state,
-                    None => {
-                        let change = cancel_alert(&state, RULE_REMOVED, now_ms);
-                        transitions
-                            .extend(change.map(|it| AlertTransition::new(&rule, &topic, it)));
-                    }
+                    .find(|(target, _)| target.name == rule.name);
+                if let Some((_, target)) = kept {
+                    *target = state;
+                } else if let Some(change) = cancel_alert(&state, RULE_REMOVED, now_ms) {
+                    transitions.push(AlertTransition::new(&rule, &topic, change));
                 }
             }
         }
-        (transitions, errors)
+        transitions
     }
 
     /// Renames a container, and moves its labels and alert states to the new name. Pending and firing alerts are also
@@ -344,17 +359,18 @@ impl RuleEvaluator {
                     }
                     None => cancel_alert(&state, RULE_REMOVED, now_ms),
                 };
-                transitions.extend(change.map(|it| AlertTransition::new(&rule, &topic, it)));
+                if let Some(change) = change {
+                    transitions.push(AlertTransition::new(&rule, &topic, change));
+                }
             }
 
             // The alerts of the name's previous container would otherwise stay recorded as firing.
             for (rule, state) in replaced.into_iter().flatten() {
-                if !self
+                let is_firing = self
                     .state(&rule.name, &renamed)
-                    .is_some_and(AlertInstanceState::is_firing)
-                {
-                    let change = end_alert(&state, REPLACED, now_ms);
-                    transitions.extend(change.map(|it| AlertTransition::new(&rule, &renamed, it)));
+                    .is_some_and(AlertInstanceState::is_firing);
+                if !is_firing && let Some(change) = end_alert(&state, REPLACED, now_ms) {
+                    transitions.push(AlertTransition::new(&rule, &renamed, change));
                 }
             }
         }
@@ -363,8 +379,8 @@ impl RuleEvaluator {
 
     /// Removes the states of all brokers whose topics are not in `members`. Returns the alerts that end.
     pub fn retain_brokers(&mut self, members: &[Topic], now_ms: u64) -> Vec<AlertTransition> {
-        let topics = with_prefix(&self.topics, BROKERS).map(|(topic, _)| topic);
-        let removed: Vec<_> = topics
+        let removed: Vec<_> = with_prefix(&self.topics, BROKERS)
+            .map(|(topic, _)| topic)
             .filter(|topic| !members.contains(topic))
             .cloned()
             .collect();
@@ -396,15 +412,19 @@ impl RuleEvaluator {
         let mut containers = 0;
         let mut host = None;
         let mut container = None;
-        for (topic, _) in self
-            .topics
-            .iter()
-            .filter(|(_, states)| !removed_containers::is_removed(states))
-        {
+        for (topic, states) in &self.topics {
+            if removed_containers::is_removed(states) {
+                continue;
+            }
+
             let this_host = host_of(topic.as_str());
             let this_container = container_of(topic);
-            hosts += usize::from(this_host.is_some() && this_host != host);
-            containers += usize::from(this_container.is_some() && this_container != container);
+            if this_host.is_some() && this_host != host {
+                hosts += 1;
+            }
+            if this_container.is_some() && this_container != container {
+                containers += 1;
+            }
             host = this_host;
             container = this_container;
         }
@@ -420,8 +440,9 @@ impl RuleEvaluator {
         let mut transitions = Vec::new();
         for topic in topics {
             for (rule, state) in self.topics.remove(topic).into_iter().flatten() {
-                let change = end_alert(&state, reason, now_ms);
-                transitions.extend(change.map(|it| AlertTransition::new(&rule, topic, it)));
+                if let Some(change) = end_alert(&state, reason, now_ms) {
+                    transitions.push(AlertTransition::new(&rule, topic, change));
+                }
             }
         }
         transitions
@@ -446,8 +467,10 @@ impl RuleEvaluator {
     /// Adjusts the timestamps in the states of all topics after the consumer's clock has jumped by `by_ms`: see
     /// [`AlertInstanceState::on_clock_jump`].
     pub fn on_clock_jump(&mut self, by_ms: i64) {
-        let states = self.topics.values_mut().flatten().map(|(_, state)| state);
-        for state in states.chain(self.orphaned.iter_mut().map(|(_, _, state)| state)) {
+        for (_, state) in self.topics.values_mut().flatten() {
+            state.on_clock_jump(by_ms);
+        }
+        for (_, _, state) in &mut self.orphaned {
             state.on_clock_jump(by_ms);
         }
     }
@@ -463,16 +486,18 @@ impl RuleEvaluator {
 
     /// Returns the alert state that the rule called `rule` has for `topic`.
     pub fn state(&self, rule: &str, topic: &Topic) -> Option<&AlertInstanceState> {
-        let mut states = self.topics.get(topic)?.iter();
-        states
+        self.topics
+            .get(topic)?
+            .iter()
             .find(|(candidate, _)| candidate.name == rule)
             .map(|(_, state)| state)
     }
 
     /// Returns the rule called `name`, if it applies to `topic`.
     pub fn rule(&self, name: &str, topic: &Topic) -> Option<&Rule> {
-        let mut states = self.topics.get(topic)?.iter();
-        states
+        self.topics
+            .get(topic)?
+            .iter()
             .find(|(rule, _)| rule.name == name)
             .map(|(rule, _)| &**rule)
     }
@@ -532,11 +557,12 @@ impl RuleEvaluator {
     pub fn restore(&mut self, rule: &str, topic: &Topic, state: AlertInstanceState) {
         if !self.topics.contains_key(topic) {
             let mut initial = self.new_states(topic);
-            set_last_seen(&mut initial, (state.last_seen_ms, state.interval_ms));
+            set_last_seen(&mut initial, LastSeen::of(&state));
             if !initial.is_empty() {
                 self.topics.insert(topic.clone(), initial);
             }
         }
+
         if let Some(previous) = self.state_mut(rule, topic) {
             *previous = state;
         } else if state.phase != AlertPhase::Ok
@@ -604,8 +630,8 @@ impl RuleEvaluator {
 
     fn topics_of(&self, container: &Container) -> Vec<Topic> {
         let prefix = container.topic_of("");
-        let topics = with_prefix(&self.topics, &prefix).map(|(topic, _)| topic);
-        topics
+        with_prefix(&self.topics, &prefix)
+            .map(|(topic, _)| topic)
             .filter(|topic| container.owns(topic))
             .cloned()
             .collect()
@@ -621,40 +647,43 @@ impl RuleEvaluator {
         {
             return Vec::new();
         }
+
         let is_query_of_topic =
             |rule: &&Arc<Rule>| rule.is_query() && rule.pattern.matches(topic.as_str());
         if let Some(rule) = self.rules.iter().find(is_query_of_topic) {
             return vec![(Arc::clone(rule), AlertInstanceState::default())];
         }
 
-        let entry = match super::TopicSubject::from_topic(topic) {
-            Some(super::TopicSubject::Sample(container, _)) => self.containers.get(&container),
+        let entry = match TopicSubject::from_topic(topic) {
+            Some(TopicSubject::Sample(container, _)) => self.containers.get(&container),
             _ => None,
         };
-        let general = self.rules.iter().filter(|rule| {
+        let mut states = Vec::new();
+        for rule in &self.rules {
             let is_overridden = entry.is_some_and(|entry| {
                 labels::aspect(rule, topic)
                     .is_some_and(|aspect| entry.settings.overridden.contains(aspect))
             });
-            !is_overridden
-        });
-
-        let matches = |rule: &&Arc<Rule>| rule.pattern.matches(topic.as_str());
-        let general = general.filter(matches).map(|rule| match entry {
-            Some(entry) if entry.settings.changes_rules() => {
-                Arc::new(entry.settings.applied_to(rule))
+            if is_overridden || !rule.pattern.matches(topic.as_str()) {
+                continue;
             }
-            _ => Arc::clone(rule),
-        });
-        let labelled = entry
-            .iter()
-            .flat_map(|entry| &entry.rules)
-            .filter(matches)
-            .cloned();
-        general
-            .chain(labelled)
-            .map(|rule| (rule, AlertInstanceState::default()))
-            .collect()
+            let rule = match entry {
+                Some(entry) if entry.settings.changes_rules() => {
+                    Arc::new(entry.settings.applied_to(rule))
+                }
+                _ => Arc::clone(rule),
+            };
+            states.push((rule, AlertInstanceState::default()));
+        }
+
+        if let Some(entry) = entry {
+            for rule in &entry.rules {
+                if rule.pattern.matches(topic.as_str()) {
+                    states.push((Arc::clone(rule), AlertInstanceState::default()));
+                }
+            }
+        }
+        states
     }
 }
 
@@ -686,23 +715,37 @@ fn placeholder_rule(name: &str, topic: &Topic) -> Option<Rule> {
     })
 }
 
+/// When a topic last received a sample, and the interval of its samples. Values are ordered by time first.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct LastSeen {
+    at_ms: u64,
+    interval_ms: u64,
+}
+
+impl LastSeen {
+    const fn of(state: &AlertInstanceState) -> Self {
+        Self {
+            at_ms: state.last_seen_ms,
+            interval_ms: state.interval_ms,
+        }
+    }
+}
+
 /// Returns when the last sample of a topic arrived, and how often the topic is measured. The topic has one state per
 /// rule, and the values are taken from the state with the latest sample.
-fn last_seen(states: &[(Arc<Rule>, AlertInstanceState)]) -> (u64, u64) {
-    let times = states
+fn last_seen(states: &[(Arc<Rule>, AlertInstanceState)]) -> LastSeen {
+    states
         .iter()
-        .map(|(_, state)| (state.last_seen_ms, state.interval_ms));
-    times.max().unwrap_or_default()
+        .map(|(_, state)| LastSeen::of(state))
+        .max()
+        .unwrap_or_default()
 }
 
 /// Copies the arrival time of a topic's last sample, and the topic's sampling interval, into the states of new rules.
 /// Otherwise a new rule would treat the samples of the topic as missing.
-fn set_last_seen(
-    states: &mut [(Arc<Rule>, AlertInstanceState)],
-    (last_seen_ms, interval_ms): (u64, u64),
-) {
+fn set_last_seen(states: &mut [(Arc<Rule>, AlertInstanceState)], last_seen: LastSeen) {
     for (_, state) in states {
-        state.last_seen_ms = last_seen_ms;
-        state.interval_ms = interval_ms;
+        state.last_seen_ms = last_seen.at_ms;
+        state.interval_ms = last_seen.interval_ms;
     }
 }

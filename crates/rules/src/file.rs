@@ -103,7 +103,7 @@ impl RuleSet {
         } = self;
         let mut built_in = defaults();
         built_in.definitions.retain(|name, _| {
-            !definitions.contains_key(name) && list.iter().all(|it| it.name != *name)
+            !definitions.contains_key(name) && list.iter().all(|rule| rule.name != *name)
         });
         definitions.append(&mut built_in.definitions);
 
@@ -122,11 +122,13 @@ impl RuleSet {
             .into_iter()
             .filter(|rule| !disabled.contains(&rule.name))
         {
-            let index = list.iter().position(|rule| rule.name == built_in.name);
-            merged.push(index.map_or(built_in, |index| list.remove(index)));
+            match list.iter().position(|rule| rule.name == built_in.name) {
+                Some(index) => merged.push(list.remove(index)),
+                None => merged.push(built_in),
+            }
         }
-
         merged.extend(list);
+
         Self {
             list: merged,
             groups,
@@ -144,11 +146,12 @@ impl RuleSet {
         if self.quiet_hours.is_some() && other.quiet_hours.is_some() {
             return Err("an earlier file has [quiet] too: keep one of them".to_owned());
         }
+
         let (queries, thresholds): (Vec<_>, Vec<_>) =
             other.list.into_iter().partition(Rule::is_query);
         if let Some(rule) = thresholds
             .iter()
-            .find(|new| self.list.iter().any(|it| it.name == new.name))
+            .find(|new| self.list.iter().any(|earlier| earlier.name == new.name))
         {
             return Err(format!(
                 "an earlier file has a rule called '{}' too: give each its own name",
@@ -159,10 +162,9 @@ impl RuleSet {
         self.list.extend(thresholds);
         // The groups are added anew, because the ids of their rules depend on the earlier ones.
         let first = self.list.len();
-        other
-            .groups
-            .into_iter()
-            .for_each(|group| self.add_group(group));
+        for group in other.groups {
+            self.add_group(group);
+        }
         for (added, rule) in self.list[first..].iter_mut().zip(queries) {
             *added = Rule {
                 pattern: added.pattern.clone(),
@@ -191,10 +193,10 @@ pub fn parse(file: &Path, text: &str) -> Result<RuleSet, RuleErrors> {
             format!("not valid TOML: {}", error.message().replace('\n', ", ")),
         );
     }
-
     if !syntax_errors.is_empty() {
         return errors.finish(file, RuleSet::default());
     }
+
     let mut rules = Vec::new();
     let mut groups = Vec::new();
     let mut disabled = BTreeSet::new();
@@ -210,15 +212,14 @@ pub fn parse(file: &Path, text: &str) -> Result<RuleSet, RuleErrors> {
                     let mut parser = TableParser::new(table, entry.span(), &mut errors);
                     if parser.is_disabled() {
                         disabled.extend(parser.disabled_name());
-                    } else {
-                        let Some((rule, group)) = parser.parse_rule() else {
-                            continue;
-                        };
+                    } else if let Some((rule, group)) = parser.parse_rule() {
                         rules.push((rule, entry.span().start));
-                        groups.extend(group.map(|it| RuleGroup {
-                            file: file.display().to_string(),
-                            ..it
-                        }));
+                        if let Some(group) = group {
+                            groups.push(RuleGroup {
+                                file: file.display().to_string(),
+                                ..group
+                            });
+                        }
                     }
                 }
             }
@@ -246,16 +247,14 @@ pub fn parse(file: &Path, text: &str) -> Result<RuleSet, RuleErrors> {
     check_rule_set(&rules, &mut errors);
     let list = rules.into_iter().map(|(rule, _)| rule).collect();
     let definitions = definitions(file, text);
-    errors.finish(
-        file,
-        RuleSet {
-            list,
-            groups,
-            definitions,
-            disabled,
-            quiet_hours: quiet,
-        },
-    )
+    let rule_set = RuleSet {
+        list,
+        groups,
+        definitions,
+        disabled,
+        quiet_hours: quiet,
+    };
+    errors.finish(file, rule_set)
 }
 
 /// Returns the keys of each rule as they are written, by the name of the rule.
@@ -277,8 +276,8 @@ fn definitions(file: &Path, text: &str) -> BTreeMap<String, (String, serde_json:
 /// Checks for errors that concern several rules: too many rules, and duplicate names.
 fn check_rule_set(rules: &[(Rule, usize)], errors: &mut ErrorCollector<'_>) {
     let mut first: HashMap<&str, usize> = HashMap::new();
-    for (n, (rule, position)) in rules.iter().enumerate() {
-        if n == RULES_MAX {
+    for (index, (rule, position)) in rules.iter().enumerate() {
+        if index == RULES_MAX {
             errors.add(
                 *position,
                 format!("more than {RULES_MAX} rules: join some with wildcards"),
@@ -334,12 +333,13 @@ impl<'a, 'i, 'm> TableParser<'a, 'i, 'm> {
         self.required("a rule", "name", "name = \"cpu-high\"", |name| {
             let built_in = defaults().list;
             let names: Vec<_> = built_in.iter().map(|rule| rule.name.as_str()).collect();
-            match names.contains(&name) {
-                true => Ok(name.to_owned()),
-                false => Err(format!(
+            if names.contains(&name) {
+                Ok(name.to_owned())
+            } else {
+                Err(format!(
                     "no built-in rule is called '{name}': {}",
                     suggest(name, &names)
-                )),
+                ))
             }
         })
     }
@@ -352,11 +352,12 @@ impl<'a, 'i, 'm> TableParser<'a, 'i, 'm> {
             by_name(&Severity::BY_NAME, "severity", text)
         });
         let severity = severity.unwrap_or(Severity::Warning);
+
         let (pattern, condition, group) = if self.table.contains_key("expr") {
             let mut rules = RuleSet::default();
-            self.parse_query(name.as_deref().unwrap_or_default(), severity)
-                .into_iter()
-                .for_each(|it| rules.add_group(it));
+            if let Some(group) = self.parse_query(name.as_deref().unwrap_or_default(), severity) {
+                rules.add_group(group);
+            }
             let (pattern, condition) = rules
                 .list
                 .pop()
@@ -384,22 +385,17 @@ impl<'a, 'i, 'm> TableParser<'a, 'i, 'm> {
         let channels = "[\"console\", \"whatsapp\"]";
         let notify = self.parse_names("notify", channels, "channel", &Channel::BY_NAME);
         let fallback = self.parse_names("fallback", "[\"email\"]", "channel", &Channel::BY_NAME);
-        let name = name?;
-        let pattern = pattern?;
-        let condition = condition?;
-        let fallback = fallback.unwrap_or_default();
-        Some((
-            Rule {
-                name,
-                pattern,
-                condition,
-                repeat_ms,
-                severity,
-                notify,
-                fallback,
-            },
-            group,
-        ))
+
+        let rule = Rule {
+            name: name?,
+            pattern: pattern?,
+            condition: condition?,
+            repeat_ms,
+            severity,
+            notify,
+            fallback: fallback.unwrap_or_default(),
+        };
+        Some((rule, group))
     }
 
     /// Reads the keys of a PromQL rule, which is the only rule of its group.
@@ -412,8 +408,9 @@ impl<'a, 'i, 'm> TableParser<'a, 'i, 'm> {
             ..INTERVAL_MS_MIN => Err("the interval must be at least 1s".to_owned()),
             ms => Ok(ms),
         });
-        let [for_ms, clear_for_ms] =
-            ["for", "clear_for"].map(|key| self.optional(key, parse_duration_ms).unwrap_or(0));
+        let for_ms = self.optional("for", parse_duration_ms).unwrap_or(0);
+        let clear_for_ms = self.optional("clear_for", parse_duration_ms).unwrap_or(0);
+
         let mut rule = self.optional("expr", |expr| QueryRule::new(name, true, expr))?;
         rule.definition.for_ms = for_ms;
         rule.definition.keep_firing_for_ms = clear_for_ms;
@@ -519,6 +516,7 @@ impl<'a, 'i, 'm> TableParser<'a, 'i, 'm> {
                 Ok(text.to_owned())
             }
         });
+
         let fire = fire?;
         let is_number = matches!(fire, super::Predicate::Number(_));
         if increase.is_some() && !is_number {
@@ -527,10 +525,10 @@ impl<'a, 'i, 'm> TableParser<'a, 'i, 'm> {
                 "'increase' needs a number: write fire = \"> 2\"",
             );
         }
-
         if average.is_some() && !is_number {
             self.error_at("average", "'average' needs a number: write fire = \"> 80\"");
         }
+
         let clear = clear.unwrap_or_else(|| fire.negate());
         if let Some(text) = overlap_error(&fire, &clear) {
             self.error_at("clear", text);
@@ -605,15 +603,20 @@ impl<'a, 'i, 'm> TableParser<'a, 'i, 'm> {
         read: impl FnOnce(&str) -> Result<T, String>,
     ) -> Option<T> {
         let value = self.table.get(key)?;
-        let read = match value.get_ref().as_str() {
+        let result = match value.get_ref().as_str() {
             Some(text) => read(text),
             None => Err(format!(
                 "'{key}' must be quoted text, not {}",
                 describe_type(value.get_ref())
             )),
         };
-        read.map_err(|text| self.errors.add(value.span().start, text))
-            .ok()
+        match result {
+            Ok(parsed) => Some(parsed),
+            Err(text) => {
+                self.errors.add(value.span().start, text);
+                None
+            }
+        }
     }
 
     fn error_at(&mut self, key: &str, text: impl Into<String>) {
@@ -630,11 +633,12 @@ fn suggest_key(key: &str) -> String {
     let find_alias = |name: &str| KEY_ALIASES.iter().find(|(other, _)| *other == name);
     // The user may have written a key of another alerting system, perhaps misspelled. So the unknown key is also
     // compared with the keys that other systems use.
-    let other = nearest(key, &others).filter(|_| nearest(key, &KEYS).is_none());
-    match other.and_then(find_alias) {
-        Some((_, name)) => format!("it is called '{name}' here"),
-        None => suggest(key, &KEYS),
+    if nearest(key, &KEYS).is_none()
+        && let Some((_, name)) = nearest(key, &others).and_then(find_alias)
+    {
+        return format!("it is called '{name}' here");
     }
+    suggest(key, &KEYS)
 }
 
 fn check_name(name: &str) -> Result<String, String> {

@@ -81,17 +81,13 @@ impl InlineRule {
             return Err(error);
         }
 
-        let for_ms = self.for_ms;
-        let clear_for_ms = 0;
-        let window = self.window_ms.map(WindowFunction::Increase);
-        let field = field.to_owned();
         Ok(ValueCondition {
-            field,
+            field: field.to_owned(),
             fire,
             clear,
-            for_ms,
-            clear_for_ms,
-            window,
+            for_ms: self.for_ms,
+            clear_for_ms: 0,
+            window: self.window_ms.map(WindowFunction::Increase),
         })
     }
 

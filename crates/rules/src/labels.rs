@@ -126,16 +126,19 @@ pub fn parse(container: &Container, labels: &BTreeMap<String, String>) -> LabelR
         ));
     };
     let label_value = |name: &str| labels.get(&format!("{PREFIX}{name}")).map(String::as_str);
-    parsed.severity = label_value("severity").and_then(|text| {
-        by_name(&Severity::BY_NAME, "severity", text.trim())
-            .map_err(|error| add_error("severity", error))
-            .ok()
-    });
-    parsed.notify = label_value("notify").and_then(|text| {
-        parse_channels(text)
-            .map_err(|error| add_error("notify", error))
-            .ok()
-    });
+
+    if let Some(text) = label_value("severity") {
+        match by_name(&Severity::BY_NAME, "severity", text.trim()) {
+            Ok(severity) => parsed.severity = Some(severity),
+            Err(error) => add_error("severity", error),
+        }
+    }
+    if let Some(text) = label_value("notify") {
+        match parse_channels(text) {
+            Ok(channels) => parsed.notify = Some(channels),
+            Err(error) => add_error("notify", error),
+        }
+    }
 
     for (label, text) in labels {
         let Some(label) = label.strip_prefix(PREFIX) else {
@@ -149,8 +152,10 @@ pub fn parse(container: &Container, labels: &BTreeMap<String, String>) -> LabelR
         match parse_rule(container, label, text) {
             Ok(rule) => {
                 parsed.overridden.insert(aspect.to_owned());
-                let rule = rule.map(|rule| parsed.applied_to(&rule));
-                parsed.rules.extend(rule);
+                if let Some(rule) = rule {
+                    let rule = parsed.applied_to(&rule);
+                    parsed.rules.push(rule);
+                }
             }
             Err(error) => add_error(label, error),
         }
@@ -209,19 +214,15 @@ fn parse_rule(container: &Container, label: &str, text: &str) -> Result<Option<R
             // A rule can detect missing samples only in a topic that has had samples before. So this rule watches the
             // container's `state` topic, which gets samples even if the container is not running.
             let inline = InlineRule::parse(&format!("for {text}")).map_err(with_label_text)?;
-            (
-                inline
-                    .to_absence_condition("\"30s\"")
-                    .map_err(with_label_text)?,
-                inline.repeat_ms,
-            )
+            let condition = inline
+                .to_absence_condition("\"30s\"")
+                .map_err(with_label_text)?;
+            (condition, inline.repeat_ms)
         }
         STATE | HEALTH => {
             let inline = InlineRule::parse(text).map_err(with_label_text)?;
-            (
-                state_condition(aspect, &inline).map_err(with_label_text)?,
-                inline.repeat_ms,
-            )
+            let condition = state_condition(aspect, &inline).map_err(with_label_text)?;
+            (condition, inline.repeat_ms)
         }
         _ => {
             let inline = InlineRule::parse(text).map_err(with_label_text)?;
@@ -234,13 +235,11 @@ fn parse_rule(container: &Container, label: &str, text: &str) -> Result<Option<R
 
             let default_window = WindowFunction::Increase(RESTARTS_WINDOW_MS);
             let window = (aspect == RESTARTS).then(|| condition.window.unwrap_or(default_window));
-            (
-                Condition::Value(ValueCondition {
-                    window,
-                    ..condition
-                }),
-                inline.repeat_ms,
-            )
+            let condition = ValueCondition {
+                window,
+                ..condition
+            };
+            (Condition::Value(condition), inline.repeat_ms)
         }
     };
 
@@ -255,17 +254,14 @@ fn parse_rule(container: &Container, label: &str, text: &str) -> Result<Option<R
         "memory" | STATE => Severity::Critical,
         _ => Severity::Warning,
     };
-    let name = format!("label-{}", label.replace('.', "-"));
-    let notify = None;
-    let fallback = Vec::new();
     Ok(Some(Rule {
-        name,
+        name: format!("label-{}", label.replace('.', "-")),
         pattern,
         condition,
         repeat_ms,
         severity,
-        notify,
-        fallback,
+        notify: None,
+        fallback: Vec::new(),
     }))
 }
 

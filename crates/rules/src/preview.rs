@@ -82,15 +82,16 @@ impl RulePreview {
             }
             _ => return Some(0),
         };
+
         let may_fire = |(_, _, min, max): &&(i64, f64, f64, f64)| {
             [*min, *max, threshold.limit.max(*min).min(*max)]
                 .into_iter()
-                .any(|it| threshold.matches(it))
+                .any(|candidate| threshold.matches(candidate))
         };
         steps
             .iter()
             .find(may_fire)
-            .map(|step| step.0.saturating_sub(2 * window_ms.cast_signed()))
+            .map(|(start_ms, ..)| start_ms.saturating_sub(2 * window_ms.cast_signed()))
     }
 
     /// Replays a sample. All samples of a topic must come in the order of their times, followed by [`Self::end_topic`].

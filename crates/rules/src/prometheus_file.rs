@@ -81,7 +81,11 @@ pub fn parse(file: &Path, text: &str) -> Result<RuleSet, RuleErrors> {
 
     let mut rules = RuleSet::default();
     let mut names = HashSet::new();
-    for group in documents.into_iter().filter_map(|it| it.groups).flatten() {
+    for group in documents
+        .into_iter()
+        .filter_map(|document| document.groups)
+        .flatten()
+    {
         if group.name.value.is_empty() || !names.insert(group.name.value.clone()) {
             parser.add_error(
                 Some(group.name.referenced),
@@ -90,9 +94,8 @@ pub fn parse(file: &Path, text: &str) -> Result<RuleSet, RuleErrors> {
         }
 
         let interval_ms = parser.duration_ms(group.interval.as_ref());
-        if let Some(interval) = group
-            .interval
-            .filter(|_| (1..INTERVAL_MS_MIN).contains(&interval_ms))
+        if let Some(interval) = &group.interval
+            && (1..INTERVAL_MS_MIN).contains(&interval_ms)
         {
             parser.add_error(
                 Some(interval.referenced),
@@ -129,8 +132,10 @@ struct FileParser<'a> {
 
 impl FileParser<'_> {
     fn add_error(&mut self, location: Option<Location>, message: impl Into<String>) {
-        let (line, column) =
-            location.map_or((1, 1), |it| (it.line() as usize, it.column() as usize));
+        let (line, column) = match location {
+            Some(location) => (location.line() as usize, location.column() as usize),
+            None => (1, 1),
+        };
         let start: usize = self
             .text
             .split_inclusive('\n')
@@ -153,17 +158,14 @@ impl FileParser<'_> {
         else {
             return 0;
         };
-        aklight_promql::duration_ms(value)
-            .map(i64::cast_unsigned)
-            .unwrap_or_else(|| {
-                self.add_error(
-                    Some(*referenced),
-                    format!(
-                        "'{value}' is not a duration: write a number and a unit, as in 30s or 1h30m"
-                    ),
-                );
-                0
-            })
+        if let Some(ms) = aklight_promql::duration_ms(value) {
+            return ms.cast_unsigned();
+        }
+
+        let message =
+            format!("'{value}' is not a duration: write a number and a unit, as in 30s or 1h30m");
+        self.add_error(Some(*referenced), message);
+        0
     }
 
     fn parse_rule(
@@ -180,15 +182,17 @@ impl FileParser<'_> {
             labels,
             annotations,
         } = document;
-        let [for_ms, keep_firing_for_ms] =
-            [r#for, keep_firing_for].map(|text| self.duration_ms(text.as_ref()));
+        let for_ms = self.duration_ms(r#for.as_ref());
+        let keep_firing_for_ms = self.duration_ms(keep_firing_for.as_ref());
         let has_alert_keys = for_ms > 0
             || keep_firing_for_ms > 0
-            || annotations.as_ref().is_some_and(|it| !it.is_empty());
-        let rule = match (
-            alert.as_deref().unwrap_or_default(),
-            record.as_deref().unwrap_or_default(),
-        ) {
+            || annotations
+                .as_ref()
+                .is_some_and(|annotations| !annotations.is_empty());
+
+        let alert = alert.as_deref().unwrap_or_default();
+        let record = record.as_deref().unwrap_or_default();
+        let rule = match (alert, record) {
             (name, "") | ("", name) if name.is_empty() || name.len() > NAME_BYTES_MAX => {
                 Err(format!(
                     "a rule needs 'alert' or 'record', with a name of at most {NAME_BYTES_MAX} bytes"
@@ -205,26 +209,24 @@ impl FileParser<'_> {
             _ => Err("a rule has either 'alert' or 'record': write two rules".to_owned()),
         };
 
-        let mut rule = rule
-            .map_err(|error| self.add_error(Some(expr.referenced), error))
-            .ok()?;
+        let mut rule = match rule {
+            Ok(rule) => rule,
+            Err(error) => {
+                self.add_error(Some(expr.referenced), error);
+                return None;
+            }
+        };
         rule.definition.for_ms = for_ms;
         rule.definition.keep_firing_for_ms = keep_firing_for_ms;
 
-        let labels = group_labels
-            .into_iter()
-            .chain(labels)
-            .flatten()
-            .map(|entry| (true, entry));
-        for (is_label, (name, text)) in
-            labels.chain(annotations.iter().flatten().map(|entry| (false, entry)))
-        {
-            let set = if is_label {
-                QueryRule::set_label
-            } else {
-                QueryRule::set_annotation
-            };
-            if let Err(error) = set(&mut rule, name, text.value.as_deref().unwrap_or_default()) {
+        for (name, text) in group_labels.into_iter().chain(labels).flatten() {
+            if let Err(error) = rule.set_label(name, text.value.as_deref().unwrap_or_default()) {
+                self.add_error(Some(text.referenced), format!("{name}: {error}"));
+            }
+        }
+        for (name, text) in annotations.iter().flatten() {
+            if let Err(error) = rule.set_annotation(name, text.value.as_deref().unwrap_or_default())
+            {
                 self.add_error(Some(text.referenced), format!("{name}: {error}"));
             }
         }

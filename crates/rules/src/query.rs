@@ -122,13 +122,10 @@ impl QueryRule {
             return Err("the expression must return an instant vector or a number".to_owned());
         }
 
-        let name = name.to_owned();
-        let expr = expr.trim().to_owned();
-        let alert_id = is_alerting.then(String::new);
         let definition = RuleDefinition {
-            name,
-            alert_id,
-            expr,
+            name: name.to_owned(),
+            alert_id: is_alerting.then(String::new),
+            expr: expr.trim().to_owned(),
             ..RuleDefinition::default()
         };
         Ok(Self {
@@ -147,12 +144,9 @@ impl QueryRule {
             ));
         }
 
-        let template = Template::parse(if self.definition.alert_id.is_some() {
-            text
-        } else {
-            ""
-        })?;
-        self.labels.retain(|label| label.0 != name);
+        let is_alerting = self.definition.alert_id.is_some();
+        let template = Template::parse(if is_alerting { text } else { "" })?;
+        self.labels.retain(|(other, _)| other != name);
         self.labels.push((name.to_owned(), template));
         self.definition.labels = self.definition.labels.with(name, text);
         Ok(())
@@ -183,18 +177,15 @@ impl QueryRule {
         result: &[QuerySample],
         budget: &Budget,
     ) -> Result<RuleEvaluation, String> {
-        check_limit(
-            result.len(),
-            if group.limit > 0 {
-                group.limit.min(ALERTS_MAX)
-            } else {
-                ALERTS_MAX
-            },
-        )?;
+        let limit = if group.limit > 0 {
+            group.limit.min(ALERTS_MAX)
+        } else {
+            ALERTS_MAX
+        };
+        check_limit(result.len(), limit)?;
 
         let rule_id = self.definition.alert_id.clone().unwrap_or_default();
         let mut active = BTreeMap::new();
-
         let label_templates = LazyCell::new(|| expanders(&self.labels, budget));
         let annotation_templates = LazyCell::new(|| expanders(&self.annotations, budget));
         for sample in result {
@@ -206,7 +197,8 @@ impl QueryRule {
                 for (name, template) in templates {
                     labels = labels.with(name, &template.expand(&sample.labels, value)?);
                 }
-                budget.charge(labels.encoded().len()).map(|()| labels)
+                budget.charge(labels.encoded().len())?;
+                Ok::<_, BudgetError>(labels)
             };
             let labels =
                 expand(sample.labels.with(NAME, ""), &label_templates).map_err(template_error)?;
@@ -218,18 +210,13 @@ impl QueryRule {
                 Topic::new(&alert_topic(&rule_id, &labels)).map_err(|error| error.to_string())?;
             let non_finite_value = (!value.is_finite()).then(|| format_float(value));
             let value = if value.is_finite() { value } else { 0.0 };
-            if let Some((_, details)) = active.insert(
-                topic,
-                (
-                    value,
-                    Arc::new(AlertDetails {
-                        labels,
-                        annotations,
-                        non_finite_value,
-                    }),
-                ),
-            ) {
-                return Err(duplicate_error(&details.labels));
+            let details = Arc::new(AlertDetails {
+                labels,
+                annotations,
+                non_finite_value,
+            });
+            if let Some((_, duplicate)) = active.insert(topic, (value, details)) {
+                return Err(duplicate_error(&duplicate.labels));
             }
         }
 
@@ -250,24 +237,16 @@ impl QueryRule {
         group: &RuleGroup,
         result: Vec<QuerySample>,
     ) -> Result<BTreeMap<String, Value>, String> {
-        check_limit(
-            result.len(),
-            if group.limit > 0 {
-                group.limit
-            } else {
-                usize::MAX
-            },
-        )?;
+        if group.limit > 0 {
+            check_limit(result.len(), group.limit)?;
+        }
 
         let mut samples = BTreeMap::new();
         for QuerySample { labels, value, .. } in result {
-            let set = |labels: Labels, (name, _): &(String, _)| {
-                labels.with(name, self.definition.labels.get(name))
-            };
-            let labels = self
-                .labels
-                .iter()
-                .fold(labels.with(NAME, &self.definition.name), set);
+            let mut labels = labels.with(NAME, &self.definition.name);
+            for (name, _) in &self.labels {
+                labels = labels.with(name, self.definition.labels.get(name));
+            }
             series::normalize(&mut labels.iter().collect()).map_err(|error| error.to_string())?;
             if samples
                 .insert(series::recorded_field(&labels), value)
@@ -299,19 +278,16 @@ impl QueryRule {
             comparison: Comparison::Equal,
             limit: 1.0,
         });
-        let field = String::new();
         let clear = fire.negate();
-        let for_ms = *for_ms;
-        let clear_for_ms = *keep_firing_for_ms;
         Some(Rule {
             name: rule_name(name),
             pattern: Pattern::new(&format!("{ALERT_TOPIC_PREFIX}{}/#", alert_id.as_ref()?)).ok()?,
             condition: Condition::Query(ValueCondition {
-                field,
+                field: String::new(),
                 fire,
                 clear,
-                for_ms,
-                clear_for_ms,
+                for_ms: *for_ms,
+                clear_for_ms: *keep_firing_for_ms,
                 window: None,
             }),
             repeat_ms: None,
@@ -390,16 +366,17 @@ fn duplicate_error(labels: &Labels) -> String {
 impl RuleGroup {
     /// Returns the description of the group for the HTTP API.
     pub fn definition(&self, version: u32) -> GroupDefinition {
-        let name = self.name.clone();
-        let file = self.file.clone();
-        let rules = self.rules.iter().map(|it| it.definition.clone()).collect();
         GroupDefinition {
             version,
-            name,
-            file,
+            name: self.name.clone(),
+            file: self.file.clone(),
             interval_ms: self.interval_ms,
             limit: self.limit,
-            rules,
+            rules: self
+                .rules
+                .iter()
+                .map(|rule| rule.definition.clone())
+                .collect(),
         }
     }
 }
@@ -423,12 +400,11 @@ impl RuleSet {
                 rule.definition.alert_id = series::parts(&series::series_topic(&identity))
                     .map(|[.., hash]| hash.to_owned());
 
-                let new = rule.alerting_rule();
-                if new
-                    .as_ref()
-                    .is_none_or(|new| self.list.iter().all(|it| it.pattern != new.pattern))
-                {
-                    self.list.extend(new);
+                let Some(new) = rule.alerting_rule() else {
+                    break;
+                };
+                if self.list.iter().all(|other| other.pattern != new.pattern) {
+                    self.list.push(new);
                     break;
                 }
             }

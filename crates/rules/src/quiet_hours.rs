@@ -29,13 +29,14 @@ impl QuietHours {
         if !self.suppresses(severity, now_ms) {
             return None;
         }
+
         let now = Timestamp::from_millisecond(i64::try_from(now_ms).ok()?).ok()?;
         let today = now.to_zoned(self.zone.clone()).date();
-        let end = |date: Date| date.to_datetime(self.to).to_zoned(self.zone.clone()).ok();
-        let end = end(today).filter(|end| end.timestamp() > now).or_else(|| {
-            let tomorrow = today.tomorrow().ok()?;
-            end(tomorrow)
-        })?;
+        let end_on = |date: Date| date.to_datetime(self.to).to_zoned(self.zone.clone()).ok();
+        let end = match end_on(today) {
+            Some(end) if end.timestamp() > now => end,
+            _ => end_on(today.tomorrow().ok()?)?,
+        };
         u64::try_from(end.timestamp().as_millisecond()).ok()
     }
 

@@ -37,14 +37,12 @@ pub fn parse(added: &RuntimeRule) -> Result<Rule, String> {
         severity,
         ..
     } = added;
-    let r#for = r#for.as_deref();
-    let severity = severity.as_deref();
     let table = RuleTable {
         name: rule,
         r#match,
         fire,
-        r#for,
-        severity,
+        r#for: r#for.as_deref(),
+        severity: severity.as_deref(),
     };
 
     let text = toml::to_string(&RulesFile { rule: [table] }).map_err(|error| error.to_string())?;

@@ -112,7 +112,9 @@ impl Sample {
         sample.irregular = interval_ms.is_none();
         if is_series {
             sample.set_series_interval(interval_ms.unwrap_or(SERIES_INTERVAL_MS_DEFAULT));
-            sample.irregular |= interval_ms.is_none();
+            if interval_ms.is_none() {
+                sample.irregular = true;
+            }
         }
         Ok(sample)
     }
@@ -129,10 +131,9 @@ impl Sample {
             Ok(other) => return Err(SampleError::NotJson(format!("it is {other}"))),
             Err(error) => return Err(SampleError::NotJson(error.to_string())),
         };
-        fields
-            .get(VALUE)
-            .and_then(Value::as_f64)
-            .ok_or(SampleError::NoValue)?;
+        if fields.get(VALUE).and_then(Value::as_f64).is_none() {
+            return Err(SampleError::NoValue);
+        }
         Ok(Self::from_fields(fields))
     }
 
@@ -143,8 +144,10 @@ impl Sample {
             .unwrap_or_default();
         let at_ms = fields.get("ts").and_then(Value::as_u64);
         let late = fields.get("late").and_then(Value::as_bool).unwrap_or(false);
-        let interval_ms = fields.get("interval_ms").and_then(Value::as_u64);
-        let interval_ms = interval_ms.unwrap_or(INTERVAL_MS_DEFAULT);
+        let interval_ms = fields
+            .get("interval_ms")
+            .and_then(Value::as_u64)
+            .unwrap_or(INTERVAL_MS_DEFAULT);
         let unit = fields
             .get("unit")
             .and_then(Value::as_str)
@@ -179,7 +182,11 @@ impl Sample {
     /// Like [`Self::number`], but also accepts a finite number in quotes, and a boolean as 1 or 0.
     pub(crate) fn coerced_number(&self, field: &str) -> Option<f64> {
         match self.get(field)? {
-            Value::String(text) => text.trim().parse().ok().filter(|it: &f64| it.is_finite()),
+            Value::String(text) => text
+                .trim()
+                .parse::<f64>()
+                .ok()
+                .filter(|number| number.is_finite()),
             Value::Bool(flag) => Some(f64::from(*flag)),
             value => value.as_f64(),
         }

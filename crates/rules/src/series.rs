@@ -35,13 +35,13 @@ pub fn source_patterns(pattern: &Pattern) -> Vec<Pattern> {
     let is_own = name.is_some_and(|name| name.starts_with(&format!("{OWN_JOB}_")))
         || series::source(sources.as_str())
             .is_some_and(|source| source.starts_with(&format!("{OWN_JOB}/")));
-    let others = [Some(RULES_PREFIX), is_own.then_some(OWN_PREFIX)]
-        .into_iter()
-        .flatten();
-    [sources]
-        .into_iter()
-        .chain(others.filter_map(|prefix| Pattern::new(&format!("{prefix}+")).ok()))
-        .collect()
+
+    let mut patterns = vec![sources];
+    patterns.extend(Pattern::new(&format!("{RULES_PREFIX}+")).ok());
+    if is_own {
+        patterns.extend(Pattern::new(&format!("{OWN_PREFIX}+")).ok());
+    }
+    patterns
 }
 
 /// Selects the samples that rules need from records.
@@ -120,7 +120,9 @@ impl SeriesExpander {
                     .metadata
                     .entry(record.source_topic.clone())
                     .or_default();
-                self.metadata_count += usize::from(of_source.insert(name.clone(), kept).is_none());
+                if of_source.insert(name.clone(), kept).is_none() {
+                    self.metadata_count += 1;
+                }
             }
         }
         Some(record)
@@ -192,8 +194,9 @@ impl SeriesExpander {
             });
 
         let mut values = vec![value.clone()];
-        if let (Some(period), Some(delta)) =
-            (header.delta, value.float().filter(|it| it.is_finite()))
+        if let Some(period) = header.delta
+            && let Some(delta) = value.float()
+            && delta.is_finite()
         {
             let state = self.state_mut(topic);
             if state.periods.contains(&period) {
@@ -201,24 +204,19 @@ impl SeriesExpander {
             }
 
             // Without an initial 0, the first delta would not count as an increase.
-            values = state
-                .periods
-                .is_empty()
-                .then_some(0.0)
-                .into_iter()
-                .chain([state.total + delta])
-                .map(Value::Float)
-                .collect();
+            values.clear();
+            if state.periods.is_empty() {
+                values.push(Value::Float(0.0));
+            }
             state.total += delta;
+            values.push(Value::Float(state.total));
             state.periods.truncate(DELTA_PERIODS_MAX - 1);
             state.periods.push_front(period);
         }
 
         let parse = |value: &Value| {
-            Sample::from_record(
-                topic,
-                &series::sample_payload(labels, header.ts.unwrap_or(-1), value, &metadata),
-            )
+            let payload = series::sample_payload(labels, header.ts.unwrap_or(-1), value, &metadata);
+            Sample::from_record(topic, &payload)
         };
         let mut samples: Vec<_> = values.iter().map(parse).collect();
         let estimate = match (header.interval_ms, header.ts) {
@@ -226,7 +224,9 @@ impl SeriesExpander {
             (interval_ms, _) => interval_ms,
         };
         for sample in samples.iter_mut().flatten() {
-            estimate.inspect(|ms| sample.set_series_interval(*ms));
+            if let Some(interval_ms) = estimate {
+                sample.set_series_interval(interval_ms);
+            }
             sample.late = header.late;
             sample.delayed = header.late;
             sample.repeated = header.repeated;
@@ -241,7 +241,11 @@ impl SeriesExpander {
     /// at once and falls by an eighth with each early sample, because too short an interval causes false alerts.
     pub(crate) fn estimate_interval_ms(&mut self, topic: &Topic, at_ms: u64) -> Option<u64> {
         let state = self.state_mut(topic);
-        let last_ms = Some(std::mem::replace(&mut state.last_ms, at_ms)).filter(|ms| *ms > 0)?;
+        let last_ms = std::mem::replace(&mut state.last_ms, at_ms);
+        if last_ms == 0 {
+            return None;
+        }
+
         state.interval_ms = at_ms
             .saturating_sub(last_ms)
             .max(state.interval_ms - state.interval_ms / 8)
@@ -252,16 +256,17 @@ impl SeriesExpander {
     fn state_mut(&mut self, topic: &Topic) -> &mut SeriesState {
         if self.states.len() >= TOPICS_MAX && !self.states.contains_key(topic) {
             let mut times: Vec<_> = self.states.values().map(|state| state.last_ms).collect();
-            let median_ms = *times.select_nth_unstable(TOPICS_MAX / 2).1;
+            let (_, &mut median_ms, _) = times.select_nth_unstable(TOPICS_MAX / 2);
             self.states.retain(|_, state| state.last_ms > median_ms);
         }
 
-        let new = || SeriesState {
-            last_ms: 0,
-            interval_ms: SERIES_INTERVAL_MS_DEFAULT,
-            total: 0.0,
-            periods: VecDeque::new(),
-        };
-        self.states.entry(topic.clone()).or_insert_with(new)
+        self.states
+            .entry(topic.clone())
+            .or_insert_with(|| SeriesState {
+                last_ms: 0,
+                interval_ms: SERIES_INTERVAL_MS_DEFAULT,
+                total: 0.0,
+                periods: VecDeque::new(),
+            })
     }
 }

@@ -445,11 +445,11 @@ pub fn on_sample(
         last_seen_ms: now_ms,
         interval_ms,
         irregular,
+        missed: 0,
+        skipped: 0,
+        absent_ms: 0,
         ..before.clone()
     };
-    after.missed = 0;
-    after.skipped = 0;
-    after.absent_ms = 0;
 
     // `event_ms` is the time that a notification shows if this sample fires or resolves the alert. For a delayed sample
     // (`delayed`), it is the time of the measurement instead of the current time.
@@ -509,7 +509,10 @@ pub fn on_sample(
             (kind, before.since_ms(event_ms))
         }
     };
-    after.reminder_pending &= after.is_firing();
+
+    if !after.is_firing() {
+        after.reminder_pending = false;
+    }
     let since_ms = after.since_ms(event_ms).or(started_ms);
     let change = state_change(before, &mut after, kind, since_ms, event_ms, late);
     (after, change)
@@ -524,7 +527,7 @@ pub(crate) fn on_query_result(
     now_ms: u64,
 ) -> (AlertInstanceState, Option<StateChange>) {
     let details = active
-        .map(|active| Arc::clone(&active.1))
+        .map(|(_, details)| Arc::clone(details))
         .or_else(|| before.details.clone());
     let input = RuleInput {
         at_ms: evaluation.at_ms,
@@ -534,18 +537,14 @@ pub(crate) fn on_query_result(
         interval_ms: evaluation.interval_ms,
         irregular: false,
         is_counter: false,
-        value: active.map_or(before.value, |active| active.0),
-        field_value: Some(FieldValue::Number(active.is_some().into())),
+        value: active.map_or(before.value, |(value, _)| *value),
+        field_value: Some(FieldValue::Number(if active.is_some() { 1.0 } else { 0.0 })),
     };
-    let (mut after, change) = on_sample(
-        rule,
-        &AlertInstanceState {
-            details,
-            ..before.clone()
-        },
-        input,
-        now_ms,
-    );
+    let with_details = AlertInstanceState {
+        details,
+        ..before.clone()
+    };
+    let (mut after, change) = on_sample(rule, &with_details, input, now_ms);
 
     // `keep_firing_for` means what it does in Prometheus, so it is not extended for a recurring problem.
     after.ended_ms = 0;
@@ -598,6 +597,7 @@ pub fn on_tick(
     if let Some(changed) = evaluate_last_value(rule, before, now_ms, receiving_since_ms) {
         return changed;
     }
+
     let idle_ms = now_ms.saturating_sub(before.last_seen_ms);
     let unchanged = || (before.clone(), None);
     let (kind, scope, since_ms) = match (&rule.condition, before.phase) {
@@ -667,15 +667,15 @@ pub fn on_tick(
         since_ms,
         notified_ms,
     };
-    after.firing_notified |= kind == ChangeKind::Fired;
+    if kind == ChangeKind::Fired {
+        after.firing_notified = true;
+    }
 
-    let value = before.reported_value(rule, now_ms);
-    let since_ms = Some(since_ms);
     let change = StateChange {
         kind,
         scope,
-        value,
-        since_ms,
+        value: before.reported_value(rule, now_ms),
+        since_ms: Some(since_ms),
         at_ms: now_ms,
         late: false,
         reason: None,
@@ -725,7 +725,9 @@ fn evaluate_last_value(
         _ => None,
     };
 
-    after.reminder_pending &= after.is_firing();
+    if !after.is_firing() {
+        after.reminder_pending = false;
+    }
     let since_ms = after
         .since_ms(before.last_seen_ms)
         .or(before.since_ms(before.last_seen_ms));
@@ -766,9 +768,15 @@ impl EvalStep<'_> {
         } = *self.value_condition;
 
         // An increase of 0 does not show a stalled counter until the samples cover the window.
-        let is_window_incomplete = matches!(self.value_condition.window, Some(WindowFunction::Increase(window_ms))
-            if !state.increase.covers(self.at_ms, window_ms) && self.value_condition.fire.matches(FieldValue::Number(0.0)));
+        let is_window_incomplete = match self.value_condition.window {
+            Some(WindowFunction::Increase(window_ms)) => {
+                !state.increase.covers(self.at_ms, window_ms)
+                    && self.value_condition.fire.matches(FieldValue::Number(0.0))
+            }
+            _ => false,
+        };
         let fires = fires && !is_window_incomplete;
+
         let healthy_ms = self.at_ms.saturating_sub(state.ended_ms);
         if healthy_ms > RECURRENCE_WINDOW_MS {
             state.ended_ms = 0;

@@ -30,7 +30,11 @@ pub fn parse(name: &str, fields: &Value) -> Result<RuleSet, FieldError> {
                 "write a text, a number or a list, not an object",
             ));
         }
-        if key == "match" && value.as_str().is_some_and(|it| it.starts_with('$')) {
+        if key == "match"
+            && value
+                .as_str()
+                .is_some_and(|pattern| pattern.starts_with('$'))
+        {
             return Err(FieldError::new(
                 key,
                 "rules do not apply to topics that begin with $. For a queue, write a PromQL rule on aklight_queue_messages",
@@ -42,13 +46,12 @@ pub fn parse(name: &str, fields: &Value) -> Result<RuleSet, FieldError> {
     // A parser of files skips a disabled rule, but this one may be enabled again without being read.
     let is_disabled = fields["enabled"] == false;
     if is_disabled && keys.len() > 2 {
-        parse_keys(
-            &keys
-                .iter()
-                .filter(|(key, _)| *key != "enabled")
-                .cloned()
-                .collect::<Vec<_>>(),
-        )?;
+        let enabled_keys: Vec<_> = keys
+            .iter()
+            .filter(|(key, _)| *key != "enabled")
+            .cloned()
+            .collect();
+        parse_keys(&enabled_keys)?;
     }
 
     let rules = parse_keys(&keys)?;
@@ -94,8 +97,8 @@ impl RuleSet {
     pub fn replace(&mut self, name: &str, stored: Self) {
         self.list.retain(|rule| rule.name != name);
         for group in &mut self.groups {
-            group.rules.retain(|it| {
-                it.definition.alert_id.is_none() || rule_name(&it.definition.name) != name
+            group.rules.retain(|rule| {
+                rule.definition.alert_id.is_none() || rule_name(&rule.definition.name) != name
             });
         }
         self.groups.retain(|group| !group.rules.is_empty());

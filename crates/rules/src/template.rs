@@ -59,9 +59,9 @@ type Function = fn(&[Value]) -> Option<Value>;
 const FUNCTIONS: [(&str, Function); 10] = [
     ("humanize", |args| format_number(args, humanize)),
     ("humanize1024", |args| {
-        format_number(args, |it| {
+        format_number(args, |number| {
             scale_down(
-                it,
+                number,
                 1024.0,
                 &["ki", "Mi", "Gi", "Ti", "Pi", "Ei", "Zi", "Yi"],
             )
@@ -397,10 +397,10 @@ fn prepare_list(list: &mut ListNode, depth: usize) -> Result<(), String> {
 fn prepare_branch(branch: &mut BranchNode, depth: usize) -> Result<(), String> {
     prepare_pipe(&mut branch.pipe, depth)?;
     prepare_list(&mut branch.body, depth + 1)?;
-    branch
-        .else_body
-        .iter_mut()
-        .try_for_each(|list| prepare_list(list, depth + 1))
+    if let Some(else_body) = &mut branch.else_body {
+        prepare_list(else_body, depth + 1)?;
+    }
+    Ok(())
 }
 
 fn prepare_pipe(pipe: &mut PipeNode, depth: usize) -> Result<(), String> {
@@ -526,13 +526,13 @@ fn number(args: &[Value]) -> Option<f64> {
 }
 
 fn format_number(args: &[Value], format: fn(f64) -> String) -> Option<Value> {
-    number(args).map(|value| {
-        text(if value.is_finite() {
-            format(value)
-        } else {
-            significant(value)
-        })
-    })
+    let value = number(args)?;
+    let formatted = if value.is_finite() {
+        format(value)
+    } else {
+        significant(value)
+    };
+    Some(text(formatted))
 }
 
 /// Formats a number with four significant digits.
@@ -550,7 +550,7 @@ fn significant(value: f64) -> String {
 
     FORMAT
         .as_ref()
-        .and_then(|it| it.execute_to_string(&Value::Float(value)).ok())
+        .and_then(|template| template.execute_to_string(&Value::Float(value)).ok())
         .unwrap_or_default()
 }
 
@@ -590,7 +590,7 @@ fn humanize_duration(seconds: f64) -> String {
     ];
     let parts: Vec<_> = parts
         .iter()
-        .skip_while(|part| part.0 == 0)
+        .skip_while(|(count, _)| *count == 0)
         .map(|(count, unit)| format!("{count}{unit}"))
         .collect();
     if whole < 60 {
@@ -601,11 +601,10 @@ fn humanize_duration(seconds: f64) -> String {
 }
 
 fn humanize_timestamp(seconds: f64) -> String {
-    let time = jiff::Timestamp::from_millisecond((seconds * 1000.0) as i64);
-    time.map_or_else(
-        |_| significant(seconds),
-        |time| time.strftime("%Y-%m-%d %H:%M:%S%.f +0000 UTC").to_string(),
-    )
+    match jiff::Timestamp::from_millisecond((seconds * 1000.0) as i64) {
+        Ok(time) => time.strftime("%Y-%m-%d %H:%M:%S%.f +0000 UTC").to_string(),
+        Err(_) => significant(seconds),
+    }
 }
 
 fn strip_port(address: &str) -> &str {

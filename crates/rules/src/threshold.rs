@@ -106,18 +106,15 @@ impl FromStr for Threshold {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let trimmed = text.trim();
-        Comparison::BY_SYMBOL
+        let invalid = || ThresholdError(text.to_owned());
+        let (number, comparison) = Comparison::BY_SYMBOL
             .into_iter()
             .find_map(|(symbol, comparison)| Some((trimmed.strip_prefix(symbol)?, comparison)))
-            .and_then(|(number, comparison)| {
-                let limit = number
-                    .trim()
-                    .parse()
-                    .ok()
-                    .filter(|limit: &f64| limit.is_finite())?;
-                Some(Self { comparison, limit })
-            })
-            .ok_or_else(|| ThresholdError(text.to_owned()))
+            .ok_or_else(invalid)?;
+        match number.trim().parse::<f64>() {
+            Ok(limit) if limit.is_finite() => Ok(Self { comparison, limit }),
+            _ => Err(invalid()),
+        }
     }
 }
 

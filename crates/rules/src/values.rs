@@ -29,14 +29,14 @@ pub(super) fn parse_duration_ms(text: &str) -> Result<u64, String> {
 
 /// Looks up the name `input` in the list `valid`, and returns the value that belongs to it.
 pub(super) fn by_name<T: Copy>(valid: &[(&str, T)], what: &str, input: &str) -> Result<T, String> {
-    valid
-        .iter()
-        .find(|(name, _)| *name == input)
-        .map(|(_, value)| *value)
-        .ok_or_else(|| {
-            let names: Vec<_> = valid.iter().map(|(name, _)| *name).collect();
-            format!("unknown {what} '{input}': {}", suggest(input, &names))
-        })
+    if let Some((_, value)) = valid.iter().find(|(name, _)| *name == input) {
+        return Ok(*value);
+    }
+    let names: Vec<_> = valid.iter().map(|(name, _)| *name).collect();
+    Err(format!(
+        "unknown {what} '{input}': {}",
+        suggest(input, &names)
+    ))
 }
 
 /// Returns an error message if one value could meet both `fire` and `clear`.

@@ -35,22 +35,23 @@ impl RuleEvaluator {
             self.release_resolutions(&topic, change.at_ms, transitions);
         }
 
-        transitions.retain_mut(
-            |AlertTransition {
-                 rule,
-                 topic,
-                 change,
-             }| {
-                let notifies = matches!(change.kind, ChangeKind::Fired | ChangeKind::Resolved)
-                    && change.scope != NotifyScope::ConsoleOnly;
-                if !notifies || !self.is_inhibited(rule, topic) {
-                    return true;
-                }
-                self.mark_suppressed(&rule.name, topic);
-                std::mem::replace(&mut change.scope, NotifyScope::ConsoleOnly)
-                    == NotifyScope::AllChannels
-            },
-        );
+        transitions.retain_mut(|transition| {
+            let AlertTransition {
+                rule,
+                topic,
+                change,
+            } = transition;
+            let notifies = matches!(change.kind, ChangeKind::Fired | ChangeKind::Resolved)
+                && change.scope != NotifyScope::ConsoleOnly;
+            if !notifies || !self.is_inhibited(rule, topic) {
+                return true;
+            }
+
+            self.mark_suppressed(&rule.name, topic);
+            let includes_console = change.scope == NotifyScope::AllChannels;
+            change.scope = NotifyScope::ConsoleOnly;
+            includes_console
+        });
     }
 
     /// Adds the inhibited resolutions of the alerts of the container whose `state` topic is given.
@@ -70,7 +71,8 @@ impl RuleEvaluator {
             for (rule, state) in states {
                 // An alert that ended because its samples stopped is left to `resolve_stale`, which gives that reason.
                 if state.phase == AlertPhase::Ok
-                    && matches!(&rule.condition, Condition::Value(it) if it.clear.matches(FieldValue::Number(state.value)))
+                    && let Condition::Value(condition) = &rule.condition
+                    && condition.clear.matches(FieldValue::Number(state.value))
                     && is_symptom(rule, topic)
                     && let Some(change) = end_alert(state, "", now_ms)
                 {
@@ -93,12 +95,10 @@ impl RuleEvaluator {
             return false;
         }
 
-        let mut states = self
-            .topics
-            .get(container.topic_of("state").as_str())
-            .into_iter()
-            .flatten();
-        states.any(|(failure, state)| {
+        let Some(states) = self.topics.get(container.topic_of("state").as_str()) else {
+            return false;
+        };
+        states.iter().any(|(failure, state)| {
             let mut channels = Channel::BY_NAME.into_iter().map(|(_, channel)| channel);
             is_failure(failure)
                 && state.is_firing()

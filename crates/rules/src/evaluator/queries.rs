@@ -37,6 +37,7 @@ impl RuleEvaluator {
         for topic in new {
             self.topics.insert(topic.clone(), self.new_states(topic));
         }
+
         let prefix = format!("{ALERT_TOPIC_PREFIX}{}/", evaluation.rule_id);
         let mut transitions = Vec::new();
         let mut ended = Vec::<Topic>::new();
@@ -53,17 +54,22 @@ impl RuleEvaluator {
                     now_ms,
                 );
                 *state = after;
-                transitions.extend(change.map(|it| AlertTransition::new(rule, topic, it)));
+                if let Some(change) = change {
+                    transitions.push(AlertTransition::new(rule, topic, change));
+                }
+
                 let is_recent = u64::from(state.missed).saturating_mul(evaluation.interval_ms)
                     <= ENDED_STATE_TTL_MS + evaluation.interval_ms;
                 is_recent || state.phase != AlertPhase::Ok || state.firing_notified
             });
-            ended.extend(states.is_empty().then(|| topic.clone()));
+            if states.is_empty() {
+                ended.push(topic.clone());
+            }
         }
 
-        ended
-            .iter()
-            .for_each(|topic| drop(self.topics.remove(topic)));
+        for topic in &ended {
+            self.topics.remove(topic);
+        }
         Ok(transitions)
     }
 }

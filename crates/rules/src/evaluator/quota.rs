@@ -100,14 +100,21 @@ impl EntryCounts {
     }
 }
 
+/// How often the entries of a source were refused, and when that last happened.
+#[derive(Debug, Default)]
+struct Refusals {
+    count: u64,
+    last_ms: u64,
+}
+
 /// The quota of each source on one table.
 #[derive(Debug, Default)]
 pub(super) struct SourceQuota {
     /// The entries are counted only while the table is so full that it matters, once per tick.
     by_prefix: HashMap<String, EntryCounts>,
     by_host: HashMap<String, EntryCounts>,
-    /// The number of refusals of each source, and the time of the last.
-    refusals: BTreeMap<String, (u64, u64)>,
+    /// The recent refusals, by the name of their source.
+    refusals: BTreeMap<String, Refusals>,
 }
 
 impl SourceQuota {
@@ -116,18 +123,18 @@ impl SourceQuota {
     pub(super) fn admit<'a>(
         &mut self,
         source: SampleSource<'a>,
-        (used, limit): (usize, usize),
+        used: usize,
+        limit: usize,
         existing: impl Iterator<Item = SampleSource<'a>>,
         now_ms: u64,
     ) -> bool {
         let has_capacity = |own| {
-            QuotaUsage {
+            let usage = QuotaUsage {
                 own,
                 used: used as u64,
                 limit: limit as u64,
-            }
-            .remaining()
-                > 0
+            };
+            usage.remaining() > 0
         };
         if has_capacity(used as u64) {
             return true;
@@ -135,10 +142,12 @@ impl SourceQuota {
 
         if self.by_prefix.is_empty() && self.by_host.is_empty() {
             let mut counts = HashMap::<SampleSource<'_>, u64>::new();
-            existing.for_each(|source| *counts.entry(source).or_default() += 1);
-            counts
-                .into_iter()
-                .for_each(|(source, count)| self.add(source, count));
+            for source in existing {
+                *counts.entry(source).or_default() += 1;
+            }
+            for (source, count) in counts {
+                self.add(source, count);
+            }
         }
 
         let of_prefix = self
@@ -159,14 +168,15 @@ impl SourceQuota {
         };
 
         if self.refusals.len() < REPORTED_MAX || self.refusals.contains_key(refused) {
-            let (count, at_ms) = self.refusals.entry(refused.to_owned()).or_default();
-            *count += 1;
-            *at_ms = now_ms;
+            let refusals = self.refusals.entry(refused.to_owned()).or_default();
+            refusals.count += 1;
+            refusals.last_ms = now_ms;
         }
         false
     }
 
-    fn add(&mut self, SampleSource { prefix, host }: SampleSource<'_>, count: u64) {
+    fn add(&mut self, source: SampleSource<'_>, count: u64) {
+        let SampleSource { prefix, host } = source;
         if !prefix.is_empty() {
             self.by_prefix
                 .entry(prefix.to_owned())
@@ -185,13 +195,11 @@ impl SourceQuota {
 impl RuleEvaluator {
     /// Returns each source that was recently refused, with the number of its refusals.
     pub(super) fn refused_sources(&self) -> BTreeMap<&str, u64> {
-        let refusals = self
-            .label_quota
+        self.label_quota
             .refusals
             .iter()
-            .chain(&self.topic_quota.refusals);
-        refusals
-            .map(|(source, (count, _))| (source.as_str(), *count))
+            .chain(&self.topic_quota.refusals)
+            .map(|(source, refusals)| (source.as_str(), refusals.count))
             .collect()
     }
 
@@ -202,7 +210,7 @@ impl RuleEvaluator {
             quota.by_host.clear();
             quota
                 .refusals
-                .retain(|_, (_, at_ms)| now_ms.saturating_sub(*at_ms) < REFUSAL_TTL_MS);
+                .retain(|_, refusals| now_ms.saturating_sub(refusals.last_ms) < REFUSAL_TTL_MS);
         }
 
         let reported = with_prefix(&self.topics, REPORT_PREFIX);
@@ -210,9 +218,9 @@ impl RuleEvaluator {
             reported.filter(|(_, states)| states.iter().any(|(_, state)| state.is_firing()));
         let mut counts: BTreeMap<_, _> = firing.map(|(topic, _)| (topic.clone(), 0)).collect();
         for (source, count) in self.refused_sources() {
-            counts.extend(
-                Topic::new(&format!("{REPORT_PREFIX}{source}")).map(|topic| (topic, count)),
-            );
+            if let Ok(topic) = Topic::new(&format!("{REPORT_PREFIX}{source}")) {
+                counts.insert(topic, count);
+            }
         }
 
         let mut transitions = Vec::new();
@@ -244,7 +252,7 @@ mod tests {
         let mut admit = |topic: String| {
             let existing = topics.iter().map(|topic| SampleSource::from_topic(topic));
             let source = SampleSource::from_topic(&topic);
-            let is_admitted = quota.admit(source, (topics.len(), LIMIT), existing, 0);
+            let is_admitted = quota.admit(source, topics.len(), LIMIT, existing, 0);
             if is_admitted {
                 topics.push(topic);
             }

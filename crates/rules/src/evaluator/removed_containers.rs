@@ -38,9 +38,8 @@ impl RuleEvaluator {
             for (rule, state) in states.iter_mut() {
                 if clear_for_ms(rule) > 0 && (state.is_firing() || state.ended_ms > 0) {
                     state.removed_ms = now_ms;
-                } else {
-                    let change = end_alert(&std::mem::take(state), REMOVED, now_ms);
-                    transitions.extend(change.map(|it| AlertTransition::new(rule, &topic, it)));
+                } else if let Some(change) = end_alert(&std::mem::take(state), REMOVED, now_ms) {
+                    transitions.push(AlertTransition::new(rule, &topic, change));
                 }
             }
 
@@ -88,7 +87,9 @@ pub(super) fn end_after_grace(
                 ..AlertInstanceState::default()
             };
         }
-        is_needed |= removed_for_ms < grace_ms.max(RETENTION_MS);
+        if removed_for_ms < grace_ms.max(RETENTION_MS) {
+            is_needed = true;
+        }
     }
     is_needed
 }

@@ -35,8 +35,10 @@ const RARE_SERIES_STALE_AFTER_MS: u64 = 25 * 3_600_000;
 impl RuleEvaluator {
     /// Handles a staleness marker: the series no longer counts as irregular.
     pub fn mark_stale(&mut self, topic: &Topic) {
-        for (_, state) in self.topics.get_mut(topic).into_iter().flatten() {
-            state.irregular = false;
+        if let Some(states) = self.topics.get_mut(topic) {
+            for (_, state) in states {
+                state.irregular = false;
+            }
         }
     }
 
@@ -129,7 +131,9 @@ impl RuleEvaluator {
                     state.phase = AlertPhase::Ok;
                     state.firing_notified = false;
                     state.irregular = false;
-                    transitions.extend(change.map(|it| AlertTransition::new(rule, topic, it)));
+                    if let Some(change) = change {
+                        transitions.push(AlertTransition::new(rule, topic, change));
+                    }
                 }
             }
         }

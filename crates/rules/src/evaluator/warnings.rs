@@ -41,7 +41,8 @@ struct RuleMatches<'a> {
 impl Rule {
     /// Returns an explanation if the rule matches only topics to which rules never apply.
     pub fn pattern_error(&self) -> Option<String> {
-        let covers = |text: &&str| Pattern::new(text).is_ok_and(|it| it.covers(&self.pattern));
+        let covers =
+            |text: &&str| Pattern::new(text).is_ok_and(|excluded| excluded.covers(&self.pattern));
         let excluded = EXCLUDED.into_iter().find(covers)?;
         Some(format!(
             "rule {} cannot fire: rules do not apply to {excluded}. For a container, match metrics/docker/+/+/state",
@@ -78,20 +79,21 @@ impl RuleEvaluator {
                     .entry(&rule.name)
                     .or_insert_with(|| unmatched(&**rule));
                 matches.count += 1;
-                if state.skipped >= if state.sample_ms == 0 { 1 } else { SKIPPED_MAX } {
+                let skipped_max = if state.sample_ms == 0 { 1 } else { SKIPPED_MAX };
+                if state.skipped >= skipped_max {
                     matches.skipped.push(topic);
                 }
             }
         }
 
         let mut warnings: Vec<_> = by_name.values().filter_map(RuleMatches::warning).collect();
-        warnings.extend(self.refused_sources().into_keys().map(|source| {
+        for source in self.refused_sources().into_keys() {
             let text = format!(
                 "{source} has used its quota of the consumer's {} topics, so no rule applies to its new ones. If it is a host, `aklight forget {source}` frees them",
                 super::TOPICS_MAX
             );
-            RuleWarning::new(&text, true)
-        }));
+            warnings.push(RuleWarning::new(&text, true));
+        }
         warnings.sort_by_key(|warning| !warning.is_error);
         warnings
     }
@@ -111,40 +113,40 @@ impl RuleMatches<'_> {
             condition,
             ..
         } = rule;
-        let (text, is_error) = if *count == 0 {
+
+        if *count == 0 {
             if rule.has_built_in_pattern() {
                 return None;
             }
-            rule.pattern_error().map(|text| (text, true)).unwrap_or_else(|| {
-                let text = format!(
-                    "rule {name} has received no sample since the consumer started. If its source has sent one, check that `aklight topics '{pattern}'` lists it, and that --patterns includes it"
-                );
-                (text, false)
-            })
-        } else {
-            let (Condition::Value(value_condition), Some(topic)) = (condition, skipped.first())
-            else {
-                return None;
-            };
-            if BUILT_IN
-                .iter()
-                .any(|it| it.pattern == *pattern && it.field() == rule.field())
-            {
-                return None;
+            if let Some(text) = rule.pattern_error() {
+                return Some(RuleWarning::new(&text, true));
             }
-
-            let kind = if matches!(value_condition.fire, Predicate::Number(_)) {
-                "number"
-            } else {
-                "text"
-            };
             let text = format!(
-                "rule {name} cannot evaluate {} of {count} topics: {topic} has no {kind} in the field \"{}\". Correct the rule's 'field' or 'match'",
-                skipped.len(),
-                value_condition.field
+                "rule {name} has received no sample since the consumer started. If its source has sent one, check that `aklight topics '{pattern}'` lists it, and that --patterns includes it"
             );
-            (text, skipped.len() == *count)
+            return Some(RuleWarning::new(&text, false));
+        }
+
+        let (Condition::Value(value_condition), Some(topic)) = (condition, skipped.first()) else {
+            return None;
         };
-        Some(RuleWarning::new(&text, is_error))
+        let is_like_built_in = BUILT_IN
+            .iter()
+            .any(|built_in| built_in.pattern == *pattern && built_in.field() == rule.field());
+        if is_like_built_in {
+            return None;
+        }
+
+        let kind = if matches!(value_condition.fire, Predicate::Number(_)) {
+            "number"
+        } else {
+            "text"
+        };
+        let text = format!(
+            "rule {name} cannot evaluate {} of {count} topics: {topic} has no {kind} in the field \"{}\". Correct the rule's 'field' or 'match'",
+            skipped.len(),
+            value_condition.field
+        );
+        Some(RuleWarning::new(&text, skipped.len() == *count))
     }
 }
