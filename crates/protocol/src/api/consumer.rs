@@ -50,8 +50,8 @@ impl std::str::FromStr for ConsumerKind {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let mut kinds = [Self::Native, Self::Kafka, Self::Mqtt, Self::MqttShared].into_iter();
-        kinds
+        [Self::Native, Self::Kafka, Self::Mqtt, Self::MqttShared]
+            .into_iter()
             .find(|kind| kind.as_str() == text)
             .ok_or("write native, kafka, mqtt or mqtt-shared")
     }
@@ -124,16 +124,15 @@ impl ConsumerSelector {
     #[must_use]
     pub fn path(&self, action: &str) -> String {
         let encode = |text: &str| utf8_percent_encode(text, NON_ALPHANUMERIC).to_string();
-        let kind = self.kind.map(|kind| format!("kind={kind}"));
-        let account = self
-            .account
-            .as_deref()
-            .map(|account| format!("account={}", encode(account)));
-        let query = kind
-            .into_iter()
-            .chain(account)
-            .collect::<Vec<_>>()
-            .join("&");
+        let mut parameters = Vec::new();
+        if let Some(kind) = self.kind {
+            parameters.push(format!("kind={kind}"));
+        }
+        if let Some(account) = &self.account {
+            parameters.push(format!("account={}", encode(account)));
+        }
+
+        let query = parameters.join("&");
         let separator = if query.is_empty() { "" } else { "?" };
         format!(
             "/messages/consumers/{}{action}{separator}{query}",

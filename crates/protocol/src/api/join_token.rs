@@ -49,14 +49,11 @@ impl FromStr for JoinToken {
         };
 
         let pem = |body| format!("{PEM_BEGIN}\n{body}\n{PEM_END}\n");
-        let host = host.to_owned();
-        let brokers = brokers.to_owned();
-        let secret = secret.to_owned();
         Ok(Self {
-            host,
-            brokers,
+            host: host.to_owned(),
+            brokers: brokers.to_owned(),
             ca_pem: bodies.split(',').map(pem).collect(),
-            secret,
+            secret: secret.to_owned(),
         })
     }
 }

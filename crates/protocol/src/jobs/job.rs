@@ -102,9 +102,10 @@ impl Job {
     /// Returns the topic of the job's status.
     #[must_use]
     pub fn status_topic(&self) -> String {
-        self.name
-            .as_ref()
-            .map_or_else(|| STATUS.to_owned(), |name| format!("{STATUS}/{name}"))
+        match &self.name {
+            Some(name) => format!("{STATUS}/{name}"),
+            None => STATUS.to_owned(),
+        }
     }
 
     /// Returns the topic of the job's commits.

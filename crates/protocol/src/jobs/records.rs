@@ -212,12 +212,13 @@ impl JobStatus {
     #[must_use]
     pub fn progress(&self) -> (u64, u64) {
         // The sums saturate, because the numbers come from a record and may be arbitrarily large.
-        self.stages.iter().fold((0, 0), |(done, total), stage| {
-            (
-                stage.done.saturating_add(done),
-                stage.tasks.saturating_add(total),
-            )
-        })
+        let mut done = 0;
+        let mut total = 0;
+        for stage in &self.stages {
+            done = stage.done.saturating_add(done);
+            total = stage.tasks.saturating_add(total);
+        }
+        (done, total)
     }
 }
 

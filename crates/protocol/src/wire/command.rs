@@ -353,11 +353,12 @@ impl<'a> Command<'a> {
             }
             b"HISTORY" => decode_history(rest),
             b"DAYS" => split_exact(rest, "DAYS").map(|[]| Self::Days),
-            b"DIGEST" => split_exact(rest, "DIGEST|from_ms|to_ms").and_then(|[from, to]| {
+            b"DIGEST" => {
+                let [from, to] = split_exact(rest, "DIGEST|from_ms|to_ms")?;
                 Ok(Self::Digest {
                     times: times_field(from, to)?,
                 })
-            }),
+            }
             b"QUIT" => split_exact(rest, "QUIT").map(|[]| Self::Quit),
             b"AUTH" => decode_auth(rest),
             b"REGISTER_PRODUCER" => decode_register_producer(rest),
@@ -505,12 +506,10 @@ fn decode_history(rest: Option<&[u8]>) -> Result<Command<'_>, WireError> {
     };
     let scope = match scope {
         b"last" => HistoryScope::Last,
-        ends => HistoryScope::Before(
-            super::reply::parse_positions(ends)
-                .ok_or_else(invalid)?
-                .into_iter()
-                .collect(),
-        ),
+        ends => {
+            let positions = super::reply::parse_positions(ends).ok_or_else(invalid)?;
+            HistoryScope::Before(positions.into_iter().collect())
+        }
     };
 
     let after = match (topic, ms) {
@@ -529,8 +528,9 @@ fn decode_history(rest: Option<&[u8]>) -> Result<Command<'_>, WireError> {
 }
 
 fn times_field(from: &[u8], to: &[u8]) -> Result<RangeInclusive<u64>, WireError> {
-    let [from, to] = [from, to].map(|field| parse_number(field, "a time in Unix milliseconds"));
-    Ok(from?..=to?)
+    let from_ms = parse_number(from, "a time in Unix milliseconds")?;
+    let to_ms = parse_number(to, "a time in Unix milliseconds")?;
+    Ok(from_ms..=to_ms)
 }
 
 const PRODUCE_SYNTAX: &str = "PRODUCE|topic|key|payload";
@@ -603,9 +603,11 @@ fn decode_receive(rest: Option<&[u8]>) -> Result<Command<'_>, WireError> {
         queue: queue_field(queue)?,
         max: optional_number(max, "a number of messages", 1..=RECEIVE_MAX)?.unwrap_or(1),
         wait_ms: optional_number(wait_ms, "a wait in milliseconds", 0..=WAIT_MS_MAX)?.unwrap_or(0),
-        visibility_timeout_ms: (!timeout_ms.is_empty())
-            .then(|| timeout_field(timeout_ms))
-            .transpose()?,
+        visibility_timeout_ms: if timeout_ms.is_empty() {
+            None
+        } else {
+            Some(timeout_field(timeout_ms)?)
+        },
     })
 }
 
@@ -688,16 +690,18 @@ fn number_in_range(
     expected: &str,
     range: RangeInclusive<u32>,
 ) -> Result<u32, WireError> {
-    let value = parse_number(field, expected)
-        .ok()
-        .and_then(|value| u32::try_from(value).ok());
-    value.filter(|value| range.contains(value)).ok_or_else(|| {
-        let field = printable(field);
-        let min = range.start();
-        let max = range.end();
-        let text = format!("'{field}' is not {expected}: write a whole number from {min} to {max}");
-        ErrorCode::BadNumber.with_message(&text)
-    })
+    if let Ok(number) = parse_number(field, expected)
+        && let Ok(number) = u32::try_from(number)
+        && range.contains(&number)
+    {
+        return Ok(number);
+    }
+
+    let field = printable(field);
+    let min = range.start();
+    let max = range.end();
+    let text = format!("'{field}' is not {expected}: write a whole number from {min} to {max}");
+    Err(ErrorCode::BadNumber.with_message(&text))
 }
 
 fn optional_number(
@@ -705,9 +709,10 @@ fn optional_number(
     expected: &str,
     range: RangeInclusive<u32>,
 ) -> Result<Option<u32>, WireError> {
-    (!field.is_empty())
-        .then(|| number_in_range(field, expected, range))
-        .transpose()
+    if field.is_empty() {
+        return Ok(None);
+    }
+    number_in_range(field, expected, range).map(Some)
 }
 
 impl Command<'_> {
@@ -767,7 +772,9 @@ impl Command<'_> {
                 let attributes = options.attributes.get();
                 match options.sequence {
                     None => out.extend_from_slice(b"PRODUCE_WITH|"),
-                    Some(n) => out.extend_from_slice(format!("PRODUCE_ONCE_WITH|{n}|").as_bytes()),
+                    Some(sequence) => {
+                        out.extend_from_slice(format!("PRODUCE_ONCE_WITH|{sequence}|").as_bytes())
+                    }
                 }
                 headers::put(out, attributes);
                 out.push(b'|');
@@ -786,7 +793,7 @@ impl Command<'_> {
                 max,
                 wait_ms,
             } => {
-                let partition = partition.map_or_else(|| "*".to_owned(), |p| p.to_string());
+                let partition = partition.map_or_else(|| "*".to_owned(), |id| id.to_string());
                 let rest = format!("FETCH|{pattern}|{offset}|{partition}|{max}|{wait_ms}");
                 out.extend_from_slice(rest.as_bytes());
             }
@@ -839,9 +846,8 @@ impl Command<'_> {
                 step_ms,
                 promql,
             } => {
-                out.extend_from_slice(
-                    format!("QUERY|{}|{}|{step_ms}", times.start(), times.end()).as_bytes(),
-                );
+                let head = format!("QUERY|{}|{}|{step_ms}", times.start(), times.end());
+                out.extend_from_slice(head.as_bytes());
                 put_escaped(out, promql);
             }
             Self::History {
@@ -857,18 +863,18 @@ impl Command<'_> {
                 let after = after
                     .map(|(topic, ms)| format!("|{topic}|{ms}"))
                     .unwrap_or_default();
-                out.extend_from_slice(
-                    format!(
-                        "HISTORY|{pattern}|{}|{}|{scope}{after}",
-                        times.start(),
-                        times.end()
-                    )
-                    .as_bytes(),
+                let line = format!(
+                    "HISTORY|{pattern}|{}|{}|{scope}{after}",
+                    times.start(),
+                    times.end()
                 );
+                out.extend_from_slice(line.as_bytes());
             }
             Self::Days => out.extend_from_slice(b"DAYS"),
-            Self::Digest { times } => out
-                .extend_from_slice(format!("DIGEST|{}|{}", times.start(), times.end()).as_bytes()),
+            Self::Digest { times } => {
+                let line = format!("DIGEST|{}|{}", times.start(), times.end());
+                out.extend_from_slice(line.as_bytes());
+            }
             Self::Quit => out.extend_from_slice(b"QUIT"),
         }
         out.push(b'\n');

@@ -7,17 +7,18 @@ use super::headers::NULL;
 /// Parses an unsigned decimal integer, without sign or spaces.
 pub(super) fn parse_number(field: &[u8], expected: &str) -> Result<u64, WireError> {
     let is_numeric = !field.is_empty() && field.iter().all(u8::is_ascii_digit);
-    std::str::from_utf8(field)
-        .ok()
-        .filter(|_| is_numeric)
-        .and_then(|text| text.parse().ok())
-        .ok_or_else(|| {
-            ErrorCode::BadNumber.with_message(&format!(
-                "'{}' is not {expected}: write a whole number from 0 to {}",
-                printable(field),
-                u64::MAX
-            ))
-        })
+    if is_numeric
+        && let Ok(text) = std::str::from_utf8(field)
+        && let Ok(number) = text.parse::<u64>()
+    {
+        return Ok(number);
+    }
+
+    Err(ErrorCode::BadNumber.with_message(&format!(
+        "'{}' is not {expected}: write a whole number from 0 to {}",
+        printable(field),
+        u64::MAX
+    )))
 }
 
 /// The maximum number of decimal digits of a `u64`.
@@ -63,8 +64,8 @@ pub(super) fn printable(field: &[u8]) -> String {
 
 /// Appends fields, separated by pipes.
 pub(super) fn put_fields(out: &mut Vec<u8>, fields: &[&[u8]]) {
-    for (n, field) in fields.iter().enumerate() {
-        if n > 0 {
+    for (index, field) in fields.iter().enumerate() {
+        if index > 0 {
             out.push(b'|');
         }
         out.extend_from_slice(field);
@@ -83,7 +84,9 @@ pub(super) fn split_exact<'a, const N: usize>(
     syntax: &str,
 ) -> Result<[&'a [u8]; N], WireError> {
     let mut parts = [&b""[..]; N];
-    let mut input = rest.into_iter().flat_map(|rest| rest.split(|b| *b == b'|'));
+    let mut input = rest
+        .into_iter()
+        .flat_map(|rest| rest.split(|byte| *byte == b'|'));
     for field in &mut parts {
         *field = input.next().ok_or_else(|| field_count_error(syntax))?;
     }

@@ -22,8 +22,8 @@ pub(super) const NULL: &[u8] = b"\\0";
 
 /// Appends the headers.
 pub(super) fn put(out: &mut Vec<u8>, attributes: RecordAttributes<'_>) {
-    for (n, (name, value)) in attributes.headers().enumerate() {
-        if n > 0 {
+    for (index, (name, value)) in attributes.headers().enumerate() {
+        if index > 0 {
             out.push(b'&');
         }
         out.extend(percent_encode(name.as_bytes(), ENCODED).flat_map(str::bytes));
@@ -42,8 +42,8 @@ pub(super) fn read(field: &[u8]) -> Result<RecordAttributesBuf, WireError> {
         return Ok(attributes);
     }
 
-    for (n, header) in field.split(|byte| *byte == b'&').enumerate() {
-        if n == HEADERS_MAX {
+    for (index, header) in field.split(|byte| *byte == b'&').enumerate() {
+        if index == HEADERS_MAX {
             let text = format!("a record must have at most {HEADERS_MAX} headers");
             return Err(ErrorCode::TooLarge.with_message(&text));
         }
@@ -52,13 +52,15 @@ pub(super) fn read(field: &[u8]) -> Result<RecordAttributesBuf, WireError> {
         let (name, value) = header.split_at(equals.unwrap_or(header.len()));
         let name = percent_decode_strict(name)?;
         let value = percent_decode_strict(value.get(1..).unwrap_or_default())?;
-        let name = std::str::from_utf8(&name).ok();
-        let name = name.filter(|name| !name.is_empty() && name.len() <= HEADER_NAME_BYTES_MAX);
-        let name = name.ok_or_else(|| {
-            ErrorCode::BadCommand.with_message(&format!(
-                "headers must have the form name=value&name=value, and a name must be UTF-8 text of 1 to {HEADER_NAME_BYTES_MAX} bytes"
-            ))
-        })?;
+        let name = match std::str::from_utf8(&name) {
+            Ok(name) if !name.is_empty() && name.len() <= HEADER_NAME_BYTES_MAX => name,
+            _ => {
+                let text = format!(
+                    "headers must have the form name=value&name=value, and a name must be UTF-8 text of 1 to {HEADER_NAME_BYTES_MAX} bytes"
+                );
+                return Err(ErrorCode::BadCommand.with_message(&text));
+            }
+        };
         attributes.push(name, &value);
     }
     Ok(attributes)

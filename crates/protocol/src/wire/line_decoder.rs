@@ -45,8 +45,7 @@ impl Lines {
             loop {
                 let end = memchr(b'\n', rest)?;
                 let line = &rest[..end];
-                let tail = &rest[end + 1..];
-                rest = tail;
+                rest = &rest[end + 1..];
                 if std::mem::take(&mut starts_in_overlong_line) {
                     return Some(Line::TooLong);
                 }

@@ -137,10 +137,10 @@ impl PositionText {
 
     #[inline(always)]
     fn format(&mut self, offset: Offset) -> &[u8] {
-        match self
+        let distance = self
             .offset
-            .and_then(|before| offset.0.checked_sub(before.0))
-        {
+            .and_then(|before| offset.0.checked_sub(before.0));
+        match distance {
             Some(step @ 0..10) => self.increment(step as u8),
             _ => self.reformat(offset),
         }

@@ -219,7 +219,7 @@ impl<'a> Reply<'a> {
 pub struct InvalidReply(String);
 
 fn decode(line: &[u8]) -> Option<Reply<'_>> {
-    let mut parts = line.splitn(7, |b| *b == b'|');
+    let mut parts = line.splitn(7, |byte| *byte == b'|');
     let name = parts.next()?;
     let reply = match name {
         b"ACK" => Reply::Ack {
@@ -228,37 +228,7 @@ fn decode(line: &[u8]) -> Option<Reply<'_>> {
             partition: parse_partition(parts.next()?)?,
         },
         b"ACKS" => Reply::Acks(parse_u64(parts.next()?)?),
-        b"MESSAGE" => {
-            let topic = check_topic(parts.next()?).ok()?;
-            let offset = Offset(parse_u64(parts.next()?)?);
-            let partition = parse_partition(parts.next()?)?;
-            let key = parts.next()?;
-            let payload = parts.next()?;
-            let mut attributes = parts
-                .next()
-                .map_or(Some(RecordAttributesBuf::default()), |headers| {
-                    headers::read(headers).ok()
-                })?;
-            attributes.set_nulls(key == NULL, payload == NULL);
-
-            let value = |field| {
-                if field == NULL {
-                    Some(Cow::default())
-                } else {
-                    unescape(field).ok()
-                }
-            };
-            let key = value(key)?;
-            let payload = value(payload)?;
-            Reply::Message {
-                topic,
-                offset,
-                partition,
-                key,
-                payload,
-                attributes,
-            }
-        }
+        b"MESSAGE" => decode_message(&mut parts)?,
         b"TASK" => decode_task(&mut parts)?,
         b"OK" => match parts.next() {
             None => Reply::Ok,
@@ -300,17 +270,40 @@ fn decode(line: &[u8]) -> Option<Reply<'_>> {
         b"BYE" => Reply::Bye,
         b"ERR" => {
             // The text is the last field and may hold pipes.
-            let mut parts = line.splitn(3, |b| *b == b'|').skip(1);
+            let mut parts = line.splitn(3, |byte| *byte == b'|').skip(1);
             let code = parts.next()?;
             let code = ErrorCode::ALL
                 .into_iter()
-                .find(|c| c.as_str().as_bytes() == code)?;
+                .find(|known| known.as_str().as_bytes() == code)?;
             let text = std::str::from_utf8(parts.next()?).ok()?;
             return Some(Reply::Err(WireError::new(code, text)));
         }
         _ => return None,
     };
     parts.next().is_none().then_some(reply)
+}
+
+#[inline]
+fn decode_message<'a>(parts: &mut impl Iterator<Item = &'a [u8]>) -> Option<Reply<'a>> {
+    let topic = check_topic(parts.next()?).ok()?;
+    let offset = Offset(parse_u64(parts.next()?)?);
+    let partition = parse_partition(parts.next()?)?;
+
+    let key = parts.next()?;
+    let payload = parts.next()?;
+    let mut attributes = match parts.next() {
+        Some(field) => headers::read(field).ok()?,
+        None => RecordAttributesBuf::default(),
+    };
+    attributes.set_nulls(key == NULL, payload == NULL);
+    Some(Reply::Message {
+        topic,
+        offset,
+        partition,
+        key: parse_nullable(key)?,
+        payload: parse_nullable(payload)?,
+        attributes,
+    })
 }
 
 fn decode_task<'a>(parts: &mut impl Iterator<Item = &'a [u8]>) -> Option<Reply<'a>> {
@@ -324,18 +317,11 @@ fn decode_task<'a>(parts: &mut impl Iterator<Item = &'a [u8]>) -> Option<Reply<'
     let payload = parts.next()?;
     let mut attributes = headers::read(parts.next().unwrap_or_default()).ok()?;
     attributes.set_nulls(group == NULL, payload == NULL);
-    let value = |field| {
-        if field == NULL {
-            Some(Cow::default())
-        } else {
-            unescape(field).ok()
-        }
-    };
     Some(Reply::Task {
         queue,
         receipt,
-        group: value(group)?,
-        payload: value(payload)?,
+        group: parse_nullable(group)?,
+        payload: parse_nullable(payload)?,
         attributes,
     })
 }
@@ -375,6 +361,16 @@ pub(super) fn put_content(
     }
 }
 
+/// Unescapes a key or a payload. A null becomes empty, because the record's attributes say that it is null.
+#[inline]
+fn parse_nullable(field: &[u8]) -> Option<Cow<'_, [u8]>> {
+    if field == NULL {
+        Some(Cow::default())
+    } else {
+        unescape(field).ok()
+    }
+}
+
 fn parse_u64(field: &[u8]) -> Option<u64> {
     parse_number(field, "a number").ok()
 }
@@ -388,7 +384,7 @@ pub(super) fn parse_positions(field: &[u8]) -> Option<Vec<(PartitionId, Offset)>
         return Some(Vec::new());
     }
     field
-        .split(|b| *b == b',')
+        .split(|byte| *byte == b',')
         .map(|pair| {
             let colon = memchr::memchr(b':', pair)?;
             Some((
@@ -400,8 +396,8 @@ pub(super) fn parse_positions(field: &[u8]) -> Option<Vec<(PartitionId, Offset)>
 }
 
 fn put_positions(out: &mut Vec<u8>, positions: &[(PartitionId, Offset)]) {
-    for (n, (partition, offset)) in positions.iter().enumerate() {
-        let comma = if n > 0 { "," } else { "" };
+    for (index, (partition, offset)) in positions.iter().enumerate() {
+        let comma = if index > 0 { "," } else { "" };
         out.extend_from_slice(format!("{comma}{partition}:{offset}").as_bytes());
     }
 }
