@@ -9,8 +9,8 @@
 //! A PromQL rule ([`query`]) is evaluated by a broker, and its results go to the same state machines. Such rules may
 //! also come from a [rule file of Prometheus](prometheus_file).
 //!
-//! Invariants: a name and a topic belong to one rule. Names contain no slash and no wildcard, because they are parts of topics.
-//! No value meets both the `fire` condition and the `clear` condition of a rule.
+//! Invariants: a name and a topic belong to one rule. Names contain no slash and no wildcard, because they are parts of
+//! topics. No value meets both the `fire` condition and the `clear` condition of a rule.
 //!
 //! [`sample`] parses a payload, and [`series`] turns the record of a scrape into samples. [`alert`] describes a change
 //! of state for users, with the help of [`subject`], `fields` and [`alert_context`]. [`backtest`] and [`preview`] run

@@ -1,7 +1,7 @@
 //! Finds out when one rule would have fired, with the state machines of a running consumer. This module does no I/O.
 //!
-//! Unlike a backtest of all rules, it takes one topic after the other, so the caller need not merge them by time. It does
-//! not see the labels of containers, which may replace the rule.
+//! Unlike a backtest of all rules, it takes one topic after the other, so the caller need not merge them by time. It
+//! does not see the labels of containers, which may replace the rule.
 
 use std::collections::HashMap;
 
@@ -65,8 +65,8 @@ impl RulePreview {
         self.rules.list.first()?.field()
     }
 
-    /// Returns from when on the samples of a topic matter, or `None` if the rule cannot fire for it. `steps` has the start,
-    /// the mean, the minimum and the maximum of [`Self::field`] in each step.
+    /// Returns from when on the samples of a topic matter, or `None` if the rule cannot fire for it. `steps` has the
+    /// start, the mean, the minimum and the maximum of [`Self::field`] in each step.
     #[must_use]
     pub fn first_relevant_ms(&self, steps: &[(i64, f64, f64, f64)]) -> Option<i64> {
         let Some(Condition::Value(condition)) = self.rules.list.first().map(|rule| &rule.condition)

@@ -168,8 +168,8 @@ impl QueryRule {
     /// Returns the alerts for the result of an alerting rule's query at one time.
     ///
     /// # Errors
-    /// When there are too many, two have the same labels, or the templates exceed the budget. The evaluation then counts
-    /// as failed.
+    /// When there are too many, two have the same labels, or the templates exceed the budget. The evaluation then
+    /// counts as failed.
     pub fn evaluate(
         &self,
         group: &RuleGroup,

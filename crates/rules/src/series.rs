@@ -53,8 +53,8 @@ pub struct SeriesExpander {
     other_patterns: Vec<Pattern>,
     /// If not empty, only series whose own topic or whose source's topic matches one of these are selected.
     pub scope: Vec<Pattern>,
-    /// The metadata of the metrics that a rule may match, by the topic of their source and their name. The type decides what
-    /// a decrease means, so one source must not set it for another.
+    /// The metadata of the metrics that a rule may match, by the topic of their source and their name. The type decides
+    /// what a decrease means, so one source must not set it for another.
     metadata: HashMap<String, HashMap<String, MetricMetadata>>,
     metadata_count: usize,
     states: HashMap<Topic, SeriesState>,
@@ -128,8 +128,8 @@ impl SeriesExpander {
         Some(record)
     }
 
-    /// Returns the topic and the samples for one field of a record, if a rule matches it. All samples of a record together
-    /// can take a thousand times its size, because each has the labels of the source.
+    /// Returns the topic and the samples for one field of a record, if a rule matches it. All samples of a record
+    /// together can take a thousand times its size, because each has the labels of the source.
     pub fn expand(
         &mut self,
         topic: &Topic,

@@ -34,7 +34,8 @@ const SOURCE_BYTES_MAX: usize = 64 << 10;
 /// The size of all values that one expansion may compute, in bytes.
 const EXPANSION_BYTES_MAX: usize = 1 << 20;
 
-/// `printf` is not called if its result could be longer than this, in bytes. The estimate is far too high for most calls.
+/// `printf` is not called if its result could be longer than this, in bytes. The estimate is far too high for most
+/// calls.
 const PRINTF_BYTES_MAX: usize = 8 << 20;
 
 /// The size of a value besides its text. It limits an expansion to about 16,000 steps.
@@ -312,8 +313,8 @@ impl fmt::Write for TemplateOutput {
 }
 
 impl TemplateExpander<'_> {
-    /// Expands the template for a series. An error of the template becomes the text, as in Prometheus, so that the alert
-    /// is still sent.
+    /// Expands the template for a series. An error of the template becomes the text, as in Prometheus, so that the
+    /// alert is still sent.
     ///
     /// # Errors
     /// If the expansion or the whole evaluation exceeds its budget.

@@ -125,8 +125,8 @@ impl Job {
         self.owned_topic(STAGED)
     }
 
-    /// Returns the producer id of the job's commits. It depends on the owner, because another account could submit a job
-    /// with the same id and use up its sequence numbers. The owner's name itself would be too long.
+    /// Returns the producer id of the job's commits. It depends on the owner, because another account could submit a
+    /// job with the same id and use up its sequence numbers. The owner's name itself would be too long.
     #[must_use]
     pub fn producer_id(&self) -> String {
         match &self.owner {

@@ -9,8 +9,8 @@
 //! | [`SERVER`] | [`JobsServerLease`]: the active server and its workers | the server |
 //! | `jobs/tables/NAME` | the definition of a table | `aklight-jobs` |
 //!
-//! A job that an account has submitted has its commits, its staged output and its errors below `$jobs/ACCOUNT/` instead,
-//! which only that account and administrators may read.
+//! A job that an account has submitted has its commits, its staged output and its errors below `$jobs/ACCOUNT/`
+//! instead, which only that account and administrators may read.
 //!
 //! Payloads are JSON, except for chunks. All other records have the key [`KEY`], so that they are ordered. The offsets
 //! of commands, statuses and leases are compared with each other, so these [`ORDERED_TOPICS`] cannot be claimed by a

@@ -67,7 +67,8 @@ pub fn unretried(mut commits: Vec<RunCommit>) -> Vec<RunCommit> {
     commits
 }
 
-/// An input for which a program has failed in every attempt, or a record that does not fit the table of a continuous job.
+/// An input for which a program has failed in every attempt, or a record that does not fit the table of a continuous
+/// job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobDeadLetter {
     /// The command that failed, or `sql`.

@@ -43,7 +43,8 @@ pub struct ProduceOptions {
     pub attributes: RecordAttributesBuf,
 }
 
-/// A page of HISTORY ends with the row at which its topics and payloads reach this many bytes. A shorter page is the last.
+/// A page of HISTORY ends with the row at which its topics and payloads reach this many bytes. A shorter page is the
+/// last.
 pub const HISTORY_PAGE_BYTES: usize = 4 << 20;
 
 /// Selects among the samples that HISTORY finds.
@@ -129,7 +130,8 @@ pub enum Command<'a> {
     /// Makes the broker include the headers when it sends records, and indicate whether a key or
     /// payload is null.
     Headers,
-    /// Makes the broker send a TIME line before each MESSAGE line of a FETCH, with the time at which the record was accepted.
+    /// Makes the broker send a TIME line before each MESSAGE line of a FETCH, with the time at which the record was
+    /// accepted.
     Timestamps,
     /// Requests matching records as they arrive.
     Subscribe {

@@ -95,8 +95,8 @@ pub enum Reply<'a> {
     },
     /// The reply to a PING. It confirms that all earlier commands of the connection are done.
     Pong(&'a [u8]),
-    /// `STALLED|reason`: not a reply, but sent to a subscriber when a partition's records cannot be read. The reason has no
-    /// `|` and no control character. It is empty when the records are delivered again.
+    /// `STALLED|reason`: not a reply, but sent to a subscriber when a partition's records cannot be read. The reason
+    /// has no `|` and no control character. It is empty when the records are delivered again.
     Stalled(&'a [u8]),
     /// A line of the reply to QUERY, HISTORY, DAYS or DIGEST.
     Row {

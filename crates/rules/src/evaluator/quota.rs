@@ -1,8 +1,8 @@
 //! Shares the limited state of the evaluator among the sources of samples, by the rule of `aklight_common::quota`.
 //!
-//! A record does not say which account wrote it. But a key is usually limited to one host, one job or one tree of topics,
-//! so these are the sources. The key of a job can name any host, and that of a host any job. So the largest part that a host
-//! has in one job, or a job on one host, counts only against that part itself.
+//! A record does not say which account wrote it. But a key is usually limited to one host, one job or one tree of
+//! topics, so these are the sources. The key of a job can name any host, and that of a host any job. So the largest
+//! part that a host has in one job, or a job on one host, counts only against that part itself.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -118,8 +118,8 @@ pub(super) struct SourceQuota {
 }
 
 impl SourceQuota {
-    /// Returns whether an entry of a source may be added to a table that has `used` of `limit` entries. `existing` yields
-    /// the sources of those.
+    /// Returns whether an entry of a source may be added to a table that has `used` of `limit` entries. `existing`
+    /// yields the sources of those.
     pub(super) fn admit<'a>(
         &mut self,
         source: SampleSource<'a>,
