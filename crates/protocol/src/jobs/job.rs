@@ -102,9 +102,10 @@ impl Job {
     /// Returns the topic of the job's status.
     #[must_use]
     pub fn status_topic(&self) -> String {
-        self.name
-            .as_ref()
-            .map_or_else(|| STATUS.to_owned(), |name| format!("{STATUS}/{name}"))
+        match &self.name {
+            Some(name) => format!("{STATUS}/{name}"),
+            None => STATUS.to_owned(),
+        }
     }
 
     /// Returns the topic of the job's commits.
@@ -124,8 +125,8 @@ impl Job {
         self.owned_topic(STAGED)
     }
 
-    /// Returns the producer id of the job's commits. It depends on the owner, because another account could submit a job
-    /// with the same id and use up its sequence numbers. The owner's name itself would be too long.
+    /// Returns the producer id of the job's commits. It depends on the owner, because another account could submit a
+    /// job with the same id and use up its sequence numbers. The owner's name itself would be too long.
     #[must_use]
     pub fn producer_id(&self) -> String {
         match &self.owner {

@@ -67,7 +67,8 @@ pub fn unretried(mut commits: Vec<RunCommit>) -> Vec<RunCommit> {
     commits
 }
 
-/// An input for which a program has failed in every attempt, or a record that does not fit the table of a continuous job.
+/// An input for which a program has failed in every attempt, or a record that does not fit the table of a continuous
+/// job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobDeadLetter {
     /// The command that failed, or `sql`.
@@ -212,12 +213,13 @@ impl JobStatus {
     #[must_use]
     pub fn progress(&self) -> (u64, u64) {
         // The sums saturate, because the numbers come from a record and may be arbitrarily large.
-        self.stages.iter().fold((0, 0), |(done, total), stage| {
-            (
-                stage.done.saturating_add(done),
-                stage.tasks.saturating_add(total),
-            )
-        })
+        let mut done = 0;
+        let mut total = 0;
+        for stage in &self.stages {
+            done = stage.done.saturating_add(done);
+            total = stage.tasks.saturating_add(total);
+        }
+        (done, total)
     }
 }
 
