@@ -105,22 +105,20 @@ impl AuthLayer {
     ) -> Result<(), Problem> {
         let accepts_forms = self.action.starts_with("POST /messages/")
             || sqs::has_path(parts) && !sqs::is_json_protocol(parts);
-        let origin_check = self.state.origin_policy.check(&parts.headers);
-        let origin_check = origin_check.and_then(|()| {
-            if accepts_forms {
-                csrf::check_form(&parts.headers)
-            } else {
-                Ok(())
-            }
-        });
+        let mut origin_check = self.state.origin_policy.check(&parts.headers);
+        if accepts_forms && origin_check.is_ok() {
+            origin_check = csrf::check_form(&parts.headers);
+        }
         origin_check.inspect_err(|_| {
             let error = AuthError::Forbidden("cross-site request, or unknown host name".into());
             self.state
                 .authenticator
                 .record_denial(conn.peer_ip(), &self.action, &error);
         })?;
+
         if self.policy == RoutePolicy::Login {
-            return body::read(body).await.map(drop);
+            body::read(body).await?;
+            return Ok(());
         }
 
         let (principal, public) = self.authenticate(conn, parts, body).await?;
@@ -132,7 +130,8 @@ impl AuthLayer {
         let limits = &self.state.limits;
         limits.assign_pool(self.class, conn)?;
         conn.mark_authenticated(&principal, limits)?;
-        principal.try_request(limits.read_body(self.class, conn, body).await?.len() as u64)?;
+        let body_len = limits.read_body(self.class, conn, body).await?.len();
+        principal.try_request(body_len as u64)?;
         if parts.method == Method::GET {
             // The body of a GET is dropped, so that it stops counting towards the limit on buffered bodies. No handler
             // reads that body, and the request may wait for minutes.
@@ -201,7 +200,7 @@ impl AuthLayer {
                 action,
             })
             .await?;
-        let is_public = matches!(credential, Credential::Signed(it) if it.is_public());
+        let is_public = matches!(credential, Credential::Signed(signed) if signed.is_public());
         Ok((principal, is_public.then_some(SignedForPublicUrl)))
     }
 

@@ -50,10 +50,11 @@ pub(super) async fn read_up_to(body: &mut Body, bytes_max: usize) -> Result<Byte
     let mut chunks = std::mem::take(body).into_data_stream();
     let mut bytes = Vec::with_capacity(declared_len);
     while let Some(chunk) = chunks.next().await {
-        let chunk = chunk
-            .ok()
-            .filter(|chunk| bytes.len() + chunk.len() <= bytes_max);
-        bytes.extend_from_slice(&chunk.ok_or_else(rejection)?);
+        let chunk = chunk.map_err(|_| rejection())?;
+        if bytes.len() + chunk.len() > bytes_max {
+            return Err(rejection());
+        }
+        bytes.extend_from_slice(&chunk);
     }
 
     let bytes = Bytes::from(bytes);
@@ -130,7 +131,7 @@ pub(super) fn header_text(headers: &HeaderMap, name: impl AsHeaderName) -> Optio
 /// Returns the `Content-Type` without its parameters.
 pub(super) fn media_type(headers: &HeaderMap) -> &str {
     header_text(headers, CONTENT_TYPE)
-        .and_then(|it| it.split(';').next())
+        .and_then(|content_type| content_type.split(';').next())
         .unwrap_or("")
         .trim()
 }

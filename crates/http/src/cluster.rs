@@ -96,14 +96,8 @@ pub(super) async fn add(
     AuthenticatedStore(store): AuthenticatedStore,
     JsonBody(AddBrokerRequest { id, peer }): JsonBody<AddBrokerRequest>,
 ) -> Result<Response, Problem> {
-    apply_change(
-        store,
-        ClusterChange::AddBroker {
-            broker: BrokerId(id),
-            peer,
-        },
-    )
-    .await
+    let broker = BrokerId(id);
+    apply_change(store, ClusterChange::AddBroker { broker, peer }).await
 }
 
 /// Removes a broker.
@@ -154,14 +148,8 @@ pub(super) async fn transfer_leader(
     AuthenticatedStore(store): AuthenticatedStore,
     JsonBody(TransferLeaderRequest { group, to }): JsonBody<TransferLeaderRequest>,
 ) -> Result<Response, Problem> {
-    apply_change(
-        store,
-        ClusterChange::TransferLeader {
-            group,
-            to: BrokerId(to),
-        },
-    )
-    .await
+    let to = BrokerId(to);
+    apply_change(store, ClusterChange::TransferLeader { group, to }).await
 }
 
 /// Injects a fault into a broker that was started with `--allow-faults`.
@@ -172,15 +160,8 @@ pub(super) async fn fault(
     AuthenticatedStore(store): AuthenticatedStore,
     JsonBody(FaultRequest { broker, fault, ms }): JsonBody<FaultRequest>,
 ) -> Result<Response, Problem> {
-    apply_change(
-        store,
-        ClusterChange::InjectFault {
-            broker: BrokerId(broker),
-            fault,
-            ms,
-        },
-    )
-    .await
+    let broker = BrokerId(broker);
+    apply_change(store, ClusterChange::InjectFault { broker, fault, ms }).await
 }
 
 /// Returns a part of a backup. Only `aklight backup --cluster` of the same release can use it.

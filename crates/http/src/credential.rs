@@ -103,17 +103,16 @@ pub(super) fn parse_signature(
         return Ok(signature);
     };
     let (host, prefix) = public.split_at(public.find('/').unwrap_or(public.len()));
-    let path = &format!("{}{path}", prefix.trim_end_matches('/'));
+    let public_path = format!("{}{path}", prefix.trim_end_matches('/'));
     let replace_host = |&(name, value)| (name, if name == "host" { host } else { value });
-    let headers: &Vec<_> = &headers.iter().map(replace_host).collect();
-    Ok(signature.or_public(RequestSignature::parse(
-        fields,
-        &SignedRequest {
-            path,
-            headers,
-            ..request
-        },
-    )?))
+    let public_headers: Vec<_> = headers.iter().map(replace_host).collect();
+    let public_request = SignedRequest {
+        path: &public_path,
+        headers: &public_headers,
+        ..request
+    };
+    let public_signature = RequestSignature::parse(fields, &public_request)?;
+    Ok(signature.or_public(public_signature))
 }
 
 /// Marks a request that was signed for the broker's public URL.
@@ -138,17 +137,19 @@ pub(super) fn find_session<'a>(
             .split_once('=')
     });
     let Some(store) = store else {
-        return own_cookies
-            .next()
-            .map_or(Ok(None), |_| Err(Problem::starting()));
+        if own_cookies.next().is_some() {
+            return Err(Problem::starting());
+        }
+        return Ok(None);
     };
     let Some(value) = header_text(headers, SESSION_HEADER) else {
         return Ok(None);
     };
 
-    let (secret, port) = value
-        .split_once('.')
-        .map_or((value, None), |(secret, port)| (secret, port.parse().ok()));
+    let (secret, port) = match value.split_once('.') {
+        Some((secret, port)) => (secret, port.parse().ok()),
+        None => (value, None),
+    };
     let name = cookie_name(store, port);
     Ok(own_cookies
         .find(|(cookie, _)| *cookie == name)
@@ -166,11 +167,8 @@ fn cookie_name(store: &Store, port: Option<u16>) -> String {
 
 /// Returns the port in the `Origin` of a POST. `Host` is not used, because a proxy may replace it.
 fn origin_port(headers: &HeaderMap) -> Option<u16> {
-    header_text(headers, header::ORIGIN)?
-        .rsplit_once(':')?
-        .1
-        .parse()
-        .ok()
+    let (_, port) = header_text(headers, header::ORIGIN)?.rsplit_once(':')?;
+    port.parse().ok()
 }
 
 /// Returns the value for [`SESSION_HEADER`]. `headers` are those of the login request.
@@ -185,7 +183,8 @@ pub(super) fn set_cookie(
     token: Option<&str>,
     is_https: bool,
 ) -> [(HeaderName, String); 1] {
-    let (token, seconds) = token.map_or(("", 0), |token| (token, SESSION_SECONDS));
+    let seconds = if token.is_some() { SESSION_SECONDS } else { 0 };
+    let token = token.unwrap_or_default();
     let name = cookie_name(store, origin_port(headers));
     let secure = if is_https { "; Secure" } else { "" };
     let cookie = format!(

@@ -85,7 +85,7 @@ impl OriginPolicy {
                 || self
                     .public_host
                     .as_ref()
-                    .is_some_and(|it| authority.eq_ignore_ascii_case(it))
+                    .is_some_and(|public_host| authority.eq_ignore_ascii_case(public_host))
                 || self.is_listed(name) && !is_other_port
                 || site.is_some() && self.is_trusted_host(name);
 
@@ -113,7 +113,9 @@ impl OriginPolicy {
             || name.eq_ignore_ascii_case(BROKER_NAME)
             || self.public_host.as_deref().is_some_and(is_own)
             || self.is_listed(name)
-            || (self.store_cell.get())
+            || self
+                .store_cell
+                .get()
                 .is_some_and(|store| store.addresses().iter().any(|address| is_own(address)))
     }
 
@@ -136,7 +138,9 @@ pub(super) fn check_form(headers: &HeaderMap) -> Result<(), Problem> {
     let is_own = authority.is_none_or(|authority| {
         text("host").is_some_and(|host| host.eq_ignore_ascii_case(authority))
     }) || text("sec-fetch-site").is_some();
-    if is_own || text("content-type").is_some_and(|it| it.starts_with("application/json")) {
+    let is_json = text("content-type")
+        .is_some_and(|content_type| content_type.starts_with("application/json"));
+    if is_own || is_json {
         return Ok(());
     }
     Err(Problem::forbidden(
@@ -184,7 +188,7 @@ mod tests {
     fn header_map(headers: &[(&'static str, &str)]) -> HeaderMap {
         let pairs = headers.iter();
         pairs
-            .map(|(name, it)| (HeaderName::from_static(name), it.parse().expect("text")))
+            .map(|(name, text)| (HeaderName::from_static(name), text.parse().expect("text")))
             .collect()
     }
 

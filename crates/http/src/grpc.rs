@@ -57,13 +57,8 @@ pub(super) fn response(message: &impl Message) -> Response {
     ]
     .concat();
     let trailers = HeaderMap::from_iter([(STATUS, HeaderValue::from(0))]);
-    (
-        [(CONTENT_TYPE, GRPC)],
-        Body::new(
-            Full::new(Bytes::from(frame)).with_trailers(std::future::ready(Some(Ok(trailers)))),
-        ),
-    )
-        .into_response()
+    let body = Full::new(Bytes::from(frame)).with_trailers(std::future::ready(Some(Ok(trailers))));
+    ([(CONTENT_TYPE, GRPC)], Body::new(body)).into_response()
 }
 
 /// Turns a problem into a response with a gRPC status, and returns any other response as it is.

@@ -81,11 +81,13 @@ pub(super) async fn readyz(
     };
 
     // Details are omitted when authentication is required. This route is public, and they name files and consumers.
-    let describe =
-        |ReadinessFailure { summary, detail }| match state.authenticator.allows_anonymous() {
-            true => format!("{summary} ({detail})"),
-            false => summary.to_owned(),
-        };
+    let describe = |ReadinessFailure { summary, detail }| {
+        if state.authenticator.allows_anonymous() {
+            format!("{summary} ({detail})")
+        } else {
+            summary.to_owned()
+        }
+    };
     let mut reasons: Vec<_> = match state.store_cell.get() {
         Some(store) => store
             .readiness_failures(alerting)
@@ -97,16 +99,15 @@ pub(super) async fn readyz(
     };
     reasons.dedup();
 
-    let (status, mut text) = match reasons.is_empty() {
-        true => (StatusCode::OK, "ready".to_owned()),
-        false => (StatusCode::SERVICE_UNAVAILABLE, reasons.join("\n")),
+    let (status, mut text) = if reasons.is_empty() {
+        (StatusCode::OK, "ready".to_owned())
+    } else {
+        (StatusCode::SERVICE_UNAVAILABLE, reasons.join("\n"))
     };
 
     // This does not fail the check, because all brokers would then be taken out of service at once.
-    if let Some(count @ 1..) = state
-        .store_cell
-        .get()
-        .map(|store| store.under_replicated_partitions())
+    if let Some(store) = state.store_cell.get()
+        && let count @ 1.. = store.under_replicated_partitions()
     {
         text += &format!("\nwarning: under-replicated partitions: {count}");
     }

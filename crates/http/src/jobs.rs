@@ -47,10 +47,10 @@ async fn submit(
     let lease = latest_json(store, &[SERVER], &store.request_budget())
         .await?
         .pop();
-    if !lease
-        .and_then(|it| JobsServerLease::deserialize(it.payload).ok())
-        .is_some_and(|it| it.is_live(ts))
-    {
+    let is_server_running = lease
+        .and_then(|record| JobsServerLease::deserialize(record.payload).ok())
+        .is_some_and(|lease| lease.is_live(ts));
+    if !is_server_running {
         return Err(conflict(
             "no jobs server is running: start one with `aklight-jobs server`",
         ));
@@ -102,8 +102,9 @@ fn read_staged(store: &StoreHandle, job: &Job, chunks: &[(u32, u64)]) -> Result<
     let chunks = chunks
         .iter()
         .take(CHUNKS_MAX)
-        .map(|position| read_at(store, &job.staged_topic(), *position));
-    Ok(String::from_utf8_lossy(&chunks.collect::<Result<Vec<_>, _>>()?.concat()).into_owned())
+        .map(|position| read_at(store, &job.staged_topic(), *position))
+        .collect::<Result<Vec<_>, _>>()?;
+    Ok(String::from_utf8_lossy(&chunks.concat()).into_owned())
 }
 
 /// Returns the error of a job, with its details if the client may read them.
@@ -144,7 +145,7 @@ pub(crate) async fn failures(
 
         let dead_letters = unretried(commits)
             .into_iter()
-            .flat_map(|it| it.dead)
+            .flat_map(|commit| commit.dead)
             .take(DEAD_LETTERS_MAX)
             .collect();
         serde_json::to_vec(&JobFailures {
@@ -240,7 +241,7 @@ pub(crate) async fn start_query(
             .with_live_leaders()
             .await
             .into_iter()
-            .map(|it| (it.id, it.end))
+            .map(|partition| (partition.id, partition.end))
             .collect(),
         dir: "/".into(),
         owner: store.principal().account_name().map(str::to_owned),
@@ -262,13 +263,10 @@ fn find_query(store: &StoreHandle, id: &str) -> Result<(Job, (u32, u64)), Proble
         .and_then(|(partition, offset)| partition.parse().ok().zip(offset.parse().ok()));
     let position = position.ok_or_else(missing)?;
     let command = serde_json::from_slice::<JobCommand>(&read_at(store, COMMANDS, position)?).ok();
-    Ok((
-        command
-            .map(|it| it.job)
-            .filter(|job| job.name.is_none())
-            .ok_or_else(missing)?,
-        position,
-    ))
+    match command {
+        Some(command) if command.job.name.is_none() => Ok((command.job, position)),
+        _ => Err(missing()),
+    }
 }
 
 /// Returns the state of a query, and its result once it is done.
@@ -281,11 +279,13 @@ pub(crate) async fn query_status(
 ) -> Result<Response, Problem> {
     let read = context.read(parse_patterns(&["jobs/#", "$jobs/#"])?, move |store, _| {
         let (job, (partition, offset)) = find_query(store, &id)?;
-        let mut last = None;
         let partition = PartitionId(partition);
-        let mut end = Offset(offset);
-        store.partitions().get(partition).inspect(|it| end = it.end);
+        let end = store
+            .partitions()
+            .get(partition)
+            .map_or(Offset(offset), |view| view.end);
 
+        let mut last = None;
         let next = store.read_forward(
             &parse_patterns(&[STATUS])?,
             (partition, Offset(offset)),
@@ -306,9 +306,9 @@ pub(crate) async fn query_status(
             Some(status) => {
                 response.state = status.state.as_str();
                 response.error = error_of(store, &status);
-                response.csv = (status.state == JobState::Done)
-                    .then(|| read_staged(store, &job, &status.output))
-                    .transpose()?;
+                if status.state == JobState::Done {
+                    response.csv = Some(read_staged(store, &job, &status.output)?);
+                }
                 response.is_truncated = status.output.len() > CHUNKS_MAX;
             }
             None if next < end => {

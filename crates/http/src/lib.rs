@@ -285,20 +285,18 @@ pub async fn serve_connection(
     permit: Arc<ConnectionPermit>,
     is_tls: bool,
 ) -> io::Result<()> {
-    let router = server
-        .plaintext_router
-        .filter(|_| !is_tls)
-        .unwrap_or(server.router);
+    let router = match server.plaintext_router {
+        Some(plaintext_router) if !is_tls => plaintext_router,
+        _ => server.router,
+    };
     let socket = LimitedConnection::new(tokio::io::join(reader, writer), permit, is_tls);
     let conn = socket.conn.clone();
     let routes = TowerToHyperService::new(router);
     let service = service_fn(move |mut request: hyper::Request<Incoming>| {
         request.extensions_mut().insert(ConnectInfo(conn.clone()));
         // HTTP/2 has the host in the URI.
-        if let Some(host) = request
-            .uri()
-            .authority()
-            .and_then(|it| it.as_str().parse().ok())
+        if let Some(authority) = request.uri().authority()
+            && let Ok(host) = authority.as_str().parse()
         {
             request.headers_mut().entry(HOST).or_insert(host);
         }
@@ -317,11 +315,8 @@ pub async fn serve_connection(
 
     // Larger reads bypass this buffer.
     let mut socket = BufReader::with_capacity(HTTP2_PREFIX.len(), socket);
-    let Some(start) = server
-        .shutdown
-        .run_until_cancelled(timeout(limits::HEADER_TIMEOUT, socket.fill_buf()))
-        .await
-    else {
+    let read_start = timeout(limits::HEADER_TIMEOUT, socket.fill_buf());
+    let Some(start) = server.shutdown.run_until_cancelled(read_start).await else {
         return Ok(());
     };
 

@@ -149,10 +149,8 @@ impl ConnectionContext {
         };
         let mut account = self.permits.account.lock();
         if account.as_ref().is_none_or(|(account, _)| account != name) {
-            *account = Some((
-                name.to_owned(),
-                principal.connect("http", AUTHENTICATED_MAX + limits.messaging.limit())?,
-            ));
+            let guard = principal.connect("http", AUTHENTICATED_MAX + limits.messaging.limit())?;
+            *account = Some((name.to_owned(), guard));
         }
 
         if self.is_unauthenticated() {
@@ -268,12 +266,13 @@ impl ConcurrencyLimits {
             return Ok(());
         }
         conn.move_to(&self.messaging, messaging);
-        messaging.get().map(drop).ok_or_else(|| {
-            Problem::unavailable(format!(
+        if messaging.get().is_none() {
+            return Err(Problem::unavailable(format!(
                 "this broker already serves {} HTTP messaging clients: use another broker; if that is fewer than {MESSAGING_MAX}, raise `ulimit -n`",
                 self.messaging.limit()
-            ))
-        })
+            )));
+        }
+        Ok(())
     }
 
     /// Waits for the whole body of a request and returns it. `body` can be read again afterwards. A long body takes

@@ -352,8 +352,8 @@ fn broker_routes() -> Vec<Route> {
 
 /// Builds a router from the rows whose path passes `include`.
 pub(super) fn router(state: &SharedState, include: impl Fn(&str) -> bool) -> Router {
-    let rows = routes().into_iter().filter(|route| include(route.path));
-    let router = rows.fold(Router::new(), |router, route| {
+    let mut router = Router::new();
+    for route in routes().into_iter().filter(|route| include(route.path)) {
         let Route {
             method,
             path,
@@ -363,7 +363,8 @@ pub(super) fn router(state: &SharedState, include: impl Fn(&str) -> bool) -> Rou
             ..
         } = route;
         if policy == RoutePolicy::Public {
-            return router.route(path, handler);
+            router = router.route(path, handler);
+            continue;
         }
 
         let action = format!("{method} {path}").into();
@@ -373,11 +374,9 @@ pub(super) fn router(state: &SharedState, include: impl Fn(&str) -> bool) -> Rou
             policy,
             class,
         };
-        router.route(
-            path,
-            handler.route_layer(from_fn_with_state(layer, auth_layer::authorize)),
-        )
-    });
+        let handler = handler.route_layer(from_fn_with_state(layer, auth_layer::authorize));
+        router = router.route(path, handler);
+    }
     router.with_state(state.clone())
 }
 

@@ -180,12 +180,12 @@ pub(crate) struct DeleteRecordsQuery {
 
 /// Refuses a body, which the client may have meant to limit what is deleted.
 async fn check_no_body(mut request: Request) -> Result<(), Problem> {
-    match body::read(request.body_mut()).await?.is_empty() {
-        true => Ok(()),
-        false => Err(Problem::bad_request(
+    if !body::read(request.body_mut()).await?.is_empty() {
+        return Err(Problem::bad_request(
             "this request takes no body: put its parameters in the query",
-        )),
+        ));
     }
+    Ok(())
 }
 
 /// Deletes the oldest records of a stream, or all of them.

@@ -92,11 +92,9 @@ pub(crate) async fn register(
         permissions,
         limits,
     } = read_secret_json(&headers, &body, fields)?;
-    let grants = Some(parse_grants(
-        &permissions.unwrap_or_else(|| vec![DEFAULT_ROLE.to_owned()]),
-    )?);
+    let permissions = permissions.unwrap_or_else(|| vec![DEFAULT_ROLE.to_owned()]);
     let edit = AccountEdit {
-        grants,
+        grants: Some(parse_grants(&permissions)?),
         limits,
         password,
         rotate_credentials: false,
@@ -152,15 +150,12 @@ async fn list(
     store: &StoreHandle,
     kind: AccountKind,
 ) -> Result<Json<Vec<AccountResponse>>, Problem> {
-    Ok(Json(
-        store
-            .accounts()
-            .list(kind)
-            .await?
-            .iter()
-            .map(|account| account_response(account))
-            .collect(),
-    ))
+    let accounts = store.accounts().list(kind).await?;
+    let responses = accounts
+        .iter()
+        .map(|account| account_response(account))
+        .collect();
+    Ok(Json(responses))
 }
 
 /// Shows a key with its secret. The audit log records this.
@@ -227,13 +222,13 @@ async fn edit(
         password,
         rotate_credentials: renew,
     };
+
     if renew && kind == AccountKind::Key {
         let (account, key) = store.accounts().rotate_key(name, edit).await?;
         return Ok(with_secret(&account, key));
     }
-    Ok(Json(account_response(
-        &store.accounts().edit(kind, name, edit).await?,
-    )))
+    let account = store.accounts().edit(kind, name, edit).await?;
+    Ok(Json(account_response(&account)))
 }
 
 /// Deletes a user.

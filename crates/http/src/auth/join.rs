@@ -40,9 +40,9 @@ pub(crate) async fn create(
     let is_address = |text: &str| {
         text.bytes()
             .all(|byte| byte.is_ascii_alphanumeric() || b".-_:[]".contains(&byte))
-            && text
-                .parse()
-                .is_ok_and(|it: Authority| it.port_u16() > Some(0) && !it.host().is_empty())
+            && text.parse().is_ok_and(|authority: Authority| {
+                authority.port_u16() > Some(0) && !authority.host().is_empty()
+            })
     };
     let host = host.trim().to_owned();
     let brokers = brokers.replace(' ', "");

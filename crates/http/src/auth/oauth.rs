@@ -61,6 +61,7 @@ pub(crate) async fn token(
         }
         _ => (field("client_id").zip(field("client_secret")), false),
     };
+
     let credential = key
         .as_ref()
         .map_or(Credential::None, |(id, secret)| Credential::Key {
@@ -76,6 +77,7 @@ pub(crate) async fn token(
         Ok(principal) => principal,
         Err(auth_error) => return auth_error_response(auth_error, is_basic),
     };
+
     let invalid = Problem::bad_request("send the form grant_type=client_credentials");
     match field("grant_type").as_deref() {
         Some("client_credentials") => {}

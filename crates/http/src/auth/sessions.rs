@@ -64,11 +64,10 @@ pub(crate) async fn log_out(
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
     let text = match store.principal().session() {
-        Some(id) => store
-            .accounts()
-            .end_session(id)
-            .await
-            .map(|()| "logged out")?,
+        Some(id) => {
+            store.accounts().end_session(id).await?;
+            "logged out"
+        }
         None => "there is no session to end: a key or a token stays valid",
     };
     let cookie = set_cookie(state.store()?, &headers, None, state.is_https(&conn));

@@ -58,12 +58,9 @@ async fn store(
     store: StoreHandle,
     decode: impl Fn(&mut SampleBatch) -> Result<(), Problem> + Send + 'static,
 ) -> Result<RejectedPoints, Problem> {
-    let permit = timeout(
-        QUEUE_TIMEOUT,
-        state.ingest.permits.acquire(store.principal().name()),
-    )
-    .await;
-    let permit = permit
+    let acquire = state.ingest.permits.acquire(store.principal().name());
+    let permit = timeout(QUEUE_TIMEOUT, acquire)
+        .await
         .map_err(|_| Problem::unavailable("too many concurrent ingest requests: try again"))?;
 
     // The decoder notices only after a moment that the client has left, so it holds the permit too.
@@ -127,8 +124,8 @@ fn next_field<'a>(bytes: &mut &'a [u8]) -> Option<(u32, Option<&'a [u8]>)> {
     if let &[key @ 8..0x80, length @ ..0x80, ref rest @ ..] = *bytes
         && key & 7 == WireType::LengthDelimited as u8
     {
-        let content;
-        (content, *bytes) = rest.split_at_checked(length.into())?;
+        let (content, after) = rest.split_at_checked(length.into())?;
+        *bytes = after;
         return Some(((key >> 3).into(), Some(content)));
     }
     next_long_field(bytes)
@@ -144,10 +141,8 @@ fn next_long_field<'a>(bytes: &mut &'a [u8]) -> Option<(u32, Option<&'a [u8]>)> 
         WireType::StartGroup | WireType::EndGroup => 0,
     };
     let content = bytes.split_off(..length.try_into().ok()?)?;
-    Some((
-        number,
-        Some(content).filter(|_| kind == WireType::LengthDelimited),
-    ))
+    let has_content = kind == WireType::LengthDelimited;
+    Some((number, has_content.then_some(content)))
 }
 
 /// Returns an upper bound for the number of messages and strings in Protocol Buffers data. The encoding does not

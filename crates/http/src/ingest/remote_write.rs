@@ -70,6 +70,13 @@ struct RequestDecoder<'a, 'b> {
     histograms: Vec<usize>,
 }
 
+/// How many points of a request were stored.
+#[derive(Clone, Copy, Default)]
+struct WrittenCounts {
+    samples: usize,
+    histograms: usize,
+}
+
 /// Stores samples that Prometheus sends by remote write 1.0 or 2.0.
 ///
 /// The body is compressed with Snappy's block format. If some samples are rejected, the others are stored, and the
@@ -97,13 +104,19 @@ pub(crate) async fn write(
         }
     };
 
-    let written = Arc::new(Mutex::default());
-    let counts = written.clone();
-    let add = move |batch: &mut SampleBatch| {
-        add_samples(&body, is_version_2, batch).map(|it| *counts.lock() = it)
+    let written = Arc::new(Mutex::new(WrittenCounts::default()));
+    let decoder_written = written.clone();
+    let add = move |batch: &mut SampleBatch| -> Result<(), Problem> {
+        let counts = add_samples(&body, is_version_2, batch)?;
+        *decoder_written.lock() = counts;
+        Ok(())
     };
     let rejections = super::store(&state, store, add).await?;
-    let [samples, histograms] = *written.lock();
+
+    let WrittenCounts {
+        samples,
+        histograms,
+    } = *written.lock();
     let headers = [
         ("x-prometheus-remote-write-samples-written", samples),
         ("x-prometheus-remote-write-histograms-written", histograms),
@@ -122,7 +135,7 @@ fn add_samples(
     body: &[u8],
     is_version_2: bool,
     batch: &mut SampleBatch,
-) -> Result<[usize; 2], Problem> {
+) -> Result<WrittenCounts, Problem> {
     let invalid =
         |error| Problem::bad_request(format!("the body is not compressed with Snappy: {error}"));
     if snap::raw::decompress_len(body).map_err(invalid)? > DECODED_BYTES_MAX {
@@ -173,7 +186,10 @@ fn add_samples(
         .iter()
         .filter(|ordinal| !rejections.contains(**ordinal))
         .count();
-    Ok([decoder.count - rejections.count() - histograms, histograms])
+    Ok(WrittenCounts {
+        samples: decoder.count - rejections.count() - histograms,
+        histograms,
+    })
 }
 
 /// Passes the number and the content of each string or message in a message to `visit`.
@@ -185,7 +201,9 @@ fn for_each_field<'a>(
     while !message.is_empty() {
         let (number, content) = next_field(&mut message)
             .ok_or_else(|| Problem::bad_request("the body is not valid Protocol Buffers"))?;
-        content.map_or(Ok(()), |content| visit(number, content))?;
+        if let Some(content) = content {
+            visit(number, content)?;
+        }
     }
     Ok(())
 }
@@ -207,7 +225,8 @@ impl<'a> RequestDecoder<'a, '_> {
             2 | 4 => self.push_point(content, number == 4),
             _ => Ok(()),
         })?;
-        self.finish_series().map(drop)
+        self.finish_series()?;
+        Ok(())
     }
 
     fn add_series_2(&mut self, series: &[u8], symbols: &[Option<&'a str>]) -> Result<(), Problem> {
@@ -237,7 +256,7 @@ impl<'a> RequestDecoder<'a, '_> {
             }
         })?;
 
-        let Some((name, metadata)) = self.finish_series()?.zip(metadata) else {
+        let (Some(name), Some(metadata)) = (self.finish_series()?, metadata) else {
             return Ok(());
         };
         let kind = match metadata.r#type {
@@ -248,11 +267,15 @@ impl<'a> RequestDecoder<'a, '_> {
             _ => MetricType::Unknown,
         };
 
-        let [unit, help] =
-            [symbol(metadata.unit)?, symbol(metadata.help)?].map(Option::unwrap_or_default);
-        let family = family_names(name).nth(1).filter(|_| {
-            matches!(kind, MetricType::Histogram | MetricType::Summary) && !name.ends_with("_total")
-        });
+        let unit = symbol(metadata.unit)?.unwrap_or_default();
+        let help = symbol(metadata.help)?.unwrap_or_default();
+        let has_suffix = matches!(kind, MetricType::Histogram | MetricType::Summary)
+            && !name.ends_with("_total");
+        let family = if has_suffix {
+            family_names(name).nth(1)
+        } else {
+            None
+        };
         if kind != MetricType::Unknown || !unit.is_empty() || !help.is_empty() {
             self.batch
                 .describe(family.unwrap_or(name), kind, unit, help);
@@ -262,18 +285,14 @@ impl<'a> RequestDecoder<'a, '_> {
 
     /// Adds a label to the current series. A part that is not UTF-8 is `None`.
     fn push_label(&mut self, label: [Option<&'a str>; 2]) {
-        match label {
-            _ if self.labels.len() > LABELS_BYTES_MAX => {
-                _ = self
-                    .error
-                    .get_or_insert_with(|| SeriesError::TooLong.to_string())
-            }
-            [Some(name), Some(value)] => self.labels.push((name, value)),
-            _ => {
-                _ = self
-                    .error
-                    .get_or_insert_with(|| "a label is not valid UTF-8".to_owned())
-            }
+        if self.labels.len() > LABELS_BYTES_MAX {
+            self.error
+                .get_or_insert_with(|| SeriesError::TooLong.to_string());
+        } else if let [Some(name), Some(value)] = label {
+            self.labels.push((name, value));
+        } else {
+            self.error
+                .get_or_insert_with(|| "a label is not valid UTF-8".to_owned());
         }
     }
 
@@ -290,7 +309,8 @@ impl<'a> RequestDecoder<'a, '_> {
             self.histograms.push(self.count);
             decode::<WireHistogram>(content)?.into_sample()
         } else {
-            decode(content).map(|Sample { value, ms }| (ms, value.into()))?
+            let Sample { value, ms } = decode(content)?;
+            (ms, value.into())
         };
         self.points.push(Point {
             ms,
@@ -307,9 +327,8 @@ impl<'a> RequestDecoder<'a, '_> {
         let name = self
             .labels
             .iter()
-            .find(|label| label.0 == NAME)
-            .unwrap_or(&("", ""))
-            .1;
+            .find(|(name, _)| *name == NAME)
+            .map_or("", |&(_, value)| value);
         let rejected = self.batch.rejections.count();
         match self.error.take() {
             _ if self.points.is_empty() => {}

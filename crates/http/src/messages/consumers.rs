@@ -119,12 +119,11 @@ pub(crate) async fn reset(
         .map(Pattern::new)
         .transpose()
         .map_err(Problem::bad_request)?;
-    Ok(Json(
-        store
-            .consumers()
-            .reset(&selector(path, query), &target, pattern.as_ref())
-            .await?,
-    ))
+    let consumer = store
+        .consumers()
+        .reset(&selector(path, query), &target, pattern.as_ref())
+        .await?;
+    Ok(Json(consumer))
 }
 
 /// Deletes a consumer with its positions.
@@ -166,10 +165,6 @@ pub(crate) async fn rewind(
     body: Bytes,
 ) -> Result<Json<ConsumerView>, Problem> {
     let RewindRequest { to } = parse_object(&body)?;
-    Ok(Json(
-        store
-            .consumers()
-            .rewind(&id, to.unix_us(store.now_us()))
-            .await?,
-    ))
+    let time_us = to.unix_us(store.now_us());
+    Ok(Json(store.consumers().rewind(&id, time_us).await?))
 }

@@ -30,7 +30,8 @@ pub(super) fn encoding_for(
     attributes: RecordAttributes<'_>,
 ) -> Encoding {
     let is_text = |bytes: &[u8]| std::str::from_utf8(bytes).is_ok();
-    let is_utf8 = is_text(key) && is_text(payload) && attributes.headers().all(|(_, v)| is_text(v));
+    let is_utf8 =
+        is_text(key) && is_text(payload) && attributes.headers().all(|(_, value)| is_text(value));
     if is_utf8 {
         Encoding::Text
     } else {
@@ -48,7 +49,8 @@ pub(super) fn encode(encoding: Encoding, bytes: &[u8]) -> Cow<'_, str> {
 }
 
 fn decode(encoding: Encoding, text: String) -> Result<Vec<u8>, Problem> {
-    match encoding { Encoding::Text => Ok(text.into_bytes()),
+    match encoding {
+        Encoding::Text => Ok(text.into_bytes()),
             Encoding::Base64 => STANDARD.decode(text).map_err(|error| {
                 Problem::bad_request(format!(
                     "with \"encoding\": \"base64\", the data, the key or group, and all values must be Base64 with padding: {error}"
@@ -78,6 +80,7 @@ impl MessageContent {
             _ => return Err(Problem::bad_request("data in Base64 must be a string")),
         };
         let key = decode(encoding, key.unwrap_or_default())?;
+
         let mut attributes = RecordAttributesBuf::default();
         let mut bytes = key.len() + payload.len();
         for (name, value) in headers {

@@ -58,7 +58,8 @@ struct RecordEvent<'a> {
 /// Writes the `data` line of a record, and the empty line that ends its event. Returns their length.
 fn put_data<T>(
     out: &mut Vec<u8>,
-    (partition, offset): (PartitionId, Offset),
+    partition: PartitionId,
+    offset: Offset,
     topic: &[u8],
     record: &RawRecord<'_, T>,
 ) -> usize {
@@ -145,8 +146,13 @@ impl SseBuffer {
 
     /// Returns the next bytes to send.
     pub(super) fn pop(&mut self) -> Option<Bytes> {
-        let tail = || (!self.tail.is_empty()).then(|| std::mem::take(&mut self.tail).into());
-        self.chunks.pop_front().or_else(tail)
+        if let Some(chunk) = self.chunks.pop_front() {
+            return Some(chunk);
+        }
+        if self.tail.is_empty() {
+            return None;
+        }
+        Some(std::mem::take(&mut self.tail).into())
     }
 
     /// Adds a status event, such as `alive` or `gap`, that carries no record.
@@ -244,7 +250,7 @@ impl SseBuffer {
             if lines.is_none() {
                 lines = Some(
                     fanout.sse_lines(pending, batch, |out, offset, topic, record| {
-                        put_data(out, (partition, offset), topic, record);
+                        put_data(out, partition, offset, topic, record);
                     })?,
                 );
             }
@@ -253,7 +259,7 @@ impl SseBuffer {
             let mut bytes = self.put_id();
             bytes += match lines.as_ref().and_then(Option::as_ref) {
                 Some(lines) => self.put_shared(lines, (offset.0 - base.0) as usize),
-                None => put_data(&mut self.tail, (partition, offset), topic, &record),
+                None => put_data(&mut self.tail, partition, offset, topic, &record),
             };
             self.budget.bytes = self.budget.bytes.saturating_sub(bytes);
             sent += 1;

@@ -92,16 +92,18 @@ impl NewMessage {
         }
 
         let mut content = MessageContent::read(encoding, group, &data, attributes)?;
-        let [delay, ttl] =
-            [delay, ttl].map(|duration| duration.map(|DurationMillis(ms)| ms.to_string()));
-        for (name, value) in [
-            (header::DELAY, delay),
-            (header::TTL, ttl),
-            (header::DEDUP, dedup),
-        ] {
-            if let Some(value) = value {
-                content.attributes.push(name, value.as_bytes());
-            }
+        if let Some(DurationMillis(ms)) = delay {
+            content
+                .attributes
+                .push(header::DELAY, ms.to_string().as_bytes());
+        }
+        if let Some(DurationMillis(ms)) = ttl {
+            content
+                .attributes
+                .push(header::TTL, ms.to_string().as_bytes());
+        }
+        if let Some(dedup) = dedup {
+            content.attributes.push(header::DEDUP, dedup.as_bytes());
         }
         Ok(content)
     }
@@ -127,20 +129,14 @@ pub(crate) async fn send(
 ) -> Result<Json<SendResponse>, Problem> {
     store.authorize_write(&name.topic())?;
     let contents = one_or_many(&body, NewMessage::into_content)?;
-    let messages = contents.iter().map(
-        |MessageContent {
-             key,
-             payload,
-             attributes,
-         }| {
-            OutgoingMessage {
-                group: key,
-                payload,
-                attributes: attributes.get(),
-            }
-        },
-    );
-    let messages: Vec<_> = messages.collect();
+    let messages: Vec<_> = contents
+        .iter()
+        .map(|content| OutgoingMessage {
+            group: &content.key,
+            payload: &content.payload,
+            attributes: content.attributes.get(),
+        })
+        .collect();
     Ok(Json(SendResponse {
         ids: store.queue(name).send(&messages).await?,
     }))
@@ -236,9 +232,9 @@ pub(crate) async fn receive(
         .await?;
     if params.ack == Some(AckMode::Auto) && !deliveries.is_empty() {
         let mut receipts = Vec::new();
-        deliveries
-            .iter()
-            .for_each(|delivery| delivery.receipt.add_to(&mut receipts));
+        for delivery in deliveries.iter() {
+            delivery.receipt.add_to(&mut receipts);
+        }
         queue.ack(&receipts).await?;
     }
 
@@ -285,11 +281,8 @@ pub(crate) async fn ack(
     AuthenticatedStore(store): AuthenticatedStore,
     Path(ReceiptPath { name, receipt }): Path<ReceiptPath>,
 ) -> Result<Json<DoneResponse>, Problem> {
-    respond(
-        &store.queue(name).ack(&[receipt]).await?,
-        receipt,
-        "finished",
-    )
+    let applied = store.queue(name).ack(&[receipt]).await?;
+    respond(&applied, receipt, "finished")
 }
 
 #[derive(Deserialize)]
@@ -322,14 +315,11 @@ pub(crate) async fn nack(
 ) -> Result<Json<DoneResponse>, Problem> {
     let NackRequest { delay, reason } = parse_object(&body)?;
     let delay_ms = delay.map_or(0, DurationMillis::saturating_ms);
-    respond(
-        &store
-            .queue(name)
-            .nack(&[receipt], delay_ms, &reason)
-            .await?,
-        receipt,
-        "returned",
-    )
+    let applied = store
+        .queue(name)
+        .nack(&[receipt], delay_ms, &reason)
+        .await?;
+    respond(&applied, receipt, "returned")
 }
 
 #[derive(Deserialize)]
@@ -364,9 +354,6 @@ pub(crate) async fn extend(
                 .visibility_timeout_ms
         }
     };
-    respond(
-        &queue.set_visibility_timeout(&[receipt], timeout_ms).await?,
-        receipt,
-        "held",
-    )
+    let applied = queue.set_visibility_timeout(&[receipt], timeout_ms).await?;
+    respond(&applied, receipt, "held")
 }

@@ -216,10 +216,13 @@ pub(crate) async fn peek(
     Path(QueuePath { name }): Path<QueuePath>,
     Query(PeekQuery { from, limit }): Query<PeekQuery>,
 ) -> Result<Json<PeekedMessages>, Problem> {
-    let limit = Some(limit.unwrap_or(PEEK_DEFAULT)).filter(|it| (1..=PEEK_MAX).contains(it));
-    let limit = limit.ok_or_else(|| {
-        Problem::bad_request(format!("limit must be a number from 1 to {PEEK_MAX}"))
-    })?;
+    let limit = limit.unwrap_or(PEEK_DEFAULT);
+    if !(1..=PEEK_MAX).contains(&limit) {
+        return Err(Problem::bad_request(format!(
+            "limit must be a number from 1 to {PEEK_MAX}"
+        )));
+    }
+
     let mut page = PeekedMessages::default();
     let mut bytes = 0;
     let queue = store.queue(name);

@@ -160,7 +160,10 @@ pub(crate) async fn subscribe(
     // Ids do not name the partitions in which the principal may read nothing, so these begin at their end.
     let mut hidden = store.ends(&patterns);
     hidden.retain(|id, _| !store.partitions().is_visible(id));
-    hidden.iter().for_each(|(id, end)| positions.raise(id, end));
+    for (id, end) in hidden.iter() {
+        positions.raise(id, end);
+    }
+
     let mut session = Box::new(SseSession {
         watch: store.watch(patterns[0].clone()),
         waiter: SseWaiter::new(store, &patterns, &positions, KEEPALIVE_INTERVAL)?,

@@ -38,7 +38,9 @@ impl DurationMillis {
     }
 
     fn parse_with_unit(text: &str) -> Option<Self> {
-        let text = Some(text).filter(|text| text.len() <= DURATION_BYTES_MAX)?;
+        if text.len() > DURATION_BYTES_MAX {
+            return None;
+        }
         humantime::parse_duration(text)
             .ok()?
             .as_millis()
@@ -86,10 +88,16 @@ impl TryFrom<NumberOrText> for StartTime {
 
     fn try_from(input: NumberOrText) -> Result<Self, Self::Error> {
         let text = input.into_text();
-        let date = || text.parse::<jiff::Timestamp>().ok();
-        let unix_ms = (text == "start").then_some(0).or_else(|| text.parse().ok());
-        let unix_ms = unix_ms.or_else(|| Some(date()?.as_millisecond().try_into().unwrap_or(0)));
-        unix_ms.map(Self::At).or_else(|| DurationMillis::parse_with_unit(&text).map(Self::Ago)).ok_or(
+        if text == "start" {
+            return Ok(Self::At(0));
+        }
+        if let Ok(unix_ms) = text.parse() {
+            return Ok(Self::At(unix_ms));
+        }
+        if let Ok(date) = text.parse::<jiff::Timestamp>() {
+            return Ok(Self::At(date.as_millisecond().try_into().unwrap_or(0)));
+        }
+        DurationMillis::parse_with_unit(&text).map(Self::Ago).ok_or(
             "write a time as start, as in 2h for two hours ago, as in 2026-12-24T18:00:00Z, or as Unix milliseconds",
         )
     }

@@ -55,7 +55,7 @@ pub(crate) async fn handler(
     Query(TreeQuery { parent, search }): Query<TreeQuery>,
 ) -> Result<Json<TopicNodes>, Problem> {
     let prefix = parent
-        .filter(|it| !it.is_empty())
+        .filter(|parent| !parent.is_empty())
         .map(|parent| parent + "/")
         .unwrap_or_default();
     if prefix.contains('+') {
@@ -88,8 +88,11 @@ pub(crate) async fn handler(
                 _ => continue,
             };
             let node = nodes.entry(name).or_default();
-            node.is_topic |= name == topic;
-            node.descendants += u64::from(name != topic);
+            if name == topic {
+                node.is_topic = true;
+            } else {
+                node.descendants += 1;
+            }
             node.records += records;
         }
 

@@ -183,15 +183,11 @@ impl NewRecord {
         }
 
         let has_key = self.key.is_some();
-        let content = MessageContent::read(self.encoding, self.key, &self.data, self.headers)?;
-        Ok(if has_key {
-            content
-        } else {
-            MessageContent {
-                key: topic.as_str().into(),
-                ..content
-            }
-        })
+        let mut content = MessageContent::read(self.encoding, self.key, &self.data, self.headers)?;
+        if !has_key {
+            content.key = topic.as_str().into();
+        }
+        Ok(content)
     }
 }
 
@@ -224,17 +220,14 @@ pub(crate) async fn publish(
     let topic = parse_topic(&name)?;
     store.authorize_write(&name)?;
     let contents = one_or_many(&body, |record: NewRecord| record.into_content(&topic))?;
-    let records = contents.iter().map(
-        |MessageContent {
-             key,
-             payload,
-             attributes,
-         }| Record {
-            attributes: attributes.get(),
-            ..Record::new(&name, key, payload)
-        },
-    );
-    let records: Vec<_> = records.collect();
+    let records: Vec<_> = contents
+        .iter()
+        .map(|content| Record {
+            attributes: content.attributes.get(),
+            ..Record::new(&name, &content.key, &content.payload)
+        })
+        .collect();
+
     let stored = store.write_all(&records).await?.into_iter();
     let records = stored.map(|(partition, offset)| RecordLocation {
         partition: partition.0,

@@ -168,7 +168,7 @@ fn common_errors(operation: &Value, route: &Route) -> Vec<(&'static str, String)
         RoutePolicy::AnyPermission(permissions) => {
             let names: Vec<_> = permissions
                 .iter()
-                .map(|it| format!("`{it} PATTERN`"))
+                .map(|permission| format!("`{permission} PATTERN`"))
                 .collect();
             Some(requires(names.join(" or ")))
         }

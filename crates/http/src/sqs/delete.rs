@@ -81,9 +81,8 @@ pub(super) async fn delete_batch(request: &SqsRequest<'_>) -> SqsResult {
     batch.check("DeleteMessageBatch", |entry| &entry.id)?;
     let (queue, _) = request.existing_queue(&batch.queue_url).await?;
     let mut results = BatchResults::new();
-    for (ids, receipts) in
-        group_entries(&batch.entries, &queue, &mut results, |_| Ok(())).into_values()
-    {
+    let groups = group_entries(&batch.entries, &queue, &mut results, |_| Ok(()));
+    for (ids, receipts) in groups.into_values() {
         record_results(&mut results, ids, queue.ack(&receipts).await?, not_deleted);
     }
     json_response(&results)

@@ -201,7 +201,7 @@ pub(super) fn error_response(request: &Parts, problem: Problem) -> Response {
         SqsError::from(problem).into_response()
     } else if has_path(request)
         && header_text(&request.headers, header::CONTENT_TYPE)
-            .is_some_and(|it| it.contains("form-urlencoded"))
+            .is_some_and(|content_type| content_type.contains("form-urlencoded"))
     {
         SqsError::from(problem).into_xml_response()
     } else {

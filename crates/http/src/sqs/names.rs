@@ -35,15 +35,14 @@ pub(super) fn is_identifier(text: &str) -> bool {
 
 /// Checks the name for a new queue. SQS allows a dot only in the suffix `.fifo`.
 pub(super) fn for_new_queue(name: &str) -> Result<QueueName, SqsError> {
-    let checked = name
-        .parse()
-        .ok()
-        .filter(|_| is_identifier(name.strip_suffix(FIFO_SUFFIX).unwrap_or(name)));
-    checked.ok_or_else(|| {
-        SqsError::invalid(
-            "Can only include alphanumeric characters, hyphens, or underscores. 1 to 80 in length",
-        )
-    })
+    if is_identifier(name.strip_suffix(FIFO_SUFFIX).unwrap_or(name))
+        && let Ok(name) = name.parse()
+    {
+        return Ok(name);
+    }
+    Err(SqsError::invalid(
+        "Can only include alphanumeric characters, hyphens, or underscores. 1 to 80 in length",
+    ))
 }
 
 /// Returns the name in a queue's URL. A name alone is accepted too.

@@ -39,9 +39,10 @@ pub(super) fn to_json(form: &[u8], queue: Option<&str>) -> Result<(String, Vec<u
         if count == PARAMETERS_MAX || name.split('.').nth(NAME_PARTS_MAX).is_some() {
             return Err(SqsError::invalid("The request has too many parameters."));
         }
-        let node = name.split('.').fold(&mut root, |it, part| {
-            it.children.entry(part.to_owned()).or_default()
-        });
+        let mut node = &mut root;
+        for part in name.split('.') {
+            node = node.children.entry(part.to_owned()).or_default();
+        }
         node.value = value.into_owned();
     }
 
@@ -74,22 +75,22 @@ pub(super) fn to_json(form: &[u8], queue: Option<&str>) -> Result<(String, Vec<u
 impl ParameterTree {
     fn into_json(self, name: &str, action: &str) -> Value {
         if self.children.is_empty() && !name.is_empty() {
-            let number = self
-                .value
-                .parse::<i64>()
-                .ok()
-                .filter(|_| NUMBERS.contains(&name));
-            return number.map_or(self.value.into(), Value::from);
+            if NUMBERS.contains(&name)
+                && let Ok(number) = self.value.parse::<i64>()
+            {
+                return number.into();
+            }
+            return self.value.into();
         }
 
         let field = |(name, node): (String, Self)| match &*name {
             "Attribute" | "MessageAttribute" | "MessageSystemAttribute" | "Tag" => {
-                let entry = |mut it: Self| {
-                    let key = it
+                let entry = |mut pair: Self| {
+                    let key = pair
                         .children
                         .remove("Name")
-                        .or_else(|| it.children.remove("Key"));
-                    let value = it.children.remove("Value").unwrap_or_default();
+                        .or_else(|| pair.children.remove("Key"));
+                    let value = pair.children.remove("Value").unwrap_or_default();
                     (
                         key.unwrap_or_default().value,
                         value.into_json("Value", action),
@@ -104,13 +105,14 @@ impl ParameterTree {
                 };
                 (name, Value::Object(node.into_items().map(entry).collect()))
             }
-            "AttributeName" | "MessageAttributeName" | "MessageSystemAttributeName" | "TagKey" => {
-                (name + "s", node.into_items().map(|it| it.value).collect())
-            }
+            "AttributeName" | "MessageAttributeName" | "MessageSystemAttributeName" | "TagKey" => (
+                name + "s",
+                node.into_items().map(|child| child.value).collect(),
+            ),
             _ if name.ends_with("BatchRequestEntry") => (
                 "Entries".to_owned(),
                 node.into_items()
-                    .map(|it| it.into_json("", action))
+                    .map(|child| child.into_json("", action))
                     .collect(),
             ),
             _ => (name.clone(), node.into_json(&name, action)),
@@ -120,7 +122,7 @@ impl ParameterTree {
 
     /// Returns the items of a list in the order of their numbers. A single item may have no number.
     fn into_items(self) -> impl Iterator<Item = Self> {
-        let is_numbered = self.children.keys().all(|it| it.parse::<u32>().is_ok());
+        let is_numbered = self.children.keys().all(|key| key.parse::<u32>().is_ok());
         if !is_numbered || (self.children.is_empty() && !self.value.is_empty()) {
             return vec![self].into_iter();
         }
@@ -172,9 +174,11 @@ fn put_fields(out: &mut String, fields: &Map<String, Value>, action: &str) {
                     );
                 }
             }
-            (Value::Array(items), _) => items
-                .iter()
-                .for_each(|it| put_element(out, element, it, action)),
+            (Value::Array(items), _) => {
+                for item in items {
+                    put_element(out, element, item, action);
+                }
+            }
             (Value::Null, _) => {}
             _ => put_element(out, element, value, action),
         }

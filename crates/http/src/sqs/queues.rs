@@ -53,11 +53,10 @@ pub(super) async fn create(request: &SqsRequest<'_>) -> SqsResult {
     } = request.read()?;
     let queue = request.store.queue(names::for_new_queue(&queue_name)?);
     let name = queue.name();
-    if attributes
+    let is_fifo_requested = attributes
         .get("FifoQueue")
-        .is_some_and(|value| settings::is_true(value))
-        != names::is_fifo(name)
-    {
+        .is_some_and(|value| settings::is_true(value));
+    if is_fifo_requested != names::is_fifo(name) {
         return Err(SqsError::invalid(
             "A FIFO queue needs both a name that ends with .fifo and the attribute FifoQueue=true.",
         ));
@@ -263,13 +262,13 @@ async fn list_page(
     });
 
     let (page, rest) = views.split_at(views.len().min(max as usize));
-    let last = page
-        .last()
-        .filter(|_| max_results.is_some() && !rest.is_empty());
-    Ok((
-        page.iter().map(|view| request.url(&view.name)).collect(),
-        last.map(|view| view.name.clone()),
-    ))
+    let urls = page.iter().map(|view| request.url(&view.name)).collect();
+    let next = if max_results.is_some() && !rest.is_empty() {
+        page.last().map(|view| view.name.clone())
+    } else {
+        None
+    };
+    Ok((urls, next))
 }
 
 fn page_response(mut response: Value, next: Option<QueueName>) -> SqsResult {

@@ -122,12 +122,14 @@ impl ReceiveMessageRequest<'_> {
                     .any(|selector| selector_matches(selector, name))
             }),
         };
-        let text = std::str::from_utf8(delivery.payload).ok();
-        let text = text.filter(|text| !request.is_query || text.chars().all(is_xml_char));
-        let body = text.map(Cow::from).unwrap_or_else(|| {
-            user_attributes.add("aklight.encoding", "base64");
-            STANDARD.encode(delivery.payload).into()
-        });
+        let body: Cow<'a, str> = match std::str::from_utf8(delivery.payload) {
+            Ok(text) if !request.is_query || text.chars().all(is_xml_char) => text.into(),
+            _ => {
+                user_attributes.add("aklight.encoding", "base64");
+                STANDARD.encode(delivery.payload).into()
+            }
+        };
+
         let mut system = BTreeMap::new();
         if !self.attribute_names.is_empty() {
             system = system_attributes(request, queue, delivery);

@@ -112,9 +112,9 @@ pub(super) async fn send_batch(request: &SqsRequest<'_>) -> SqsResult {
     }
 
     if !valid.is_empty() {
-        enqueue(&queue, &valid)
-            .await?
-            .for_each(|sent| results.succeed(sent));
+        for sent in enqueue(&queue, &valid).await? {
+            results.succeed(sent);
+        }
     }
     json_response(&results)
 }
@@ -193,11 +193,14 @@ impl SendEntry<'_> {
         let is_fifo = names::is_fifo(queue);
         self.write_delay(is_fifo, &mut record_attributes)?;
 
-        let group = checked_id("MessageGroupId", self.message_group_id.as_deref())?;
-        if let Some(group) = group.filter(|_| !is_fifo) {
-            record_attributes.push(attributes::GROUP_HEADER, group.as_bytes());
-        }
-        let group = group.filter(|_| is_fifo).unwrap_or_default();
+        let group = match checked_id("MessageGroupId", self.message_group_id.as_deref())? {
+            Some(group) if is_fifo => group,
+            Some(group) => {
+                record_attributes.push(attributes::GROUP_HEADER, group.as_bytes());
+                ""
+            }
+            None => "",
+        };
         self.write_deduplication_id(group, settings, &mut record_attributes)?;
         Ok(ValidatedMessage {
             entry: self,

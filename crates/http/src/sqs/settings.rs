@@ -99,9 +99,10 @@ pub(super) fn apply(
     attributes: &StringMap,
     settings: &mut QueueSettings,
 ) -> Result<(), SqsError> {
-    attributes
-        .iter()
-        .try_for_each(|(name, value)| apply_one(queue, name, value, settings))
+    for (name, value) in attributes {
+        apply_one(queue, name, value, settings)?;
+    }
+    Ok(())
 }
 
 fn apply_one(
@@ -128,12 +129,12 @@ fn apply_one(
     };
 
     let mut set_label = |value: String| {
-        match value.as_str() {
-            "" => settings.labels.remove(&format!("{LABEL_PREFIX}{name}")),
-            _ => settings
-                .labels
-                .insert(format!("{LABEL_PREFIX}{name}"), value),
-        };
+        let label = format!("{LABEL_PREFIX}{name}");
+        if value.is_empty() {
+            settings.labels.remove(&label);
+        } else {
+            settings.labels.insert(label, value);
+        }
     };
     let is_fifo = names::is_fifo(queue);
     match name {

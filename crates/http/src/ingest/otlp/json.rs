@@ -124,9 +124,11 @@ struct RawObject(Bytes);
 
 impl<'de> Deserialize<'de> for RawObject {
     fn deserialize<D: Deserializer<'de>>(json: D) -> Result<Self, D::Error> {
-        let text = Some(<&RawValue>::deserialize(json)?.get()).filter(|text| text.starts_with('{'));
-        text.map(|text| Self(text.to_owned().into()))
-            .ok_or_else(|| D::Error::custom("expected an object"))
+        let text = <&RawValue>::deserialize(json)?.get();
+        if !text.starts_with('{') {
+            return Err(D::Error::custom("expected an object"));
+        }
+        Ok(Self(text.to_owned().into()))
     }
 }
 
@@ -158,8 +160,11 @@ impl<'de> JsonField<'_, 'de> {
             "attributes" | "values" => Some(("key", r#""""#)),
             _ => None,
         };
-        let missing = required.filter(|(key, _)| members.iter().all(|(name, _)| name != key));
-        members.extend(missing.map(|(key, json)| (key.to_owned(), json)));
+        if let Some((key, json)) = required
+            && members.iter().all(|(name, _)| name != key)
+        {
+            members.push((key.to_owned(), json));
+        }
 
         let depth = self.depth + 1;
         let fields = members
@@ -192,8 +197,11 @@ impl<'de> Deserializer<'de> for JsonField<'_, 'de> {
             ("aggregationTemporality", _) => {
                 // OTLP requires the number, but generic protobuf encoders write the name.
                 let named = AggregationTemporality::from_str_name(self.json.trim_matches('"'));
-                visitor
-                    .visit_i32(named.map_or_else(|| self.parse_number(), |named| Ok(named.into()))?)
+                let number: i32 = match named {
+                    Some(temporality) => temporality.into(),
+                    None => self.parse_number()?,
+                };
+                visitor.visit_i32(number)
             }
             (name, _) if DOUBLE_FIELDS.contains(&name) => visitor.visit_f64(self.parse_number()?),
             _ => serde_json::Deserializer::from_str(self.json)

@@ -78,28 +78,29 @@ pub(crate) async fn export(
         "" | "identity" => false,
         _ => return unsupported("compress the body with gzip, or not at all"),
     };
-    Ok(
-        match store_request(state, store, body, is_json, is_gzip).await {
-            Ok(partial_success) => {
-                // The generated type would write `"partialSuccess": null`.
-                let json = partial_success
-                    .as_ref()
-                    .map_or(json!({}), |it| json!({ "partialSuccess": it }));
-                encode_response(
-                    &ExportMetricsServiceResponse { partial_success },
-                    json,
-                    is_json,
-                )
-            }
-            Err(problem) => {
-                let status = RpcStatus {
-                    message: problem.text.clone(),
-                };
-                let json = json!({ "message": status.message });
-                problem.with_body(encode_response(&status, json, is_json))
-            }
-        },
-    )
+
+    let response = match store_request(state, store, body, is_json, is_gzip).await {
+        Ok(partial_success) => {
+            // The generated type would write `"partialSuccess": null`.
+            let json = match &partial_success {
+                Some(partial_success) => json!({ "partialSuccess": partial_success }),
+                None => json!({}),
+            };
+            encode_response(
+                &ExportMetricsServiceResponse { partial_success },
+                json,
+                is_json,
+            )
+        }
+        Err(problem) => {
+            let status = RpcStatus {
+                message: problem.text.clone(),
+            };
+            let json = json!({ "message": status.message });
+            problem.with_body(encode_response(&status, json, is_json))
+        }
+    };
+    Ok(response)
 }
 
 /// Stores metrics that OpenTelemetry sends by OTLP/gRPC.
@@ -134,23 +135,21 @@ async fn store_request(
     let account = store.principal().name().to_owned();
     let add = move |batch: &mut SampleBatch| {
         let request = parse_request(body.clone(), is_json, is_gzip, &batch.budget)?;
-        series::add(
-            &request,
-            series::RequestContext {
-                is_json,
-                account: &account,
-                start_times: &shared.ingest.start_times,
-            },
-            batch,
-        )
+        let context = series::RequestContext {
+            is_json,
+            account: &account,
+            start_times: &shared.ingest.start_times,
+        };
+        series::add(&request, context, batch)
     };
     let rejections = super::store(&state, store, add).await?;
-    Ok(
-        (rejections.count() > 0).then(|| ExportMetricsPartialSuccess {
-            rejected_data_points: rejections.count() as i64,
-            error_message: rejections.to_string(),
-        }),
-    )
+    if rejections.count() == 0 {
+        return Ok(None);
+    }
+    Ok(Some(ExportMetricsPartialSuccess {
+        rejected_data_points: rejections.count() as i64,
+        error_message: rejections.to_string(),
+    }))
 }
 
 fn parse_metric(bytes: &[u8], is_json: bool, budget: &Budget) -> Result<Metric, Problem> {
@@ -231,9 +230,10 @@ fn invalid(subject: &str, error: &serde_json::Error) -> Problem {
 }
 
 fn encode_response(message: &impl Message, json: Value, is_json: bool) -> Response {
-    match is_json {
-        true => Json(json).into_response(),
-        false => ([(CONTENT_TYPE, PROTOBUF)], message.encode_to_vec()).into_response(),
+    if is_json {
+        Json(json).into_response()
+    } else {
+        ([(CONTENT_TYPE, PROTOBUF)], message.encode_to_vec()).into_response()
     }
 }
 

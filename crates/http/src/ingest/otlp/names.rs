@@ -42,15 +42,12 @@ pub fn prometheus_name(name: &str, unit: &str, kind: MetricType) -> (String, Str
         }
     }
 
-    name += if kind == MetricType::Counter {
-        "_total"
-    } else {
-        ""
-    };
-    (
-        name,
-        format!("{main}_{period}").trim_matches('_').to_owned(),
-    )
+    if kind == MetricType::Counter {
+        name += "_total";
+    }
+
+    let unit = format!("{main}_{period}").trim_matches('_').to_owned();
+    (name, unit)
 }
 
 /// Returns the full word for a unit. An annotation in braces, such as `{request}`, has no word.

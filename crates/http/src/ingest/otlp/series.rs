@@ -105,13 +105,13 @@ pub(super) fn add(
         let attributes = resource
             .resource
             .as_ref()
-            .map_or(&[][..], |it| &it.attributes);
+            .map_or(&[][..], |resource| &resource.attributes);
         let find = |key| {
             attributes
                 .iter()
-                .find(|it| it.key == key)
+                .find(|attribute| attribute.key == key)
                 .map(to_text)
-                .filter(|it| !it.is_empty())
+                .filter(|text| !text.is_empty())
         };
         let [namespace, name, instance] = IDENTITY_KEYS.map(find);
         let job = [namespace, name]
@@ -120,18 +120,22 @@ pub(super) fn add(
             .collect::<Vec<_>>()
             .join("/");
         let has_id = instance.is_some();
-        let is_promoted = |it: &&KeyValue| {
-            let has_prefix =
-                |prefixes: &str| prefixes.split(' ').any(|prefix| it.key.starts_with(prefix));
+
+        let is_promoted = |attribute: &&KeyValue| {
+            let has_prefix = |prefixes: &str| {
+                prefixes
+                    .split(' ')
+                    .any(|prefix| attribute.key.starts_with(prefix))
+            };
             let is_known = if has_id {
                 has_prefix(LOCATION_PREFIXES)
             } else {
-                INSTANCE_ATTRIBUTES.contains(&&*it.key)
+                INSTANCE_ATTRIBUTES.contains(&&*attribute.key)
             };
             !is_known
-                && !IDENTITY_KEYS.contains(&&*it.key)
+                && !IDENTITY_KEYS.contains(&&*attribute.key)
                 && !has_prefix(DESCRIPTIVE_PREFIXES)
-                && to_text(it).len() <= PROMOTED_BYTES_MAX
+                && to_text(attribute).len() <= PROMOTED_BYTES_MAX
         };
 
         let instance = instance.unwrap_or_else(|| {
@@ -147,7 +151,7 @@ pub(super) fn add(
             ("instance".into(), instance),
         ]
         .into_iter()
-        .filter(|it| !it.1.is_empty())
+        .filter(|(_, text)| !text.is_empty())
         .collect();
 
         let inherited = to_labels(attributes.iter().filter(is_promoted));
@@ -171,13 +175,13 @@ pub(super) fn add(
 fn to_labels<'a>(attributes: impl IntoIterator<Item = &'a KeyValue>) -> Labels<'a> {
     let mut pairs: Vec<_> = attributes
         .into_iter()
-        .map(|it| (sanitized(&it.key), it))
+        .map(|attribute| (sanitized(&attribute.key), attribute))
         .collect();
     pairs.sort_by(|(one, a), (other, b)| (one, &a.key).cmp(&(other, &b.key)));
 
     let mut labels: Labels<'a> = pairs
         .into_iter()
-        .map(|(name, it)| (name, to_text(it)))
+        .map(|(name, attribute)| (name, to_text(attribute)))
         .collect();
     labels.dedup_by(|(name, value), (first, values)| {
         if name == first {
@@ -195,7 +199,7 @@ fn to_text(attribute: &KeyValue) -> Cow<'_, str> {
         }) => text.into(),
         other => match other.as_ref().and_then(to_json) {
             Some(Value::String(text)) => text.into(),
-            other => other.map_or("".into(), |it| it.to_string().into()),
+            other => other.map_or("".into(), |json| json.to_string().into()),
         },
     }
 }
@@ -203,7 +207,12 @@ fn to_text(attribute: &KeyValue) -> Cow<'_, str> {
 fn to_json(value: &AnyValue) -> Option<Value> {
     use any_value::Value::*;
 
-    let entry = |it: &KeyValue| (it.key.clone(), it.value.as_ref().and_then(to_json));
+    let entry = |attribute: &KeyValue| {
+        (
+            attribute.key.clone(),
+            attribute.value.as_ref().and_then(to_json),
+        )
+    };
     Some(match value.value.as_ref()? {
         StringValue(text) => text.as_str().into(),
         BoolValue(flag) => (*flag).into(),
@@ -223,7 +232,7 @@ fn to_native(point: &ExponentialHistogramDataPoint) -> Histogram {
     let side = |buckets: &Option<Buckets>| {
         let buckets = buckets
             .iter()
-            .flat_map(|it| (i64::from(it.offset) + 1..).zip(&it.bucket_counts));
+            .flat_map(|side| (i64::from(side.offset) + 1..).zip(&side.bucket_counts));
         let filled = buckets
             .filter(|(_, count)| **count > 0)
             .take(BUCKETS_MAX << 4);
@@ -255,12 +264,14 @@ impl<'a> ResourceConverter<'a> {
         let is_json = self.request.is_json;
         // For each name of a metric, the index of its scope, or `None` if several scopes have it.
         let mut owners = HashMap::default();
-        for (index, scope) in scopes.iter().enumerate().filter(|_| scopes.len() > 1) {
-            for metric in &scope.metrics {
-                let owner = owners
-                    .entry(parse_name(metric, is_json))
-                    .or_insert(Some(index));
-                owner.take_if(|owner| scopes[*owner].scope != scope.scope);
+        if scopes.len() > 1 {
+            for (index, scope) in scopes.iter().enumerate() {
+                for metric in &scope.metrics {
+                    let owner = owners
+                        .entry(parse_name(metric, is_json))
+                        .or_insert(Some(index));
+                    owner.take_if(|owner| scopes[*owner].scope != scope.scope);
+                }
             }
         }
 
@@ -268,10 +279,8 @@ impl<'a> ResourceConverter<'a> {
             for metric in &scope.metrics {
                 let metric = parse_metric(metric, is_json, &self.batch.budget)?;
                 let resource_labels = self.inherited.len();
-                if let Some(scope) = scope
-                    .scope
-                    .as_ref()
-                    .filter(|_| owners.get(&metric.name) == Some(&None))
+                if let Some(scope) = &scope.scope
+                    && owners.get(&metric.name) == Some(&None)
                 {
                     self.inherited.extend([
                         ("otel_scope_name".into(), (&scope.name).into()),
@@ -307,9 +316,9 @@ impl<'a> ResourceConverter<'a> {
         };
         let (name, unit) = names::prometheus_name(&metric.name, unit, kind);
         let temporality = match data {
-            Data::Sum(it) => it.aggregation_temporality(),
-            Data::Histogram(it) => it.aggregation_temporality(),
-            Data::ExponentialHistogram(it) => it.aggregation_temporality(),
+            Data::Sum(sum) => sum.aggregation_temporality(),
+            Data::Histogram(histogram) => histogram.aggregation_temporality(),
+            Data::ExponentialHistogram(histogram) => histogram.aggregation_temporality(),
             Data::Gauge(_) | Data::Summary(_) => AggregationTemporality::Unspecified,
         };
         let context = |attributes, period_ns, flags: u32| PointContext {
@@ -322,13 +331,13 @@ impl<'a> ResourceConverter<'a> {
 
         match data {
             Data::Gauge(Gauge { data_points }) | Data::Sum(Sum { data_points, .. }) => {
-                for it in data_points {
+                for point in data_points {
                     let context = context(
-                        &it.attributes,
-                        (it.start_time_unix_nano, it.time_unix_nano),
-                        it.flags,
+                        &point.attributes,
+                        (point.start_time_unix_nano, point.time_unix_nano),
+                        point.flags,
                     );
-                    let value = it.value.map(|value| match value {
+                    let value = point.value.map(|value| match value {
                         AsDouble(number) => number,
                         AsInt(number) => number as f64,
                     });
@@ -342,59 +351,62 @@ impl<'a> ResourceConverter<'a> {
                 }
             }
             Data::Histogram(histogram) => {
-                for it in &histogram.data_points {
-                    if ![0, it.explicit_bounds.len() + 1].contains(&it.bucket_counts.len()) {
+                for point in &histogram.data_points {
+                    if ![0, point.explicit_bounds.len() + 1].contains(&point.bucket_counts.len()) {
                         self.reject(&name, "a histogram needs one bucket count more than bounds");
                         continue;
                     }
 
-                    let finite = it
+                    let finite = point
                         .explicit_bounds
                         .iter()
-                        .zip(&it.bucket_counts)
+                        .zip(&point.bucket_counts)
                         .filter(|(bound, _)| bound.is_finite());
                     let cumulative = finite.scan(0.0, |total, (bound, count)| {
                         *total += *count as f64;
                         Some((*bound, *total))
                     });
                     let buckets = cumulative
-                        .chain([(f64::INFINITY, it.count as f64)])
+                        .chain([(f64::INFINITY, point.count as f64)])
                         .map(|(bound, count)| ("_bucket", Some(("le", bound)), count.into()));
-                    let totals = [("_count", None, (it.count as f64).into())]
+                    let totals = [("_count", None, (point.count as f64).into())]
                         .into_iter()
-                        .chain(it.sum.map(|sum| ("_sum", None, sum.into())));
+                        .chain(point.sum.map(|sum| ("_sum", None, sum.into())));
                     self.add_point(
                         &context(
-                            &it.attributes,
-                            (it.start_time_unix_nano, it.time_unix_nano),
-                            it.flags,
+                            &point.attributes,
+                            (point.start_time_unix_nano, point.time_unix_nano),
+                            point.flags,
                         ),
                         buckets.chain(totals),
                     )?;
                 }
             }
             Data::ExponentialHistogram(histogram) => {
-                for it in &histogram.data_points {
+                for point in &histogram.data_points {
                     let context = context(
-                        &it.attributes,
-                        (it.start_time_unix_nano, it.time_unix_nano),
-                        it.flags,
+                        &point.attributes,
+                        (point.start_time_unix_nano, point.time_unix_nano),
+                        point.flags,
                     );
-                    self.add_point(&context, [("", None, to_native(it).into())])?;
+                    self.add_point(&context, [("", None, to_native(point).into())])?;
                 }
             }
             Data::Summary(summary) => {
-                for it in &summary.data_points {
-                    let quantiles = it
-                        .quantile_values
-                        .iter()
-                        .map(|it| ("", Some(("quantile", it.quantile)), it.value.into()));
+                for point in &summary.data_points {
+                    let quantiles = point.quantile_values.iter().map(|quantile| {
+                        (
+                            "",
+                            Some(("quantile", quantile.quantile)),
+                            quantile.value.into(),
+                        )
+                    });
                     let totals = [
-                        ("_sum", None, it.sum.into()),
-                        ("_count", None, (it.count as f64).into()),
+                        ("_sum", None, point.sum.into()),
+                        ("_count", None, (point.count as f64).into()),
                     ];
                     self.add_point(
-                        &context(&it.attributes, (0, it.time_unix_nano), it.flags),
+                        &context(&point.attributes, (0, point.time_unix_nano), point.flags),
                         quantiles.chain(totals),
                     )?;
                 }
@@ -423,14 +435,17 @@ impl<'a> ResourceConverter<'a> {
             is_stale,
             ..
         } = *context;
-        (self.ordinal, self.newest_ns) = (self.ordinal + 1, self.newest_ns.max(period_ns.1));
+        let (_, end_ns) = period_ns;
+        self.ordinal += 1;
+        self.newest_ns = self.newest_ns.max(end_ns);
 
         // The sizes are checked first, because the work below is repeated for each point and each sample.
         let has_label =
             |labels: &Labels<'_>, name: &str| labels.iter().any(|label| label.0 == name);
         if self.inherited.len() > LABELS_BYTES_MAX / 2 {
             return Err(too_large());
-        } else if !(1..LABELS_BYTES_MAX).contains(&name.len())
+        }
+        if !(1..LABELS_BYTES_MAX).contains(&name.len())
             || context.labels.len() > LABELS_BYTES_MAX / 2
         {
             let error = if name.is_empty() {
@@ -462,6 +477,7 @@ impl<'a> ResourceConverter<'a> {
         let shared: Vec<_> = own
             .chain(self.source.iter().map(|(name, value)| (&**name, &**value)))
             .collect();
+
         let is_checked = temporality == AggregationTemporality::Cumulative
             && shared
                 .iter()
@@ -478,17 +494,15 @@ impl<'a> ResourceConverter<'a> {
             return Ok(());
         }
 
-        let delta = Some(period_ns).filter(|_| temporality == AggregationTemporality::Delta);
+        let delta = (temporality == AggregationTemporality::Delta).then_some(period_ns);
         // A delta without a value adds nothing to its total.
         if delta.is_some() && is_stale {
             return Ok(());
         }
 
         for (suffix, extra_label, value) in samples {
-            let (name, extra_label) = (
-                Cow::from(name) + suffix,
-                extra_label.map(|(name, number)| (name, format_float(number))),
-            );
+            let name = Cow::from(name) + suffix;
+            let extra_label = extra_label.map(|(name, number)| (name, format_float(number)));
             let extra_label = extra_label
                 .iter()
                 .map(|(name, value)| (*name, value.as_str()));
@@ -498,18 +512,13 @@ impl<'a> ResourceConverter<'a> {
                 .chain([(NAME, &*name)])
                 .chain(extra_label)
                 .collect();
-            let ms = (period_ns.1 / 1_000_000).cast_signed();
-            let value = if is_stale { STALE.into() } else { value };
-            crate::ingest::add(
-                self.batch,
-                &mut labels,
-                &[Point {
-                    ms,
-                    value,
-                    ordinal: self.ordinal,
-                    delta,
-                }],
-            )?;
+            let point = Point {
+                ms: (end_ns / 1_000_000).cast_signed(),
+                value: if is_stale { STALE.into() } else { value },
+                ordinal: self.ordinal,
+                delta,
+            };
+            crate::ingest::add(self.batch, &mut labels, &[point])?;
         }
         Ok(())
     }
@@ -519,7 +528,7 @@ impl<'a> ResourceConverter<'a> {
         let mut labels = to_labels(
             attributes
                 .iter()
-                .filter(|it| !IDENTITY_KEYS.contains(&it.key.as_str())),
+                .filter(|attribute| !IDENTITY_KEYS.contains(&attribute.key.as_str())),
         );
         labels.sort_by_key(|(name, value)| name.len() + value.len());
 
@@ -534,17 +543,14 @@ impl<'a> ResourceConverter<'a> {
 
         self.inherited.clear();
         let name = "target_info";
-        let temporality = AggregationTemporality::Unspecified;
-        self.add_point(
-            &PointContext {
-                name,
-                labels,
-                period_ns: (0, self.newest_ns),
-                temporality,
-                is_stale: false,
-            },
-            [("", None, 1.0.into())],
-        )?;
+        let context = PointContext {
+            name,
+            labels,
+            period_ns: (0, self.newest_ns),
+            temporality: AggregationTemporality::Unspecified,
+            is_stale: false,
+        };
+        self.add_point(&context, [("", None, 1.0.into())])?;
         self.batch.describe(
             name,
             MetricType::Gauge,

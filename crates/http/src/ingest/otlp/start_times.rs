@@ -17,7 +17,14 @@ const SERIES_MAX: usize = 900_000;
 
 /// For the hash of each series, the latest start time and the time of its newest point, in Unix nanoseconds.
 #[derive(Default)]
-pub(crate) struct StartTimes(Mutex<HashMap<u64, (u64, u64)>>);
+pub(crate) struct StartTimes(Mutex<HashMap<u64, Period>>);
+
+/// The start time of a series, and the time of its newest point.
+#[derive(Default)]
+struct Period {
+    start_ns: u64,
+    end_ns: u64,
+}
 
 impl StartTimes {
     /// Records a point. Returns false if it was measured while a process that started later was sending the series.
@@ -26,18 +33,14 @@ impl StartTimes {
         if periods.len() >= SERIES_MAX {
             periods.clear();
         }
+
         let hash = periods.hasher().hash_one(series);
         let known = periods.entry(hash).or_default();
-        if start_ns >= known.0 || end_ns.saturating_sub(known.1) > IDLE_NS_MAX {
-            *known = (
-                start_ns,
-                if start_ns == known.0 {
-                    end_ns.max(known.1)
-                } else {
-                    end_ns
-                },
-            );
+        if start_ns == known.start_ns {
+            known.end_ns = known.end_ns.max(end_ns);
+        } else if start_ns > known.start_ns || end_ns.saturating_sub(known.end_ns) > IDLE_NS_MAX {
+            *known = Period { start_ns, end_ns };
         }
-        start_ns == known.0 || start_ns == 0 || end_ns <= known.0
+        start_ns == known.start_ns || start_ns == 0 || end_ns <= known.start_ns
     }
 }
