@@ -10,8 +10,8 @@
 //! - An attacker may let the name of their own site resolve to the broker's address (DNS rebinding). Then
 //!   `Origin` and `Host` agree. So host names that a third party could own are rejected. The broker accepts
 //!   IP addresses, names without a dot, names under reserved domains, the brokers' own names, the
-//!   names in `--http-hosts`, and the host of `--public-url`. With authentication required, any name is accepted, because the
-//!   attacker's page gets no cookie and so is not logged in.
+//!   names in `--http-hosts`, and the host of `--public-url`. With authentication required, any name is accepted,
+//!   because the attacker's page gets no cookie and so is not logged in.
 //! - A POST must be JSON (see `body`), because a page can send a form or plain text to any address without a
 //!   preflight request. The exceptions are a custom metric and the routes below `/messages`, which are made for
 //!   `curl -d`. Browsers send the `Origin` with such a request too, so a cross-site page is still rejected.

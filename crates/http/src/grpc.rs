@@ -23,12 +23,18 @@ const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
 /// The maximum length of an error's text in characters. Clients limit the size of all headers to 8 KiB.
 const MESSAGE_CHARS_MAX: usize = 500;
 
+/// The only message of a unary request.
+pub(super) struct GrpcRequest {
+    pub(super) message: Bytes,
+    pub(super) is_gzip: bool,
+}
+
 pub(super) fn is_grpc(headers: &HeaderMap) -> bool {
     matches!(media_type(headers).strip_prefix(GRPC), Some("" | "+proto"))
 }
 
 /// Returns the message of a request, and whether it is compressed with gzip.
-pub(super) fn parse_request(headers: &HeaderMap, body: &Bytes) -> Result<(Bytes, bool), Problem> {
+pub(super) fn parse_request(headers: &HeaderMap, body: &Bytes) -> Result<GrpcRequest, Problem> {
     let unsupported = |text| Err(Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, text));
     match body.split_first_chunk() {
         _ if !is_grpc(headers) => {
@@ -40,7 +46,10 @@ pub(super) fn parse_request(headers: &HeaderMap, body: &Bytes) -> Result<(Bytes,
         Some((&[flag @ (0 | 1), a, b, c, d], message))
             if u32::from_be_bytes([a, b, c, d]) as usize == message.len() =>
         {
-            Ok((body.slice_ref(message), flag == 1))
+            Ok(GrpcRequest {
+                message: body.slice_ref(message),
+                is_gzip: flag == 1,
+            })
         }
         _ => Err(Problem::bad_request(
             "the body must be exactly one gRPC message",

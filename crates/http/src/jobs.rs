@@ -1,7 +1,7 @@
 //! `/jobs` and `/sql`: shows, stops and retries jobs, and runs queries, on a jobs server.
 //!
-//! The broker runs nothing itself. It writes the commands and reads the results that `aklight_protocol::jobs` describes,
-//! with the permissions of the client.
+//! The broker runs nothing itself. It writes the commands and reads the results that `aklight_protocol::jobs`
+//! describes, with the permissions of the client.
 
 use aklight_common::record::Record;
 use aklight_common::{Offset, PartitionId};
@@ -70,7 +70,7 @@ async fn find_job(store: &StoreHandle, name: &str) -> Result<JobStatus, Problem>
     let record = latest_json(store, &[&topic], &store.request_budget())
         .await?
         .pop();
-    let status = record.and_then(|it| JobStatus::deserialize(it.payload).ok());
+    let status = record.and_then(|record| JobStatus::deserialize(record.payload).ok());
     status.ok_or_else(|| Problem::new(StatusCode::NOT_FOUND, format!("there is no job {name}")))
 }
 
@@ -292,7 +292,8 @@ pub(crate) async fn query_status(
             READ_BYTES_MAX,
             &mut |_, record| {
                 let status = serde_json::from_slice::<JobStatus>(record.payload).ok();
-                last = status.filter(|it| it.job.id == job.id && it.state != JobState::Running);
+                last = status
+                    .filter(|status| status.job.id == job.id && status.state != JobState::Running);
                 last.is_none()
             },
         )?;

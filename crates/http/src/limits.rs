@@ -6,7 +6,8 @@
 //! - A new connection takes one of [`UNAUTHENTICATED_MAX`] permits. With authentication off, it stays in that pool.
 //! - An authenticated connection moves to a pool of [`AUTHENTICATED_MAX`] permits.
 //! - An event stream of the web UI moves to a pool of [`STREAMS_MAX`] permits.
-//! - A connection that sends, receives or subscribes to messages ([`RequestClass::Messages`]) moves to a pool of [`MESSAGING_MAX`] permits, and stays there.
+//! - A connection that sends, receives or subscribes to messages ([`RequestClass::Messages`]) moves to a pool of
+//!   [`MESSAGING_MAX`] permits, and stays there.
 //!
 //! When a limit is reached, a new connection replaces one whose client is idle, sends slowly or does not read its
 //! response.

@@ -191,7 +191,8 @@ impl IntoResponse for Problem {
 /// are not JSON. Their body is empty for an unknown path or method, and plain text for an invalid parameter.
 pub(super) async fn standardize(response: Response) -> Response {
     let content_type = response.headers().get(header::CONTENT_TYPE);
-    let is_plain = content_type.is_none_or(|it| it.as_bytes().starts_with(b"text/plain"));
+    let is_plain =
+        content_type.is_none_or(|content_type| content_type.as_bytes().starts_with(b"text/plain"));
     if !(response.status().is_client_error() && is_plain) {
         return response;
     }

@@ -116,8 +116,8 @@ fn decode<M: prost::Message + Default>(bytes: impl Buf) -> Result<M, Problem> {
     M::decode(bytes).map_err(Problem::bad_request)
 }
 
-/// Removes the next field of a protobuf message from `bytes`. Returns its number, and its content if it is a string or a
-/// message. Unlike prost, this copies nothing.
+/// Removes the next field of a protobuf message from `bytes`. Returns its number, and its content if it is a string or
+/// a message. Unlike prost, this copies nothing.
 #[inline]
 fn next_field<'a>(bytes: &mut &'a [u8]) -> Option<(u32, Option<&'a [u8]>)> {
     // Nearly all fields are short strings or messages, whose key and length have one byte each.

@@ -34,12 +34,14 @@ use super::{
     DECODED_BYTES_MAX, FIELDS_MAX, check_memory, check_size, count_fields, decode, too_large,
 };
 use crate::body::{header_text, media_type};
+use crate::grpc::GrpcRequest;
 use crate::problem::Problem;
 use crate::{AuthenticatedStore, SharedState, grpc};
 
 const PROTOBUF: &str = "application/x-protobuf";
 
-/// The memory of a decoded data point, and of any other message or string, in bytes. Empty ones take two bytes in a body.
+/// The memory of a decoded data point, and of any other message or string, in bytes. Empty ones take two bytes in a
+/// body.
 const POINT_BYTES: usize = size_of::<ExponentialHistogramDataPoint>();
 const FIELD_BYTES: usize = 128;
 
@@ -116,7 +118,7 @@ pub(crate) async fn export_grpc(
     headers: HeaderMap,
     body: Bytes,
 ) -> Result<Response, Problem> {
-    let (message, is_gzip) = grpc::parse_request(&headers, &body)?;
+    let GrpcRequest { message, is_gzip } = grpc::parse_request(&headers, &body)?;
     let partial_success = store_request(state, store, message, false, is_gzip).await?;
     Ok(grpc::response(&ExportMetricsServiceResponse {
         partial_success,

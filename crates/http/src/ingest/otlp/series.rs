@@ -95,6 +95,30 @@ struct PointContext<'a> {
     is_stale: bool,
 }
 
+/// One of the samples that a data point becomes.
+struct PointSample {
+    /// The suffix of the metric's name, such as `_bucket`.
+    suffix: &'static str,
+    /// The label `le` or `quantile`, with its value.
+    extra_label: Option<(&'static str, f64)>,
+    value: sample::Value,
+}
+
+impl PointSample {
+    fn new(suffix: &'static str, value: sample::Value) -> Self {
+        Self {
+            suffix,
+            extra_label: None,
+            value,
+        }
+    }
+
+    fn with_label(mut self, name: &'static str, number: f64) -> Self {
+        self.extra_label = Some((name, number));
+        self
+    }
+}
+
 pub(super) fn add(
     request: &ExportRequest,
     context: RequestContext<'_>,
@@ -345,7 +369,9 @@ impl<'a> ResourceConverter<'a> {
                         Some(value) if value < 0.0 && kind == MetricType::Counter => {
                             self.reject(&name, "a monotonic sum cannot be negative")
                         }
-                        Some(value) => self.add_point(&context, [("", None, value.into())])?,
+                        Some(value) => {
+                            self.add_point(&context, [PointSample::new("", value.into())])?
+                        }
                         None => self.reject(&name, "a point needs asDouble or asInt"),
                     }
                 }
@@ -366,12 +392,14 @@ impl<'a> ResourceConverter<'a> {
                         *total += *count as f64;
                         Some((*bound, *total))
                     });
-                    let buckets = cumulative
-                        .chain([(f64::INFINITY, point.count as f64)])
-                        .map(|(bound, count)| ("_bucket", Some(("le", bound)), count.into()));
-                    let totals = [("_count", None, (point.count as f64).into())]
+                    let buckets = cumulative.chain([(f64::INFINITY, point.count as f64)]).map(
+                        |(bound, count)| {
+                            PointSample::new("_bucket", count.into()).with_label("le", bound)
+                        },
+                    );
+                    let totals = [PointSample::new("_count", (point.count as f64).into())]
                         .into_iter()
-                        .chain(point.sum.map(|sum| ("_sum", None, sum.into())));
+                        .chain(point.sum.map(|sum| PointSample::new("_sum", sum.into())));
                     self.add_point(
                         &context(
                             &point.attributes,
@@ -389,21 +417,18 @@ impl<'a> ResourceConverter<'a> {
                         (point.start_time_unix_nano, point.time_unix_nano),
                         point.flags,
                     );
-                    self.add_point(&context, [("", None, to_native(point).into())])?;
+                    self.add_point(&context, [PointSample::new("", to_native(point).into())])?;
                 }
             }
             Data::Summary(summary) => {
                 for point in &summary.data_points {
                     let quantiles = point.quantile_values.iter().map(|quantile| {
-                        (
-                            "",
-                            Some(("quantile", quantile.quantile)),
-                            quantile.value.into(),
-                        )
+                        PointSample::new("", quantile.value.into())
+                            .with_label("quantile", quantile.quantile)
                     });
                     let totals = [
-                        ("_sum", None, point.sum.into()),
-                        ("_count", None, (point.count as f64).into()),
+                        PointSample::new("_sum", point.sum.into()),
+                        PointSample::new("_count", (point.count as f64).into()),
                     ];
                     self.add_point(
                         &context(&point.attributes, (0, point.time_unix_nano), point.flags),
@@ -426,7 +451,7 @@ impl<'a> ResourceConverter<'a> {
     fn add_point(
         &mut self,
         context: &PointContext<'_>,
-        samples: impl IntoIterator<Item = (&'static str, Option<(&'static str, f64)>, sample::Value)>,
+        samples: impl IntoIterator<Item = PointSample>,
     ) -> Result<(), Problem> {
         let PointContext {
             name,
@@ -435,7 +460,7 @@ impl<'a> ResourceConverter<'a> {
             is_stale,
             ..
         } = *context;
-        let (_, end_ns) = period_ns;
+        let (start_ns, end_ns) = period_ns;
         self.ordinal += 1;
         self.newest_ns = self.newest_ns.max(end_ns);
 
@@ -485,10 +510,11 @@ impl<'a> ResourceConverter<'a> {
                 .sum::<usize>()
                 <= LABELS_BYTES_MAX;
         if is_checked
-            && !self
-                .request
-                .start_times
-                .admit(&(self.request.account, name, &shared), period_ns)
+            && !self.request.start_times.admit(
+                &(self.request.account, name, &shared),
+                start_ns,
+                end_ns,
+            )
         {
             self.batch.rejections.add(OVERLAP, name, [self.ordinal]);
             return Ok(());
@@ -500,7 +526,12 @@ impl<'a> ResourceConverter<'a> {
             return Ok(());
         }
 
-        for (suffix, extra_label, value) in samples {
+        for PointSample {
+            suffix,
+            extra_label,
+            value,
+        } in samples
+        {
             let name = Cow::from(name) + suffix;
             let extra_label = extra_label.map(|(name, number)| (name, format_float(number)));
             let extra_label = extra_label
@@ -550,7 +581,7 @@ impl<'a> ResourceConverter<'a> {
             temporality: AggregationTemporality::Unspecified,
             is_stale: false,
         };
-        self.add_point(&context, [("", None, 1.0.into())])?;
+        self.add_point(&context, [PointSample::new("", 1.0.into())])?;
         self.batch.describe(
             name,
             MetricType::Gauge,

@@ -28,7 +28,7 @@ struct Period {
 
 impl StartTimes {
     /// Records a point. Returns false if it was measured while a process that started later was sending the series.
-    pub(super) fn admit(&self, series: &impl Hash, (start_ns, end_ns): (u64, u64)) -> bool {
+    pub(super) fn admit(&self, series: &impl Hash, start_ns: u64, end_ns: u64) -> bool {
         let mut periods = self.0.lock();
         if periods.len() >= SERIES_MAX {
             periods.clear();
