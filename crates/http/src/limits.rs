@@ -6,7 +6,8 @@
 //! - A new connection takes one of [`UNAUTHENTICATED_MAX`] permits. With authentication off, it stays in that pool.
 //! - An authenticated connection moves to a pool of [`AUTHENTICATED_MAX`] permits.
 //! - An event stream of the web UI moves to a pool of [`STREAMS_MAX`] permits.
-//! - A connection that sends, receives or subscribes to messages ([`RequestClass::Messages`]) moves to a pool of [`MESSAGING_MAX`] permits, and stays there.
+//! - A connection that sends, receives or subscribes to messages ([`RequestClass::Messages`]) moves to a pool of
+//!   [`MESSAGING_MAX`] permits, and stays there.
 //!
 //! When a limit is reached, a new connection replaces one whose client is idle, sends slowly or does not read its
 //! response.
@@ -149,10 +150,8 @@ impl ConnectionContext {
         };
         let mut account = self.permits.account.lock();
         if account.as_ref().is_none_or(|(account, _)| account != name) {
-            *account = Some((
-                name.to_owned(),
-                principal.connect("http", AUTHENTICATED_MAX + limits.messaging.limit())?,
-            ));
+            let guard = principal.connect("http", AUTHENTICATED_MAX + limits.messaging.limit())?;
+            *account = Some((name.to_owned(), guard));
         }
 
         if self.is_unauthenticated() {
@@ -268,12 +267,13 @@ impl ConcurrencyLimits {
             return Ok(());
         }
         conn.move_to(&self.messaging, messaging);
-        messaging.get().map(drop).ok_or_else(|| {
-            Problem::unavailable(format!(
+        if messaging.get().is_none() {
+            return Err(Problem::unavailable(format!(
                 "this broker already serves {} HTTP messaging clients: use another broker; if that is fewer than {MESSAGING_MAX}, raise `ulimit -n`",
                 self.messaging.limit()
-            ))
-        })
+            )));
+        }
+        Ok(())
     }
 
     /// Waits for the whole body of a request and returns it. `body` can be read again afterwards. A long body takes
