@@ -45,20 +45,21 @@ pub fn command_for(program: &Path, args: &[String], parent_death_signal: Signal)
 /// Returns the path of another program of AKLight: next to this program, in the source tree's build of
 /// `aklight-jobs`, or in `PATH`.
 pub fn find_program(name: &str) -> Option<PathBuf> {
-    let exe_dir = std::env::current_exe()
-        .ok()
-        .and_then(|exe| Some(exe.parent()?.to_owned()));
-    let candidates = [
-        "",
-        "../../crates/jobs/target/release",
-        "../../crates/jobs/target/debug",
-    ];
-    let candidates = exe_dir
-        .iter()
-        .flat_map(|dir| candidates.map(|path| dir.join(path)));
+    let mut dirs: Vec<PathBuf> = Vec::new();
+    if let Ok(exe) = std::env::current_exe()
+        && let Some(exe_dir) = exe.parent()
+    {
+        let relative_dirs = [
+            "",
+            "../../crates/jobs/target/release",
+            "../../crates/jobs/target/debug",
+        ];
+        dirs.extend(relative_dirs.map(|dir| exe_dir.join(dir)));
+    }
     let path = std::env::var_os("PATH").unwrap_or_default();
-    candidates
-        .chain(std::env::split_paths(&path))
+    dirs.extend(std::env::split_paths(&path));
+
+    dirs.iter()
         .map(|dir| dir.join(name))
         .find(|file| file.is_file())
 }

@@ -23,37 +23,37 @@ pub fn brokers_table(view: &ClusterView) -> (Vec<String>, Vec<Vec<String>>) {
     .map(str::to_owned)
     .to_vec();
     let row = |broker: &BrokerView| {
+        let role = if broker.decommissioning {
+            "decommissioning"
+        } else if broker.voter {
+            "voter"
+        } else {
+            "learner"
+        };
+        let rack = if broker.rack.is_empty() {
+            "-".to_owned()
+        } else {
+            printable(broker.rack.as_bytes())
+        };
+        let replicas = view
+            .groups
+            .iter()
+            .skip(1)
+            .filter(|group| group.voters.contains(&broker.id))
+            .count();
+        let on_disk = broker
+            .disk_bytes
+            .map_or_else(|| "-".to_owned(), |bytes| ByteSize(bytes).to_string());
+        let fault = broker.fault.as_deref().unwrap_or("-");
         vec![
             broker.id.to_string(),
             printable(broker.address.as_bytes()),
             broker.state.as_str().to_owned(),
-            match broker {
-                BrokerView {
-                    decommissioning: true,
-                    ..
-                } => "decommissioning",
-                BrokerView { voter: true, .. } => "voter",
-                _ => "learner",
-            }
-            .to_owned(),
-            if broker.rack.is_empty() {
-                "-".to_owned()
-            } else {
-                printable(broker.rack.as_bytes())
-            },
-            view.groups
-                .iter()
-                .skip(1)
-                .filter(|group| group.voters.contains(&broker.id))
-                .count()
-                .to_string(),
-            broker
-                .disk_bytes
-                .map_or_else(|| "-".to_owned(), |bytes| ByteSize(bytes).to_string()),
-            broker
-                .fault
-                .as_deref()
-                .map_or_else(|| "-".to_owned(), |f| printable(f.as_bytes())),
+            role.to_owned(),
+            rack,
+            replicas.to_string(),
+            on_disk,
+            printable(fault),
         ]
     };
     (header, view.brokers.iter().map(row).collect())
@@ -81,11 +81,11 @@ pub fn groups_table(view: &ClusterView) -> (Vec<String>, Vec<Vec<String>>) {
                 .all(|replica| replica.lag < LAG_THRESHOLD)
     };
     let mut indexes: Vec<usize> = (0..view.groups.len()).collect();
-
     // The first group is that of the metadata.
     indexes.sort_by_key(|index| *index > 0 && is_healthy(&view.groups[*index]));
     let (listed, summarized) = indexes.split_at_mut(view.groups.len().min(LISTED_GROUPS_MAX));
     listed.sort_unstable();
+
     let mut rows: Vec<_> = listed
         .iter()
         .map(|index| groups_row(view, &[&view.groups[*index]]))
@@ -161,10 +161,8 @@ fn groups_row(view: &ClusterView, groups: &[&RaftGroupView]) -> Vec<String> {
                 .find(|replica| replica.broker == broker.id)
                 .map(|replica| replica.lag)
         };
-        let cell = lag_cell(
-            groups.iter().copied().max_by_key(lag).unwrap_or(first),
-            broker.id,
-        );
+        let slowest = groups.iter().copied().max_by_key(lag).unwrap_or(first);
+        let cell = lag_cell(slowest, broker.id);
 
         // The last known lag of a dead broker says nothing about its replica.
         cells.push(if broker.state == BrokerState::Dead && cell != "-" {
@@ -180,11 +178,11 @@ fn groups_row(view: &ClusterView, groups: &[&RaftGroupView]) -> Vec<String> {
 pub fn changes_since(view: &ClusterView, before: &ClusterView) -> Vec<String> {
     let mut changes = Vec::new();
     for broker in &view.brokers {
-        match before
+        let previous = before
             .brokers
             .iter()
-            .find(|previous| previous.id == broker.id)
-        {
+            .find(|previous| previous.id == broker.id);
+        match previous {
             Some(previous) => changes.extend(broker_changes(broker, previous)),
             None => changes.push(format!("broker {} has joined", broker.id)),
         }
@@ -246,11 +244,11 @@ fn lag_cell(group: &RaftGroupView, broker: u64) -> String {
         return "leader".to_owned();
     }
 
-    match group
+    let replica = group
         .replicas
         .iter()
-        .find(|replica| replica.broker == broker)
-    {
+        .find(|replica| replica.broker == broker);
+    match replica {
         Some(replica) => format!("{}{learner_suffix}", replica.lag),
         None if group.voters.contains(&broker) || !learner_suffix.is_empty() => {
             format!("?{learner_suffix}")

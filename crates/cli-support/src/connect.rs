@@ -13,7 +13,7 @@ use anyhow::Context;
 use clap::error::ErrorKind;
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 
-use crate::context::ContextFile;
+use crate::context::{ContextFile, SavedContext};
 use crate::login::{self, CommandLoginArgs};
 
 /// The default address of the first broker on a host.
@@ -72,13 +72,12 @@ impl BrokerFlags {
         } else {
             ContextFile::read()?
         };
-        let saved = context
-            .as_ref()
-            .or(file.current.as_ref())
-            .map(|name| file.get(name).cloned())
-            .transpose()?;
-        let saved = saved.unwrap_or_default();
-        let http = saved.http.filter(|_| brokers.is_none());
+        let saved = match context.as_ref().or(file.current.as_ref()) {
+            Some(name) => file.get(name)?.clone(),
+            None => SavedContext::default(),
+        };
+
+        let http = if brokers.is_none() { saved.http } else { None };
         let default = if saved.brokers.is_empty() {
             vec![DEFAULT_BROKER.to_owned()]
         } else {
@@ -103,7 +102,8 @@ impl FromArgMatches for BrokerListArgs {
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
-        Self::from_arg_matches(matches).map(|args| *self = args)
+        *self = Self::from_arg_matches(matches)?;
+        Ok(())
     }
 }
 
@@ -216,7 +216,8 @@ where
         if clock.monotonic_ms() >= timeout_ms {
             return Err(error);
         }
-        if !std::mem::replace(&mut has_logged, true) {
+        if !has_logged {
+            has_logged = true;
             anstream::eprintln!("waiting for the broker to start");
         }
         tokio::time::sleep(RETRY_DELAY).await;

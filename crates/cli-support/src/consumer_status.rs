@@ -148,12 +148,14 @@ pub async fn fetch_consumers(client: &mut Client) -> anyhow::Result<Vec<Consumer
                 .flatten()
                 .find(|before| before.id == consumer.id);
             let has_advanced = before.is_some_and(|before| before.position < consumer.position);
-            consumer.is_active |= has_advanced && consumer.lease.state == LeaseState::Working;
+            if has_advanced && consumer.lease.state == LeaseState::Working {
+                consumer.is_active = true;
+            }
         }
 
         let may_be_active = consumers
             .iter()
-            .any(|it| !it.is_active && it.lease.state == LeaseState::Working);
+            .any(|consumer| !consumer.is_active && consumer.lease.state == LeaseState::Working);
         let waited_ms = clock.monotonic_ms().saturating_sub(start_ms);
         if !may_be_active || u128::from(waited_ms) >= HEARTBEAT_WAIT.as_millis() {
             return Ok(consumers);

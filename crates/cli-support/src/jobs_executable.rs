@@ -39,16 +39,14 @@ impl JobsExecutableArgs {
         child::find_program(PROGRAM_NAME).with_context(|| {
             // Docker and Podman create these files.
             let markers = ["/.dockerenv", "/run/.containerenv"];
-            let hint = match markers.iter().any(|marker| Path::new(marker).exists()) {
-                true => {
-                    "This container does not include it. Start a jobs server with the Compose profile `jobs`: add \
-                     `--profile jobs` before `up` in your `docker compose` command. Or name the program with \
-                     --jobs-program"
-                }
-                false => {
-                    "Install it with `cargo install --locked --path crates/jobs` in AKLight's source tree, or name it with \
-                     --jobs-program"
-                }
+            let is_container = markers.iter().any(|marker| Path::new(marker).exists());
+            let hint = if is_container {
+                "This container does not include it. Start a jobs server with the Compose profile `jobs`: add \
+                 `--profile jobs` before `up` in your `docker compose` command. Or name the program with \
+                 --jobs-program"
+            } else {
+                "Install it with `cargo install --locked --path crates/jobs` in AKLight's source tree, or name it with \
+                 --jobs-program"
             };
             format!(
                 "SQL and jobs need a jobs server, or the program aklight-jobs next to this program or in PATH. {hint}"

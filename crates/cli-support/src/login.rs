@@ -93,11 +93,10 @@ fn with_secret(login: Login, secrets: &ClusterSecrets) -> Login {
 async fn from_local_secret(addresses: &[String]) -> Option<Login> {
     let found = find_secrets().ok()?;
     for address in addresses {
-        lookup_host(address)
-            .await
-            .ok()?
-            .all(|it| it.ip().is_loopback())
-            .then_some(())?;
+        let mut resolved = lookup_host(address).await.ok()?;
+        if !resolved.all(|socket_address| socket_address.ip().is_loopback()) {
+            return None;
+        }
     }
 
     for address in addresses {
@@ -129,7 +128,7 @@ pub fn find_secrets() -> anyhow::Result<Vec<(PathBuf, ClusterSecrets)>> {
     let mut files: Vec<_> = dirs
         .iter()
         .flatten()
-        .map(|it| it.join(SECRET_FILE))
+        .map(|dir| dir.join(SECRET_FILE))
         .collect();
     files.dedup();
 

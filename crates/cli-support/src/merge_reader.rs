@@ -36,10 +36,10 @@ pub enum StartPosition {
 
 /// Parses an offset or a time.
 pub fn parse_start(text: &str) -> Result<StartPosition, String> {
-    text.parse().map_or_else(
-        |_| parse_time(text).map(StartPosition::Time),
-        |offset| Ok(StartPosition::Offset(offset)),
-    )
+    match text.parse() {
+        Ok(offset) => Ok(StartPosition::Offset(offset)),
+        Err(_) => parse_time(text).map(StartPosition::Time),
+    }
 }
 
 /// Parses a time and returns it in Unix milliseconds. The text is a time with a zone, a local time, or a duration
@@ -161,26 +161,21 @@ impl MergeReader {
                 }
             };
 
-            let id = partition.id;
-            let end = partition.end;
-            let buffered = VecDeque::new();
             pending.push(PartitionCursor {
-                id,
+                id: partition.id,
                 next,
-                end,
-                buffered,
+                end: partition.end,
+                buffered: VecDeque::new(),
                 max_timestamp_ms: 0,
             });
         }
 
-        let opened_ms = SystemClock::new().wall_ms();
-        let ready = BTreeMap::new();
         let mut reader = Self {
             client,
             pattern: pattern.clone(),
-            ready,
+            ready: BTreeMap::new(),
             pending,
-            opened_ms,
+            opened_ms: SystemClock::new().wall_ms(),
         };
         if let StartPosition::Newest(count) = from {
             for _ in count..candidates {
@@ -206,9 +201,8 @@ impl MergeReader {
 
                 for message in messages {
                     if message.offset < cursor.end {
-                        cursor.max_timestamp_ms = cursor
-                            .max_timestamp_ms
-                            .max(plausible_time(&message).unwrap_or_default());
+                        let time_ms = plausible_time(&message).unwrap_or_default();
+                        cursor.max_timestamp_ms = cursor.max_timestamp_ms.max(time_ms);
                         cursor
                             .buffered
                             .push_back((cursor.max_timestamp_ms, message));
@@ -257,13 +251,8 @@ async fn newest_offsets(
     let count = usize::try_from(count)?;
     let mut window = INITIAL_SEARCH_WINDOW;
     loop {
-        let first = Offset(
-            partition
-                .end
-                .0
-                .saturating_sub(window)
-                .max(partition.start.0),
-        );
+        let window_start = Offset(partition.end.0.saturating_sub(window));
+        let first = window_start.max(partition.start);
         let mut offsets = Vec::new();
         let mut offset = first;
         while offset < partition.end {

@@ -129,7 +129,9 @@ impl Output {
                 self.topic_width = self.topic_width.max(topic.chars().count());
                 let position = format!("p{}@{}", message.partition, message.offset);
                 let time = timestamp_ms(message).and_then(format_local_time);
-                self.has_times |= time.is_some();
+                if time.is_some() {
+                    self.has_times = true;
+                }
 
                 let time = if self.has_times {
                     format!("{:<TIME_WIDTH$}  ", time.unwrap_or_default())
@@ -161,7 +163,10 @@ impl Output {
                 let bold = Style::new().bold();
                 let lines = format_table(header, rows);
                 self.line(&format!("{bold}{}{bold:#}", lines[0]))?;
-                lines[1..].iter().try_for_each(|line| self.line(line))
+                for line in &lines[1..] {
+                    self.line(line)?;
+                }
+                Ok(())
             }
         }
     }
@@ -171,7 +176,8 @@ impl Output {
 pub fn print_rows(mut rows: impl io::BufRead) -> Result<(), OutputError> {
     let mut out = io::stdout().lock();
     if !io::IsTerminal::is_terminal(&out) {
-        return Ok(io::copy(&mut rows, &mut out).map(drop)?);
+        io::copy(&mut rows, &mut out)?;
+        return Ok(());
     }
     for line in rows.split(b'\n') {
         writeln!(out, "{}", escape_controls(&String::from_utf8_lossy(&line?)))?;
@@ -235,12 +241,15 @@ pub fn format_local_time(unix_ms: u64) -> Option<String> {
 
 /// Formats rows under a header. Each column is as wide as its widest cell.
 fn format_table(header: &[&str], rows: &[Vec<String>]) -> Vec<String> {
-    let width = |n: usize| {
+    let width = |column: usize| {
         let cells = rows
             .iter()
-            .filter_map(|row| row.get(n))
+            .filter_map(|row| row.get(column))
             .map(|cell| cell.chars().count());
-        cells.chain([header[n].chars().count()]).max().unwrap_or(0)
+        cells
+            .chain([header[column].chars().count()])
+            .max()
+            .unwrap_or(0)
     };
     let widths: Vec<usize> = (0..header.len()).map(width).collect();
     let line = |cells: &mut dyn Iterator<Item = &str>| {

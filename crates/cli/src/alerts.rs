@@ -147,9 +147,10 @@ async fn list(args: &ListArgs) -> anyhow::Result<()> {
     }
 
     show_consumers(&mut output, &consumers)?;
-    match rows.is_empty() {
-        true => output.line("No alert is firing.")?,
-        false => output.table(&header, &rows, &Value::Null)?,
+    if rows.is_empty() {
+        output.line("No alert is firing.")?;
+    } else {
+        output.table(&header, &rows, &Value::Null)?;
     }
     Ok(())
 }
@@ -201,11 +202,12 @@ async fn list_deliveries(args: &DeliveriesArgs) -> anyhow::Result<()> {
         .fetch_all(&Pattern::new(topics::ALL_DELIVERIES)?)
         .await?;
     client.quit().await?;
+
     let mut deliveries: Vec<Stored<DeliveryRecord>> =
         messages.iter().filter_map(Stored::parse).collect();
     deliveries.sort_by_key(|delivery| delivery.record.ts);
-
     let deliveries = deliveries.split_off(deliveries.len().saturating_sub(args.last));
+
     let row = |Stored { topic, record, .. }: &Stored<DeliveryRecord>| {
         let (consumer, channel) = match MonitoringTopic::parse(topic.as_str()) {
             Some(MonitoringTopic::Delivery { consumer, channel }) => (consumer, channel),

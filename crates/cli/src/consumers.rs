@@ -80,20 +80,20 @@ struct ResetArgs {
 }
 
 fn parse_position(text: &str) -> Result<(u32, u64), &'static str> {
-    let parse = |(id, offset): (&str, &str)| id.parse::<u32>().ok().zip(offset.parse::<u64>().ok());
-    text.split_once(':')
-        .and_then(parse)
-        .ok_or("write a partition and an offset, as in 0:1200")
+    let invalid = "write a partition and an offset, as in 0:1200";
+    let (partition, offset) = text.split_once(':').ok_or(invalid)?;
+    match (partition.parse(), offset.parse()) {
+        (Ok(partition), Ok(offset)) => Ok((partition, offset)),
+        _ => Err(invalid),
+    }
 }
 
 impl NameArgs {
     fn selector(&self) -> ConsumerSelector {
-        let id = self.consumer.clone();
-        let account = self.account.clone();
         ConsumerSelector {
-            id,
+            id: self.consumer.clone(),
             kind: self.kind,
-            account,
+            account: self.account.clone(),
         }
     }
 }
@@ -112,10 +112,8 @@ pub async fn run(args: &ConsumersArgs) -> anyhow::Result<()> {
         ConsumersCommand::Show(name) => {
             let session = name.common.http.any_broker();
             let selector = name.selector();
-            print_consumer(
-                &name.common.output,
-                &session.call(|admin| admin.consumer(&selector)).await?,
-            )
+            let consumer = session.call(|admin| admin.consumer(&selector)).await?;
+            print_consumer(&name.common.output, &consumer)
         }
         ConsumersCommand::Reset(ResetArgs {
             name,
@@ -143,14 +141,9 @@ pub async fn run(args: &ConsumersArgs) -> anyhow::Result<()> {
         ConsumersCommand::Remove { name, confirmation } => {
             let session = name.common.http.any_broker();
             let selector = name.selector();
-            confirmation
-                .ask(async {
-                    Ok(format!(
-                        "Delete the consumer {} with its offsets?",
-                        selector.id
-                    ))
-                })
-                .await?;
+            let prompt = format!("Delete the consumer {} with its offsets?", selector.id);
+            confirmation.ask(async { Ok(prompt) }).await?;
+
             session
                 .call(|admin| admin.delete_consumer(&selector))
                 .await?;
@@ -167,25 +160,28 @@ fn print_list(output: &mut Output, consumers: &[ConsumerView]) -> Result<(), Out
         let shown: Vec<_> = all
             .iter()
             .take(LISTED_PATTERNS_MAX)
-            .map(|it| &*it.pattern)
+            .map(|subscription| &*subscription.pattern)
             .collect();
         let patterns = match (&consumer.lag_unknown_reason, all.len() - shown.len()) {
             (Some(reason), _) => format!("({reason})"),
             (None, 0) => shown.join(", "),
             (None, more) => format!("{} and {more} more", shown.join(", ")),
         };
+        let account = if consumer.account.is_empty() {
+            "-".to_owned()
+        } else {
+            printable(consumer.account.as_bytes())
+        };
+        let connected = match consumer.connected {
+            Some(true) => "yes",
+            Some(false) => "no",
+            None => "unknown",
+        };
         vec![
             consumer.kind.to_string(),
             printable(consumer.id.as_bytes()),
-            if consumer.account.is_empty() {
-                "-".to_owned()
-            } else {
-                printable(consumer.account.as_bytes())
-            },
-            consumer
-                .connected
-                .map_or("unknown", |it| if it { "yes" } else { "no" })
-                .to_owned(),
+            account,
+            connected.to_owned(),
             consumer
                 .lag
                 .map_or_else(|| "unknown".to_owned(), |lag| lag.to_string()),
@@ -220,15 +216,14 @@ fn print_consumer(args: &OutputArgs, consumer: &ConsumerView) -> anyhow::Result<
 
     let mut rows = Vec::new();
     for subscription in &consumer.subscriptions {
-        rows.extend(subscription.partitions.iter().map(|it| {
-            let pattern = printable(subscription.pattern.as_bytes());
-            vec![
-                pattern,
-                it.id.to_string(),
-                it.offset.to_string(),
-                it.lag.to_string(),
-            ]
-        }));
+        for partition in &subscription.partitions {
+            rows.push(vec![
+                printable(subscription.pattern.as_bytes()),
+                partition.id.to_string(),
+                partition.offset.to_string(),
+                partition.lag.to_string(),
+            ]);
+        }
     }
 
     // A native consumer has offsets even if its patterns are not known.
@@ -243,9 +238,6 @@ fn print_consumer(args: &OutputArgs, consumer: &ConsumerView) -> anyhow::Result<
         }));
     }
 
-    Ok(output.table(
-        &["PATTERN", "PARTITION", "OFFSET", "LAG"],
-        &rows,
-        &json!(consumer),
-    )?)
+    let header = ["PATTERN", "PARTITION", "OFFSET", "LAG"];
+    Ok(output.table(&header, &rows, &json!(consumer))?)
 }

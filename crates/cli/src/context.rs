@@ -74,17 +74,12 @@ pub fn run(args: &ContextArgs) -> anyhow::Result<()> {
             http,
             login,
         } => {
-            let brokers = brokers.0.clone();
-            let http = http.clone().map(|it| it.0);
-            let login = login.clone().with_absolute_paths()?;
-            file.contexts.insert(
-                name.clone(),
-                SavedContext {
-                    brokers,
-                    http,
-                    login,
-                },
-            );
+            let context = SavedContext {
+                brokers: brokers.0.clone(),
+                http: http.clone().map(|addresses| addresses.0),
+                login: login.clone().with_absolute_paths()?,
+            };
+            file.contexts.insert(name.clone(), context);
             format!("The context {name} is saved. `aklight context use {name}` selects it.")
         }
         ContextCommand::Use { name } => {
@@ -110,11 +105,11 @@ pub fn run(args: &ContextArgs) -> anyhow::Result<()> {
 
     // The file may hold keys.
     aklight_app::file_mode::set_private_umask();
-    let written = path
-        .parent()
-        .map_or(Ok(()), std::fs::create_dir_all)
-        .and_then(|()| client_keys::replace(&path, &text));
-    written.with_context(|| format!("{} cannot be written", path.display()))?;
+    let write_error = || format!("{} cannot be written", path.display());
+    if let Some(dir) = path.parent() {
+        std::fs::create_dir_all(dir).with_context(write_error)?;
+    }
+    client_keys::replace(&path, &text).with_context(write_error)?;
     args.output.done(&done)
 }
 

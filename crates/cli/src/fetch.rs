@@ -81,13 +81,15 @@ pub fn run(args: &FetchArgs) -> anyhow::Result<()> {
 
 /// Prints the records that were stored in a time range, the oldest first.
 async fn print_range(args: &FetchArgs, from: StartPosition) -> anyhow::Result<()> {
-    let to =
-        match (from, args.to) {
-            (StartPosition::Time(from), Some(end)) => Some(end.after(from).context(
-                "--to is before --from: give both with their day, as in 2026-12-17T22:00",
-            )?),
-            (_, end) => end.and_then(|end| end.after(0)),
-        };
+    let to = match (from, args.to) {
+        (StartPosition::Time(from), Some(end)) => {
+            let reversed =
+                "--to is before --from: give both with their day, as in 2026-12-17T22:00";
+            Some(end.after(from).context(reversed)?)
+        }
+        (_, end) => end.and_then(|end| end.after(0)),
+    };
+
     let client = Client::connect(args.brokers.config_with_headers().await?).await?;
     let mut reader = MergeReader::open(client, &args.pattern, from, None).await?;
     let mut output = Output::new(&args.output);
@@ -123,13 +125,9 @@ async fn fetch_once(args: &FetchArgs) -> anyhow::Result<()> {
     let response = match (args.offset, request.partition) {
         (Some(_), _) => client.fetch(&request).await?,
         (None, Some(id)) => {
-            let partition = client
-                .cluster()
-                .await?
-                .partitions
-                .into_iter()
-                .find(|it| it.id == id);
-            request.offset = partition.map_or(Offset(0), |it| it.start);
+            let partitions = client.cluster().await?.partitions;
+            let partition = partitions.iter().find(|partition| partition.id == id);
+            request.offset = partition.map_or(Offset(0), |partition| partition.start);
             client.fetch(&request).await?
         }
         (None, None) => fetch_oldest(&mut client, args).await?,
@@ -148,7 +146,7 @@ async fn fetch_once(args: &FetchArgs) -> anyhow::Result<()> {
         let next: Vec<_> = response
             .next
             .iter()
-            .map(|(p, next)| format!("{p}:{next}"))
+            .map(|(partition, offset)| format!("{partition}:{offset}"))
             .collect();
         let records = count_records(response.messages.len());
         anstream::eprintln!("{records}; next offsets: {}", next.join(", "));

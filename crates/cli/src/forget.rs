@@ -41,22 +41,24 @@ pub async fn run(args: &ForgetArgs) -> anyhow::Result<()> {
     let mut client = args.brokers.connect().await?;
     let topics = client.topics(&Pattern::new(topics::ALL_SAMPLES)?).await?;
     let alerts = unresolved_alerts(&mut client).await?;
+
     // Retention may have deleted all samples of a host whose alert still fires.
     let topics = topics
         .iter()
-        .map(|it| &it.topic)
-        .chain(alerts.iter().map(|(it, _)| &it.topic));
+        .map(|info| &info.topic)
+        .chain(alerts.iter().map(|(message, _)| &message.topic));
     let hosts: BTreeSet<_> = topics.filter_map(|topic| host_of(topic.as_str())).collect();
     let own_alerts: Vec<_> = alerts
         .iter()
         .filter(|(_, record)| record.consumer == *name)
-        .map(|(it, _)| it)
+        .map(|(message, _)| message)
         .collect();
     let consumers = fetch_consumers(&mut client).await?;
+
     let kind = if hosts.contains(name.as_str()) {
         forget_host(&mut client, name).await?;
         "host"
-    } else if let Some(consumer) = consumers.iter().find(|it| it.id == *name) {
+    } else if let Some(consumer) = consumers.iter().find(|consumer| consumer.id == *name) {
         if consumer.is_active {
             bail!("the consumer '{name}' is running: stop it first");
         }
@@ -72,9 +74,15 @@ pub async fn run(args: &ForgetArgs) -> anyhow::Result<()> {
         bail!(
             "there is no host or consumer '{name}'; known hosts: {}; consumers: {}",
             list_names(hosts.into_iter().collect()),
-            list_names(consumers.iter().map(|it| it.id.as_str()).collect())
+            list_names(
+                consumers
+                    .iter()
+                    .map(|consumer| consumer.id.as_str())
+                    .collect()
+            )
         );
     };
+
     client.quit().await?;
     args.output.done(&format!(
         "The {kind} {name} is forgotten. It is shown again when it reports again."
@@ -97,7 +105,7 @@ async fn unresolved_alerts(client: &mut Client) -> anyhow::Result<Vec<(Message, 
 async fn clear_alerts(client: &mut Client, alerts: &[&Message]) -> anyhow::Result<()> {
     let records: Vec<_> = alerts
         .iter()
-        .map(|it| (it.topic.as_str(), &it.key[..], &b""[..]))
+        .map(|alert| (alert.topic.as_str(), &alert.key[..], &b""[..]))
         .collect();
     for result in client.produce_all(&records).await? {
         result.context("the consumer's alerts cannot be ended")?;

@@ -64,8 +64,10 @@ fn parse_url(text: &str) -> Result<String, &'static str> {
         .strip_prefix("http://")
         .or_else(|| text.strip_prefix("https://"));
     let is_valid = rest.is_some_and(|rest| !rest.is_empty() && !rest.contains(['#', '?', ' ']));
-    let url = is_valid.then(|| text.trim_end_matches('/').to_owned());
-    url.ok_or("write http:// or https:// and a host, as in http://192.168.1.10:7070")
+    if !is_valid {
+        return Err("write http:// or https:// and a host, as in http://192.168.1.10:7070");
+    }
+    Ok(text.trim_end_matches('/').to_owned())
 }
 
 pub async fn print(args: &LoginLinkArgs) -> anyhow::Result<()> {
@@ -78,8 +80,11 @@ async fn create_link(args: &LoginLinkArgs) -> anyhow::Result<String> {
     if args.wait {
         wait_until_ready(&mut http).await?;
     }
+
     let user = args.user.as_deref().unwrap_or(ROOT);
-    let secrets = args.http.brokers.login.secrets()?.filter(|_| user == ROOT);
+    let secrets = args.http.brokers.login.secrets()?;
+    // The secret alone can sign a link only for `root`.
+    let secrets = if user == ROOT { secrets } else { None };
     let now = SystemClock::new().wall_ms() / 1000;
     match (secrets, &args.link.public_url) {
         (None, _) => from_broker(&http, user, &args.link).await,

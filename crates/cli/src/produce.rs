@@ -139,10 +139,9 @@ impl BatchSender<'_> {
             .map(|value| (topic, key, value.as_slice()))
             .collect();
         let mut attributes = RecordAttributesBuf::default();
-        self.args
-            .header
-            .iter()
-            .for_each(|(name, value)| attributes.push(name, value.as_bytes()));
+        for (name, value) in &self.args.header {
+            attributes.push(name, value.as_bytes());
+        }
 
         let results = client
             .produce_with_attributes(&attributes, &records)

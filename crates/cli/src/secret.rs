@@ -90,8 +90,14 @@ struct SecretIdArgs {
 pub fn run(args: &SecretArgs) -> anyhow::Result<()> {
     let output = match &args.command {
         SecretCommand::New { file } => create(file)?,
-        SecretCommand::Ca(file) => file.read()?.1.ca_certificates_pem(),
-        SecretCommand::RootKey(file) => file.read()?.1.key(ROOT, 0),
+        SecretCommand::Ca(file) => {
+            let (_, secrets) = file.read()?;
+            secrets.ca_certificates_pem()
+        }
+        SecretCommand::RootKey(file) => {
+            let (_, secrets) = file.read()?;
+            secrets.key(ROOT, 0)
+        }
         SecretCommand::Add(file) => add(file)?,
         SecretCommand::Use(args) => activate(args)?,
         SecretCommand::Remove(args) => remove(args)?,
@@ -124,16 +130,15 @@ impl SecretFileArgs {
                     file.display()
                 )
             };
-            return Ok((
-                file.clone(),
-                ClusterSecrets::read(file)?.with_context(missing)?,
-            ));
+            let secrets = ClusterSecrets::read(file)?.with_context(missing)?;
+            return Ok((file.clone(), secrets));
         }
+
         match <[_; 1]>::try_from(find_secrets()?) {
-            Ok([found]) => {
+            Ok([(file, secrets)]) => {
                 // The path is printed, because the file may belong to a different cluster than the user expects.
-                eprintln!("using the secret in {}", found.0.display());
-                Ok(found)
+                eprintln!("using the secret in {}", file.display());
+                Ok((file, secrets))
             }
             Err(found) => {
                 let files: Vec<_> = found
@@ -150,12 +155,10 @@ impl SecretFileArgs {
 
     /// Returns the command that the user must type for the given step in replacing the secret.
     fn step_command(&self, step: &str, id: &str) -> String {
-        let flag = |file: &PathBuf| format!(" --cluster-secret-file {}", file.display());
-        let flag = self
-            .cluster_secret_file
-            .as_ref()
-            .map(flag)
-            .unwrap_or_default();
+        let flag = match &self.cluster_secret_file {
+            Some(file) => format!(" --cluster-secret-file {}", file.display()),
+            None => String::new(),
+        };
         format!("aklight secret {step} {id}{flag}")
     }
 }

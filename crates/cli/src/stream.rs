@@ -192,16 +192,12 @@ pub fn parse_size(text: &str) -> Result<Value, String> {
 }
 
 fn parse_count(text: &str) -> Result<Value, String> {
-    let count = || {
-        text.parse::<u32>()
-            .map(Value::from)
-            .map_err(|_| "write a number, as in 3".to_owned())
-    };
     if text == DEFAULT {
-        Ok(Value::Null)
-    } else {
-        count()
+        return Ok(Value::Null);
     }
+    text.parse::<u32>()
+        .map(Value::from)
+        .map_err(|_| "write a number, as in 3".to_owned())
 }
 
 fn parse_cleanup(text: &str) -> Result<Value, String> {
@@ -243,14 +239,11 @@ pub async fn run(args: &StreamArgs) -> anyhow::Result<()> {
         None => list(&args.list).await,
         Some(StreamCommand::List(args)) => list(args).await,
         Some(StreamCommand::Add(args)) => add(args).await,
-        Some(StreamCommand::Show(NameArgs { name, common })) => show(
-            &common
-                .http
-                .any_broker()
-                .call(|admin| admin.stream(name))
-                .await?,
-            &common.output,
-        ),
+        Some(StreamCommand::Show(NameArgs { name, common })) => {
+            let http = common.http.any_broker();
+            let view = http.call(|admin| admin.stream(name)).await?;
+            show(&view, &common.output)
+        }
         Some(StreamCommand::Set(args)) => set(args).await,
         Some(StreamCommand::DeleteRecords(args)) => delete_records(args).await,
         Some(StreamCommand::Remove {
@@ -300,16 +293,12 @@ impl NameArgs {
             .any_broker()
             .call(|admin| admin.stream(&self.name))
             .await?;
-        let partitions = view
+        let before = before.unwrap_or(u64::MAX);
+        let count: u64 = view
             .partitions
             .iter()
-            .filter(|it| partition.is_none_or(|id| id == it.id));
-        let count: u64 = partitions
-            .map(|it| {
-                it.end
-                    .min(before.unwrap_or(u64::MAX))
-                    .saturating_sub(it.start)
-            })
+            .filter(|listed| partition.is_none_or(|id| id == listed.id))
+            .map(|partition| partition.end.min(before).saturating_sub(partition.start))
             .sum();
         Ok(format!("up to {count} records"))
     }
@@ -378,21 +367,19 @@ async fn delete_records(args: &DeleteRecordsArgs) -> anyhow::Result<()> {
 async fn list(args: &AdminArgs) -> anyhow::Result<()> {
     let views = args.http.any_broker().call(|admin| admin.streams()).await?;
     let row = |view: &StreamView| {
-        let [retention, retention_size] = format_limits(view);
+        let bytes = view
+            .partitions
+            .iter()
+            .map(|partition| partition.bytes)
+            .sum();
         vec![
             printable(view.name.as_bytes()),
             printable(view.topics.join(" ").as_bytes()),
             format_partition_ids(&view.partitions),
             view.effective.cleanup.as_str().to_owned(),
-            retention,
-            retention_size,
-            ByteSize(
-                view.partitions
-                    .iter()
-                    .map(|partition| partition.bytes)
-                    .sum(),
-            )
-            .to_string(),
+            format_retention(view),
+            format_retention_size(view),
+            ByteSize(bytes).to_string(),
         ]
     };
 
@@ -426,22 +413,20 @@ fn show(view: &StreamView, args: &OutputArgs) -> anyhow::Result<()> {
             ref replicas,
         } = *partition;
         let leader = leader.map_or_else(|| "none".to_owned(), |id| id.to_string());
+        let in_object_store = if remote_bytes > 0 {
+            ByteSize(remote_bytes).to_string()
+        } else {
+            "-".to_owned()
+        };
+        let replicas: Vec<_> = replicas.iter().map(u64::to_string).collect();
         vec![
             id.to_string(),
             leader,
             start.to_string(),
             end.to_string(),
             ByteSize(bytes).to_string(),
-            if remote_bytes > 0 {
-                ByteSize(remote_bytes).to_string()
-            } else {
-                "-".to_owned()
-            },
-            replicas
-                .iter()
-                .map(u64::to_string)
-                .collect::<Vec<_>>()
-                .join(","),
+            in_object_store,
+            replicas.join(","),
         ]
     };
 
@@ -489,7 +474,8 @@ pub fn describe(view: &StreamView) -> Vec<(&str, String)> {
     ];
 
     if effective.cleanup.deletes() {
-        let [retention, retention_size] = format_limits(view);
+        let retention = format_retention(view);
+        let retention_size = format_retention_size(view);
         rows.push(("retention", marked(retention, settings.retention_ms)));
         rows.push((
             "retention-size",
@@ -529,13 +515,12 @@ pub fn describe(view: &StreamView) -> Vec<(&str, String)> {
 
     let segment_size = ByteSize(effective.segment_bytes.unwrap_or_default()).to_string();
     rows.push(("segment-size", marked(segment_size, settings.segment_bytes)));
-    rows.extend(
-        settings
-            .kafka_configs
-            .iter()
-            .map(|(name, value)| ("kafka", format!("{name}={value}"))),
-    );
-    rows.extend((!view.owner.is_empty()).then(|| ("owner", view.owner.clone())));
+    for (name, value) in &settings.kafka_configs {
+        rows.push(("kafka", format!("{name}={value}")));
+    }
+    if !view.owner.is_empty() {
+        rows.push(("owner", view.owner.clone()));
+    }
     rows
 }
 
@@ -547,13 +532,20 @@ fn format_ms(ms: u64) -> String {
     }
 }
 
-/// Formats the limits on age and on size that are in force.
-fn format_limits(StreamView { effective, .. }: &StreamView) -> [String; 2] {
-    let limit =
-        |value: Option<u64>| value.filter(|value| *value > 0 && effective.cleanup.deletes());
-    let size = limit(effective.retention_bytes).map(|bytes| ByteSize(bytes).to_string());
-    [limit(effective.retention_ms).map(format_ms), size]
-        .map(|text| text.unwrap_or_else(|| "unlimited".to_owned()))
+/// Formats the limit on age that is in force.
+fn format_retention(view: &StreamView) -> String {
+    match view.effective.retention_ms {
+        Some(ms @ 1..) if view.effective.cleanup.deletes() => format_ms(ms),
+        _ => "unlimited".to_owned(),
+    }
+}
+
+/// Formats the limit on size that is in force.
+fn format_retention_size(view: &StreamView) -> String {
+    match view.effective.retention_bytes {
+        Some(bytes @ 1..) if view.effective.cleanup.deletes() => ByteSize(bytes).to_string(),
+        _ => "unlimited".to_owned(),
+    }
 }
 
 /// Formats the ids as ranges, as in `4-7,12`.

@@ -73,21 +73,14 @@ async fn print_records(args: &TailArgs) -> anyhow::Result<u8> {
     let mut output = Output::new(&args.output);
     let patterns = vec![args.pattern.clone()];
     let mut live = Consumer::open(config, false, patterns);
-    let history = match args {
-        TailArgs {
-            from_start: true, ..
-        } => Some(StartPosition::Offset(0)),
-        TailArgs {
-            offset: Some(offset),
-            ..
-        } => Some(StartPosition::Offset(*offset)),
-        TailArgs {
-            from: Some(from), ..
-        } => Some(StartPosition::Time(*from)),
-        TailArgs {
-            last: Some(last), ..
-        } => Some(StartPosition::Newest(*last)),
-        _ => None,
+    let history = if args.from_start {
+        Some(StartPosition::Offset(0))
+    } else if let Some(offset) = args.offset {
+        Some(StartPosition::Offset(offset))
+    } else if let Some(from) = args.from {
+        Some(StartPosition::Time(from))
+    } else {
+        args.last.map(StartPosition::Newest)
     };
 
     if let Some(from) = history {

@@ -111,27 +111,28 @@ async fn list(args: &ListArgs) -> anyhow::Result<()> {
     client.quit().await?;
     let rows: Vec<_> = topics
         .iter()
-        .map(|t| {
+        .map(|info| {
             vec![
-                printable(t.topic.as_str().as_bytes()),
-                t.records.to_string(),
+                printable(info.topic.as_str().as_bytes()),
+                info.records.to_string(),
             ]
         })
         .collect();
 
     let json: Vec<_> = topics
         .iter()
-        .map(|t| json!({ "topic": t.topic.as_str(), "records": t.records }))
+        .map(|info| json!({ "topic": info.topic.as_str(), "records": info.records }))
         .collect();
     Ok(Output::new(&args.output).table(&["TOPIC", "RECORDS"], &rows, &json.into())?)
 }
 
 /// Fails if `pattern` matches no topic, but is the name by which Kafka clients know one.
 pub async fn check_kafka_name(client: &mut Client, pattern: &Pattern) -> anyhow::Result<()> {
-    let meant = Pattern::new(&pattern.as_str().replace('.', "/"))
-        .ok()
-        .filter(|it| it != pattern);
-    let Some(meant) = meant else { return Ok(()) };
+    let meant = match Pattern::new(&pattern.as_str().replace('.', "/")) {
+        Ok(meant) if meant != *pattern => meant,
+        _ => return Ok(()),
+    };
+
     // The user may lack the permission for the other name.
     let exists = client
         .topics(&meant)
@@ -150,18 +151,24 @@ impl NameArgs {
         let topic = &self.topic;
         let http = &self.common.http;
         let streams = http.any_broker().call(|admin| admin.streams()).await?;
-        let claims =
-            |pattern: &String| Pattern::new(pattern).is_ok_and(|it| it.matches(topic.as_str()));
+        let claims = |pattern: &String| {
+            Pattern::new(pattern).is_ok_and(|claimed| claimed.matches(topic.as_str()))
+        };
         let claiming = streams
             .into_iter()
-            .filter(|it| it.topics.iter().any(claims));
+            .filter(|stream| stream.topics.iter().any(claims));
 
         // The stream `default` claims all topics, but stores only those that no other one claims.
-        let stream = claiming.min_by_key(|it| it.topics == ["#"]);
+        let stream = claiming.min_by_key(|stream| stream.topics == ["#"]);
         let stream = stream.with_context(|| format!("you may not see the stream of {topic}"))?;
+
         let mut client = http.brokers.connect().await?;
         let pattern = Pattern::new(topic.as_str())?;
-        let records = client.topics(&pattern).await?.first().map(|it| it.records);
+        let records = client
+            .topics(&pattern)
+            .await?
+            .first()
+            .map(|info| info.records);
         if records.is_none() && stream.topics != [topic.as_str()] {
             check_kafka_name(&mut client, &pattern).await?;
             anyhow::bail!("there is no topic {topic}: `aklight topics list` shows all topics");
@@ -208,13 +215,9 @@ async fn delete(name: &NameArgs, confirmation: &ConfirmationArgs) -> anyhow::Res
          when retention has deleted its records",
         stream.name
     );
-    confirmation
-        .ask(async {
-            Ok(format!(
-                "Delete the topic {topic} with all its records ({records})?"
-            ))
-        })
-        .await?;
+
+    let prompt = format!("Delete the topic {topic} with all its records ({records})?");
+    confirmation.ask(async { Ok(prompt) }).await?;
     common
         .http
         .any_broker()
@@ -222,12 +225,10 @@ async fn delete(name: &NameArgs, confirmation: &ConfirmationArgs) -> anyhow::Res
         .await?;
 
     // Records from before the stream was created are in the stream `default`.
-    let left = name
-        .find()
-        .await
-        .ok()
-        .filter(|(other, _)| other.name != stream.name)
-        .map_or(0, |it| it.1);
+    let left = match name.find().await {
+        Ok((other, records)) if other.name != stream.name => records,
+        _ => 0,
+    };
     let note = if left == 0 {
         String::new()
     } else {

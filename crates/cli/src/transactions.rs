@@ -53,13 +53,8 @@ pub async fn run(args: &TransactionsArgs) -> anyhow::Result<()> {
             confirmation,
             common,
         }) => {
-            confirmation
-                .ask(async {
-                    Ok(format!(
-                        "Abort the open transaction of {id}, and fence its producer?"
-                    ))
-                })
-                .await?;
+            let prompt = format!("Abort the open transaction of {id}, and fence its producer?");
+            confirmation.ask(async { Ok(prompt) }).await?;
 
             let selector = TransactionSelector {
                 id: id.clone(),
@@ -87,15 +82,15 @@ async fn list(AdminArgs { http, output }: &AdminArgs) -> anyhow::Result<()> {
             printable(text.as_bytes())
         }
     };
-    let row = |it: &TransactionView| {
+    let row = |transaction: &TransactionView| {
         vec![
-            cell(&it.id),
-            cell(&it.account),
-            it.status.as_str().to_owned(),
-            format_duration(it.age_ms - it.age_ms % 1000),
-            format_duration(it.timeout_ms),
-            cell(&it.topics.join(", ")),
-            cell(&it.groups.join(", ")),
+            cell(&transaction.id),
+            cell(&transaction.account),
+            transaction.status.as_str().to_owned(),
+            format_duration(transaction.age_ms - transaction.age_ms % 1000),
+            format_duration(transaction.timeout_ms),
+            cell(&transaction.topics.join(", ")),
+            cell(&transaction.groups.join(", ")),
         ]
     };
 

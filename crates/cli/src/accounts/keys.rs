@@ -77,11 +77,10 @@ pub async fn run(args: &KeysArgs) -> anyhow::Result<()> {
         })) => {
             let settings = grants.to_change(AccountLimits::default());
             let http = key.common.http.any_broker();
-            print(
-                args,
-                http.call(|admin| admin.create_key(&key.name, &settings))
-                    .await?,
-            )
+            let account = http
+                .call(|admin| admin.create_key(&key.name, &settings))
+                .await?;
+            print(args, account)
         }
         Some(KeysCommand::Show(args @ KeyArgs { key, .. })) => {
             let mut http = key.common.http.any_broker();
@@ -90,11 +89,10 @@ pub async fn run(args: &KeysArgs) -> anyhow::Result<()> {
         Some(KeysCommand::Set(args)) => set(Key, args).await,
         Some(KeysCommand::Renew(args @ KeyArgs { key, .. })) => {
             let http = key.common.http.any_broker();
-            print(
-                args,
-                http.call(|admin| admin.renew_account(Key, &key.name))
-                    .await?,
-            )
+            let account = http
+                .call(|admin| admin.renew_account(Key, &key.name))
+                .await?;
+            print(args, account)
         }
         Some(KeysCommand::Remove(key)) => remove(Key, key).await,
     }
@@ -103,10 +101,11 @@ pub async fn run(args: &KeysArgs) -> anyhow::Result<()> {
 fn print(args: &KeyArgs, mut account: AccountResponse) -> anyhow::Result<()> {
     let key = account.key.as_ref().and_then(|key| key.rsplit_once('.'));
     let (id, secret) = key.context("the broker's response contains no key")?;
-    let secret = secret
-        .get(..SHORT_SECRET_CHARS)
-        .filter(|_| args.short)
-        .unwrap_or(secret);
+    let secret = if args.short {
+        secret.get(..SHORT_SECRET_CHARS).unwrap_or(secret)
+    } else {
+        secret
+    };
     let key = format!("{id}.{secret}");
     account.key = Some(key.clone());
     args.key

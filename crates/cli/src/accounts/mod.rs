@@ -87,10 +87,10 @@ pub fn parse_name(text: &str) -> Result<String, String> {
         && text
             .bytes()
             .all(|byte| byte.is_ascii_alphanumeric() || b"._-@".contains(&byte));
-    is_valid.then(|| text.to_ascii_lowercase()).ok_or_else(|| {
-        "a name must begin with a letter or digit, and contain only letters, digits and . _ - @"
-            .to_owned()
-    })
+    if !is_valid {
+        return Err("a name must begin with a letter or digit, and contain only letters, digits and . _ - @".to_owned());
+    }
+    Ok(text.to_ascii_lowercase())
 }
 
 fn parse_rate(text: &str) -> Result<u32, String> {
@@ -191,10 +191,8 @@ async fn list(kind: AccountKind, args: &AdminArgs) -> anyhow::Result<()> {
     print_table(args, kind, &accounts, &json!(accounts))
 }
 
-async fn set(
-    kind: AccountKind,
-    SetAccountArgs { account, grants }: &SetAccountArgs,
-) -> anyhow::Result<()> {
+async fn set(kind: AccountKind, args: &SetAccountArgs) -> anyhow::Result<()> {
+    let SetAccountArgs { account, grants } = args;
     // The list is read instead of the one account, because the response for one key includes its secret.
     let accounts = account
         .common
@@ -210,6 +208,7 @@ async fn set(
             let name = &account.name;
             format!("there is no {kind} {name} that you may change: see `aklight {kind}s`")
         })?;
+
     let changed = account.alter(kind, &grants.to_change(old.limits)).await?;
     print_table(
         &account.common,
@@ -219,26 +218,15 @@ async fn set(
     )
 }
 
-async fn remove(
-    kind: AccountKind,
-    RemoveArgs {
-        account: args,
-        confirmation,
-    }: &RemoveArgs,
-) -> anyhow::Result<()> {
-    confirmation
-        .ask(async { Ok(format!("Delete the {} {}?", kind.name(), args.name)) })
-        .await?;
-    let response = args
-        .common
-        .http
-        .any_broker()
-        .call(|admin| admin.delete_account(kind, &args.name))
-        .await?;
-    args.common.output.print(
-        &json!(response),
-        &format!("The {} {} is removed.", kind.name(), args.name),
-    )
+async fn remove(kind: AccountKind, args: &RemoveArgs) -> anyhow::Result<()> {
+    let NameArgs { name, common } = &args.account;
+    let prompt = format!("Delete the {} {name}?", kind.name());
+    args.confirmation.ask(async { Ok(prompt) }).await?;
+
+    let http = common.http.any_broker();
+    let response = http.call(|admin| admin.delete_account(kind, name)).await?;
+    let text = format!("The {} {name} is removed.", kind.name());
+    common.output.print(&json!(response), &text)
 }
 
 fn format_permissions(account: &AccountResponse) -> String {

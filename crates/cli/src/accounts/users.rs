@@ -81,9 +81,10 @@ fn parse_session_id(text: &str) -> Result<String, &'static str> {
     let is_valid = text
         .bytes()
         .all(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(&byte));
-    is_valid
-        .then(|| text.to_owned())
-        .ok_or("an id must contain only letters, digits, _ and -")
+    if !is_valid {
+        return Err("an id must contain only letters, digits, _ and -");
+    }
+    Ok(text.to_owned())
 }
 
 pub async fn run(args: &UsersArgs) -> anyhow::Result<()> {
@@ -109,14 +110,13 @@ pub async fn run(args: &UsersArgs) -> anyhow::Result<()> {
     }
 }
 
-async fn add(
-    AddArgs {
+async fn add(args: &AddArgs) -> anyhow::Result<()> {
+    let AddArgs {
         with_password,
         link,
         user,
         grants,
-    }: &AddArgs,
-) -> anyhow::Result<()> {
+    } = args;
     let NameArgs { name, common } = user;
     let mut settings = grants.to_change(AccountLimits::default());
     if *with_password {
@@ -167,13 +167,12 @@ async fn list_sessions(args: &AdminArgs) -> anyhow::Result<()> {
     Ok(Output::new(&args.output).table(&header, &rows, &json!(sessions))?)
 }
 
-async fn logout(
-    LogoutArgs {
+async fn logout(args: &LogoutArgs) -> anyhow::Result<()> {
+    let LogoutArgs {
         name,
         session,
         common,
-    }: &LogoutArgs,
-) -> anyhow::Result<()> {
+    } = args;
     let mut http = common.http.any_broker();
     let mut ids: Vec<_> = session.iter().cloned().collect();
     match name.as_deref() {

@@ -177,7 +177,7 @@ async fn fetch_topics(client: &mut Client, pattern: &Pattern) -> anyhow::Result<
         .topics(pattern)
         .await?
         .into_iter()
-        .map(|it| it.topic)
+        .map(|info| info.topic)
         .collect();
 
     // If this pattern is too long, so is the topic of every such alert.

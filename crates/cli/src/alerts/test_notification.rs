@@ -26,8 +26,7 @@ use clap::Args;
 use serde::Serialize;
 use serde_json::json;
 
-/// The timeout is long, because a mail server
-/// may scan a message for viruses first.
+/// The timeout is long, because a mail server may scan a message for viruses first.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long the command waits for a consumer to start, after the broker has responded.
@@ -132,17 +131,19 @@ pub fn run(args: &SendTestArgs) -> anyhow::Result<ExitCode> {
     let (mut results, consumers) = block_on(async {
         let mut client = args.brokers.connect().await?;
         let consumers = wait_for_consumers(&mut client).await?;
-        let results = match consumers.is_empty() {
-            true => Vec::new(),
-            false => request_tests(&mut client, &consumers, &args.by).await?,
+        let results = if consumers.is_empty() {
+            Vec::new()
+        } else {
+            request_tests(&mut client, &consumers, &args.by).await?
         };
         Ok((results, consumers))
     })?;
+
     let has_consumer = |channel: Channel| {
         let name = channel.as_str();
         consumers
             .iter()
-            .any(|it| it.channels().any(|configured| configured == name))
+            .any(|consumer| consumer.channels().any(|configured| configured == name))
     };
     let local_results = test_channels(&args.channels, &args.by, |channel| !has_consumer(channel))?;
     let channels_without_consumer: Vec<_> = local_results
@@ -170,7 +171,11 @@ pub fn run(args: &SendTestArgs) -> anyhow::Result<ExitCode> {
             channels_without_consumer.join(", "),
             printable(consumers[0].id.as_bytes())
         );
-    } else if rows.is_empty() && consumers.iter().any(|it| external_channels(it) > 0) {
+    } else if rows.is_empty()
+        && consumers
+            .iter()
+            .any(|consumer| external_channels(consumer) > 0)
+    {
         is_success = false;
         anstream::eprintln!(
             "No consumer has responded within {} s: check that its patterns include {}, and see its log",
@@ -200,13 +205,13 @@ async fn wait_for_consumers(client: &mut Client) -> anyhow::Result<Vec<ConsumerI
         consumers.retain(|consumer| consumer.is_active);
         // A new consumer writes its first status before it subscribes, and would miss a request in between.
         let has_subscribed = |consumer: &ConsumerInfo| !consumer.lease.is_starting();
-        if !consumers.is_empty() && consumers.iter().all(has_subscribed)
-            || u128::from(clock.monotonic_ms()) > CONSUMER_START_TIMEOUT.as_millis()
-        {
+        let are_ready = !consumers.is_empty() && consumers.iter().all(has_subscribed);
+        if are_ready || u128::from(clock.monotonic_ms()) > CONSUMER_START_TIMEOUT.as_millis() {
             return Ok(consumers);
         }
 
-        if !std::mem::replace(&mut has_logged, true) {
+        if !has_logged {
+            has_logged = true;
             anstream::eprintln!("waiting for a consumer to start");
         }
         tokio::time::sleep(Duration::from_millis(500)).await;
@@ -265,10 +270,8 @@ async fn request_tests(
 /// Returns a map from the id of each test notification to the newest record about its delivery.
 async fn fetch_deliveries(client: &mut Client) -> anyhow::Result<BTreeMap<String, TestResult>> {
     let mut results = BTreeMap::new();
-    for message in client
-        .fetch_all(&Pattern::new(topics::ALL_DELIVERIES)?)
-        .await?
-    {
+    let pattern = Pattern::new(topics::ALL_DELIVERIES)?;
+    for message in client.fetch_all(&pattern).await? {
         if let Some(MonitoringTopic::Delivery { consumer, channel }) =
             MonitoringTopic::parse(message.topic.as_str())
             && let Some(delivery) = DeliveryRecord::from_json(&message.payload)

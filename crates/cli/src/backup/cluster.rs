@@ -38,20 +38,20 @@ impl TargetArgs {
 
     fn resolve(&self) -> anyhow::Result<(BrokerId, Vec<Peer>)> {
         let id = BrokerId(self.node_id.unwrap_or(1));
-        match &self.peers {
-            _ if id.0 == 0 => bail!("--node-id must be at least 1"),
-            Some(text) => Ok((
-                id,
-                aklight_broker::config::parse_peers(text, id).map_err(anyhow::Error::msg)?,
-            )),
-            None => Ok((
-                id,
-                vec![Peer {
-                    id,
-                    address: String::new(),
-                }],
-            )),
+        if id.0 == 0 {
+            bail!("--node-id must be at least 1");
         }
+
+        let peers = match &self.peers {
+            Some(text) => {
+                aklight_broker::config::parse_peers(text, id).map_err(anyhow::Error::msg)?
+            }
+            None => vec![Peer {
+                id,
+                address: String::new(),
+            }],
+        };
+        Ok((id, peers))
     }
 }
 
@@ -81,14 +81,12 @@ pub fn pack<W: Write>(http: &HttpArgs, writer: W) -> anyhow::Result<(BackupSumma
 
     let mut writer = archive.into_inner().and_then(GzEncoder::finish)?;
     writer.flush()?;
-    Ok((
-        BackupSummary {
-            logs: report.partitions + 1,
-            bytes,
-            missing: report.missing,
-        },
-        writer,
-    ))
+    let summary = BackupSummary {
+        logs: report.partitions + 1,
+        bytes,
+        missing: report.missing,
+    };
+    Ok((summary, writer))
 }
 
 /// Writes the data directory of one broker to `dir`.

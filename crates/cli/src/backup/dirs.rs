@@ -80,10 +80,13 @@ pub fn entry_names(dir: &Path) -> io::Result<Vec<String>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries?,
     };
-    let names = entries.map(|entry| Ok(entry?.file_name().into_string().ok()));
-    let mut names: Vec<_> = names
-        .filter_map(io::Result::transpose)
-        .collect::<io::Result<_>>()?;
+
+    let mut names = Vec::new();
+    for entry in entries {
+        if let Ok(name) = entry?.file_name().into_string() {
+            names.push(name);
+        }
+    }
     names.sort();
     Ok(names)
 }

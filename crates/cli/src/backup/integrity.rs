@@ -60,8 +60,9 @@ pub fn inspect(dir: &Path, brokers: &[PathBuf]) -> anyhow::Result<IntegrityRepor
                     .strip_prefix(dir)
                     .unwrap_or(&problem.file)
                     .to_owned();
-                report.has_corrupt_state |=
-                    !matches!(problem.kind, Corrupt | Missing | MissingTail);
+                if !matches!(problem.kind, Corrupt | Missing | MissingTail) {
+                    report.has_corrupt_state = true;
+                }
                 report.corruption.add(problem.to_string());
             }
         }

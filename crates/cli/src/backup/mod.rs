@@ -80,26 +80,24 @@ impl FromArgMatches for BackupSource {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let is_cluster = matches.get_flag("cluster");
         let is_given = |id: &&str| matches.value_source(id) == Some(ValueSource::CommandLine);
-        let conflict = match is_cluster {
-            true => {
-                is_given(&"dir").then(|| "--cluster reads from the brokers: omit --dir".to_owned())
-            }
-            false => ["brokers", "http", "context"]
-                .into_iter()
-                .find(is_given)
-                .map(|flag| {
-                    format!(
-                        "--{flag} needs --cluster: without it, the directories in --dir are copied"
-                    )
-                }),
+        let conflict = if is_cluster {
+            is_given(&"dir").then(|| "--cluster reads from the brokers: omit --dir".to_owned())
+        } else {
+            let cluster_flag = ["brokers", "http", "context"].into_iter().find(is_given);
+            cluster_flag.map(|flag| {
+                format!("--{flag} needs --cluster: without it, the directories in --dir are copied")
+            })
         };
-        conflict.map_or(Ok(Self { is_cluster }), |text| {
-            Err(clap::Error::raw(ErrorKind::ArgumentConflict, text))
-        })
+
+        match conflict {
+            Some(text) => Err(clap::Error::raw(ErrorKind::ArgumentConflict, text)),
+            None => Ok(Self { is_cluster }),
+        }
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
-        Self::from_arg_matches(matches).map(|source| *self = source)
+        *self = Self::from_arg_matches(matches)?;
+        Ok(())
     }
 }
 
@@ -166,8 +164,9 @@ pub fn backup(args: &BackupArgs) -> anyhow::Result<ExitCode> {
         if io::stdout().is_terminal() {
             bail!("a backup is not text: write it to a file (aklight backup FILE), or into a pipe");
         }
-        args.pack(progress.wrap_write(BufWriter::new(io::stdout().lock())))?
-            .0
+        let writer = progress.wrap_write(BufWriter::new(io::stdout().lock()));
+        let (summary, _) = args.pack(writer)?;
+        summary
     } else {
         write_to_file(args, &progress)?
     };
@@ -199,9 +198,9 @@ pub fn backup(args: &BackupArgs) -> anyhow::Result<ExitCode> {
     };
     let mut report = integrity::inspect(dir, &brokers)
         .context("the backup was written, but a restore would refuse it")?;
-    missing
-        .into_iter()
-        .for_each(|partition| report.corruption.add(partition));
+    for partition in missing {
+        report.corruption.add(partition);
+    }
 
     if args.output.output == Format::Json {
         let json = json!({ "logs": logs, "bytes": bytes, "seconds": seconds, "corruption": report.corruption.json() });
@@ -212,16 +211,12 @@ pub fn backup(args: &BackupArgs) -> anyhow::Result<ExitCode> {
         }
     }
 
-    let heading = match report.has_corrupt_state {
-        _ if args.source.is_cluster => {
-            "The backup was written, but it lacks these partitions. A restore brings back everything else:"
-        }
-        true => {
-            "The backup was written, but this data was already corrupt. It can be restored only into an empty directory:"
-        }
-        false => {
-            "The backup was written, but this data was already corrupt. A restore brings back everything else:"
-        }
+    let heading = if args.source.is_cluster {
+        "The backup was written, but it lacks these partitions. A restore brings back everything else:"
+    } else if report.has_corrupt_state {
+        "The backup was written, but this data was already corrupt. It can be restored only into an empty directory:"
+    } else {
+        "The backup was written, but this data was already corrupt. A restore brings back everything else:"
     };
     Ok(report_corruption(&report.corruption, heading))
 }
@@ -232,9 +227,9 @@ fn report_corruption(corruption: &Findings, heading: &str) -> ExitCode {
         return ExitCode::SUCCESS;
     }
     anstream::eprintln!("{heading}");
-    corruption
-        .lines()
-        .for_each(|line| anstream::eprintln!("  {line}"));
+    for line in corruption.lines() {
+        anstream::eprintln!("  {line}");
+    }
     ExitCode::from(EXIT_INCOMPLETE)
 }
 
@@ -255,10 +250,8 @@ fn write_to_file(args: &BackupArgs, progress: &ProgressBar) -> anyhow::Result<Ba
     let written = args
         .pack(progress.wrap_write(BufWriter::new(&file)))
         .and_then(|(summary, mut buffer)| {
-            buffer
-                .flush()
-                .and_then(|()| file.sync_all())
-                .with_context(write_error)?;
+            buffer.flush().with_context(write_error)?;
+            file.sync_all().with_context(write_error)?;
             fs::rename(&temp_path, path).with_context(write_error)?;
             Ok(summary)
         });
@@ -281,12 +274,8 @@ pub fn restore(args: &RestoreArgs) -> anyhow::Result<ExitCode> {
         Box::new(open.with_context(|| format!("{} cannot be read", args.file.display()))?)
     };
     if args.replace {
-        block_on(args.confirmation.ask(async {
-            Ok(format!(
-                "Replace all data in {} with the backup?",
-                dir.display()
-            ))
-        }))?;
+        let prompt = format!("Replace all data in {} with the backup?", dir.display());
+        block_on(args.confirmation.ask(async { Ok(prompt) }))?;
     }
 
     let progress = progress::start("{spinner} {bytes} read  {elapsed}", 0)?;
@@ -333,18 +322,15 @@ pub fn restore(args: &RestoreArgs) -> anyhow::Result<ExitCode> {
             "WARNING: users and keys are now as they were at the time of the backup. If you revoked any of the \
              following since then, run its command as soon as AKLight has started:"
         )?;
-        restored_access
-            .iter()
-            .try_for_each(|line| writeln!(out, "  {line}"))?;
+        for line in &restored_access {
+            writeln!(out, "  {line}")?;
+        }
     }
 
-    let heading = match report.has_corrupt_state {
-        true => {
-            "This data is corrupt in the backup. If the broker does not start, its error says what to do:"
-        }
-        false => {
-            "This data is corrupt in the backup, and is missing. Everything else was restored:"
-        }
+    let heading = if report.has_corrupt_state {
+        "This data is corrupt in the backup. If the broker does not start, its error says what to do:"
+    } else {
+        "This data is corrupt in the backup, and is missing. Everything else was restored:"
     };
     Ok(report_corruption(&report.corruption, heading))
 }

@@ -267,10 +267,12 @@ fn take_broker_snapshot(dir: &Path) -> anyhow::Result<BrokerSnapshot> {
 
 /// Waits for the lock. The file is not created, because the broker may then not be allowed to open it.
 fn lock_if_exists(path: &Path) -> io::Result<Option<File>> {
-    match File::open(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        file => file.and_then(|file| file.lock().map(|()| Some(file))),
-    }
+    let file = match File::open(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        file => file?,
+    };
+    file.lock()?;
+    Ok(Some(file))
 }
 
 /// A consistent set of the files of one log. A copy of these files can be opened as a log.
@@ -292,13 +294,11 @@ fn take_snapshot(log: &Path) -> io::Result<LogSnapshot> {
         };
 
         let mut is_stable = true;
-        for (name, bytes) in state_files
-            .iter()
-            .filter(|(name, _)| *name != COMMITTED_FILE)
-        {
-            is_stable &= read(log, name)? == *bytes;
+        for (name, bytes) in &state_files {
+            if *name != COMMITTED_FILE && read(log, name)? != *bytes {
+                is_stable = false;
+            }
         }
-
         if is_stable {
             return Ok(LogSnapshot { state_files, files });
         }

@@ -12,10 +12,8 @@ use std::path::{Path, PathBuf};
 
 use aklight_cli_support::connect::is_listening;
 use aklight_log::{Disk, RealDisk};
-use aklight_store::backup::ClusterRestore;
-use aklight_store::backup::FIRST_PART;
-use aklight_store::data_dir;
-use aklight_store::data_dir::{DataDirError, IDENTITY_FILE};
+use aklight_store::backup::{ClusterRestore, FIRST_PART};
+use aklight_store::data_dir::{self, DataDirError, IDENTITY_FILE};
 use anyhow::{Context, bail};
 use flate2::read::GzDecoder;
 use tar::Archive;
@@ -222,15 +220,14 @@ fn extract(
     if matches!(entries.peek(), Some(Ok(first)) if *first.path_bytes() == *FIRST_PART.as_bytes()) {
         // `aklight serve` keeps its broker in a subdirectory.
         let is_serve = !target.is_given() && !dir.join(IDENTITY_FILE).exists();
-        restore = Some(cluster::unpack(
-            entries,
-            &staging.join(if is_serve { "data" } else { "" }),
-            target,
-        )?);
+        let broker_dir = staging.join(if is_serve { "data" } else { "" });
+        restore = Some(cluster::unpack(entries, &broker_dir, target)?);
     } else if target.is_given() {
         bail!("it is a copy of directories, which keeps their brokers: omit --node-id and --peers");
     } else {
-        entries.try_for_each(|entry| entry?.unpack_in(staging).map(drop))?;
+        for entry in entries {
+            entry?.unpack_in(staging)?;
+        }
     }
 
     // The checksum of gzip follows the end of the tar archive. It distinguishes a corrupt archive from an intact copy of a
@@ -336,19 +333,17 @@ fn move_all(
                     )
         };
 
-        for name in entry_names(&target)?
-            .into_iter()
-            .filter(|name| is_replaced(name))
-        {
-            move_file(target.join(&name), old_dir.join(&name))?;
+        for name in entry_names(&target)? {
+            if is_replaced(&name) {
+                move_file(target.join(&name), old_dir.join(&name))?;
+            }
         }
 
         let new = staging.join(broker_dir);
-        for name in entry_names(&new)?
-            .into_iter()
-            .filter(|name| is_replaced(name))
-        {
-            move_file(new.join(&name), target.join(&name))?;
+        for name in entry_names(&new)? {
+            if is_replaced(&name) {
+                move_file(new.join(&name), target.join(&name))?;
+            }
         }
         File::open(&target)?.sync_all()?;
     }

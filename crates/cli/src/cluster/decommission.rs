@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use aklight_cli_support::http::{AdminArgs, HttpSession};
 use aklight_cli_support::login;
 use aklight_common::BrokerId;
 use aklight_protocol::api::{ClusterView, RaftGroupView};
@@ -12,7 +13,6 @@ use tokio::time::Instant;
 use super::parse_broker_id;
 use super::status::fetch_status;
 use crate::confirmation::ConfirmationArgs;
-use aklight_cli_support::http::{AdminArgs, HttpSession};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -69,8 +69,8 @@ pub async fn run(args: &DecommissionArgs) -> anyhow::Result<()> {
     let others = before
         .brokers
         .into_iter()
-        .filter(|it| it.id != *broker && !it.http.is_empty());
-    let mut http = common.http.any_broker_or(others.map(|it| it.http));
+        .filter(|member| member.id != *broker && !member.http.is_empty());
+    let mut http = common.http.any_broker_or(others.map(|member| member.http));
     wait_until_removed(&mut http, &before.cluster, *broker).await?;
     wait_until_unused(&mut http, &before.cluster, *broker).await.with_context(|| {
         format!(
@@ -98,7 +98,7 @@ async fn wait_until_removed(
             ),
             Ok(view) => {
                 check_cluster(http, &view, cluster)?;
-                let Some(member) = view.brokers.iter().find(|it| it.id == broker) else {
+                let Some(member) = view.brokers.iter().find(|member| member.id == broker) else {
                     return Ok(());
                 };
                 polls = if member.decommissioning { 0 } else { polls + 1 };
@@ -162,7 +162,12 @@ fn describe_progress(view: &ClusterView, broker: u64) -> String {
         .collect();
     let moving: Vec<_> = held
         .iter()
-        .filter_map(|it| Some(format!("{} ({} %)", it.group, it.reassignment_percent?)))
+        .filter_map(|group| {
+            Some(format!(
+                "{} ({} %)",
+                group.group, group.reassignment_percent?
+            ))
+        })
         .take(LISTED_MOVES_MAX)
         .collect();
     let mut text = format!("replicas left on broker {broker}: {}", held.len());

@@ -86,8 +86,8 @@ fn print_tables(view: &ClusterView, output: &mut Output) -> anyhow::Result<()> {
         let header: Vec<&str> = header.iter().map(String::as_str).collect();
         output.table(&header, &rows, &Value::Null)?;
     }
-    placement_summary(view)
-        .iter()
-        .try_for_each(|line| output.line(line))?;
+    for line in placement_summary(view) {
+        output.line(&line)?;
+    }
     Ok(())
 }

@@ -55,29 +55,31 @@ pub fn run(args: &DoctorArgs) -> anyhow::Result<ExitCode> {
             Err(error) => diagnose_unreachable(args, &error),
         })
     })?;
+
     let is_success = findings
         .iter()
         .all(|finding| finding.level != FindingLevel::Problem);
-    let line = |Finding {
-                    level,
-                    subject,
-                    text,
-                }: &Finding| {
-        let label = match level {
-            FindingLevel::Ok => "ok",
-            FindingLevel::Note => "note",
-            FindingLevel::Problem => "PROBLEM",
-        };
-        printable(format!("{label:<8} {subject:<10} {text}").as_bytes())
-    };
-
-    let lines: Vec<_> = findings.iter().map(line).collect();
+    let lines: Vec<_> = findings.iter().map(format_finding).collect();
     args.output.print(&json!(findings), &lines.join("\n"))?;
     Ok(if is_success {
         ExitCode::SUCCESS
     } else {
         ExitCode::FAILURE
     })
+}
+
+fn format_finding(finding: &Finding) -> String {
+    let Finding {
+        level,
+        subject,
+        text,
+    } = finding;
+    let label = match level {
+        FindingLevel::Ok => "ok",
+        FindingLevel::Note => "note",
+        FindingLevel::Problem => "PROBLEM",
+    };
+    printable(format!("{label:<8} {subject:<10} {text}"))
 }
 
 async fn collect(http: &mut HttpSession) -> anyhow::Result<Vec<Finding>> {
@@ -91,11 +93,9 @@ async fn collect(http: &mut HttpSession) -> anyhow::Result<Vec<Finding>> {
         view = fetch_diagnostics(http).await?;
     }
 
-    Ok([
-        readiness::check_other_brokers(&cluster).await,
-        view.findings,
-    ]
-    .concat())
+    let mut findings = readiness::check_other_brokers(&cluster).await;
+    findings.extend(view.findings);
+    Ok(findings)
 }
 
 async fn fetch_diagnostics(http: &mut HttpSession) -> anyhow::Result<DiagnosticsView> {
@@ -111,11 +111,11 @@ async fn fetch_diagnostics(http: &mut HttpSession) -> anyhow::Result<Diagnostics
 
 /// Replaces a problem with the clock by a note if the request was slow, because the broker counts its delay as a difference.
 fn discount_latency(findings: &mut [Finding], latency: Duration) {
-    let is_skew = |it: &&mut Finding| it.subject == "clock" && it.level == FindingLevel::Problem;
-    if let Some(finding) = findings
-        .iter_mut()
-        .find(is_skew)
-        .filter(|_| latency >= CLOCK_LATENCY_MAX)
+    let is_skew = |finding: &&mut Finding| {
+        finding.subject == "clock" && finding.level == FindingLevel::Problem
+    };
+    if latency >= CLOCK_LATENCY_MAX
+        && let Some(finding) = findings.iter_mut().find(is_skew)
     {
         let seconds = latency.as_secs();
         let text = format!(

@@ -49,7 +49,8 @@ async fn fetch_reasons(address: &str) -> reqwest::Result<Vec<String>> {
         .send()
         .await?;
     if response.status() != StatusCode::SERVICE_UNAVAILABLE {
-        return response.error_for_status().map(|_| Vec::new());
+        response.error_for_status()?;
+        return Ok(Vec::new());
     }
 
     let text = response.text().await?;

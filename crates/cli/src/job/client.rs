@@ -51,11 +51,9 @@ impl<'a> JobsClient<'a> {
         command: Option<(u64, JobAction)>,
         output: Stdio,
     ) -> anyhow::Result<LocalJobProcess> {
-        let brokers = self.config.brokers.clone();
-        let login = self.config.login.clone();
         let input = LocalJobInput {
-            brokers,
-            login,
+            brokers: self.config.brokers.clone(),
+            login: self.config.login.clone(),
             job: job.clone(),
             command,
         };
@@ -92,21 +90,18 @@ impl<'a> JobsClient<'a> {
     pub async fn stop(&self, job: &Job) -> anyhow::Result<()> {
         let (_, command_offset) = self.journal.submit_command(JobAction::Stop, job).await?;
         if self.journal.active_lease().await?.is_none() {
-            let current = self
-                .journal
-                .jobs()
-                .await?
+            let statuses = self.journal.jobs().await?;
+            let current = statuses
                 .into_iter()
-                .find(|it| it.job.id == job.id);
-            let current = current.unwrap_or_else(|| JobStatus::new(job.clone(), command_offset));
+                .find(|status| status.job.id == job.id)
+                .unwrap_or_else(|| JobStatus::new(job.clone(), command_offset));
             let current = self.journal.with_error(current).await;
-            self.journal
-                .write_status(JobStatus {
-                    command_offset,
-                    state: JobState::Stopped,
-                    ..current
-                })
-                .await?;
+            let stopped = JobStatus {
+                command_offset,
+                state: JobState::Stopped,
+                ..current
+            };
+            self.journal.write_status(stopped).await?;
         }
         Ok(())
     }
@@ -122,14 +117,15 @@ impl<'a> JobsClient<'a> {
         let mut feed = self.journal.tail(&job.status_topic(), position);
         let mut runner: Option<LocalJobProcess> = None;
         loop {
-            if let Some(exit_status) = runner.as_mut().and_then(|it| it.0.try_wait().ok()?)
+            if let Some(LocalJobProcess(child)) = &mut runner
+                && let Ok(Some(exit_status)) = child.try_wait()
                 && !exit_status.success()
             {
                 bail!("aklight-jobs exited before the end of the job: {exit_status}");
             }
 
             if runner.is_none() && self.journal.active_lease().await?.is_none() {
-                runner = self.fall_back_to_local(job, (command_offset, action), bar)?;
+                runner = self.fall_back_to_local(job, command_offset, action, bar)?;
             }
             for (_, status) in feed.next::<JobStatus>().await? {
                 if status.command_offset < command_offset
@@ -158,7 +154,8 @@ impl<'a> JobsClient<'a> {
     fn fall_back_to_local(
         &self,
         job: &Job,
-        command: (u64, JobAction),
+        command_offset: u64,
+        action: JobAction,
         bar: &ProgressBar,
     ) -> anyhow::Result<Option<LocalJobProcess>> {
         if self.needs_server || self.program.find().is_err() {
@@ -173,8 +170,8 @@ impl<'a> JobsClient<'a> {
                 );
             });
         }
-        self.spawn_local(job, Some(command), Stdio::null())
-            .map(Some)
+        let runner = self.spawn_local(job, Some((command_offset, action)), Stdio::null())?;
+        Ok(Some(runner))
     }
 }
 
@@ -191,7 +188,7 @@ fn show_progress(bar: &ProgressBar, status: &JobStatus) {
 
 /// Returns an error if the job has failed or was stopped. The error keeps the line breaks of the server's message.
 pub fn ensure_success(status: &JobStatus) -> anyhow::Result<()> {
-    let lines = status.error.iter().flat_map(|error| error.lines());
+    let lines = status.error.as_deref().unwrap_or_default().lines();
     let error: Vec<_> = lines.map(|line| printable(line.as_bytes())).collect();
     match status.state {
         JobState::Failed => bail!("{}", error.join("\n")),

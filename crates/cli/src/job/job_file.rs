@@ -56,7 +56,7 @@ fn parse(text: &str, path: &Path) -> anyhow::Result<Job> {
         .map(|text| parse_duration("every", text))
         .transpose()?;
     ensure!(
-        every.is_none_or(|it| it >= INTERVAL_MIN),
+        every.is_none_or(|interval| interval >= INTERVAL_MIN),
         "every must be at least {INTERVAL_MIN:?}"
     );
 
@@ -106,9 +106,10 @@ impl JobFile {
                 );
 
                 let is_file = sql.ends_with(".sql") && !sql.contains('\n');
-                let sql = match is_file {
-                    true => std::fs::read_to_string(dir.join(sql)).context(sql.clone())?,
-                    false => sql.clone(),
+                let sql = if is_file {
+                    std::fs::read_to_string(dir.join(sql)).context(sql.clone())?
+                } else {
+                    sql.clone()
                 };
                 Ok(Computation::Sql {
                     sql,
@@ -129,16 +130,15 @@ impl JobFile {
                     "with every, from must name topics"
                 );
 
-                let timeout = self
-                    .timeout
-                    .as_deref()
-                    .map(|text| parse_duration("timeout", text));
-                let timeout_ms = to_millis(timeout.transpose()?.unwrap_or(TIMEOUT_DEFAULT));
+                let timeout = match &self.timeout {
+                    Some(text) => parse_duration("timeout", text)?,
+                    None => TIMEOUT_DEFAULT,
+                };
                 Ok(Computation::Programs {
                     from,
                     map: map.clone(),
                     reduce,
-                    timeout_ms,
+                    timeout_ms: to_millis(timeout),
                 })
             }
             _ => bail!("a job must have either sql, or from and map"),

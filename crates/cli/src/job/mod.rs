@@ -105,9 +105,10 @@ pub fn run(args: &JobArgs) -> anyhow::Result<ExitCode> {
             }
             Retry { name, .. } => {
                 jobs.needs_server = check_name(name).is_ok();
-                let status = match jobs.needs_server {
-                    true => find_by_name(&jobs, name).await?,
-                    false => status_from_file(&jobs, Path::new(name)).await?,
+                let status = if jobs.needs_server {
+                    find_by_name(&jobs, name).await?
+                } else {
+                    status_from_file(&jobs, Path::new(name)).await?
                 };
                 status
                     .check_retry()
@@ -144,7 +145,9 @@ async fn prepare(jobs: &JobsClient<'_>, job: Job) -> anyhow::Result<Job> {
         .await?
         .into_iter()
         .find(|old| old.job.name == job.name);
-    if let Some(old) = old.as_ref().filter(|old| old.job.owner != job.owner) {
+    if let Some(old) = &old
+        && old.job.owner != job.owner
+    {
         if has_same_definition(&old.job, &job) && job.every_ms.is_some() {
             // The job continues with its owner. The broker refuses that unless this user is an administrator.
             job.owner.clone_from(&old.job.owner);
@@ -163,18 +166,17 @@ async fn prepare(jobs: &JobsClient<'_>, job: Job) -> anyhow::Result<Job> {
         && let Some(commit) = journal.last_commit(&old.job).await?
         && (job.every_ms.is_some() || commit.run > old.runs)
     {
-        match journal
-            .read_staged(&job, &[commit.output, commit.retained].concat())
-            .await
-        {
-            Err(JournalError::Deleted(_)) => {}
-            read => {
-                return Ok(read.map(|_| Job {
+        let staged = [commit.output, commit.retained].concat();
+        match journal.read_staged(&job, &staged).await {
+            Ok(_) => {
+                return Ok(Job {
                     id: old.job.id,
                     ends,
                     ..job
-                })?);
+                });
             }
+            Err(JournalError::Deleted(_)) => {}
+            Err(error) => return Err(error.into()),
         }
     }
     Ok(Job { ends, ..job })
@@ -182,19 +184,11 @@ async fn prepare(jobs: &JobsClient<'_>, job: Job) -> anyhow::Result<Job> {
 
 /// Whether two jobs compute the same output for the same target.
 fn has_same_definition(old: &Job, job: &Job) -> bool {
-    (
-        &old.name,
-        &old.work,
-        &old.into,
-        old.format,
-        old.every_ms.is_some(),
-    ) == (
-        &job.name,
-        &job.work,
-        &job.into,
-        job.format,
-        job.every_ms.is_some(),
-    )
+    old.name == job.name
+        && old.work == job.work
+        && old.into == job.into
+        && old.format == job.format
+        && old.every_ms.is_some() == job.every_ms.is_some()
 }
 
 /// Returns the status of the job that a file describes. Of the job's definition, only the id, the owner and the end of the
@@ -290,28 +284,9 @@ async fn print_status(
         let has_crashed = query
             .error
             .as_ref()
-            .is_some_and(|it| it.starts_with(JobStatus::SERVERS_DIED));
+            .is_some_and(|error| error.starts_with(JobStatus::SERVERS_DIED));
         query.state == JobState::Running || has_crashed
     });
-
-    let row = |status: &JobStatus| {
-        let (done, tasks) = status.progress();
-        let completed_at = status.result_ts.and_then(format_local_time);
-        let counts = [status.runs, status.rows, status.retries, status.dead].map(|n| n.to_string());
-        let name = status.job.name.as_ref().unwrap_or(&status.job.id).clone();
-        let cells = [
-            name,
-            status.state.as_str().to_owned(),
-            format!("{done}/{tasks}"),
-        ];
-        let last_cells = [completed_at, status.error.clone()].map(Option::unwrap_or_default);
-        cells
-            .iter()
-            .chain(&counts)
-            .chain(&last_cells)
-            .map(|it| printable(it.as_bytes()))
-            .collect()
-    };
 
     let header = [
         "JOB",
@@ -324,13 +299,9 @@ async fn print_status(
         "COMPLETED",
         "ERROR",
     ];
-
     let json = json!({"jobs": statuses, "queries": queries, "server": server});
-    output.table(
-        &header,
-        &statuses.iter().chain(&queries).map(row).collect::<Vec<_>>(),
-        &json,
-    )?;
+    let rows: Vec<_> = statuses.iter().chain(&queries).map(status_row).collect();
+    output.table(&header, &rows, &json)?;
     if output.format() == Format::Json {
         return Ok(());
     }
@@ -341,15 +312,13 @@ async fn print_status(
     let name = printable(server.server.as_bytes());
     let workers = server.workers;
     output.line(&format!("\nServer: {name}. Workers: {}.", workers.len()))?;
-    let rows = workers.iter().map(|it| {
-        let name = printable(it.name.as_bytes());
-        let busy = format!("{}/{}", it.busy, it.slots);
+    let rows = workers.iter().map(|worker| {
         vec![
-            name,
-            it.score.to_string(),
-            busy,
-            it.done.to_string(),
-            it.failed.to_string(),
+            printable(worker.name.as_bytes()),
+            worker.score.to_string(),
+            format!("{}/{}", worker.busy, worker.slots),
+            worker.done.to_string(),
+            worker.failed.to_string(),
         ]
     });
 
@@ -360,6 +329,23 @@ async fn print_status(
     Ok(())
 }
 
+fn status_row(status: &JobStatus) -> Vec<String> {
+    let (done, tasks) = status.progress();
+    let name = status.job.name.as_ref().unwrap_or(&status.job.id);
+    let completed_at = status.result_ts.and_then(format_local_time);
+    vec![
+        printable(name),
+        status.state.as_str().to_owned(),
+        format!("{done}/{tasks}"),
+        status.runs.to_string(),
+        status.rows.to_string(),
+        status.retries.to_string(),
+        status.dead.to_string(),
+        completed_at.unwrap_or_default(),
+        printable(status.error.as_deref().unwrap_or_default()),
+    ]
+}
+
 async fn list_dead_letters(
     jobs: &JobsClient<'_>,
     name: Option<&str>,
@@ -367,11 +353,8 @@ async fn list_dead_letters(
 ) -> anyhow::Result<()> {
     let mut rows = Vec::new();
     let mut dead_letters = Vec::new();
-    for JobStatus { job, .. } in select_jobs(jobs, name)
-        .await?
-        .into_iter()
-        .filter(|it| it.dead > 0)
-    {
+    let statuses = select_jobs(jobs, name).await?;
+    for JobStatus { job, .. } in statuses.into_iter().filter(|status| status.dead > 0) {
         let commits = match jobs.journal.commits(&job).await {
             // A list of all jobs has the dead letters that the user may see.
             Err(JournalError::Client(error))
@@ -386,11 +369,10 @@ async fn list_dead_letters(
             let code = dead_letter
                 .exit_code
                 .map_or_else(|| "-".to_owned(), |code| code.to_string());
-            let location = dead_letter.location.as_ref();
-            let location = location.map_or_else(
-                || "-".to_owned(),
-                |it| format!("{} {}:{}", it.topic, it.partition, it.offset),
-            );
+            let location = match &dead_letter.location {
+                Some(record) => format!("{} {}:{}", record.topic, record.partition, record.offset),
+                None => "-".to_owned(),
+            };
             let cells = [
                 &name,
                 &dead_letter.command,
@@ -406,9 +388,6 @@ async fn list_dead_letters(
         }
     }
 
-    Ok(output.table(
-        &["JOB", "COMMAND", "EXIT", "LOCATION", "ERROR", "RECORD"],
-        &rows,
-        &dead_letters.into(),
-    )?)
+    let header = ["JOB", "COMMAND", "EXIT", "LOCATION", "ERROR", "RECORD"];
+    Ok(output.table(&header, &rows, &dead_letters.into())?)
 }

@@ -124,14 +124,12 @@ async fn execute(args: &SqlArgs, mut job: Job, file: Option<File>) -> anyhow::Re
         }
     }
 
-    let to_output = || {
-        if std::io::stdout().is_terminal() {
-            Stdio::piped()
-        } else {
-            Stdio::inherit()
-        }
+    let output = match file {
+        Some(file) => Stdio::from(file),
+        None if std::io::stdout().is_terminal() => Stdio::piped(),
+        None => Stdio::inherit(),
     };
-    let mut child = jobs.spawn_local(&job, None, file.map_or_else(to_output, Stdio::from))?;
+    let mut child = jobs.spawn_local(&job, None, output)?;
     if let Some(rows) = child.0.stdout.take() {
         print_rows(std::io::BufReader::new(rows))?;
     }

@@ -284,17 +284,16 @@ async fn stats(args: &StatsArgs) -> anyhow::Result<()> {
             done,
             dead_lettered,
         } = view.counts;
-        let counts = [
-            ready,
-            delayed,
-            in_flight,
-            moving,
-            done.saturating_sub(dead_lettered),
-            dead_lettered,
-            sent,
+        vec![
+            view.name.to_string(),
+            ready.to_string(),
+            delayed.to_string(),
+            in_flight.to_string(),
+            moving.to_string(),
+            done.saturating_sub(dead_lettered).to_string(),
+            dead_lettered.to_string(),
+            sent.to_string(),
         ]
-        .map(|count| count.to_string());
-        [view.name.to_string()].into_iter().chain(counts).collect()
     };
 
     let rows: Vec<_> = views.iter().map(row).collect();

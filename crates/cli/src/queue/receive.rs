@@ -60,9 +60,10 @@ pub(super) async fn run(args: &ReceiveArgs) -> anyhow::Result<()> {
             check_exists(args).await?;
         }
 
-        return messages
-            .into_iter()
-            .try_for_each(|message| print(&mut output, &message.into()));
+        for message in messages {
+            print(&mut output, &message.into())?;
+        }
+        return Ok(());
     }
 
     let connect =
@@ -73,9 +74,9 @@ pub(super) async fn run(args: &ReceiveArgs) -> anyhow::Result<()> {
         return check_exists(args).await;
     }
 
-    messages
-        .iter()
-        .try_for_each(|message| print(&mut output, &message.into()))?;
+    for message in &messages {
+        print(&mut output, &message.into())?;
+    }
     let receipts: Vec<_> = messages.iter().map(|message| message.receipt).collect();
     client
         .ack(&receipts)
@@ -90,10 +91,10 @@ async fn check_exists(args: &ReceiveArgs) -> anyhow::Result<()> {
     };
     let names: Vec<_> = queues.iter().map(|view| view.name.as_str()).collect();
     let queue = args.queue.as_str();
-    let hint = nearest(queue, &names).map_or_else(
-        || "its first message creates it".to_owned(),
-        |name| format!("did you mean {name}?"),
-    );
+    let hint = match nearest(queue, &names) {
+        Some(name) => format!("did you mean {name}?"),
+        None => "its first message creates it".to_owned(),
+    };
     anyhow::ensure!(names.contains(&queue), "there is no queue {queue}: {hint}");
     Ok(())
 }

@@ -62,9 +62,9 @@ impl SendArgs {
             }
         }
 
-        self.header
-            .iter()
-            .for_each(|(name, value)| attributes.push(name, value.as_bytes()));
+        for (name, value) in &self.header {
+            attributes.push(name, value.as_bytes());
+        }
         attributes
     }
 }
@@ -89,9 +89,8 @@ pub(super) async fn run(args: &SendArgs) -> anyhow::Result<()> {
         let mut lines = produce::stdin_lines()?;
         let mut batch = Vec::new();
         while lines.recv_many(&mut batch, BATCH_LINES_MAX).await > 0 {
-            sender
-                .send(&batch.drain(..).collect::<Result<Vec<_>, _>>()?)
-                .await?;
+            let messages = batch.drain(..).collect::<Result<Vec<_>, _>>()?;
+            sender.send(&messages).await?;
         }
     }
 
@@ -126,24 +125,26 @@ impl MessageSender<'_> {
             let receipt =
                 self.producer
                     .enqueue_with_attributes(attributes.get(), &topic, group, message);
-            receipts.push(
-                timeout(SEND_TIMEOUT, receipt)
-                    .await
-                    .map_err(|_| timeout_error(first))?,
-            );
+            let receipt = timeout(SEND_TIMEOUT, receipt)
+                .await
+                .map_err(|_| timeout_error(first))?;
+            receipts.push(receipt);
         }
 
         for (number, receipt) in (first..).zip(receipts) {
-            match timeout(SEND_TIMEOUT, receipt.wait())
+            let result = timeout(SEND_TIMEOUT, receipt.wait())
                 .await
-                .map_err(|_| timeout_error(number))?
-            {
-                Ok(metadata) => self.output.line(&match self.output.format() {
-                    Format::Json => {
-                        json!({ "queue": queue, "id": metadata.offset.get() }).to_string()
-                    }
-                    Format::Table => metadata.offset.to_string(),
-                })?,
+                .map_err(|_| timeout_error(number))?;
+            match result {
+                Ok(metadata) => {
+                    let line = match self.output.format() {
+                        Format::Json => {
+                            json!({ "queue": queue, "id": metadata.offset.get() }).to_string()
+                        }
+                        Format::Table => metadata.offset.to_string(),
+                    };
+                    self.output.line(&line)?;
+                }
                 Err(error) => {
                     self.refused += 1;
                     anstream::eprintln!("message {number}: {error}");

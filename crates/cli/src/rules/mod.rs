@@ -152,22 +152,23 @@ fn run_backtest(args: &BacktestArgs) -> anyhow::Result<ExitCode> {
     let is_default_scope = rules
         .list
         .iter()
-        .all(|it| docker.covers(&it.pattern) || it.has_built_in_pattern() || it.is_query());
-    let pattern = args.pattern.clone().unwrap_or(if is_default_scope {
-        docker
-    } else {
-        Pattern::all()
-    });
+        .all(|rule| docker.covers(&rule.pattern) || rule.has_built_in_pattern() || rule.is_query());
+    let pattern = match &args.pattern {
+        Some(pattern) => pattern.clone(),
+        None if is_default_scope => docker,
+        None => Pattern::all(),
+    };
+
     let report = block_on(async {
         let client = args.brokers.connect().await?;
         let pool = ConnectionPool::new(args.brokers.config().await?);
         replay::replay(client, &pool, rules, args.from, &pattern).await
     })?;
+
     let mut output = Output::new(&args.output);
-    report
-        .alerts
-        .iter()
-        .try_for_each(|alert| print(&mut output, alert))?;
+    for alert in &report.alerts {
+        print(&mut output, alert)?;
+    }
     for error in report.label_errors.iter().chain(&report.rule_errors) {
         anstream::eprintln!("{}", printable(error.as_bytes()));
     }

@@ -72,7 +72,8 @@ pub async fn replay(
         .flat_map(|day| split(day, WINDOW_MS))
         .map(Some)
         .collect();
-    let length = windows.len() + 1 + rules.groups.iter().map(|it| it.rules.len()).sum::<usize>();
+    let query_rules: usize = rules.groups.iter().map(|group| group.rules.len()).sum();
+    let length = windows.len() + 1 + query_rules;
     let progress =
         crate::progress::start("{spinner} {bar:30} {percent}%  {elapsed}", length as u64)?;
 
@@ -80,12 +81,12 @@ pub async fn replay(
         progress.inc(1);
         let mut records = Vec::new();
         while let Some((at_ms, message)) =
-            next.take_if(|(ms, _)| window.as_ref().is_none_or(|it| *ms <= *it.end()))
+            next.take_if(|(ms, _)| window.as_ref().is_none_or(|window| *ms <= *window.end()))
         {
-            if !STORED_PREFIXES
+            let is_stored = STORED_PREFIXES
                 .iter()
-                .any(|prefix| message.topic.as_str().starts_with(prefix))
-            {
+                .any(|prefix| message.topic.as_str().starts_with(prefix));
+            if !is_stored {
                 first_in_log.entry(message.topic.clone()).or_insert(at_ms);
                 records.push((at_ms, message.topic, message.payload.to_vec()));
             }
@@ -93,18 +94,17 @@ pub async fn replay(
         }
 
         let mut rows = BTreeMap::new();
-        for (pattern, window) in patterns.iter().zip(window.iter().cycle()) {
-            let request = HistoryRequest::new(
-                pattern.clone(),
-                window.clone(),
-                HistoryScope::Before(PartitionOffsets::default()),
-            );
-            rows.extend(
-                pool.history(&request)
-                    .await?
-                    .into_iter()
-                    .map(|(topic, ms, payload)| ((ms, topic), payload)),
-            );
+        if let Some(window) = &window {
+            for pattern in &patterns {
+                let request = HistoryRequest::new(
+                    pattern.clone(),
+                    window.clone(),
+                    HistoryScope::Before(PartitionOffsets::default()),
+                );
+                for (topic, ms, payload) in pool.history(&request).await? {
+                    rows.insert((ms, topic), payload);
+                }
+            }
         }
 
         rows.retain(|(ms, topic), _| first_in_log.get(topic).is_none_or(|first_ms| ms < first_ms));
@@ -112,33 +112,32 @@ pub async fn replay(
             rows.into_iter()
                 .map(|((ms, topic), payload)| (ms, topic, payload)),
         );
-        records.sort_by_key(|record| record.0);
+        records.sort_by_key(|(ms, _, _)| *ms);
         report.records += records.len() as u64;
-        report.alerts.extend(
-            records
-                .iter()
-                .flat_map(|(ms, topic, payload)| backtest.process_record(topic, payload, *ms)),
-        );
+        for (ms, topic, payload) in &records {
+            report
+                .alerts
+                .extend(backtest.process_record(topic, payload, *ms));
+        }
     }
 
     report.label_errors = backtest.label_errors().to_vec();
 
     let times = days.first().map_or(now_ms, |day| *day.start())..=now_ms;
-    for (group, rule) in rules
-        .groups
-        .iter()
-        .flat_map(|group| group.rules.iter().map(move |rule| (group, rule)))
-    {
-        progress.inc(1);
-        match replay_query(pool, &rules, group, rule, &times).await {
-            Ok(alerts) => report.alerts.extend(alerts),
-            Err(error) => report.rule_errors.push(format!(
-                "rule {} was not tested: {error}",
-                rule.definition.name
-            )),
+    for group in &rules.groups {
+        for rule in &group.rules {
+            progress.inc(1);
+            match replay_query(pool, &rules, group, rule, &times).await {
+                Ok(alerts) => report.alerts.extend(alerts),
+                Err(error) => report.rule_errors.push(format!(
+                    "rule {} was not tested: {error}",
+                    rule.definition.name
+                )),
+            }
         }
     }
-    report.alerts.sort_by_key(|it| it.alert.at_ms);
+
+    report.alerts.sort_by_key(|event| event.alert.at_ms);
     Ok(report)
 }
 
@@ -146,14 +145,15 @@ pub async fn replay(
 fn row_patterns(rules: &RuleSet, scope: &Pattern) -> anyhow::Result<Vec<Pattern>> {
     let metrics = Pattern::new("metrics/#")?;
     let mut patterns = Vec::<Pattern>::new();
-    for pattern in [&Pattern::new(topics::ALL_SAMPLES)?]
-        .into_iter()
-        .chain(rules.list.iter().map(|rule| &rule.pattern))
-    {
-        let needed = pattern
-            .intersection(&metrics)
-            .and_then(|it| it.intersection(scope));
-        patterns.extend(needed.filter(|needed| !patterns.iter().any(|it| it.covers(needed))));
+    let samples = Pattern::new(topics::ALL_SAMPLES)?;
+    let rule_patterns = rules.list.iter().map(|rule| &rule.pattern);
+    for pattern in std::iter::once(&samples).chain(rule_patterns) {
+        if let Some(in_metrics) = pattern.intersection(&metrics)
+            && let Some(needed) = in_metrics.intersection(scope)
+            && !patterns.iter().any(|known| known.covers(&needed))
+        {
+            patterns.push(needed);
+        }
     }
     Ok(patterns)
 }
@@ -176,7 +176,11 @@ async fn replay_query(
     rule: &QueryRule,
     times: &RangeInclusive<u64>,
 ) -> anyhow::Result<Vec<BacktestAlert>> {
-    let Some(own) = rules.list.iter().find(|it| rule.is_evaluated_for(it)) else {
+    let Some(own) = rules
+        .list
+        .iter()
+        .find(|listed| rule.is_evaluated_for(listed))
+    else {
         return Ok(Vec::new());
     };
     for (other, index) in recording_dependencies(&rules.groups, rule) {
@@ -186,11 +190,8 @@ async fn replay_query(
             "count_over_time({{__name__={:?}}}[{length_ms}ms])",
             other.name
         );
-        if pool
-            .query(&stored, *times.end()..=*times.end(), 1)
-            .await?
-            .is_empty()
-        {
+        let samples = pool.query(&stored, *times.end()..=*times.end(), 1).await?;
+        if samples.is_empty() {
             bail!(
                 "it reads {}, for which its recording rule has stored nothing in this time",
                 other.name
@@ -206,10 +207,8 @@ async fn replay_query(
     let step_ms = group.interval_ms;
 
     let mut alerts = Vec::new();
-    for part in split(
-        &(times.start().next_multiple_of(step_ms)..=*times.end()),
-        step_ms.saturating_mul(STEPS_PER_QUERY),
-    ) {
+    let aligned = times.start().next_multiple_of(step_ms)..=*times.end();
+    for part in split(&aligned, step_ms.saturating_mul(STEPS_PER_QUERY)) {
         let samples = pool
             .query(&rule.definition.expr, part.clone(), step_ms)
             .await?;

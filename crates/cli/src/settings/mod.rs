@@ -104,11 +104,11 @@ fn print(args: &AdminArgs, views: &[SettingView]) -> anyhow::Result<()> {
     reason = "reads a file that the user names"
 )]
 fn read_secret(file: Option<&Path>) -> anyhow::Result<Option<String>> {
-    let read = |file: &Path| {
-        let text = std::fs::read_to_string(file)
-            .with_context(|| format!("{} cannot be read", file.display()))?;
-        anyhow::ensure!(!text.trim().is_empty(), "{} is empty", file.display());
-        Ok(text.trim_end_matches(['\r', '\n']).to_owned())
+    let Some(file) = file else {
+        return Ok(None);
     };
-    file.map(read).transpose()
+    let text = std::fs::read_to_string(file)
+        .with_context(|| format!("{} cannot be read", file.display()))?;
+    anyhow::ensure!(!text.trim().is_empty(), "{} is empty", file.display());
+    Ok(Some(text.trim_end_matches(['\r', '\n']).to_owned()))
 }

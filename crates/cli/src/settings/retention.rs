@@ -59,19 +59,21 @@ async fn set(args: &SetArgs) -> anyhow::Result<()> {
     let stored = super::fetch(&args.common, SettingKind::Retention)
         .await?
         .pop();
-    let (revision, mut fields) =
-        stored.map_or_else(|| (0, json!({})), |it| (it.revision, it.value));
+    let (revision, mut fields) = match stored {
+        Some(setting) => (setting.revision, setting.value),
+        None => (0, json!({})),
+    };
+
     let changes = [
         ("series_ms", &args.metrics),
         ("series_bytes", &args.metrics_size),
         ("log_ms", &args.records),
         ("log_bytes", &args.records_size),
     ];
-    for (name, value) in changes
-        .into_iter()
-        .filter_map(|(name, value)| Some((name, value.clone()?)))
-    {
-        fields[name] = value;
+    for (name, value) in changes {
+        if let Some(value) = value {
+            fields[name] = value.clone();
+        }
     }
 
     args.confirmation

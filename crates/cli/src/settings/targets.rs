@@ -66,17 +66,14 @@ pub async fn run(args: TargetsArgs) -> anyhow::Result<()> {
                 password_file,
             } = *args;
             let password = read_secret(password_file.as_deref())?;
-            name.add(
-                Targets,
-                &json!(TargetSetting {
-                    host,
-                    url,
-                    job,
-                    username,
-                    password
-                }),
-            )
-            .await
+            let setting = TargetSetting {
+                host,
+                url,
+                job,
+                username,
+                password,
+            };
+            name.add(Targets, &json!(setting)).await
         }
         TargetsCommand::Remove(name) => name.remove(Targets).await,
     }

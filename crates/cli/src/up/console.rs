@@ -39,12 +39,12 @@ impl PrefixedOutput {
         }
     }
 
-    /// Prints a line with `name` as its prefix. `n` selects the colour of the prefix.
-    pub fn line(&mut self, n: usize, name: &str, line: &[u8]) {
+    /// Prints a line with `name` as its prefix. `index` selects the colour of the prefix.
+    pub fn line(&mut self, index: usize, name: &str, line: &[u8]) {
         if self.closed {
             return;
         }
-        let colour = Color::Ansi(COLOURS[n % COLOURS.len()]);
+        let colour = Color::Ansi(COLOURS[index % COLOURS.len()]);
         let style = Style::new().fg_color(Some(colour));
         let prefix = format!("{style}{name:<width$} | {style:#}", width = self.width);
         let bytes = [prefix.as_bytes(), line, b"\n"].concat();

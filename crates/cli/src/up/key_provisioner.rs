@@ -71,11 +71,11 @@ impl KeyProvisioner {
             Err(error) => {
                 let message =
                     format!("the keys of the producer and the consumer are not written: {error:#}");
-                let is_new = self
-                    .last_error
-                    .replace(message.clone())
-                    .is_none_or(|old| old != message);
-                is_new.then_some(message).into_iter().collect()
+                if self.last_error.as_ref() == Some(&message) {
+                    return Vec::new();
+                }
+                self.last_error = Some(message.clone());
+                vec![message]
             }
         }
     }
@@ -86,9 +86,9 @@ impl KeyProvisioner {
         if self.written.as_ref() == Some(&secrets) {
             return Ok(Vec::new());
         }
-        let warnings = self
-            .keys
-            .write(&secrets, if self.has_jobs { &[ROOT] } else { &[] })?;
+
+        let extra_ids: &[&str] = if self.has_jobs { &[ROOT] } else { &[] };
+        let warnings = self.keys.write(&secrets, extra_ids)?;
         self.written = Some(secrets);
         Ok(warnings)
     }

@@ -85,7 +85,11 @@ impl ClusterLayout {
             // A cluster has an odd number of brokers. So if the last directory is `broker2`, then `broker3` is missing.
             // It is started without its data anyway, because it then reports an error with instructions.
             Some(highest_id) => {
-                let existing = highest_id + usize::from(highest_id % 2 == 0);
+                let existing = if highest_id % 2 == 0 {
+                    highest_id + 1
+                } else {
+                    highest_id
+                };
                 ensure_same_count(&data, existing, requested)?;
                 existing
             }
@@ -232,10 +236,12 @@ impl BrokerSpec {
         }
     }
 
-    fn listen_addresses(&self, is_single_broker: bool) -> impl Iterator<Item = SocketAddr> {
-        [self.line, self.http]
-            .into_iter()
-            .chain((!is_single_broker).then_some(self.peer))
+    fn listen_addresses(&self, is_single_broker: bool) -> Vec<SocketAddr> {
+        if is_single_broker {
+            vec![self.line, self.http]
+        } else {
+            vec![self.line, self.http, self.peer]
+        }
     }
 }
 

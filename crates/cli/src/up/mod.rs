@@ -134,15 +134,15 @@ pub fn run(args: &UpArgs, log: &LogArgs) -> anyhow::Result<ExitCode> {
         broker.add_args([format!("--settings-secret-file={settings_secret}")]);
     }
 
-    let secret_file = args.dir.join(SECRET_FILE);
-    if args.require_auth {
+    let keys = if args.require_auth {
+        let secret_file = args.dir.join(SECRET_FILE);
         ClusterSecrets::read_or_create(&secret_file)?;
-    }
-    let mut keys = args
-        .require_auth
-        .then(|| KeyProvisioner::new(secret_file, &args.dir));
-    keys.iter_mut()
-        .for_each(|keys| keys.has_jobs = args.workers.is_some());
+        let mut keys = KeyProvisioner::new(secret_file, &args.dir);
+        keys.has_jobs = args.workers.is_some();
+        Some(keys)
+    } else {
+        None
+    };
     add_auth_flags(&mut services, keys.as_ref());
     Supervisor::new(services, layout, keys, &args.dir)?.run()
 }
@@ -152,9 +152,9 @@ fn demo_rules(dir: &Path) -> anyhow::Result<PathBuf> {
     const DEMO: &str = include_str!("../../../../config/demo.toml");
     let file = dir.join("demo.toml");
     if !file.exists() {
-        let written = std::fs::create_dir_all(dir);
-        let written = written.and_then(|()| atomic_file::write(&file, DEMO.as_bytes()));
-        written.with_context(|| format!("cannot write {}", file.display()))?;
+        let write_error = || format!("cannot write {}", file.display());
+        std::fs::create_dir_all(dir).with_context(write_error)?;
+        atomic_file::write(&file, DEMO.as_bytes()).with_context(write_error)?;
     }
     Ok(file)
 }
@@ -165,13 +165,14 @@ fn core_services(args: &UpArgs, layout: &ClusterLayout, rules: &Path) -> Vec<Chi
     let mut services = Vec::new();
     for broker in &layout.brokers {
         let mut command = layout.command_for(broker);
-        command.extend(args.allow_faults.then(|| "--allow-faults".to_owned()));
-        command.extend(args.require_auth.then(|| "--require-auth".to_owned()));
-        services.push(ChildService::new(
-            &format!("broker{}", broker.id),
-            STAGE_BROKERS,
-            command,
-        ));
+        if args.allow_faults {
+            command.push("--allow-faults".to_owned());
+        }
+        if args.require_auth {
+            command.push("--require-auth".to_owned());
+        }
+        let name = format!("broker{}", broker.id);
+        services.push(ChildService::new(&name, STAGE_BROKERS, command));
     }
 
     for id in ["producer1", "producer2"] {
@@ -180,23 +181,27 @@ fn core_services(args: &UpArgs, layout: &ClusterLayout, rules: &Path) -> Vec<Chi
         // Both producers run on this host. Only the first one collects from containers and applications, because
         // each of these would otherwise be counted twice.
         let is_first = id == "producer1";
-        command.extend((!is_first).then(|| "--docker=off".to_owned()));
+        if !is_first {
+            command.push("--docker=off".to_owned());
+        }
         command.extend(brokers.clone());
 
         let mut service = ChildService::new(id, STAGE_PRODUCERS, command);
         // A URL may contain a password, so it is not put on the command line.
         let scrape = (is_first && !args.scrape.is_empty()).then(|| args.scrape.join(","));
         service.env.push(("AKLIGHT_SCRAPE", scrape));
-        service
-            .env
-            .extend((!is_first).then_some(("AKLIGHT_STATSD", None)));
+        if !is_first {
+            service.env.push(("AKLIGHT_STATSD", None));
+        }
         services.push(service);
     }
 
     let mut command = vec!["consumer".to_owned(), "--id=consumer1".to_owned()];
     command.push(format!("--offsets-dir={}", in_dir("offsets")));
     command.push(format!("--rules={}", path_arg(rules)));
-    command.extend(args.samples.then(|| "--samples".to_owned()));
+    if args.samples {
+        command.push("--samples".to_owned());
+    }
     command.extend(brokers);
     services.push(ChildService::new("consumer1", STAGE_CONSUMERS, command));
     services
@@ -208,16 +213,14 @@ fn job_services(args: &UpArgs, layout: &ClusterLayout) -> anyhow::Result<Vec<Chi
         return Ok(Vec::new());
     };
     let program = args.program.find()?;
-    let mut common_args = vec![format!("--brokers={}", layout.client_addresses())];
     for dir in args.programs.iter().chain(&args.files) {
         anyhow::ensure!(dir.is_dir(), "{} is not a directory", dir.display());
     }
 
-    common_args.extend(
-        args.programs
-            .iter()
-            .map(|dir| format!("--programs={}", path_arg(dir))),
-    );
+    let mut common_args = vec![format!("--brokers={}", layout.client_addresses())];
+    if let Some(dir) = &args.programs {
+        common_args.push(format!("--programs={}", path_arg(dir)));
+    }
 
     let service = |role: &str, name: &str| {
         let command = vec![role.to_owned(), format!("--id={name}")];
@@ -227,19 +230,20 @@ fn job_services(args: &UpArgs, layout: &ClusterLayout) -> anyhow::Result<Vec<Chi
         service
     };
     let mut server = service("server", "jobs1");
-    server.add_args((workers > 0).then(|| "--listen=127.0.0.1:0".to_owned()));
-    server.add_args(
-        args.files
-            .iter()
-            .map(|dir| format!("--files={}", path_arg(dir))),
-    );
+    if workers > 0 {
+        server.add_args(["--listen=127.0.0.1:0".to_owned()]);
+    }
+    if let Some(dir) = &args.files {
+        server.add_args([format!("--files={}", path_arg(dir))]);
+    }
 
-    let workers = (1..=workers).map(|number| {
+    let mut services = vec![server];
+    for number in 1..=workers {
         let mut worker = service("worker", &format!("worker{number}"));
         worker.add_args([format!("--work-dir={}", path_arg(&args.dir.join("jobs")))]);
-        worker
-    });
-    Ok([server].into_iter().chain(workers).collect())
+        services.push(worker);
+    }
+    Ok(services)
 }
 
 /// Adds the flags that locate the secret for the brokers, and the keys for the clients.
@@ -258,11 +262,9 @@ fn add_auth_flags(services: &mut [ChildService], keys: Option<&KeyProvisioner>) 
 /// Passes the log settings of this command to all processes.
 fn add_log_flags(services: &mut [ChildService], log: &LogArgs) {
     for service in services {
-        service.add_args(
-            log.log_level
-                .iter()
-                .map(|level| format!("--log-level={level}")),
-        );
+        if let Some(level) = &log.log_level {
+            service.add_args([format!("--log-level={level}")]);
+        }
         if log.log_format == LogFormat::Json {
             service.add_args(["--log-format=json".to_owned()]);
         }

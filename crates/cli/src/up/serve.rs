@@ -84,13 +84,15 @@ impl ServeArgs {
             .copied()
             .all(is_loopback);
         let requires_auth = !insecure && (*require_auth || is_reachable);
-        (requires_auth || *tls == TlsMode::Required).then(|| {
-            let default = || self.dir.join("data").join(SECRET_FILE);
-            KeyProvisioner::new(
-                cluster_secret_file.clone().unwrap_or_else(default),
-                &self.dir,
-            )
-        })
+        if !requires_auth && *tls != TlsMode::Required {
+            return None;
+        }
+
+        let secret_file = match cluster_secret_file {
+            Some(file) => file.clone(),
+            None => self.dir.join("data").join(SECRET_FILE),
+        };
+        Some(KeyProvisioner::new(secret_file, &self.dir))
     }
 
     /// Returns the broker's flags for Kafka and MQTT.
@@ -139,11 +141,13 @@ impl ServeArgs {
         } else {
             "optional"
         };
+        let secret_file = if has_provisioner {
+            None
+        } else {
+            cluster_secret_file.as_ref()
+        };
         let flags = [
-            file(
-                "cluster-secret-file",
-                cluster_secret_file.as_ref().filter(|_| !has_provisioner),
-            ),
+            file("cluster-secret-file", secret_file),
             require_auth.then(|| "--require-auth".to_owned()),
             insecure.then(|| "--insecure".to_owned()),
             Some(format!("--tls={tls}")),
@@ -205,12 +209,9 @@ pub fn run(mut args: ServeArgs, log: &LogArgs) -> anyhow::Result<ExitCode> {
     let keys = args.key_provisioner(&[listeners.kafka, listeners.mqtt].concat());
     services[0].add_args(args.listener_flags());
     services[0].add_args(args.security_flags(keys.is_some()));
-    services[2].add_args(
-        args.security
-            .public_url
-            .iter()
-            .map(|url| format!("--public-url={url}")),
-    );
+    if let Some(url) = &args.security.public_url {
+        services[2].add_args([format!("--public-url={url}")]);
+    }
     services.retain(|service| service.stage != STAGE_PRODUCERS || !args.without_producer);
     add_auth_flags(&mut services, keys.as_ref());
     add_log_flags(&mut services, log);
@@ -225,10 +226,10 @@ pub fn run(mut args: ServeArgs, log: &LogArgs) -> anyhow::Result<ExitCode> {
 /// Whether the environment, which the consumer inherits, sets a notification channel.
 fn has_channel() -> bool {
     let command = ChannelArgs::augment_args(clap::Command::new("consumer"));
-    let matches = command.try_get_matches_from(["consumer"]);
-    matches
-        .and_then(|it| ChannelArgs::from_arg_matches(&it))
-        .is_ok_and(|it| it.is_any_configured())
+    command
+        .try_get_matches_from(["consumer"])
+        .and_then(|matches| ChannelArgs::from_arg_matches(&matches))
+        .is_ok_and(|channels| channels.is_any_configured())
 }
 
 /// Returns the address that local processes must connect to in order to reach a server that listens on

@@ -154,16 +154,11 @@ impl ChildService {
 
     /// Returns the file descriptors that become readable when the process writes.
     pub fn fds(&self) -> impl Iterator<Item = BorrowedFd<'_>> {
-        let (stdout, stderr) = self.running.as_ref().map_or((None, None), |running| {
-            (
-                running.stdout.reader.as_ref(),
-                running.stderr.reader.as_ref(),
-            )
-        });
-        stdout
-            .map(AsFd::as_fd)
-            .into_iter()
-            .chain(stderr.map(AsFd::as_fd))
+        let fds = match &self.running {
+            Some(running) => [running.stdout.fd(), running.stderr.fd()],
+            None => [None, None],
+        };
+        fds.into_iter().flatten()
     }
 
     /// Returns the exit reason, if the process has exited. Its last lines are passed to `on_line` first.
@@ -248,6 +243,11 @@ impl<R: Read + AsFd> Pipe<R> {
             reader,
             lines: LineSplitter::default(),
         })
+    }
+
+    /// Returns the file descriptor, or `None` once the output has ended.
+    fn fd(&self) -> Option<BorrowedFd<'_>> {
+        self.reader.as_ref().map(AsFd::as_fd)
     }
 
     /// Reads the bytes that are available, without waiting for more.

@@ -164,8 +164,10 @@ impl Supervisor {
     /// Runs until all processes have ended.
     pub fn run(mut self) -> anyhow::Result<ExitCode> {
         let now_ms = self.clock.monotonic_ms();
-        self.in_stage(STAGE_BROKERS)
-            .for_each(|broker| broker.schedule_start(now_ms));
+        for broker in self.in_stage(STAGE_BROKERS) {
+            broker.schedule_start(now_ms);
+        }
+
         loop {
             let now_ms = self.clock.monotonic_ms();
             self.handle_signals(now_ms);
@@ -195,12 +197,13 @@ impl Supervisor {
         while let Ok(Some(info)) = self.signals.read_signal() {
             let signal = i32::try_from(info.ssi_signo)
                 .ok()
-                .and_then(|n| Signal::try_from(n).ok());
+                .and_then(|number| Signal::try_from(number).ok());
             let exit_code = match signal {
                 Some(Signal::SIGINT) => EXIT_INTERRUPTED,
                 Some(Signal::SIGHUP) if self.reloads_on_hangup => {
-                    self.in_stage(STAGE_CONSUMERS)
-                        .for_each(|it| it.signal(Signal::SIGHUP));
+                    for consumer in self.in_stage(STAGE_CONSUMERS) {
+                        consumer.signal(Signal::SIGHUP);
+                    }
                     continue;
                 }
                 Some(Signal::SIGTERM | Signal::SIGHUP) => EXIT_SUCCESS,
@@ -214,9 +217,9 @@ impl Supervisor {
             }
             if self.is_stopping() {
                 self.log("second signal: killing all processes now");
-                self.services
-                    .iter_mut()
-                    .for_each(|service| service.signal_stop(Signal::SIGKILL));
+                for service in &mut self.services {
+                    service.signal_stop(Signal::SIGKILL);
+                }
             } else {
                 self.log("stopping the consumer, the producers, the brokers (second signal: kill)");
                 self.stop(exit_code, now_ms);
@@ -225,7 +228,7 @@ impl Supervisor {
     }
 
     fn forward_output(&mut self) {
-        for (n, service) in self.services.iter_mut().enumerate() {
+        for (index, service) in self.services.iter_mut().enumerate() {
             let name = service.name.clone();
             service.drain_output(|line| {
                 // An empty line is printed before and after a login link, so that it stands out among the startup
@@ -235,31 +238,32 @@ impl Supervisor {
                     .any(|part| part == LOGIN_LINK_MARKER);
                 let lines: &[&[u8]] = if has_link { &[b"", line, b""] } else { &[line] };
                 for line in lines {
-                    self.console.line(n, &name, line);
+                    self.console.line(index, &name, line);
                 }
             });
         }
     }
 
     fn reap(&mut self, now_ms: u64) {
-        for n in 0..self.services.len() {
-            let name = self.services[n].name.clone();
+        for index in 0..self.services.len() {
+            let name = self.services[index].name.clone();
             let console = &mut self.console;
-            let Some(exit_reason) = self.services[n].reap(|line| console.line(n, &name, line))
+            let Some(exit_reason) =
+                self.services[index].reap(|line| console.line(index, &name, line))
             else {
                 continue;
             };
-            self.on_exit(n, &name, &exit_reason, now_ms);
+            self.on_exit(index, &name, &exit_reason, now_ms);
         }
     }
 
     /// Decides what to do after a service has ended.
-    fn on_exit(&mut self, n: usize, name: &str, exit_reason: &ExitReason, now_ms: u64) {
+    fn on_exit(&mut self, index: usize, name: &str, exit_reason: &ExitReason, now_ms: u64) {
         let is_starting = matches!(self.phase, SupervisorPhase::Starting { .. });
-        let may_stop = !self.keeps_consumer || self.services[n].stage == STAGE_CONSUMERS;
+        let may_stop = !self.keeps_consumer || self.services[index].stage == STAGE_CONSUMERS;
         if self.is_stopping() {
             self.log(&format!("{name} {exit_reason}"));
-        } else if is_starting && !self.keeps_consumer && !self.can_start_without(n) {
+        } else if is_starting && !self.keeps_consumer && !self.can_start_without(index) {
             self.log(&format!(
                 "{name} {exit_reason} before it was ready: see its last lines"
             ));
@@ -275,7 +279,7 @@ impl Supervisor {
             let is_failing =
                 exit_reason.code().is_some() || exit_reason.uptime_ms(now_ms) < STARTED_AFTER_MS;
             if let Some((_, watchdog)) = &self.watchdog
-                && self.is_dependency(&self.services[n])
+                && self.is_dependency(&self.services[index])
                 && is_failing
             {
                 let error = format!(
@@ -284,9 +288,9 @@ impl Supervisor {
                 watchdog.set_dependency_error(Some(error));
             }
 
-            let wait = self.services[n].schedule_restart(exit_reason, now_ms);
+            let wait = self.services[index].schedule_restart(exit_reason, now_ms);
             let text = format!("{name} {exit_reason}; it is started again in {wait:?}");
-            self.report_failure(n, &text);
+            self.report_failure(index, &text);
         }
     }
 
@@ -296,21 +300,19 @@ impl Supervisor {
         service.stage == STAGE_PRODUCERS || is_only_broker
     }
 
-    /// Prints why service `n` does not run, and passes that to the watchdog if the service is the consumer.
-    fn report_failure(&mut self, n: usize, text: &str) {
-        if let Some((_, watchdog)) = self
-            .watchdog
-            .as_ref()
-            .filter(|(consumer, _)| *consumer == n)
+    /// Prints why service `index` does not run, and passes that to the watchdog if the service is the consumer.
+    fn report_failure(&mut self, index: usize, text: &str) {
+        if let Some((consumer, watchdog)) = &self.watchdog
+            && *consumer == index
         {
             watchdog.set_process_error(text.to_owned());
         }
         self.log(text);
     }
 
-    /// Records that broker `n` has died. Returns whether the brokers that have not died yet still form a majority.
-    fn can_start_without(&mut self, n: usize) -> bool {
-        self.failed_brokers.insert(n);
+    /// Records that broker `index` has died. Returns whether the brokers that have not died yet still form a majority.
+    fn can_start_without(&mut self, index: usize) -> bool {
+        self.failed_brokers.insert(index);
         self.layout.brokers.len() - self.failed_brokers.len() >= self.majority()
     }
 
@@ -319,8 +321,8 @@ impl Supervisor {
     }
 
     fn start_scheduled(&mut self, now_ms: u64) {
-        for n in 0..self.services.len() {
-            let service = &mut self.services[n];
+        for index in 0..self.services.len() {
+            let service = &mut self.services[index];
             if service
                 .start_at_ms()
                 .is_some_and(|start_at_ms| start_at_ms <= now_ms)
@@ -328,7 +330,7 @@ impl Supervisor {
             {
                 let text = format!("{} cannot be started ({error}); trying again", service.name);
                 service.schedule_start(now_ms + SLEEP_MS_MAX);
-                self.report_failure(n, &text);
+                self.report_failure(index, &text);
             }
         }
     }
@@ -338,12 +340,10 @@ impl Supervisor {
     fn stop(&mut self, exit_code: u8, now_ms: u64) {
         self.exit_code = exit_code;
         self.force_kill_from_ms = now_ms + SIGNAL_DEBOUNCE_MS;
-        for service in self
-            .services
-            .iter_mut()
-            .filter(|service| !service.is_running())
-        {
-            service.signal_stop(Signal::SIGTERM);
+        for service in &mut self.services {
+            if !service.is_running() {
+                service.signal_stop(Signal::SIGTERM);
+            }
         }
         self.begin_stage(0, now_ms);
     }
@@ -353,8 +353,9 @@ impl Supervisor {
             stage,
             deadline_ms: now_ms + GRACE_PERIOD_MS,
         };
-        self.in_stage(stage)
-            .for_each(|service| service.signal_stop(Signal::SIGTERM));
+        for service in self.in_stage(stage) {
+            service.signal_stop(Signal::SIGTERM);
+        }
     }
 
     fn in_stage(&mut self, stage: u8) -> impl Iterator<Item = &mut ChildService> {
@@ -400,8 +401,9 @@ impl Supervisor {
                         stage,
                         deadline_ms: now_ms + GRACE_PERIOD_MS,
                     };
-                    self.in_stage(stage)
-                        .for_each(|service| service.signal_stop(Signal::SIGKILL));
+                    for service in self.in_stage(stage) {
+                        service.signal_stop(Signal::SIGKILL);
+                    }
                 }
                 false
             }
@@ -419,11 +421,10 @@ impl Supervisor {
             let dir = std::mem::take(&mut self.dir);
             self.log(&format!("ready. Web UI: {web_url}   Data: {dir}"));
             let brokers = self.layout.client_addresses();
-            let secret = self
-                .keys
-                .as_ref()
-                .map(|keys| format!(" {}", keys.secret_flag()));
-            let secret = secret.unwrap_or_default();
+            let secret = match &self.keys {
+                Some(keys) => format!(" {}", keys.secret_flag()),
+                None => String::new(),
+            };
             self.log(&format!(
                 "in another terminal: aklight top --brokers {brokers}{secret}"
             ));
@@ -432,10 +433,11 @@ impl Supervisor {
             }
 
             self.refresh_keys();
-            self.services
-                .iter_mut()
-                .filter(|service| service.stage != STAGE_BROKERS && !service.is_running())
-                .for_each(|service| service.schedule_start(now_ms));
+            for service in &mut self.services {
+                if service.stage != STAGE_BROKERS && !service.is_running() {
+                    service.schedule_start(now_ms);
+                }
+            }
             return;
         }
 
@@ -444,8 +446,11 @@ impl Supervisor {
             next_log_ms = now_ms + WAIT_LOG_INTERVAL_MS;
             if self.keeps_consumer {
                 self.refresh_keys();
-                let stopped = self.in_stage(STAGE_CONSUMERS).filter(|it| !it.is_running());
-                stopped.for_each(|consumer| consumer.schedule_start(now_ms));
+                for consumer in self.in_stage(STAGE_CONSUMERS) {
+                    if !consumer.is_running() {
+                        consumer.schedule_start(now_ms);
+                    }
+                }
             }
         }
 
@@ -456,12 +461,8 @@ impl Supervisor {
     }
 
     fn refresh_keys(&mut self) {
-        for note in self
-            .keys
-            .as_mut()
-            .map(KeyProvisioner::refresh)
-            .unwrap_or_default()
-        {
+        let Some(keys) = &mut self.keys else { return };
+        for note in keys.refresh() {
             self.log(&note);
         }
     }
@@ -495,7 +496,10 @@ fn start_watchdog(
     services: &mut [ChildService],
 ) -> std::io::Result<Option<(usize, SupervisorWatchdog)>> {
     let parse = |service: &ChildService| {
-        let args = Some(service.args()).filter(|args| args[0] == "consumer")?;
+        let args = service.args();
+        if args[0] != "consumer" {
+            return None;
+        }
         let command = ConsumerArgs::augment_args(clap::Command::new("consumer"));
         let matches = LogArgs::augment_args(command)
             .try_get_matches_from(args)
@@ -505,15 +509,15 @@ fn start_watchdog(
     let consumer = services
         .iter()
         .enumerate()
-        .find_map(|(n, it)| Some((n, parse(it)?)));
-    let Some((n, args)) = consumer else {
+        .find_map(|(index, service)| Some((index, parse(service)?)));
+    let Some((index, args)) = consumer else {
         return Ok(None);
     };
 
     let watchdog = SupervisorWatchdog::start(&args)?;
-    services[n].stdin = Some(watchdog.consumer_stdin()?);
-    services[n].add_args(["--supervised".to_owned()]);
-    Ok(Some((n, watchdog)))
+    services[index].stdin = Some(watchdog.consumer_stdin()?);
+    services[index].add_args(["--supervised".to_owned()]);
+    Ok(Some((index, watchdog)))
 }
 
 /// Whether a broker responds at this address. A broker that requires authentication would refuse a PING and record that

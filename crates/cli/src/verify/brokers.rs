@@ -14,7 +14,7 @@
 //! with `$`, because the pattern for all topics does not match them.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::ops::RangeInclusive;
+use std::ops::{Range, RangeInclusive};
 
 use aklight_client::{
     AdminClient, Client, ClientConfig, ClientError, ClusterInfo, FetchRequest, Message,
@@ -64,7 +64,8 @@ pub async fn verify(
         Ok(cluster) => match cluster.describe_under_replicated() {
             // The broker that lacks a replica is usually the one that does not respond.
             Some(text) if compared.is_err() => return compared.context(text),
-            text => text.into_iter().for_each(|it| findings.add(it)),
+            Some(text) => findings.add(text),
+            None => {}
         },
         Err(error) if compared.is_ok() => {
             anstream::eprintln!("The number of replicas is not checked: {error}")
@@ -91,7 +92,7 @@ async fn compare(config: &ClientConfig, findings: &mut Findings) -> anyhow::Resu
     let mut partitions: Vec<PartitionId> = clients
         .iter()
         .flat_map(|(_, cluster)| &cluster.partitions)
-        .map(|p| p.id)
+        .map(|partition| partition.id)
         .collect();
     partitions.sort_unstable();
     partitions.dedup();
@@ -124,31 +125,28 @@ async fn compare_samples(clients: &mut [Client], findings: &mut Findings) -> any
     let mut until_ms = u64::MAX;
     let mut samples = 0;
     for client in &mut *clients {
-        days.extend(
-            client
-                .days()
-                .await
-                .context(client.broker().to_owned())?
-                .into_iter()
-                .map(RangeInclusive::into_inner),
-        );
+        let stored_days = client.days().await.context(client.broker().to_owned())?;
+        days.extend(stored_days.into_iter().map(RangeInclusive::into_inner));
         until_ms = until_ms.min(client.time_ms().await?.saturating_sub(SAMPLE_AGE_MS_MIN));
     }
 
-    for (first_ms, last_ms) in days.into_iter().filter(|day| day.0 <= until_ms) {
+    for (first_ms, last_ms) in days {
+        if first_ms > until_ms {
+            break;
+        }
+
         let mut digests = Vec::new();
         for _ in 0..DIGEST_ATTEMPTS {
             digests.clear();
             for client in &mut *clients {
-                digests.push(
-                    match client.digest(first_ms..=last_ms.min(until_ms)).await {
-                        Err(ClientError::Rejected(error)) => Err(error.text),
-                        digest => Ok(digest.context(client.broker().to_owned())?),
-                    },
-                );
+                let digest = match client.digest(first_ms..=last_ms.min(until_ms)).await {
+                    Err(ClientError::Rejected(error)) => Err(error.text),
+                    digest => Ok(digest.context(client.broker().to_owned())?),
+                };
+                digests.push(digest);
             }
 
-            if digests.iter().all(|it| *it == digests[0]) {
+            if digests.iter().all(|digest| *digest == digests[0]) {
                 break;
             }
         }
@@ -156,11 +154,14 @@ async fn compare_samples(clients: &mut [Client], findings: &mut Findings) -> any
         samples += digests
             .iter()
             .flatten()
-            .map(|digest| digest.0)
+            .map(|(count, _)| *count)
             .max()
             .unwrap_or_default();
 
-        if digests.iter().any(|it| it.is_err() || *it != digests[0]) {
+        if digests
+            .iter()
+            .any(|digest| digest.is_err() || *digest != digests[0])
+        {
             let describe = |(client, digest): (&Client, &Result<(u64, u64), String>)| match digest {
                 Ok((count, checksum)) => {
                     format!("{} has {count} (checksum {checksum:016x})", client.broker())
@@ -168,15 +169,8 @@ async fn compare_samples(clients: &mut [Client], findings: &mut Findings) -> any
                 Err(text) => format!("{}: {text}", client.broker()),
             };
             let date = jiff::Timestamp::from_millisecond(first_ms.cast_signed())?.strftime("%F");
-            findings.add(format!(
-                "the samples of {date}: {}",
-                clients
-                    .iter()
-                    .zip(&digests)
-                    .map(describe)
-                    .collect::<Vec<_>>()
-                    .join("; ")
-            ));
+            let replicas: Vec<_> = clients.iter().zip(&digests).map(describe).collect();
+            findings.add(format!("the samples of {date}: {}", replicas.join("; ")));
         }
     }
     Ok(samples)
@@ -271,11 +265,14 @@ fn compare_at(
 ) {
     let records: Vec<_> = readers
         .iter()
-        .map(|r| (r, r.first().filter(|m| m.offset == offset)))
+        .map(|reader| {
+            let message = reader.first().filter(|message| message.offset == offset);
+            (reader, message)
+        })
         .collect();
     let Some((one, first)) = records
         .iter()
-        .find_map(|(r, message)| Some((r, (*message)?)))
+        .find_map(|(reader, message)| Some((reader, (*message)?)))
     else {
         return;
     };
@@ -319,8 +316,8 @@ struct PartitionReader<'a> {
     partition: PartitionId,
     page: VecDeque<Message>,
     fetch_offset: Offset,
-    /// The range of offsets that the broker most recently reported as corrupt. The end is exclusive.
-    corrupt_range: Option<(Offset, Offset)>,
+    /// The range of offsets that the broker most recently reported as corrupt.
+    corrupt_range: Option<Range<Offset>>,
 }
 
 impl<'a> PartitionReader<'a> {
@@ -344,7 +341,8 @@ impl<'a> PartitionReader<'a> {
 
     fn is_corrupt_at(&self, offset: Offset) -> bool {
         self.corrupt_range
-            .is_some_and(|(from, resume)| (from..resume).contains(&offset))
+            .as_ref()
+            .is_some_and(|range| range.contains(&offset))
     }
 
     /// Discards the buffered records before `from`. Then fetches records until the buffer holds at least
@@ -425,13 +423,11 @@ impl<'a> PartitionReader<'a> {
             .rsplit(|c: char| !c.is_ascii_digit())
             .next()
             .unwrap_or_default();
-        let resume = last
-            .parse()
-            .map(Offset)
-            .ok()
-            .filter(|resume| *resume > self.fetch_offset);
-        let resume = resume.unwrap_or(until);
-        self.corrupt_range = Some((self.fetch_offset, resume));
+        let resume = match last.parse().map(Offset) {
+            Ok(resume) if resume > self.fetch_offset => resume,
+            _ => until,
+        };
+        self.corrupt_range = Some(self.fetch_offset..resume);
         self.fetch_offset = resume;
     }
 }

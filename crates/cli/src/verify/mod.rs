@@ -37,7 +37,7 @@ pub fn run(args: &VerifyArgs) -> anyhow::Result<ExitCode> {
     let clock = SystemClock::new();
     let mut findings = Findings::default();
     let progress = crate::progress::start("{spinner} verifying  {elapsed}", 0)?;
-    let (counts, summary) = match &args.brokers {
+    let CheckSummary { counts, summary } = match &args.brokers {
         Some(AddressList(brokers)) => verify_brokers(brokers, &args.login, &mut findings)?,
         None => verify_dirs(&args.dirs, &mut findings)?,
     };
@@ -61,7 +61,10 @@ pub fn run(args: &VerifyArgs) -> anyhow::Result<ExitCode> {
 }
 
 /// A summary of how much data was checked, once as JSON and once as text.
-type CheckSummary = (Value, String);
+struct CheckSummary {
+    counts: Value,
+    summary: String,
+}
 
 fn verify_brokers(
     brokers: &[String],
@@ -84,7 +87,7 @@ fn verify_brokers(
     let counts = json!({
         "brokers": brokers, "partitions": partitions, "records": records, "bytes": bytes, "samples": samples,
     });
-    Ok((counts, summary))
+    Ok(CheckSummary { counts, summary })
 }
 
 fn verify_dirs(dirs: &[PathBuf], findings: &mut Findings) -> anyhow::Result<CheckSummary> {
@@ -105,5 +108,5 @@ fn verify_dirs(dirs: &[PathBuf], findings: &mut Findings) -> anyhow::Result<Chec
         "directories": count, "logs": logs, "batches": batches, "records": records,
         "samples": samples, "bytes": bytes, "compared": compared,
     });
-    Ok((counts, summary))
+    Ok(CheckSummary { counts, summary })
 }

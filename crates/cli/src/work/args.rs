@@ -69,15 +69,20 @@ pub struct WorkArgs {
 
 /// Parses a duration into milliseconds.
 fn parse_ms(text: &str, min: u32, max: u32) -> Result<u32, String> {
-    let time = humantime::parse_duration(text);
-    let time = time.map_err(|error| format!("{error}: write 500ms, 30s or 2h"))?;
-    u32::try_from(time.as_millis())
-        .ok()
-        .filter(|ms| (min..=max).contains(ms))
-        .ok_or_else(|| {
-            let format_ms = |ms: u32| humantime::format_duration(Duration::from_millis(ms.into()));
-            format!("must be from {} to {}", format_ms(min), format_ms(max))
-        })
+    let time = humantime::parse_duration(text)
+        .map_err(|error| format!("{error}: write 500ms, 30s or 2h"))?;
+    if let Ok(ms) = u32::try_from(time.as_millis())
+        && (min..=max).contains(&ms)
+    {
+        return Ok(ms);
+    }
+
+    let format_ms = |ms: u32| humantime::format_duration(Duration::from_millis(ms.into()));
+    Err(format!(
+        "must be from {} to {}",
+        format_ms(min),
+        format_ms(max)
+    ))
 }
 
 fn parse_name(text: &str) -> Result<String, &'static str> {

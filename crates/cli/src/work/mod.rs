@@ -93,10 +93,8 @@ async fn work(
     tracing::info!(queue = %args.queue, jobs = args.jobs, reports = %reports.topic, "waiting for messages");
 
     let loops = (0..args.jobs).map(|_| async {
-        if let Err(error) = worker_loop
-            .work(QueueClient::new(config.clone(), args.queue.clone()))
-            .await
-        {
+        let client = QueueClient::new(config.clone(), args.queue.clone());
+        if let Err(error) = worker_loop.work(client).await {
             state.enter(WorkerPhase::Finishing);
             // A `ClientError` is reduced to its text. That text already contains the cause, which would otherwise be
             // printed twice.
@@ -127,7 +125,10 @@ async fn work(
         failed = report.failed,
         "the worker has stopped"
     );
-    failure.take().map_or(Ok(code.get()), Err)
+    match failure.take() {
+        Some(error) => Err(error),
+        None => Ok(code.get()),
+    }
 }
 
 /// Returns a future that handles SIGINT and SIGTERM. The first signal sets the exit code and lets the running commands

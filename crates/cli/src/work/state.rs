@@ -126,10 +126,8 @@ impl WorkerState {
     /// Logs when requests to the brokers begin to fail, and when they succeed again. `transient_error` is the transient
     /// error of the latest request, if it had one.
     pub fn log_connection_change(&self, transient_error: Option<&ClientError>) {
-        match (
-            self.is_disconnected.replace(transient_error.is_some()),
-            transient_error,
-        ) {
+        let was_disconnected = self.is_disconnected.replace(transient_error.is_some());
+        match (was_disconnected, transient_error) {
             (false, Some(error)) => {
                 tracing::warn!(%error, "a request failed, and is retried until a broker responds");
             }

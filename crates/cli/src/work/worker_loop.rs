@@ -54,6 +54,13 @@ enum CommandResult {
     Unstartable(io::Error),
 }
 
+/// The terms on which a message is returned to its queue.
+#[derive(Clone, Copy)]
+struct Nack<'a> {
+    delay_ms: u32,
+    reason: &'a str,
+}
+
 /// One of a worker's `--jobs` loops.
 pub struct WorkerLoop<'a> {
     pub args: &'a WorkArgs,
@@ -74,11 +81,11 @@ impl WorkerLoop<'_> {
             let received = conn
                 .receive(1, RECEIVE_WAIT, Some(self.visibility_timeout()))
                 .await;
-            let received = self.unless_transient(received);
-            let Some(message) = received
-                .transpose()?
-                .and_then(|mut messages| messages.pop())
-            else {
+            let message = match self.unless_transient(received) {
+                Some(messages) => messages?.pop(),
+                None => None,
+            };
+            let Some(message) = message else {
                 self.state.record(permit, AttemptOutcome::Unknown);
                 let _ = timeout(
                     conn.retry_delay(),
@@ -148,7 +155,8 @@ impl WorkerLoop<'_> {
                 };
             }
         };
-        tokio::join!(running, extending).0
+        let (outcome, ()) = tokio::join!(running, extending);
+        outcome
     }
 
     /// Runs the command for one message. Dropping the future kills the command.
@@ -234,20 +242,29 @@ impl WorkerLoop<'_> {
             CommandResult::Failed(reason) => {
                 let delay_ms = delay_ms(self.args.backoff_ms, attempt, rand::random());
                 tracing::warn!(id, attempt, delay_ms, reason, "the command failed");
-                self.ack_or_nack(receipt, Some((delay_ms, &reason)), conn)
-                    .await
+                let nack = Nack {
+                    delay_ms,
+                    reason: &reason,
+                };
+                self.ack_or_nack(receipt, Some(nack), conn).await
             }
             CommandResult::Killed => {
-                self.ack_or_nack(receipt, Some((0, "the worker was stopped")), conn)
-                    .await
+                let nack = Nack {
+                    delay_ms: 0,
+                    reason: "the worker was stopped",
+                };
+                self.ack_or_nack(receipt, Some(nack), conn).await
             }
             CommandResult::Stale => Ok(()),
             CommandResult::Unstartable(error) => {
                 // The other loops must not receive this message, or any other.
                 self.state.enter(WorkerPhase::Finishing);
                 let reason = format!("the command was not started: {error}");
-                self.ack_or_nack(receipt, Some((self.args.backoff_ms, &reason)), conn)
-                    .await?;
+                let nack = Nack {
+                    delay_ms: self.args.backoff_ms,
+                    reason: &reason,
+                };
+                self.ack_or_nack(receipt, Some(nack), conn).await?;
                 Err(error).context(
                     "the command cannot be started: does it exist, and the program in its #! line?",
                 )
@@ -260,13 +277,13 @@ impl WorkerLoop<'_> {
     async fn ack_or_nack(
         &self,
         receipt: Receipt,
-        nack: Option<(u32, &str)>,
+        nack: Option<Nack<'_>>,
         conn: &mut QueueClient,
     ) -> anyhow::Result<()> {
         loop {
             let result = match nack {
                 None => conn.ack(&[receipt]).await,
-                Some((delay_ms, reason)) => {
+                Some(Nack { delay_ms, reason }) => {
                     let delay = Duration::from_millis(delay_ms.into());
                     conn.nack(receipt, delay, truncate_reason(reason)).await
                 }

@@ -585,7 +585,8 @@ fn a_host_key_serves_its_producer_and_a_wrong_id_is_reported() {
             file.path()
                 .extension()
                 .is_some_and(|extension| extension == "spool")
-                && fs::read(file.path()).is_ok_and(|it| it.windows(5).any(|it| it == b"/nas/"))
+                && fs::read(file.path())
+                    .is_ok_and(|bytes| bytes.windows(5).any(|window| window == b"/nas/"))
         })
     });
     drop(misconfigured);

@@ -123,7 +123,7 @@ async fn records_arrive_once_and_in_order_while_their_topic_moves_to_a_new_strea
     assert_eq!(
         stored
             .iter()
-            .map(|it| String::from_utf8_lossy(&it.payload))
+            .map(|message| String::from_utf8_lossy(&message.payload))
             .collect::<Vec<_>>(),
         sent
     );

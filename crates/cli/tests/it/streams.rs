@@ -125,7 +125,7 @@ fn files_with_extension(dir: &Path, extension: &str) -> Vec<PathBuf> {
         .expect("listed")
         .map(|entry| entry.expect("listed").path());
     paths
-        .filter(|path| path.extension().is_some_and(|it| it == extension))
+        .filter(|path| path.extension().is_some_and(|found| found == extension))
         .collect()
 }
 
@@ -249,10 +249,8 @@ fn a_value_that_would_be_rounded_or_ignored_is_a_usage_error() {
 fn a_key_manages_only_the_streams_of_its_own_topics() {
     let dir = temp_dir();
     let (_broker, root) = start_broker(dir.path());
-    let (shop, reader) = (
-        root.with_new_key("shop", "write shop/#"),
-        root.with_new_key("reader", "read shop/#"),
-    );
+    let shop = root.with_new_key("shop", "write shop/#");
+    let reader = root.with_new_key("reader", "read shop/#");
     root.text("stream add logs logs/#");
     assert_eq!(shop.json("stream add orders shop/orders")["owner"], "shop");
     assert_eq!(shop.stream_names(), ["default", "orders"]);

@@ -29,7 +29,8 @@ fn verify(brokers: &[&TestBroker]) -> (Option<i32>, String) {
 fn equal_brokers_pass_and_the_first_difference_is_reported() {
     let one = TestBroker::start();
     let other = TestBroker::start();
-    let [one_address, other_address] = [&one, &other].map(|it| it.process.address.to_string());
+    let one_address = one.process.address.to_string();
+    let other_address = other.process.address.to_string();
     for n in 0..20 {
         for broker in [&one, &other] {
             produce(broker, &format!("payload {n}"));

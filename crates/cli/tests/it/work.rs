@@ -63,7 +63,7 @@ impl TestBroker {
     }
 
     fn wait_for_metric(&self, line: &str) {
-        wait_until(line, || self.metrics().lines().any(|it| it == line));
+        wait_until(line, || self.metrics().lines().any(|metric| metric == line));
     }
 
     fn wait_for_done(&self, count: u32) {

@@ -244,7 +244,7 @@ fn check_all_periods(fault: FailureMode) {
             .count();
         let resolved: Vec<_> = sent
             .iter()
-            .filter(|(_, it)| overall_state(it) == "resolved")
+            .filter(|(_, notification)| overall_state(notification) == "resolved")
             .collect();
         let is_prompt = |(at_ms, _): &(u64, _)| *at_ms <= period_ms + INTERVAL_MS + GROUP_WAIT_MS;
         let is_correct = if fault == FailureMode::Unhealthy && period_ms / 2 <= MINUTE {
@@ -317,7 +317,7 @@ fn a_crash_loop_of_new_containers_with_one_name_is_one_incident() {
             .consumer
             .sent
             .iter()
-            .map(|(_, it)| overall_state(it))
+            .map(|(_, notification)| overall_state(notification))
             .collect();
         let transcript = pipeline.consumer.transcript();
         assert_eq!(

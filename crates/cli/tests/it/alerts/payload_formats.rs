@@ -60,10 +60,10 @@ const SOURCES: [SampleSource; 11] = [
         name: "the producer",
         gaps: REGULAR_GAPS,
         fields: (Some("value"), Some("health")),
-        record: |it| {
-            let sample = Sample::new(it.ts, it.number, "state").with("health", it.word);
+        record: |point| {
+            let sample = Sample::new(point.ts, point.number, "state").with("health", point.word);
             let mut payload = sample.to_json().into_bytes();
-            mark_interval(&mut payload, it.gap_ms * 1000);
+            mark_interval(&mut payload, point.gap_ms * 1000);
             ("metrics/docker/vm/web/state".to_owned(), payload)
         },
     },
@@ -71,10 +71,10 @@ const SOURCES: [SampleSource; 11] = [
         name: "MQTT JSON",
         gaps: ANY_GAPS,
         fields: (Some("temperature"), Some("door")),
-        record: |it| {
+        record: |point| {
             text(
                 "home/fridge",
-                json!({"temperature": it.number, "door": it.word}),
+                json!({"temperature": point.number, "door": point.word}),
             )
         },
     },
@@ -82,11 +82,11 @@ const SOURCES: [SampleSource; 11] = [
         name: "MQTT JSON, nested, with a quoted number",
         gaps: ANY_GAPS,
         fields: (Some("AM2301.Temperature"), Some("Switch.0")),
-        record: |it| {
-            let sensor = json!({"Temperature": it.number.to_string()});
+        record: |point| {
+            let sensor = json!({"Temperature": point.number.to_string()});
             text(
                 "tele/fridge/SENSOR",
-                json!({"AM2301": sensor, "Switch": [it.word]}),
+                json!({"AM2301": sensor, "Switch": [point.word]}),
             )
         },
     },
@@ -94,22 +94,22 @@ const SOURCES: [SampleSource; 11] = [
         name: "a plain number",
         gaps: ANY_GAPS,
         fields: VALUE,
-        record: |it| text("home/fridge", it.number),
+        record: |point| text("home/fridge", point.number),
     },
     SampleSource {
         name: "a plain word",
         gaps: ANY_GAPS,
         fields: (None, Some("value")),
-        record: |it| text("home/door", it.word),
+        record: |point| text("home/door", point.word),
     },
     SampleSource {
         name: "HTTP",
         gaps: ANY_GAPS,
         fields: VALUE,
-        record: |it| {
+        record: |point| {
             text(
                 "metrics/shop/orders",
-                json!({"ts": it.ts, "value": it.number}),
+                json!({"ts": point.ts, "value": point.number}),
             )
         },
     },
@@ -117,10 +117,10 @@ const SOURCES: [SampleSource; 11] = [
         name: "Kafka JSON, with a time in seconds",
         gaps: ANY_GAPS,
         fields: (Some("amount"), Some("status")),
-        record: |it| {
+        record: |point| {
             text(
                 "shop/orders",
-                json!({"ts": it.ts / 1000, "amount": it.number, "status": it.word}),
+                json!({"ts": point.ts / 1000, "amount": point.number, "status": point.word}),
             )
         },
     },
@@ -128,26 +128,26 @@ const SOURCES: [SampleSource; 11] = [
         name: "StatsD",
         gaps: &[&[1], &[15], &[1, 15, 4, 11]],
         fields: VALUE,
-        record: |it| series(it, SeriesKind::Gauge, 15_000),
+        record: |point| series(point, SeriesKind::Gauge, 15_000),
     },
     SampleSource {
         name: "OTLP and remote write",
         gaps: ANY_GAPS,
         fields: VALUE,
         // The broker estimates the interval from the gap, up to five minutes.
-        record: |it| series(it, SeriesKind::Gauge, it.gap_ms.min(5 * MINUTE)),
+        record: |point| series(point, SeriesKind::Gauge, point.gap_ms.min(5 * MINUTE)),
     },
     SampleSource {
         name: "a scraped gauge",
         gaps: REGULAR_GAPS,
         fields: VALUE,
-        record: |it| series(it, SeriesKind::Gauge, it.gap_ms),
+        record: |point| series(point, SeriesKind::Gauge, point.gap_ms),
     },
     SampleSource {
         name: "a scraped counter",
         gaps: REGULAR_GAPS,
         fields: VALUE,
-        record: |it| series(it, SeriesKind::Counter, it.gap_ms),
+        record: |point| series(point, SeriesKind::Counter, point.gap_ms),
     },
 ];
 
@@ -174,7 +174,7 @@ fn kinds(consumer: &TestConsumer) -> Vec<ChangeKind> {
         .sent
         .iter()
         .flat_map(|(_, sent)| sent.alerts())
-        .map(|it| it.kind)
+        .map(|alert| alert.kind)
         .collect()
 }
 
@@ -223,7 +223,7 @@ fn check(source: &SampleSource, gaps: Gaps, form: &str) -> Result<(), String> {
                 consumer.tick(at_ms);
             }
             first_ms = first_ms.or(Some(at_ms));
-            count = count + 1;
+            count += 1;
         }
         kinds(consumer)
     };
@@ -387,7 +387,7 @@ fn the_consumer_reports_rules_that_it_cannot_evaluate() {
         assert!(
             found[0]["text"]
                 .as_str()
-                .is_some_and(|it| it.contains(text)),
+                .is_some_and(|line| line.contains(text)),
             "{found}"
         );
     }
@@ -460,7 +460,7 @@ fn the_consumer_reports_a_rule_that_it_does_not_add() {
     consumer.record(0, "actions/alerts", action.to_string().as_bytes());
     let warnings = consumer.engine.status().rule_warnings;
     assert!(
-        matches!(&warnings[..], [it] if it.is_error && it.text.contains("rule r was not added"))
+        matches!(&warnings[..], [warning] if warning.is_error && warning.text.contains("rule r was not added"))
     );
 
     let consumer = TestConsumer::new(&rule("a", "fire = '> 1'\nnotify = ['webhook']"), 0);

@@ -45,13 +45,14 @@ fn alerts_added_rules_and_mutes_outlive_retention_and_the_state_file() {
     wait_until("retention has deleted the records", || {
         ["actions/#", "alerts/#", "metrics/#"]
             .iter()
-            .all(|it| broker.cli(&["fetch", it, "--output=json"]).is_empty())
+            .all(|pattern| broker.cli(&["fetch", pattern, "--output=json"]).is_empty())
     });
     assert_eq!(broker.list().len(), 1);
 
     let _consumer = RunningProcess::start(broker.consumer());
     let restored = wait_until("the consumer has taken over", || {
-        Some(status()).filter(|it| it["state"] == "working" && it["restoring"].is_null())
+        Some(status())
+            .filter(|record| record["state"] == "working" && record["restoring"].is_null())
     });
     assert!(has_settings(&restored), "{restored}");
 

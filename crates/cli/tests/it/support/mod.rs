@@ -174,9 +174,9 @@ pub fn http_server(body: &'static str) -> (String, mpsc::Receiver<String>) {
             let head = (&mut reader)
                 .lines()
                 .map_while(Result::ok)
-                .take_while(|it| !it.is_empty());
+                .take_while(|line| !line.is_empty());
             let lengths =
-                head.filter_map(|it| it.strip_prefix("content-length: ")?.parse::<u64>().ok());
+                head.filter_map(|line| line.strip_prefix("content-length: ")?.parse::<u64>().ok());
             let length: u64 = lengths.sum();
             let request = std::io::read_to_string(reader.take(length)).unwrap_or_default();
             let _ = write!(stream, "HTTP/1.1 200 OK\r\nconnection: close\r\n\r\n{body}");
