@@ -1,5 +1,5 @@
-//! What the commands of `aklight`, `aklight top` and `aklight-chaos` share: the flags that name brokers and credentials,
-//! output formats, and child processes.
+//! What the commands of `aklight`, `aklight top` and `aklight-chaos` share: the flags that name brokers and
+//! credentials, output formats, and child processes.
 
 pub mod child;
 pub mod cluster_view;

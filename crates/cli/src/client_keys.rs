@@ -11,8 +11,8 @@
 //! Each kind of client has its own directory, so that a container can be given one key without the other.
 //!
 //! This module can derive only the original value of a key from the cluster's secret. `aklight keys renew` makes that
-//! value invalid, and a broker with `--client-keys-dir` or the administrator then writes the new value into the file. So
-//! a key that this module has not derived is never replaced.
+//! value invalid, and a broker with `--client-keys-dir` or the administrator then writes the new value into the file.
+//! So a key that this module has not derived is never replaced.
 #![expect(
     clippy::disallowed_methods,
     reason = "writes key files with their owner and mode"

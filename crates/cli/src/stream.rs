@@ -147,8 +147,8 @@ pub struct SettingsArgs {
     /// if the stream has its own --retention
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     retention_size: Option<Value>,
-    /// How much each partition keeps on the local disk if the brokers have an object store; 0 for everything. By default
-    /// the broker's --local-retention-size
+    /// How much each partition keeps on the local disk if the brokers have an object store; 0 for everything. By
+    /// default the broker's --local-retention-size
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     local_retention_size: Option<Value>,
     /// Which records are removed: delete (those beyond the retention; the default), compact (all but the newest of each

@@ -131,8 +131,8 @@ pub struct RestoreArgs {
     /// Delete the records that the directory holds now, after the backup has been checked
     #[arg(long)]
     replace: bool,
-    /// Let the restored broker delete objects in the object store of the backed-up directory. Use it only if the original
-    /// never runs again
+    /// Let the restored broker delete objects in the object store of the backed-up directory. Use it only if the
+    /// original never runs again
     #[arg(long)]
     take_over_objects: bool,
     #[command(flatten)]

@@ -4,14 +4,14 @@
 //! Such a log can be opened if the order of writes was kept. The small state files (such as `vote` and
 //! `checkpoint`) refer to log entries, and all these entries must be in the segments. Segments only
 //! grow, so the small files are read first and the segments afterwards. If retention or a checkpoint
-//! changes the log during the read, the log is read again. The `.base` files and the blocks never change, and are deleted only after
-//! a checkpoint that no longer names them.
+//! changes the log during the read, the log is read again. The `.base` files and the blocks never change, and are
+//! deleted only after a checkpoint that no longer names them.
 //!
 //! All logs must belong to one version of the table of streams. With a later fence a partition would refuse all
 //! records, and the log of a later partition would be taken for that of the next new stream. So the files of all logs
 //! are first opened and measured, which is quick, and that is repeated if a stream has changed in the meantime. The
-//! metadata comes first, so that no offset in it lies past the end of a log. No transaction ends in any partition during that
-//! step ([`BACKUP_LOCK_FILE`]), so the backup has each one completely or not at all.
+//! metadata comes first, so that no offset in it lies past the end of a log. No transaction ends in any partition
+//! during that step ([`BACKUP_LOCK_FILE`]), so the backup has each one completely or not at all.
 //!
 //! A running broker is copied only if it is not part of a cluster. The brokers of a running cluster
 //! would be copied at different times, so the last copy could hold entries that are missing in the other

@@ -230,8 +230,8 @@ fn extract(
         }
     }
 
-    // The checksum of gzip follows the end of the tar archive. It distinguishes a corrupt archive from an intact copy of a
-    // corrupt log.
+    // The checksum of gzip follows the end of the tar archive. It distinguishes a corrupt archive from an intact copy
+    // of a corrupt log.
     io::copy(&mut archive.into_inner(), &mut io::sink())?;
     Ok(restore)
 }

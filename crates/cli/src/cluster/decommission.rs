@@ -1,4 +1,5 @@
-//! `aklight cluster decommission`: drains a broker. The cluster does the work, so it continues if the command is interrupted.
+//! `aklight cluster decommission`: drains a broker. The cluster does the work, so it continues if the command is
+//! interrupted.
 
 use std::time::Duration;
 
@@ -16,7 +17,8 @@ use crate::confirmation::ConfirmationArgs;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A broker applies the change a moment after the one that has accepted it. After this many polls, it has been cancelled.
+/// A broker applies the change a moment after the one that has accepted it. After this many polls, it has been
+/// cancelled.
 const POLLS_UNTIL_CANCELLED: u32 = 10;
 
 /// A removed broker leaves its last groups within seconds, unless one of them has no majority.

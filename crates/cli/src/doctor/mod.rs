@@ -109,7 +109,8 @@ async fn fetch_diagnostics(http: &mut HttpSession) -> anyhow::Result<Diagnostics
     Ok(view)
 }
 
-/// Replaces a problem with the clock by a note if the request was slow, because the broker counts its delay as a difference.
+/// Replaces a problem with the clock by a note if the request was slow, because the broker counts its delay as a
+/// difference.
 fn discount_latency(findings: &mut [Finding], latency: Duration) {
     let is_skew = |finding: &&mut Finding| {
         finding.subject == "clock" && finding.level == FindingLevel::Problem

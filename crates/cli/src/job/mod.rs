@@ -1,8 +1,8 @@
 //! `aklight job` and `aklight sql`: the clients of the program `aklight-jobs`.
 //!
-//! They write commands to the log and read the status from it (`aklight_protocol::jobs`), so they contain no SQL engine.
-//! `job_file` parses the definition of a job. `client` waits for its result, and runs it in a child process if no jobs
-//! server is running.
+//! They write commands to the log and read the status from it (`aklight_protocol::jobs`), so they contain no SQL
+//! engine. `job_file` parses the definition of a job. `client` waits for its result, and runs it in a child process if
+//! no jobs server is running.
 #![expect(
     clippy::disallowed_methods,
     reason = "reads the files of jobs and queries, and writes results"
@@ -191,8 +191,8 @@ fn has_same_definition(old: &Job, job: &Job) -> bool {
         && old.every_ms.is_some() == job.every_ms.is_some()
 }
 
-/// Returns the status of the job that a file describes. Of the job's definition, only the id, the owner and the end of the
-/// input are taken from the log.
+/// Returns the status of the job that a file describes. Of the job's definition, only the id, the owner and the end of
+/// the input are taken from the log.
 async fn status_from_file(jobs: &JobsClient<'_>, path: &Path) -> anyhow::Result<JobStatus> {
     let job = job_file::read(path)?;
     let status = find_by_name(jobs, job.name.as_deref().unwrap_or_default()).await?;

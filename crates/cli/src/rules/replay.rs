@@ -1,7 +1,7 @@
 //! Reads what a backtest needs from the brokers.
 //!
-//! Threshold rules get the samples of the series store as rows, and all other records from the log. PromQL rules get the
-//! results of range queries, at the times for which a consumer would have evaluated them.
+//! Threshold rules get the samples of the series store as rows, and all other records from the log. PromQL rules get
+//! the results of range queries, at the times for which a consumer would have evaluated them.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::RangeInclusive;

@@ -8,8 +8,8 @@ use clap::Args;
 /// Where the container's ports are published.
 #[derive(Debug, Args)]
 pub struct PublishedArgs {
-    /// The address at which the engine publishes the ports. It becomes the default host in links, and for Kafka and MQTT
-    /// clients
+    /// The address at which the engine publishes the ports. It becomes the default host in links, and for Kafka and
+    /// MQTT clients
     #[arg(long, env = "AKLIGHT_PUBLISHED_HOST", value_name = "HOST")]
     published_host: Option<String>,
     /// The published port for Kafka clients

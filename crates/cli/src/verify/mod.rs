@@ -1,8 +1,8 @@
 //! `aklight debug verify`: checks whether the stored data is intact, and the same on all brokers.
 //!
-//! [`log_check`] reads data directories and compares the replicas in them, and [`brokers`] compares what running brokers
-//! serve. The exit code is 0 if nothing is wrong, 1 if something is wrong or the check failed (standard error then has
-//! a message), and 2 if the arguments are invalid.
+//! [`log_check`] reads data directories and compares the replicas in them, and [`brokers`] compares what running
+//! brokers serve. The exit code is 0 if nothing is wrong, 1 if something is wrong or the check failed (standard error
+//! then has a message), and 2 if the arguments are invalid.
 
 mod brokers;
 

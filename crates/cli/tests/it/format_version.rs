@@ -1,4 +1,5 @@
-//! Tests that data of an unsupported format is refused and left unchanged. `tests/fixtures/README.md` describes the files.
+//! Tests that data of an unsupported format is refused and left unchanged. `tests/fixtures/README.md` describes the
+//! files.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};

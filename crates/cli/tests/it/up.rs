@@ -25,8 +25,8 @@ fn up(port: u16, dir: &Path, extra_args: &[&str]) -> RunningProcess {
     RunningProcess::start(aklight(&args))
 }
 
-/// Waits until no other test runs a cluster with producers and a consumer. Several of those, built without optimization,
-/// need more than two slow cores, and their brokers then miss heartbeats.
+/// Waits until no other test runs a cluster with producers and a consumer. Several of those, built without
+/// optimization, need more than two slow cores, and their brokers then miss heartbeats.
 fn cluster_permit() -> MutexGuard<'static, ()> {
     static CLUSTER: Mutex<()> = Mutex::new(());
     CLUSTER.lock().unwrap_or_else(PoisonError::into_inner)

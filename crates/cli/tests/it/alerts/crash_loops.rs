@@ -221,7 +221,8 @@ impl Pipeline {
     }
 }
 
-/// Runs each period for 20 minutes, so that the first hour includes the end of the incident, and some for the whole hour.
+/// Runs each period for 20 minutes, so that the first hour includes the end of the incident, and some for the whole
+/// hour.
 fn check_all_periods(fault: FailureMode) {
     let mut failures = Vec::new();
     let cases = PERIODS_S
