@@ -124,11 +124,12 @@ const WATCHDOG_TIMEOUT_MIN: Duration = Duration::from_secs(10);
 
 /// Parses the watchdog's timeout. An empty value, which Docker Compose files may pass, means the default.
 fn parse_watchdog_timeout(text: &str) -> Result<Duration, String> {
-    match humantime::parse_duration(if text.is_empty() {
+    let text = if text.is_empty() {
         WATCHDOG_TIMEOUT
     } else {
         text
-    }) {
+    };
+    match humantime::parse_duration(text) {
         Ok(timeout) if timeout >= WATCHDOG_TIMEOUT_MIN => Ok(timeout),
         Ok(_) => Err(format!(
             "must be at least {}",

@@ -289,23 +289,26 @@ impl Lease {
         if !self.is_ready && !releasing {
             return Ok(LeaseOutcome::NotReady);
         }
+
         let sequence = newest
             .as_ref()
             .map_or(1, |record| record.sequence.saturating_add(1));
         let is_interrupted =
-            self.sent_ms.is_none() && newest.as_ref().is_some_and(|it| it.restoring);
+            self.sent_ms.is_none() && newest.as_ref().is_some_and(|record| record.restoring);
         let took_over = !is_holder || is_interrupted && !releasing;
         let is_restoring = took_over || self.status.borrow().takeovers < self.takeovers;
-        let predecessor = message.as_ref().filter(|_| is_restoring);
+        let predecessor = if is_restoring { message.as_ref() } else { None };
         let attempt = self.clock.wall_us();
         let epoch = match self.conflict {
             Some((conflict, epoch)) if conflict == sequence => epoch.wrapping_add(1),
             _ => newest.as_ref().map_or(0, |record| record.epoch),
         };
+
         let stored = self
             .store(
                 &mut client,
-                (sequence, epoch),
+                sequence,
+                epoch,
                 attempt,
                 releasing,
                 predecessor,
@@ -314,14 +317,15 @@ impl Lease {
 
         // A competitor's record would be newer than the one that both have read. A topic moves to higher partition ids.
         let is_older = |stored: &LeaseRecord| {
-            let is_before =
-                |it: &LeaseRecord| (stored.partition, stored.offset) <= (it.partition, it.offset);
-            newest.as_ref().is_some_and(is_before)
+            newest.as_ref().is_some_and(|record| {
+                (stored.partition, stored.offset) <= (record.partition, record.offset)
+            })
         };
         let Some(stored) = stored.filter(|stored| !is_older(stored)) else {
             self.conflict = Some((sequence, epoch));
             return Err(LeaseError::SequenceTaken);
         };
+
         if stored.instance != self.instance {
             debug!(
                 instance = stored.instance,
@@ -341,7 +345,9 @@ impl Lease {
         if !releasing {
             self.sent_ms = Some(now_ms);
         }
-        self.takeovers += u32::from(took_over);
+        if took_over {
+            self.takeovers += 1;
+        }
         Ok(LeaseOutcome::Acquired { took_over })
     }
 
@@ -352,7 +358,8 @@ impl Lease {
     async fn store(
         &mut self,
         client: &mut Client,
-        (sequence, epoch): (u64, u64),
+        sequence: u64,
+        epoch: u64,
         attempt: u64,
         releasing: bool,
         predecessor: Option<&Message>,
@@ -396,7 +403,6 @@ impl Lease {
         if epoch > 0 {
             config.id = format!("{}.{epoch}", config.id);
         }
-
         let producer = match self.producer.take() {
             Some((producer_epoch, cached))
                 if producer_epoch == epoch && cached.next_sequence() == sequence =>
@@ -405,8 +411,8 @@ impl Lease {
             }
             _ => Producer::open(config, sequence, Arc::clone(&self.clock)),
         };
-        self.is_storing = true;
 
+        self.is_storing = true;
         let sent = producer
             .send(&self.topic, self.topic.as_bytes(), payload.as_bytes())
             .await;
@@ -513,7 +519,7 @@ pub(crate) async fn run_lease_task(
         let previous = lease
             .last_seen
             .as_ref()
-            .map(|(it, _)| (it.partition, it.offset));
+            .map(|(record, _)| (record.partition, record.offset));
         let outcome = tokio::select! {
             outcome = lease.acquire_or_renew() => outcome,
             _ = &mut stop => break,

@@ -36,7 +36,8 @@ fn cli_retry_policy() -> RetryPolicy {
     }
 }
 
-/// Resends all dead letters in a consumer's directory. Returns how many were sent, and how many have failed again and are kept.
+/// Resends all dead letters in a consumer's directory. Returns how many were sent, and how many have failed again and
+/// are kept.
 ///
 /// # Errors
 /// When the notifications cannot be read, or no channel is configured.
@@ -176,9 +177,8 @@ fn remove_outdated(dead_letters: Vec<DeadLetter>, dir: &Path) -> Vec<DeadLetter>
             .or_insert_with(load_state);
         let is_current = |alert: &&Alert| {
             let Some(state) = state else { return true };
-            let mut entries = state.alert_states.iter();
-            let fires = entries.any(|it| {
-                (&it.rule, &it.topic) == (&alert.rule, &alert.topic) && it.state.is_firing()
+            let fires = state.alert_states.iter().any(|entry| {
+                entry.rule == alert.rule && entry.topic == alert.topic && entry.state.is_firing()
             });
             alert.is_test() || fires != (alert.kind == ChangeKind::Resolved)
         };
@@ -222,7 +222,7 @@ fn route<'a>(
     let notifier = exact.or_else(|| {
         notifiers
             .iter()
-            .find(|it| it.channel() == destination.channel())
+            .find(|notifier| notifier.channel() == destination.channel())
     })?;
     match notifier {
         Notifier::Webhook(_) => Some((notifier, notifier.destinations().pop()?)),
@@ -341,10 +341,10 @@ mod tests {
         let remaining = remove_outdated(dead_letters, dir.path());
         let remaining: Vec<_> = remaining
             .iter()
-            .map(|it| {
+            .map(|dead_letter| {
                 (
-                    it.notification.alert.rule.as_str(),
-                    it.notification.alert.kind,
+                    dead_letter.notification.alert.rule.as_str(),
+                    dead_letter.notification.alert.kind,
                 )
             })
             .collect();

@@ -106,6 +106,7 @@ impl ConsumerSettings {
         } else {
             (None, ConsumerState::new(&args.id, now_ms))
         };
+
         let args = Arc::new(args);
         let context = ConsumerContext {
             args: Arc::clone(&args),
@@ -115,7 +116,7 @@ impl ConsumerSettings {
         let (events_tx, events) = mpsc::channel(NOTIFICATIONS_MAX);
         let (replies_tx, replies) = mpsc::channel(1);
         let mut settings =
-            EffectiveSettings::new(context, (rules, notifiers), policy, (events_tx, replies_tx));
+            EffectiveSettings::new(context, rules, notifiers, policy, events_tx, replies_tx);
         let (rules, handles) = settings.apply();
         let channels: Vec<_> = handles.iter().map(|handle| handle.channel).collect();
         warn_unconfigured_channels(&rules.list, &channels);
@@ -136,7 +137,7 @@ impl ConsumerSettings {
         let first_sequence = state
             .alert_events
             .front()
-            .map_or(state.next_sequence, |a| a.sequence);
+            .map_or(state.next_sequence, |event| event.sequence);
 
         // An access key with the role `consumer` may use only producer ids that begin with the key's id. `prefixes_id`
         // adds that prefix.
@@ -195,30 +196,26 @@ impl ConsumerSettings {
             engine.set_series_scope(args.patterns.clone());
         }
 
-        let lease_task = match args.persistent {
-            true => {
-                let (status_tx, status_rx) = watch::channel(engine.status());
-                let lease =
-                    Lease::new(&config, &args.id, &instance, Arc::clone(&clock), status_rx)?;
-                let (lease_status_tx, lease_status) = watch::channel(LeaseStatus::Unknown);
-                let (stop, stopped) = oneshot::channel();
-                let handle = tokio::spawn(run_lease_task(
-                    lease,
-                    lease_status_tx,
-                    progress.clone(),
-                    stopped,
-                ));
-                Some(LeaseTask {
-                    lease_status,
-                    stop,
-                    handle,
-                    status_tx,
-                })
-            }
-            false => {
-                engine.activate(now_ms);
-                None
-            }
+        let lease_task = if args.persistent {
+            let (status_tx, status_rx) = watch::channel(engine.status());
+            let lease = Lease::new(&config, &args.id, &instance, Arc::clone(&clock), status_rx)?;
+            let (lease_status_tx, lease_status) = watch::channel(LeaseStatus::Unknown);
+            let (stop, stopped) = oneshot::channel();
+            let handle = tokio::spawn(run_lease_task(
+                lease,
+                lease_status_tx,
+                progress.clone(),
+                stopped,
+            ));
+            Some(LeaseTask {
+                lease_status,
+                stop,
+                handle,
+                status_tx,
+            })
+        } else {
+            engine.activate(now_ms);
+            None
         };
 
         let main_loop = MainLoop {
@@ -401,10 +398,9 @@ impl MainLoop {
     async fn catch_up(&mut self, positions: &[(PartitionId, Offset)]) {
         let partitions = self.partitions().await;
         // For a partition without a known leader, the broker reports the end of its own replica, which may lag.
-        let with_leader = partitions
+        let end_offsets: Vec<_> = partitions
             .iter()
-            .filter(|partition| partition.leader.is_some());
-        let end_offsets: Vec<_> = with_leader
+            .filter(|partition| partition.leader.is_some())
             .map(|partition| (partition.id, partition.end))
             .collect();
         let is_complete = !partitions.is_empty() && end_offsets.len() == partitions.len();
@@ -419,7 +415,7 @@ impl MainLoop {
         for (partition, position, next) in lagging {
             let end = end_offsets
                 .iter()
-                .find(|(p, _)| *p == partition)
+                .find(|(id, _)| *id == partition)
                 .map(|(_, end)| *end);
             if end.is_none() && is_complete {
                 self.engine.reset_partition(partition, position);
@@ -524,7 +520,7 @@ impl MainLoop {
         self.settings.stop_channels();
         self.commit();
 
-        let is_confirmed = async {
+        let close = async {
             let is_confirmed = match self.subscription.take() {
                 Some(subscription) => subscription.close().await,
                 None => true,
@@ -537,10 +533,10 @@ impl MainLoop {
             }
             is_confirmed
         };
-        if !tokio::time::timeout(CLOSE_GRACE, is_confirmed)
+        let is_confirmed = tokio::time::timeout(CLOSE_GRACE, close)
             .await
-            .unwrap_or(false)
-        {
+            .unwrap_or(false);
+        if !is_confirmed {
             info!("the broker's committed offsets may lag the state file");
         }
         self.engine.log_totals();

@@ -31,7 +31,7 @@ impl ConsumerSettings {
         let mut errors = Vec::new();
         let mut add_error = |error: String| errors.push(error);
         let brokers =
-            parse_brokers(&args.brokers).map_err(|e| add_error(format!("--brokers: {e}")));
+            parse_brokers(&args.brokers).map_err(|error| add_error(format!("--brokers: {error}")));
         if let Err(rule) = check_client_id(args.id.as_bytes()) {
             add_error(format!("--id: {rule}"));
         }
@@ -50,7 +50,7 @@ impl ConsumerSettings {
         let heartbeat = args
             .heartbeat
             .resolve(&policy)
-            .map_err(|e| add_error(with_causes(&e)));
+            .map_err(|error| add_error(with_causes(&error)));
         match (brokers, rules, notifiers, heartbeat) {
             (Ok(brokers), Ok(rules), Ok(notifiers), Ok(heartbeat)) if errors.is_empty() => {
                 let login = args.login.login();
@@ -75,15 +75,15 @@ impl ConsumerSettings {
 
 /// Warns once about channels that rules use but that are not configured.
 pub(crate) fn warn_unconfigured_channels(rules: &[Rule], configured: &[Channel]) {
-    let hint = [
+    let hints = [
         (Channel::WhatsApp, "set the TWILIO_ variables"),
         (Channel::Webhook, "set AKLIGHT_WEBHOOK_URL"),
         (Channel::Email, "set the AKLIGHT_SMTP_ variables"),
     ];
-    for (channel, hint) in hint
-        .into_iter()
-        .filter(|(channel, _)| !configured.contains(channel))
-    {
+    for (channel, hint) in hints {
+        if configured.contains(&channel) {
+            continue;
+        }
         let uses_channel = |rule: &&Rule| {
             let notify = rule.notify.iter().flatten();
             notify.chain(&rule.fallback).any(|used| *used == channel)

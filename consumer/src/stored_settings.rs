@@ -31,17 +31,18 @@ fn path(dir: &Path, id: &str, kind: SettingKind) -> PathBuf {
 
 /// Reads the copy of a kind. It is empty if there is none, or if the consumer now has another key.
 pub(crate) fn load(args: &ConsumerArgs, kind: SettingKind) -> Vec<SettingView> {
-    let read = || {
-        let bytes = state_file::read_companion(&path(&args.offsets_dir, &args.id, kind)).ok()?;
-        let key = args.login.login().key_material();
-        serde_json::from_slice(&decrypt(
-            &key,
-            kind.as_str(),
-            std::str::from_utf8(&bytes).ok()?,
-        )?)
-        .ok()
-    };
-    args.persistent.then(read).flatten().unwrap_or_default()
+    if !args.persistent {
+        return Vec::new();
+    }
+    read(args, kind).unwrap_or_default()
+}
+
+fn read(args: &ConsumerArgs, kind: SettingKind) -> Option<Vec<SettingView>> {
+    let bytes = state_file::read_companion(&path(&args.offsets_dir, &args.id, kind)).ok()?;
+    let key = args.login.login().key_material();
+    let text = std::str::from_utf8(&bytes).ok()?;
+    let json = decrypt(&key, kind.as_str(), text)?;
+    serde_json::from_slice(&json).ok()
 }
 
 /// Replaces the copy of a kind, unless it is current.
@@ -96,7 +97,10 @@ impl ChannelClient {
         policy: &RetryPolicy,
         clock: &SharedClock,
     ) -> Result<Self, String> {
-        view.error.clone().map_or(Ok(()), Err)?;
+        if let Some(error) = &view.error {
+            return Err(error.clone());
+        }
+
         // The error of the parser may quote a secret.
         let setting = ChannelSetting::deserialize(&view.value)
             .map_err(|_| "this consumer does not know all fields of the channel: upgrade it")?;
@@ -106,7 +110,7 @@ impl ChannelClient {
         let ui_url = setting.link_url.or_else(|| args.channels.ui_url());
         Ok(Self {
             name: view.name.clone(),
-            notifier: notifier.map_err(|it| it.to_string())?,
+            notifier: notifier.map_err(|error| error.to_string())?,
             ui_url,
         })
     }

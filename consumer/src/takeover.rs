@@ -52,9 +52,8 @@ pub(crate) async fn read_predecessor_state(
             Err(ClientError::Rejected(error)) if error.code == ErrorCode::Forbidden => {}
             last => last_samples.extend(last?),
         }
-        if let Some(pattern) = pattern
-            .intersection(&Pattern::new(&format!("{PREFIX}#"))?)
-            .filter(|it| split_pattern(it).is_some())
+        if let Some(pattern) = pattern.intersection(&Pattern::new(&format!("{PREFIX}#"))?)
+            && split_pattern(&pattern).is_some()
         {
             let now_ms = client.time_ms().await?;
             let request = HistoryRequest::new(
@@ -77,9 +76,13 @@ pub(crate) async fn read_predecessor_state(
     last_samples.retain(|message| {
         subscribed
             .iter()
-            .any(|it| it.matches(message.topic.as_str()))
+            .any(|pattern| pattern.matches(message.topic.as_str()))
     });
-    series.retain(|topic| subscribed.iter().any(|it| it.matches(topic.as_str())));
+    series.retain(|topic| {
+        subscribed
+            .iter()
+            .any(|pattern| pattern.matches(topic.as_str()))
+    });
 
     let alerts = client.last(&Pattern::new(topics::ALL_ALERTS)?).await?;
     let status = client

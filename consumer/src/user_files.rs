@@ -67,7 +67,7 @@ pub fn load_rules(path: &Path) -> Result<RuleSet, LoadError> {
         !is_hidden(file)
             && ["toml", "yml", "yaml", "rules"]
                 .iter()
-                .any(|it| has_extension(file, it))
+                .any(|extension| has_extension(file, extension))
     });
     files.sort();
 
@@ -82,7 +82,7 @@ pub fn load_rules(path: &Path) -> Result<RuleSet, LoadError> {
 
 fn has_extension(path: &Path, extension: &str) -> bool {
     path.extension()
-        .is_some_and(|it| it.eq_ignore_ascii_case(extension))
+        .is_some_and(|actual| actual.eq_ignore_ascii_case(extension))
 }
 
 fn load_file(path: &Path) -> Result<RuleSet, LoadError> {
@@ -99,7 +99,7 @@ fn load_file(path: &Path) -> Result<RuleSet, LoadError> {
     let text = std::fs::read_to_string(path).map_err(read_error)?;
     let is_yaml = has_extension(path, "yml")
         || has_extension(path, "yaml")
-        || text.lines().any(|it| it.starts_with("groups:"));
+        || text.lines().any(|line| line.starts_with("groups:"));
     let parse = if is_yaml {
         prometheus_file::parse
     } else {
@@ -117,11 +117,13 @@ pub fn check_rules(file: &Path) -> anyhow::Result<Result<usize, String>> {
         Ok(rules) => {
             // A consumer accepts such rules, so that an upgrade does not stop all other alerts.
             let errors: Vec<_> = rules.list.iter().filter_map(Rule::pattern_error).collect();
-            let grouped = rules.groups.iter().flat_map(|it| &it.rules);
-            let count = rules.list.len()
-                + grouped
-                    .filter(|it| it.definition.alert_id.is_none())
-                    .count();
+            let recording_rules = rules
+                .groups
+                .iter()
+                .flat_map(|group| &group.rules)
+                .filter(|rule| rule.definition.alert_id.is_none())
+                .count();
+            let count = rules.list.len() + recording_rules;
             Ok(if errors.is_empty() {
                 Ok(count)
             } else {

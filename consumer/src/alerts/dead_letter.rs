@@ -154,16 +154,15 @@ impl DeadLetterFile {
             }
         }
 
-        let text = std::fs::read_to_string(&path).map_err(|it| io_error("read", &path, it))?;
-        let lines = text
-            .lines()
+        let text =
+            std::fs::read_to_string(&path).map_err(|source| io_error("read", &path, source))?;
+        text.lines()
             .enumerate()
-            .filter(|(_, line)| !line.trim().is_empty());
-        lines
-            .map(|(n, line)| {
+            .filter(|(_, line)| !line.trim().is_empty())
+            .map(|(index, line)| {
                 serde_json::from_str(line).map_err(|source| DeadLetterError::Line {
                     path: path.clone(),
-                    line: n + 1,
+                    line: index + 1,
                     source,
                 })
             })

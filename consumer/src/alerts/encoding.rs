@@ -78,7 +78,6 @@ pub(super) fn encode(state: &ConsumerState) -> Vec<u8> {
     for (partition, next) in &state.next_offsets {
         let _ = writeln!(text, "partition|{partition}|{next}");
     }
-
     for ((topic, partition), offset) in &state.processed {
         let _ = writeln!(text, "topic|{topic}|{partition}|{offset}");
     }
@@ -91,6 +90,7 @@ pub(super) fn encode(state: &ConsumerState) -> Vec<u8> {
     write_json_lines(&mut text, "fallback", &state.fallbacks);
     write_json_lines(&mut text, "notification", &state.notifications);
     write_json_lines(&mut text, "event", &state.alert_events);
+
     let checksum = crc32c::crc32c(text.as_bytes());
     let _ = writeln!(text, "end|{checksum:08x}");
     text.into_bytes()
@@ -132,9 +132,9 @@ pub(super) fn decode(content: &[u8]) -> Result<ConsumerState, DecodeError> {
     }
 
     let mut state = ConsumerState::new("", 0);
-    for (n, line) in body.lines().enumerate().skip(1) {
+    for (index, line) in body.lines().enumerate().skip(1) {
         if !line.is_empty() && !line.starts_with('#') {
-            parse_line(&mut state, line).ok_or(DecodeError::Line(n + 1))?;
+            parse_line(&mut state, line).ok_or(DecodeError::Line(index + 1))?;
         }
     }
     Ok(state)

@@ -162,7 +162,7 @@ impl ConsumerState {
         let mut lags: Vec<_> = self
             .processed
             .iter()
-            .map(|((_, p), offset)| lag(p, offset))
+            .map(|((_, partition), offset)| lag(partition, offset))
             .collect();
         let (_, max_lag, _) = lags.select_nth_unstable(TOPICS_MAX / 10 * 9);
         self.processed

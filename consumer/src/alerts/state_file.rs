@@ -80,7 +80,9 @@ pub(crate) fn write_companion(path: &Path, content: Option<&[u8]>) -> io::Result
             Ok(())
         };
     };
-    path.parent().map_or(Ok(()), std::fs::create_dir_all)?;
+    if let Some(dir) = path.parent() {
+        std::fs::create_dir_all(dir)?;
+    }
     aklight_app::atomic_file::write(path, content)
 }
 

@@ -86,7 +86,7 @@ impl Checkpointer {
             .state
             .processed
             .iter()
-            .filter(|((_, p), _)| *p == partition);
+            .filter(|((_, other), _)| *other == partition);
         let ((topic, _), offset) = in_partition.max_by_key(|(_, offset)| **offset)?;
         Some((topic.clone(), *offset, partition))
     }
@@ -118,17 +118,19 @@ impl Checkpointer {
 
     /// Writes the state file if the state has changed. `save` adds the state of the other components.
     pub(super) fn write_if_dirty(&mut self, now_ms: u64, save: impl FnOnce(&mut ConsumerState)) {
-        let (true, Some(store)) = (self.is_dirty, &self.store) else {
+        if !self.is_dirty {
+            return;
+        }
+        let Some(store) = &self.store else {
             return;
         };
+
         save(&mut self.state);
         let result = store.write(&self.state);
         self.is_dirty = result.is_err();
 
-        match (
-            std::mem::replace(&mut self.is_failing, result.is_err()),
-            result,
-        ) {
+        let was_failing = std::mem::replace(&mut self.is_failing, result.is_err());
+        match (was_failing, result) {
             (true, Ok(())) => info!("the state file can be written again"),
             // Alerts are still sent, because the most important alert may be about a full disk.
             (false, Err(cause)) => {
@@ -161,9 +163,12 @@ impl Checkpointer {
         let ackable = self
             .awaiting_publish
             .take_if(|(sequence, _)| first_unpublished >= *sequence);
-        let ackable = ackable.into_iter().flat_map(|(_, processed)| processed);
-        ackable
-            .map(|(p, (topic, offset))| (topic, offset, p))
+        let Some((_, processed)) = ackable else {
+            return Vec::new();
+        };
+        processed
+            .into_iter()
+            .map(|(partition, (topic, offset))| (topic, offset, partition))
             .collect()
     }
 }

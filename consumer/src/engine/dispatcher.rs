@@ -107,8 +107,8 @@ impl Dispatcher {
             in_flight: HashSet::new(),
             in_doubt: notifications
                 .iter()
-                .filter(|it| !it.unsent)
-                .map(|it| it.id)
+                .filter(|notification| !notification.unsent)
+                .map(|notification| notification.id)
                 .collect(),
             notifications,
             next_notification_id: state.next_notification_id,
@@ -155,13 +155,20 @@ impl Dispatcher {
         let is_running = |old: &NotifierHandle| {
             notifiers
                 .iter()
-                .any(|it| it.requests.same_channel(&old.requests))
+                .any(|notifier| notifier.requests.same_channel(&old.requests))
         };
-        let interrupted = self.notifications.iter().filter(|it| {
-            self.in_flight.contains(&it.id)
-                && !self.notifier(&it.destination).is_some_and(is_running)
-        });
-        for id in interrupted.map(|it| it.id).collect::<Vec<_>>() {
+        let interrupted: Vec<_> = self
+            .notifications
+            .iter()
+            .filter(|notification| {
+                self.in_flight.contains(&notification.id)
+                    && !self
+                        .notifier(&notification.destination)
+                        .is_some_and(is_running)
+            })
+            .map(|notification| notification.id)
+            .collect();
+        for id in interrupted {
             self.in_flight.remove(&id);
             self.in_doubt.insert(id);
         }
@@ -173,7 +180,11 @@ impl Dispatcher {
     }
 
     pub(super) fn notification_ids(&self) -> NotificationIds {
-        let pending = self.notifications.iter().map(|it| it.id).collect();
+        let pending = self
+            .notifications
+            .iter()
+            .map(|notification| notification.id)
+            .collect();
         NotificationIds {
             next: self.next_notification_id,
             pending,
@@ -181,9 +192,9 @@ impl Dispatcher {
     }
 
     pub(super) fn has_due(&self, now_ms: u64) -> bool {
-        self.notifications
-            .iter()
-            .any(|it| it.due_ms <= now_ms && !self.in_flight.contains(&it.id))
+        self.notifications.iter().any(|notification| {
+            notification.due_ms <= now_ms && !self.in_flight.contains(&notification.id)
+        })
     }
 
     pub(super) fn is_busy(&self) -> bool {
@@ -261,7 +272,8 @@ impl Dispatcher {
         }
         if alert.kind == ChangeKind::Fired && !is_repeat {
             // A fallback channel that has not reported the previous resolution yet is kept.
-            self.fallbacks.retain(|it| !it.matches(&alert) || !it.ended);
+            self.fallbacks
+                .retain(|fallback| !fallback.matches(&alert) || !fallback.ended);
         }
 
         if should_send {
@@ -294,34 +306,27 @@ impl Dispatcher {
         });
     }
 
-    /// Sends a test notification by every channel, or by the one called `name`. Its status is recorded like that of any other
-    /// notification. It is not grouped with alerts, because a user is waiting for it.
+    /// Sends a test notification by every channel, or by the one called `name`. Its status is recorded like that of any
+    /// other notification. It is not grouped with alerts, because a user is waiting for it.
     pub(super) fn test_channels(&mut self, by: &str, name: Option<&str>, now_ms: u64) {
         let alert = Alert::test(&self.consumer, by, now_ms);
         self.add_immediate(Destination::Console, &alert);
+
         let is_named = |to: &Destination| {
-            let mut named = self
-                .notifiers
+            self.notifiers
                 .iter()
-                .filter(|it| name.is_none_or(|name| it.name == name));
-            named.any(|it| it.destinations.contains(to))
+                .filter(|notifier| name.is_none_or(|name| notifier.name == name))
+                .any(|notifier| notifier.destinations.contains(to))
         };
-        for destination in self
-            .destinations(|_| true)
-            .into_iter()
-            .filter(is_named)
-            .collect::<Vec<_>>()
-        {
+        let mut destinations = self.destinations(|_| true);
+        destinations.retain(is_named);
+        for destination in destinations {
             let id = self.add_immediate(destination, &alert);
-            self.publish_delivery(
-                id,
-                DeliveryStatus::Queued,
-                DeliveryDetails {
-                    tested: name.map(str::to_owned),
-                    ..DeliveryDetails::default()
-                },
-                now_ms,
-            );
+            let details = DeliveryDetails {
+                tested: name.map(str::to_owned),
+                ..DeliveryDetails::default()
+            };
+            self.publish_delivery(id, DeliveryStatus::Queued, details, now_ms);
         }
         self.mark_dirty(DirtyState::Urgent);
     }
@@ -330,8 +335,9 @@ impl Dispatcher {
     pub(super) fn rename(&mut self, from: &Container, to: &Container) {
         self.suppressions.rename(from, to);
         for fallback in &mut self.fallbacks {
-            let topic = Topic::new(&fallback.topic).ok();
-            if let Some(topic) = topic.and_then(|topic| from.renamed(&topic, to)) {
+            if let Ok(topic) = Topic::new(&fallback.topic)
+                && let Some(topic) = from.renamed(&topic, to)
+            {
                 fallback.topic = topic.to_string();
             }
         }
@@ -361,10 +367,10 @@ impl Dispatcher {
 
     /// Returns the notifications that may still be changed, because no delivery service can have them.
     fn mutable_notifications(&self) -> impl Iterator<Item = &PendingNotification> {
-        self.notifications.iter().filter(|it| {
-            it.destination != Destination::Console
-                && !self.in_flight.contains(&it.id)
-                && !self.in_doubt.contains(&it.id)
+        self.notifications.iter().filter(|notification| {
+            notification.destination != Destination::Console
+                && !self.in_flight.contains(&notification.id)
+                && !self.in_doubt.contains(&notification.id)
         })
     }
 

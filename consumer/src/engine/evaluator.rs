@@ -66,11 +66,12 @@ pub(super) struct AlertEvaluator {
 
 /// Returns the patterns of the records that a rule needs: its own, and then those of the sources of its series.
 fn stored_patterns(rule: &Rule) -> impl Iterator<Item = Pattern> {
-    let pattern = Some(&rule.pattern).filter(|_| !rule.is_query());
-    pattern
-        .cloned()
-        .into_iter()
-        .chain(pattern.into_iter().flat_map(source_patterns))
+    let mut patterns = Vec::new();
+    if !rule.is_query() {
+        patterns.push(rule.pattern.clone());
+        patterns.extend(source_patterns(&rule.pattern));
+    }
+    patterns.into_iter()
 }
 
 impl AlertEvaluator {
@@ -160,7 +161,7 @@ impl AlertEvaluator {
         now_ms: u64,
     ) -> Vec<AlertTransition> {
         match self.rules.evaluate(topic, sample, now_ms) {
-            EvalResult::NoRule | EvalResult::TooManyTopics => {}
+            EvalResult::NoRule | EvalResult::TooManyTopics => Vec::new(),
             EvalResult::Changed(transitions) => {
                 if self
                     .units
@@ -169,10 +170,9 @@ impl AlertEvaluator {
                 {
                     self.units.insert(topic.clone(), sample.unit.clone());
                 }
-                return transitions;
+                transitions
             }
         }
-        Vec::new()
     }
 
     /// Applies the result of a PromQL rule.
@@ -181,14 +181,15 @@ impl AlertEvaluator {
         evaluation: &RuleEvaluation,
         now_ms: u64,
     ) -> Vec<AlertTransition> {
-        self.rules
-            .apply_evaluation(evaluation, now_ms)
-            .unwrap_or_else(|error| {
+        match self.rules.apply_evaluation(evaluation, now_ms) {
+            Ok(transitions) => transitions,
+            Err(error) => {
                 self.overflow = Some(format!(
                     "the result of a PromQL rule was not applied: {error}"
                 ));
                 Vec::new()
-            })
+            }
+        }
     }
 
     /// Handles a record that holds no sample. Counts it if its topic is expected to have samples.
@@ -212,8 +213,10 @@ impl AlertEvaluator {
 
     /// Checks the conditions that become true as time passes, unless no broker is connected.
     pub(super) fn tick(&mut self, now_ms: u64) -> Vec<AlertTransition> {
-        self.receiving_since_ms
-            .map_or_else(Vec::new, |since_ms| self.rules.tick(now_ms, since_ms))
+        match self.receiving_since_ms {
+            Some(since_ms) => self.rules.tick(now_ms, since_ms),
+            None => Vec::new(),
+        }
     }
 
     /// Moves all stored times by `by_ms`.
@@ -309,8 +312,9 @@ impl AlertEvaluator {
     ) -> Vec<AlertTransition> {
         self.context.rename(from, to);
         for (topic, unit) in self.remove_units(&from.topic_of(""), |topic| from.owns(topic)) {
-            self.units
-                .extend(from.renamed(&topic, to).map(|renamed| (renamed, unit)));
+            if let Some(renamed) = from.renamed(&topic, to) {
+                self.units.insert(renamed, unit);
+            }
         }
         self.rules.rename(from, to, now_ms)
     }
@@ -352,12 +356,11 @@ impl AlertEvaluator {
 
     /// Returns the patterns of the rules, except those that the consumer's key is known not to cover.
     pub(super) fn readable_patterns(&self) -> impl Iterator<Item = Pattern> {
-        let patterns = self
-            .rules
+        self.rules
             .rules()
             .iter()
-            .flat_map(|rule| stored_patterns(rule));
-        patterns.filter(|pattern| !self.forbidden.contains(pattern))
+            .flat_map(|rule| stored_patterns(rule))
+            .filter(|pattern| !self.forbidden.contains(pattern))
     }
 
     /// Marks the topics of a rule as forbidden to the consumer's key. This lasts until the rules change.
@@ -371,7 +374,9 @@ impl AlertEvaluator {
     pub(super) fn rule_warnings(&self, channels: &[Channel]) -> Vec<RuleWarning> {
         let forbidden = self.rules.rules().iter().filter_map(|rule| {
             let name = &rule.name;
-            let pattern = stored_patterns(rule).take(2).find(|it| self.forbidden.contains(it))?;
+            let pattern = stored_patterns(rule)
+                .take(2)
+                .find(|pattern| self.forbidden.contains(pattern))?;
             Some(format!(
                 "rule {name} cannot fire: the consumer's key may not read {pattern}. Remove the rule, or grant the key that permission and restart the consumer"
             ))
@@ -380,13 +385,13 @@ impl AlertEvaluator {
             .rules
             .rules()
             .iter()
-            .filter(|rule| !channels.iter().any(|it| rule.notifies(*it)));
-        let without_channel = without_channel.map(|rule| {
-            format!(
-                "rule {} notifies nobody: set up a channel of its 'notify'",
-                rule.name
-            )
-        });
+            .filter(|rule| !channels.iter().any(|channel| rule.notifies(*channel)))
+            .map(|rule| {
+                format!(
+                    "rule {} notifies nobody: set up a channel of its 'notify'",
+                    rule.name
+                )
+            });
         let errors = forbidden
             .chain(without_channel)
             .chain(self.rejection.clone())
@@ -421,10 +426,10 @@ impl AlertEvaluator {
             .iter()
             .filter(|other| other.rule != added.rule)
             .count();
-        let is_full = (others >= RUNTIME_RULES_MAX).then(|| {
+        let limit_error = (others >= RUNTIME_RULES_MAX).then(|| {
             format!("there are already {RUNTIME_RULES_MAX} added rules: write it in a rules file")
         });
-        let reason = runtime_rules::parse(&added).err().or(is_full);
+        let reason = runtime_rules::parse(&added).err().or(limit_error);
         self.rejection =
             reason.map(|reason| format!("rule {} was not added: {reason}", added.rule));
         if let Some(text) = &self.rejection {

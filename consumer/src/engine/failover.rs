@@ -60,11 +60,10 @@ pub struct PredecessorState {
 
 impl PredecessorState {
     pub(super) fn inherited_status(&self) -> InheritedStatus {
-        let status = self
-            .status
+        self.status
             .as_ref()
-            .and_then(|it| serde_json::from_slice(&it.payload).ok());
-        status.unwrap_or_default()
+            .and_then(|message| serde_json::from_slice(&message.payload).ok())
+            .unwrap_or_default()
     }
 
     /// Returns the newest description of each container.
@@ -88,6 +87,7 @@ impl PredecessorState {
             }
             _ => removed_hosts.covers(topic.as_str()),
         };
+
         let expected = self
             .last_samples
             .iter()
@@ -98,13 +98,11 @@ impl PredecessorState {
                 Sample::from_record(topic, payload).ok()?.interval_ms,
             ))
         });
-        intervals
-            .chain(
-                self.series
-                    .iter()
-                    .map(|topic| (topic.clone(), SERIES_INTERVAL_MS_DEFAULT)),
-            )
-            .collect()
+        let series = self
+            .series
+            .iter()
+            .map(|topic| (topic.clone(), SERIES_INTERVAL_MS_DEFAULT));
+        intervals.chain(series).collect()
     }
 
     /// Returns the newest record of each alert of `consumer`, with the topic of the alert's samples.
@@ -119,20 +117,23 @@ impl PredecessorState {
     /// Updates this consumer's unsent alert events to the state that the predecessor recorded. They cannot be dropped,
     /// because their sequence numbers must be consecutive.
     pub(super) fn supersede<'a>(&self, events: impl Iterator<Item = &'a mut AlertEvent>) {
-        let newest = self
+        let newest: HashMap<_, _> = self
             .alerts
             .iter()
             .chain(&self.deliveries)
             .filter_map(|message| {
                 let payload = std::str::from_utf8(&message.payload).ok()?;
                 Some((record_key(message.topic.as_str(), payload)?, payload))
-            });
-        let newest: HashMap<_, _> = newest.collect();
+            })
+            .collect();
+
         for event in events {
             let recorded =
                 record_key(&event.topic, &event.payload).and_then(|key| newest.get(&key));
-            event.payload =
-                recorded.map_or_else(|| cancelled_payload(event), |it| (*it).to_owned());
+            event.payload = match recorded {
+                Some(&payload) => payload.to_owned(),
+                None => cancelled_payload(event),
+            };
         }
     }
 }
@@ -294,7 +295,7 @@ impl RestoredAlert {
             measure: String::new(),
             limit: self.limit.clone(),
             is_absence_rule: false,
-            since_ms: self.since.filter(|_| !is_pending_again),
+            since_ms: if is_pending_again { None } else { self.since },
             at_ms: self.ts,
             late: self.late && !is_pending_again,
             value_kind: ValueKind::Value,
@@ -381,8 +382,12 @@ impl DeliveryLog {
                         fallback_references: Vec::new(),
                     });
 
-            delivery.done |= !status.is_pending();
-            delivery.fell_back |= status == DeliveryStatus::Delayed;
+            if !status.is_pending() {
+                delivery.done = true;
+            }
+            if status == DeliveryStatus::Delayed {
+                delivery.fell_back = true;
+            }
             delivery
                 .fallback_references
                 .extend(record.fallback_references);

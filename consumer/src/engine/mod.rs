@@ -394,9 +394,10 @@ impl Engine {
         positions: &[(PartitionId, Offset)],
     ) -> Vec<(PartitionId, Offset, Offset)> {
         let positions: PartitionOffsets = positions.iter().copied().collect();
-        let offsets = self.checkpointer.next_offsets().iter();
-        let offsets = offsets.map(|(id, next)| (*id, positions.get(*id), *next));
-        offsets
+        self.checkpointer
+            .next_offsets()
+            .iter()
+            .map(|(id, next)| (*id, positions.get(*id), *next))
             .filter(|(_, position, next)| position < next)
             .collect()
     }
@@ -595,9 +596,7 @@ impl Engine {
         None
     }
 
-    /// Handles a record that describes a container (`info/docker/…`). The record either holds the container's labels,
-    /// which may define rules, or indicates that the container was removed or renamed. The alerts of a renamed
-    /// container continue under the new name, with their mutes and acknowledgements, and without a notification.
+    /// Evaluates the rules for each series of a record of the topic `source`.
     fn on_series_record(
         &mut self,
         source: &Topic,
@@ -633,6 +632,9 @@ impl Engine {
         }
     }
 
+    /// Handles a record that describes a container (`info/docker/…`). The record either holds the container's labels,
+    /// which may define rules, or indicates that the container was removed or renamed. The alerts of a renamed
+    /// container continue under the new name, with their mutes and acknowledgements, and without a notification.
     fn on_info(&mut self, container: Container, info: &Sample, now_ms: u64) {
         match self.evaluator.names.on_info(&container, info) {
             ContainerUpdate::Removed => {

@@ -13,9 +13,16 @@ use aklight_rules::container::source_prefix;
 use aklight_rules::evaluator::CONTAINERS_MAX;
 use aklight_rules::sample::Sample;
 
-/// The partition and the time of each removal, by `{producer}/{container}` or `{producer}`.
+/// The removals, by `{producer}/{container}` or `{producer}`.
 #[derive(Debug, Default)]
-pub(super) struct RecentRemovals(HashMap<String, (PartitionId, u64)>);
+pub(super) struct RecentRemovals(HashMap<String, Removal>);
+
+/// The partition and the time of the record that announced a removal.
+#[derive(Debug)]
+struct Removal {
+    partition: PartitionId,
+    at_ms: u64,
+}
 
 impl RecentRemovals {
     /// Processes a record under `info/docker/`.
@@ -23,24 +30,32 @@ impl RecentRemovals {
         let Some(name) = message.topic.as_str().strip_prefix(INFO_PREFIX) else {
             return;
         };
-        let Some(at_ms) = info.at_ms.filter(|_| info.value == 0.0) else {
-            self.0.remove(name);
-            return;
+        let at_ms = match info.at_ms {
+            Some(at_ms) if info.value == 0.0 => at_ms,
+            _ => {
+                self.0.remove(name);
+                return;
+            }
         };
 
         if self.0.len() >= CONTAINERS_MAX {
             // Samples follow a removal within moments, so nearly all entries are obsolete.
             self.0.clear();
         }
-        self.0.insert(name.to_owned(), (message.partition, at_ms));
+        let removal = Removal {
+            partition: message.partition,
+            at_ms,
+        };
+        self.0.insert(name.to_owned(), removal);
     }
 
     /// Whether a sample was measured before a removal in another partition.
     pub(super) fn precedes_removal(&self, message: &Message, sample: &Sample) -> bool {
         let name = source_prefix(&message.topic).strip_prefix(SAMPLES_PREFIX);
         name.and_then(|name| self.0.get(name))
-            .is_some_and(|(partition, removed_ms)| {
-                *partition != message.partition && sample.at_ms.is_some_and(|ms| ms <= *removed_ms)
+            .is_some_and(|removal| {
+                removal.partition != message.partition
+                    && sample.at_ms.is_some_and(|ms| ms <= removal.at_ms)
             })
     }
 }

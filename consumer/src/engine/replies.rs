@@ -29,8 +29,8 @@ pub(crate) enum ReplyCommand {
 }
 
 impl ReplyCommand {
-    /// Parses a reply, whatever its case. Returns `None` if it is not meant as a command, and the usage if it is a wrong
-    /// one. Other texts get no response, because an automatic reply could otherwise start a loop.
+    /// Parses a reply, whatever its case. Returns `None` if it is not meant as a command, and the usage if it is a
+    /// wrong one. Other texts get no response, because an automatic reply could otherwise start a loop.
     pub(crate) fn parse(text: &str) -> Option<Result<Self, &'static str>> {
         let text = text.trim().trim_end_matches(['.', '!']).to_lowercase();
         let (word, rest) = text.split_once(char::is_whitespace).unwrap_or((&text, ""));
@@ -57,7 +57,7 @@ impl Engine {
         alerts.retain(|alert| {
             self.evaluator
                 .rule_of(alert)
-                .is_some_and(|it| it.notifies(Channel::WhatsApp))
+                .is_some_and(|rule| rule.notifies(Channel::WhatsApp))
         });
         if alerts.is_empty() {
             return "No alert is firing.".to_owned();
@@ -76,19 +76,17 @@ impl Engine {
             ReplyCommand::Mute(duration) => {
                 let ms = u64::try_from(duration.as_millis()).unwrap_or_default();
                 alerts.retain(|Alert { rule, topic, .. }| {
-                    let rule = rule.clone();
-                    let by = by.to_owned();
-                    let reason = "reply on WhatsApp".to_owned();
-                    let mute = Pattern::new(topic).map(|pattern| Mute {
-                        rule,
+                    let Ok(pattern) = Pattern::new(topic) else {
+                        return false;
+                    };
+                    let mute = Mute {
+                        rule: rule.clone(),
                         pattern,
-                        by,
+                        by: by.to_owned(),
                         until_ms: now_ms + ms,
-                        reason,
-                    });
-                    mute.is_ok_and(|mute| {
-                        self.apply_action(AlertAction::Mute(mute), now_ms).is_some()
-                    })
+                        reason: "reply on WhatsApp".to_owned(),
+                    };
+                    self.apply_action(AlertAction::Mute(mute), now_ms).is_some()
                 });
                 format!("Muted for {}", format_duration(ms))
             }

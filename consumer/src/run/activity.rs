@@ -136,7 +136,8 @@ pub(super) async fn send_heartbeats(
             tokio::time::sleep(TICK).await;
         }
         let sent = heartbeat.send().await;
-        match (&sent, std::mem::replace(&mut is_failing, sent.is_err())) {
+        let was_failing = std::mem::replace(&mut is_failing, sent.is_err());
+        match (&sent, was_failing) {
             (Err(reason), false) => warn!(reason, "the request to the heartbeat URL failed"),
             (Ok(()), true) => info!("the heartbeat URL responds again"),
             _ => {}

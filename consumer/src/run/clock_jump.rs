@@ -30,9 +30,12 @@ impl ClockJumpDetector {
         let expected_ms = self.wall_ms + (monotonic_ms - self.monotonic_ms);
         self.wall_ms = wall_ms;
         self.monotonic_ms = monotonic_ms;
-        let has_jumped = wall_ms.abs_diff(expected_ms) >= CLOCK_JUMP_MS_MIN;
+
+        if wall_ms.abs_diff(expected_ms) < CLOCK_JUMP_MS_MIN {
+            return (wall_ms, None);
+        }
         let by_ms = i64::try_from(i128::from(wall_ms) - i128::from(expected_ms)).ok();
-        (wall_ms, by_ms.filter(|_| has_jumped))
+        (wall_ms, by_ms)
     }
 }
 

@@ -27,13 +27,16 @@ impl MainLoop {
         }
 
         // A consumer without state has no lease records that would show progress while no samples arrive.
-        self.activity.has_evaluated |= self.lease_task.is_none() && self.activity.is_established();
+        if self.lease_task.is_none() && self.activity.is_established() {
+            self.activity.has_evaluated = true;
+        }
+
         // Consumers that share the work by patterns must not all report the same broker.
         let is_subscribed = || {
             self.args
                 .patterns
                 .iter()
-                .any(|it| it.matches(&format!("{BROKERS}1")))
+                .any(|pattern| pattern.matches(&format!("{BROKERS}1")))
         };
         if !self.args.has_custom_patterns() || is_subscribed() {
             let now_ms = self.now_ms();
@@ -56,7 +59,12 @@ pub(super) async fn poll(
         let mut is_refused = false;
         for _ in 0..config.brokers.len() {
             match request_cluster(&config, &mut client).await {
-                Ok(cluster) if cluster.partitions.iter().any(|it| it.leader.is_some()) => {
+                Ok(cluster)
+                    if cluster
+                        .partitions
+                        .iter()
+                        .any(|partition| partition.leader.is_some()) =>
+                {
                     // If the main loop has not taken the previous list yet, it gets the next one.
                     let _ = states.try_send(cluster.brokers);
                     error = None;
@@ -64,7 +72,9 @@ pub(super) async fn poll(
                     if let Some(connection) = &mut client {
                         let failure = probe.check(connection, &cluster.partitions).await;
                         // After a timeout, the late response would be taken for that of the next request.
-                        client.take_if(|_| failure.is_some());
+                        if failure.is_some() {
+                            client = None;
+                        }
                         progress.set_error(FailureSource::Partition, failure);
                     }
                     break;
@@ -74,7 +84,8 @@ pub(super) async fn poll(
                     error = describe_quorum_loss(&cluster.brokers).or(error);
                     progress.set_error(FailureSource::Cluster, error.clone());
                 }
-                Err(cause) => is_refused |= matches!(cause, ClientError::Login { .. }),
+                Err(ClientError::Login { .. }) => is_refused = true,
+                Err(_) => {}
             }
             client = None;
             config.brokers.rotate_left(1);
@@ -106,12 +117,16 @@ async fn request_cluster(
 
 /// Describes the loss of the majority, or returns `None` if most brokers are alive.
 fn describe_quorum_loss(brokers: &[BrokerInfo]) -> Option<String> {
-    let dead = brokers.iter().filter(|broker| broker.state == "dead");
-    let dead: Vec<_> = dead.map(|broker| format!("broker {}", broker.id)).collect();
-    (!dead.is_empty() && 2 * dead.len() >= brokers.len()).then(|| {
-        format!(
-            "the cluster has lost its majority and stores nothing; dead: {}",
-            dead.join(", ")
-        )
-    })
+    let dead: Vec<_> = brokers
+        .iter()
+        .filter(|broker| broker.state == "dead")
+        .map(|broker| format!("broker {}", broker.id))
+        .collect();
+    if dead.is_empty() || 2 * dead.len() < brokers.len() {
+        return None;
+    }
+    Some(format!(
+        "the cluster has lost its majority and stores nothing; dead: {}",
+        dead.join(", ")
+    ))
 }

@@ -67,12 +67,8 @@ impl MainLoop {
         };
         if let Some(runner) = &self.group_runner {
             status.rules_version = runner.version();
-            status.rule_warnings.extend(
-                runner
-                    .warnings()
-                    .into_iter()
-                    .chain(self.settings.warnings()),
-            );
+            status.rule_warnings.extend(runner.warnings());
+            status.rule_warnings.extend(self.settings.warnings());
             status
                 .rule_warnings
                 .sort_by_key(|warning| !warning.is_error);
@@ -116,22 +112,24 @@ impl MainLoop {
         let rule_patterns = rule_patterns.filter(|pattern| {
             !self.args.has_custom_patterns() && !pattern.as_str().starts_with(BROKERS)
         });
-        let lease = MonitoringTopic::ConsumerStatus {
-            consumer: &self.args.id,
-        }
-        .pattern()
-        .ok();
+        let lease = if self.args.persistent {
+            MonitoringTopic::ConsumerStatus {
+                consumer: &self.args.id,
+            }
+            .pattern()
+            .ok()
+        } else {
+            None
+        };
         let named_series = self
             .args
             .patterns
             .iter()
-            .filter(|it| series::parts(it.as_str()).is_some());
+            .filter(|pattern| series::parts(pattern.as_str()).is_some());
         let sources =
             named_series.filter_map(|pattern| source_patterns(pattern).into_iter().next());
-        for needed in rule_patterns
-            .chain(sources)
-            .chain(lease.filter(|_| self.args.persistent))
-        {
+
+        for needed in rule_patterns.chain(sources).chain(lease) {
             if !patterns.iter().any(|pattern| pattern.covers(&needed)) {
                 patterns.push(needed);
             }
@@ -145,17 +143,15 @@ impl MainLoop {
         let Ok(mut client) = Client::connect(self.config.clone()).await else {
             return;
         };
-        for pattern in self
-            .subscribed
-            .iter()
-            .filter(|it| !self.args.patterns.contains(it))
-        {
+        for pattern in &self.subscribed {
+            if self.args.patterns.contains(pattern) {
+                continue;
+            }
+
             // A request beyond the end of the log reads nothing.
-            let pattern = pattern.clone();
-            let offset = Offset(u64::MAX);
             let request = FetchRequest {
-                pattern,
-                offset,
+                pattern: pattern.clone(),
+                offset: Offset(u64::MAX),
                 partition: None,
                 max: 1,
                 wait_ms: 0,
@@ -244,11 +240,11 @@ impl MainLoop {
         let is_active = self.group_runner.is_some();
         self.settings
             .is_active
-            .send_if_modified(|it| std::mem::replace(it, is_active) != is_active);
+            .send_if_modified(|current| std::mem::replace(current, is_active) != is_active);
 
         let can_evaluate = self.can_evaluate();
-        if can_evaluate != std::mem::replace(&mut self.is_evaluating, can_evaluate) && is_subscribed
-        {
+        let was_evaluating = std::mem::replace(&mut self.is_evaluating, can_evaluate);
+        if can_evaluate != was_evaluating && is_subscribed {
             // A pause in processing must not look like missing samples, so absence is counted only from when it
             // resumes.
             let receiving_since_ms = (can_evaluate && self.connected).then(|| self.now_ms());

@@ -34,10 +34,13 @@ pub(super) struct PartitionProbe {
 
 impl PartitionProbe {
     pub(super) fn new(args: &ConsumerArgs, clock: SharedClock) -> Self {
-        let topic = MonitoringTopic::ConsumerProbe { consumer: &args.id }
-            .pattern()
-            .ok()
-            .filter(|_| args.persistent);
+        let topic = if args.persistent {
+            MonitoringTopic::ConsumerProbe { consumer: &args.id }
+                .pattern()
+                .ok()
+        } else {
+            None
+        };
         let idle_max = args.watchdog_timeout / TIMEOUT_DIVISOR;
         Self {
             topic,
@@ -59,7 +62,10 @@ impl PartitionProbe {
         let all: Vec<_> = partitions.iter().map(|partition| partition.id).collect();
         if all != self.all_ids {
             match client.partition_ids_for(&topic).await {
-                Ok(ids) => (self.all_ids, self.topic_ids) = (all, ids),
+                Ok(ids) => {
+                    self.all_ids = all;
+                    self.topic_ids = ids;
+                }
                 Err(error) => return self.on_error(&error, "the partitions cannot be listed"),
             }
         }
@@ -71,11 +77,12 @@ impl PartitionProbe {
                 continue;
             }
             let now_ms = self.clock.monotonic_ms();
-            let last_end = self.ends.entry(id).or_insert((end, now_ms));
-            if last_end.0 != end {
-                *last_end = (end, now_ms);
+            let (last_end, seen_ms) = self.ends.entry(id).or_insert((end, now_ms));
+            if *last_end != end {
+                *last_end = end;
+                *seen_ms = now_ms;
             }
-            if Duration::from_millis(now_ms - last_end.1) < self.idle_max {
+            if Duration::from_millis(now_ms - *seen_ms) < self.idle_max {
                 continue;
             }
 

@@ -47,6 +47,7 @@ pub fn run(args: ConsumerArgs) -> anyhow::Result<ExitCode> {
         .build()
         .context(RUNTIME_ERROR)?;
     let mut signals = runtime.block_on(async { SignalHandlers::new() })?;
+
     let mut logged_error = String::new();
     let result = loop {
         let attempt = catch_unwind(AssertUnwindSafe(|| {

@@ -2,9 +2,9 @@
 //!
 //! The consumer polls Twilio's list of messages, so it needs no address that Twilio can reach.
 //!
-//! Invariant: a message is executed at most once, also across restarts and takeovers. The ids of the listed messages are
-//! stored at the brokers before any of them is executed. Without such a record, the listed messages count as executed.
-//! So a crash can lose a reply, and the user then gets no confirmation.
+//! Invariant: a message is executed at most once, also across restarts and takeovers. The ids of the listed messages
+//! are stored at the brokers before any of them is executed. Without such a record, the listed messages count as
+//! executed. So a crash can lose a reply, and the user then gets no confirmation.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -93,12 +93,13 @@ impl ReplyPoller {
             if is_active.has_changed().unwrap_or_default() {
                 self.stored = None;
             }
-            if is_active.wait_for(|it| *it).await.is_err() {
+            if is_active.wait_for(|active| *active).await.is_err() {
                 return;
             }
 
             let result = self.poll().await;
-            match (&result, std::mem::replace(&mut is_failing, result.is_err())) {
+            let was_failing = std::mem::replace(&mut is_failing, result.is_err());
+            match (&result, was_failing) {
                 (Err(error), false) => warn!(%error, "replies on WhatsApp cannot be read"),
                 (Ok(()), true) => info!("replies on WhatsApp are read again"),
                 _ => {}
@@ -114,13 +115,21 @@ impl ReplyPoller {
             Some((sids, at)) => (sids, Some(at)),
             None => {
                 let record = self.pool.last(&Pattern::new(&self.topic)?).await?.pop();
-                let stored =
-                    record.and_then(|it| serde_json::from_slice::<ListedReplies>(&it.payload).ok());
-                (stored.map_or_else(|| listed.clone(), |it| it.sids), None)
+                let stored = record.and_then(|record| {
+                    serde_json::from_slice::<ListedReplies>(&record.payload).ok()
+                });
+                (
+                    stored.map_or_else(|| listed.clone(), |replies| replies.sids),
+                    None,
+                )
             }
         };
+
         let has_new = !listed.is_subset(&executed);
-        if let Some(at) = stored_at.filter(|at| !has_new && at.elapsed() < REPUBLISH_INTERVAL) {
+        if !has_new
+            && let Some(at) = stored_at
+            && at.elapsed() < REPUBLISH_INTERVAL
+        {
             self.stored = Some((executed, at));
             return Ok(());
         }
@@ -139,6 +148,7 @@ impl ReplyPoller {
             .produce(&self.topic, self.topic.as_bytes(), &payload)
             .await?;
         self.stored = Some((sids, Instant::now()));
+
         for message in messages
             .iter()
             .rev()
@@ -163,14 +173,12 @@ impl ReplyPoller {
             Ok(command) => {
                 let (response, text) = oneshot::channel();
                 // Both channels are closed only together with this task.
-                let _ = self
-                    .requests
-                    .send(ReplyRequest {
-                        command,
-                        by: by.clone(),
-                        response,
-                    })
-                    .await;
+                let request = ReplyRequest {
+                    command,
+                    by: by.clone(),
+                    response,
+                };
+                let _ = self.requests.send(request).await;
                 text.await.unwrap_or_default()
             }
         };
@@ -186,14 +194,12 @@ impl ReplyPoller {
 }
 
 impl MainLoop {
-    pub(super) fn on_reply(
-        &mut self,
-        ReplyRequest {
+    pub(super) fn on_reply(&mut self, request: ReplyRequest) {
+        let ReplyRequest {
             command,
             by,
             response,
-        }: ReplyRequest,
-    ) {
+        } = request;
         info!(by, ?command, "reply on WhatsApp");
         let text = if self.can_evaluate() {
             let now_ms = self.now_ms();

@@ -34,15 +34,15 @@ const DELAY_MS: u64 = 2_000;
 /// The number of groups that are evaluated at a time. It leaves a broker's query slots to other users.
 const CONCURRENT_GROUPS_MAX: usize = 3;
 
-/// Of the groups whose last evaluation took longer than this, in milliseconds, only one runs at a time. So expensive rules
-/// delay only each other.
+/// Of the groups whose last evaluation took longer than this, in milliseconds, only one runs at a time. So expensive
+/// rules delay only each other.
 const SLOW_GROUP_MS: u64 = 5_000;
 
 /// The time for the templates of one evaluation of a rule.
 const TEMPLATES_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A request is tried at each broker of a usual cluster, and then fails. Waiting for a repair or an election would delay
-/// the other rules, and the next evaluation tries again anyway.
+/// A request is tried at each broker of a usual cluster, and then fails. Waiting for a repair or an election would
+/// delay the other rules, and the next evaluation tries again anyway.
 const RETRIES_MAX: u32 = 2;
 
 /// The delay before the broker's time is requested again after a failure.
@@ -101,7 +101,7 @@ impl MainLoop {
                 health: Mutex::new(
                     groups
                         .iter()
-                        .map(|it| vec![RuleHealth::default(); it.rules.len()])
+                        .map(|group| vec![RuleHealth::default(); group.rules.len()])
                         .collect(),
                 ),
                 version: crc32c::crc32c(format!("{groups:?}").as_bytes()),
@@ -191,6 +191,7 @@ impl RunnerState {
             .iter()
             .map(|rule| recording_dependencies(&self.groups, rule))
             .collect();
+
         let mut recorded = vec![BTreeSet::new(); group.rules.len()];
         let mut last_ms = 0;
         let mut published_ms = 0_u64;
@@ -203,15 +204,14 @@ impl RunnerState {
             };
             let permits = (slow_permit, self.permits.acquire().await);
             let start_ms = self.clock.monotonic_ms();
-            let Ok(now_ms) = self
-                .pool
-                .time_ms()
-                .await
-                .inspect_err(|error| debug!(%error, "no time for the rules"))
-            else {
-                drop(permits);
-                sleep(RETRY_DELAY).await;
-                continue;
+            let now_ms = match self.pool.time_ms().await {
+                Ok(now_ms) => now_ms,
+                Err(error) => {
+                    debug!(%error, "no time for the rules");
+                    drop(permits);
+                    sleep(RETRY_DELAY).await;
+                    continue;
+                }
             };
 
             let due_ms = now_ms.saturating_sub(DELAY_MS + group.query_offset_ms);
@@ -242,7 +242,7 @@ impl RunnerState {
                     if let Err(error) = &result {
                         status.errors.extend([(position, without_labels(error))]);
                     }
-                    self.set_health((index, position), result.err());
+                    self.set_health(index, position, result.err());
                 }
 
                 let is_due = published_ms.abs_diff(at_ms) >= REPUBLISH_MS;
@@ -256,10 +256,8 @@ impl RunnerState {
 
             drop(permits);
             let elapsed_ms = self.clock.monotonic_ms() - start_ms;
-            sleep(Duration::from_millis(
-                (at_ms + group.interval_ms - due_ms).saturating_sub(elapsed_ms) + 1,
-            ))
-            .await;
+            let wait_ms = (at_ms + group.interval_ms - due_ms).saturating_sub(elapsed_ms) + 1;
+            sleep(Duration::from_millis(wait_ms)).await;
         }
     }
 
@@ -279,7 +277,8 @@ impl RunnerState {
                 ));
             }
             // Groups are not ordered, so the first evaluation of another group may have lacked its own input.
-            if count < if other_group == group_index { 1 } else { 2 } {
+            let count_min = if other_group == group_index { 1 } else { 2 };
+            if count < count_min {
                 return Ok(());
             }
         }
@@ -327,6 +326,7 @@ impl RunnerState {
             .await
             .map_err(describe)?;
         let samples = rule.record(group, result)?;
+
         let header = RecordHeader {
             ts: Some(at_ms.cast_signed()),
             interval_ms: Some(group.interval_ms),
@@ -353,11 +353,9 @@ impl RunnerState {
         Ok(())
     }
 
-    fn set_health(&self, (group, position): (usize, usize), error: Option<String>) {
-        let (health, rule) = (
-            &mut self.health.lock()[group][position],
-            &self.groups[group].rules[position].definition.name,
-        );
+    fn set_health(&self, group: usize, position: usize, error: Option<String>) {
+        let rule = &self.groups[group].rules[position].definition.name;
+        let health = &mut self.health.lock()[group][position];
         match (&health.error, &error) {
             (None, Some(error)) => {
                 warn!(
@@ -379,7 +377,10 @@ impl RunnerState {
 
     /// Stores a record for the HTTP API. Returns whether that has succeeded.
     async fn publish(&self, topic: &str, payload: &(impl serde::Serialize + Sync)) -> bool {
-        let Some(payload) = serde_json::to_vec(payload).ok().filter(|_| self.publishes) else {
+        if !self.publishes {
+            return false;
+        }
+        let Ok(payload) = serde_json::to_vec(payload) else {
             return false;
         };
         let stored = self

@@ -53,9 +53,10 @@ pub(super) struct StoredSettings {
 impl StoredSettings {
     /// Returns the copy that the last run has left.
     pub(super) fn load(args: &ConsumerArgs) -> Self {
-        let [channels, rules] =
-            [SettingKind::Channels, SettingKind::Rules].map(|it| stored_settings::load(args, it));
-        Self { channels, rules }
+        Self {
+            channels: stored_settings::load(args, SettingKind::Channels),
+            rules: stored_settings::load(args, SettingKind::Rules),
+        }
     }
 }
 
@@ -87,16 +88,18 @@ pub(super) struct EffectiveSettings {
 impl EffectiveSettings {
     pub(super) fn new(
         context: ConsumerContext,
-        (own_rules, notifiers): (RuleSet, Vec<Notifier>),
+        own_rules: RuleSet,
+        notifiers: Vec<Notifier>,
         policy: RetryPolicy,
-        (events, replies): (mpsc::Sender<DeliveryEvent>, mpsc::Sender<ReplyRequest>),
+        events: mpsc::Sender<DeliveryEvent>,
+        replies: mpsc::Sender<ReplyRequest>,
     ) -> Self {
         Self {
             own_rules,
             stored: StoredSettings::load(&context.args),
             own_channels: notifiers
                 .into_iter()
-                .map(|it| ChannelClient::own(&context.args, it))
+                .map(|notifier| ChannelClient::own(&context.args, notifier))
                 .collect(),
             channels: Vec::new(),
             errors: BTreeMap::new(),
@@ -116,35 +119,41 @@ impl EffectiveSettings {
         for SettingView { name, value, .. } in &self.stored.rules {
             match stored::parse(name, value) {
                 Ok(rule) => rules.replace(name, rule),
-                Err(error) => drop(
-                    errors.insert((SettingKind::Rules.noun(), name.clone()), error.to_string()),
-                ),
+                Err(error) => {
+                    errors.insert((SettingKind::Rules.noun(), name.clone()), error.to_string());
+                }
             }
         }
 
         let mut previous = std::mem::take(&mut self.channels);
         let mut take_running = |name: &str, revision| {
             previous
-                .extract_if(.., |it| it.handle.name == name && it.revision == revision)
+                .extract_if(.., |running| {
+                    running.handle.name == name && running.revision == revision
+                })
                 .next()
         };
-        let is_replaced =
-            |own: &&ChannelClient| self.stored.channels.iter().any(|it| it.name == own.name);
+        let is_replaced = |own: &&ChannelClient| {
+            self.stored
+                .channels
+                .iter()
+                .any(|view| view.name == own.name)
+        };
         let mut channels = Vec::new();
         for own in self.own_channels.iter().filter(|own| !is_replaced(own)) {
             channels.push(take_running(&own.name, 0).unwrap_or_else(|| self.start(own.clone(), 0)));
         }
 
         for view in &self.stored.channels {
+            if let Some(running) = take_running(&view.name, view.revision) {
+                channels.push(running);
+                continue;
+            }
             let ConsumerContext { args, clock, .. } = &self.context;
-            let start = || {
-                ChannelClient::stored(args, view, &self.policy, clock)
-                    .map(|it| self.start(it, view.revision))
-            };
-            match take_running(&view.name, view.revision).map_or_else(start, Ok) {
-                Ok(channel) => channels.push(channel),
+            match ChannelClient::stored(args, view, &self.policy, clock) {
+                Ok(client) => channels.push(self.start(client, view.revision)),
                 Err(error) => {
-                    drop(errors.insert((SettingKind::Channels.noun(), view.name.clone()), error))
+                    errors.insert((SettingKind::Channels.noun(), view.name.clone()), error);
                 }
             }
         }
@@ -152,24 +161,20 @@ impl EffectiveSettings {
         self.channels = channels;
         self.errors = errors;
         self.report.send_replace(self.build_report());
-        (
-            rules,
-            self.channels
-                .iter()
-                .map(|channel| channel.handle.clone())
-                .collect(),
-        )
+        let handles = self
+            .channels
+            .iter()
+            .map(|channel| channel.handle.clone())
+            .collect();
+        (rules, handles)
     }
 
-    fn start(
-        &self,
-        ChannelClient {
+    fn start(&self, client: ChannelClient, revision: u64) -> RunningChannel {
+        let ChannelClient {
             name,
             notifier,
             ui_url,
-        }: ChannelClient,
-        revision: u64,
-    ) -> RunningChannel {
+        } = client;
         let ConsumerContext { args, clock, .. } = &self.context;
         let (requests, queue) = mpsc::channel(NOTIFICATIONS_MAX);
         let mut tasks = JoinSet::new();
@@ -221,7 +226,7 @@ impl EffectiveSettings {
                 let to: Vec<_> = notifier
                     .destinations()
                     .iter()
-                    .filter_map(|it| it.recipient())
+                    .filter_map(|destination| destination.recipient())
                     .collect();
                 own(
                     name,
@@ -232,13 +237,12 @@ impl EffectiveSettings {
 
         let mut definitions = self.own_rules.definitions.clone();
         for group in &self.own_rules.groups {
-            for rule in group
-                .rules
-                .iter()
-                .map(|it| &it.definition)
-                .filter(|it| it.alert_id.is_some())
-            {
-                let fields = json!({ "expr": rule.expr, "for": (rule.for_ms > 0).then(|| format!("{}s", rule.for_ms / 1000)) });
+            for rule in group.rules.iter().map(|rule| &rule.definition) {
+                if rule.alert_id.is_none() {
+                    continue;
+                }
+                let pending_period = (rule.for_ms > 0).then(|| format!("{}s", rule.for_ms / 1000));
+                let fields = json!({ "expr": rule.expr, "for": pending_period });
                 definitions
                     .entry(rule_name(&rule.name))
                     .or_insert_with(|| (group.file.clone(), fields));
@@ -248,32 +252,22 @@ impl EffectiveSettings {
         let mut bytes = 0;
         let rules = definitions.into_iter().map(|(name, (file, fields))| {
             bytes += fields.to_string().len();
-            own(
-                &name,
-                file.trim_matches(['(', ')']),
-                if bytes <= DEFINITIONS_BYTES_MAX {
-                    fields
-                } else {
-                    json!({})
-                },
-            )
+            let fields = if bytes <= DEFINITIONS_BYTES_MAX {
+                fields
+            } else {
+                json!({})
+            };
+            own(&name, file.trim_matches(['(', ')']), fields)
         });
 
         let with_stored = |kind: SettingKind, own: Vec<SettingView>, stored: &[SettingView]| {
-            let applied = stored.iter().map(
-                |SettingView {
-                     name,
-                     source,
-                     revision,
-                     ..
-                 }| SettingView {
-                    name: name.clone(),
-                    source: source.clone(),
-                    revision: *revision,
-                    error: self.errors.get(&(kind.noun(), name.clone())).cloned(),
-                    ..SettingView::default()
-                },
-            );
+            let applied = stored.iter().map(|view| SettingView {
+                name: view.name.clone(),
+                source: view.source.clone(),
+                revision: view.revision,
+                error: self.errors.get(&(kind.noun(), view.name.clone())).cloned(),
+                ..SettingView::default()
+            });
             (
                 kind.as_str().to_owned(),
                 own.into_iter().chain(applied).collect(),
@@ -412,19 +406,13 @@ impl SettingsPoller {
         let is_due = self
             .published_at
             .is_none_or(|at| at.elapsed() >= REPUBLISH_INTERVAL);
-        if let Some(client) = self
-            .client
-            .as_mut()
-            .filter(|_| is_due && *self.is_active.borrow())
-        {
+        let should_publish = is_due && *self.is_active.borrow();
+        if should_publish && let Some(client) = &mut self.client {
             let id = &self.args.id;
+            let topic = MonitoringTopic::ConsumerSettings { consumer: id }.to_string();
             let payload = json!(*self.report.borrow_and_update()).to_string();
             match client
-                .produce(
-                    &MonitoringTopic::ConsumerSettings { consumer: id }.to_string(),
-                    id.as_bytes(),
-                    payload.as_bytes(),
-                )
+                .produce(&topic, id.as_bytes(), payload.as_bytes())
                 .await
             {
                 Err(error) if error.code() != Some(ErrorCode::Forbidden) => return Err(error),

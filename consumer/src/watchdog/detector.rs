@@ -60,10 +60,13 @@ impl OutageDetector {
         let is_steady = self
             .resumed_ms
             .is_some_and(|ms| self.last_ms - ms >= self.timeout_ms / 4);
-        let transition = match self.is_down {
-            false if gap_ms >= self.timeout_ms => OutageTransition::Down { for_ms: gap_ms },
-            true if is_steady => OutageTransition::Recovered,
-            _ => return None,
+
+        let transition = if !self.is_down && gap_ms >= self.timeout_ms {
+            OutageTransition::Down { for_ms: gap_ms }
+        } else if self.is_down && is_steady {
+            OutageTransition::Recovered
+        } else {
+            return None;
         };
         self.is_down = !self.is_down;
         Some(transition)

@@ -79,11 +79,8 @@ pub(crate) fn start(
         return start_thread(args, progress, clock);
     }
     supervised::start_reporting(progress.clone(), Arc::clone(clock))?;
-    Ok(!args
-        .channels
-        .resolve_each(&RetryPolicy::default(), clock)
-        .0
-        .is_empty())
+    let (notifiers, _) = args.channels.resolve_each(&RetryPolicy::default(), clock);
+    Ok(!notifiers.is_empty())
 }
 
 /// Starts the watchdog's thread, which runs until the process exits. Returns whether it has a channel.
@@ -225,15 +222,16 @@ impl Watchdog {
         let own = self
             .own_notifiers
             .iter()
-            .map(|it| ChannelClient::own(args, it.clone()));
-        let own = own.filter(|own| stored_channels.iter().all(|it| it.name != own.name));
+            .map(|notifier| ChannelClient::own(args, notifier.clone()))
+            .filter(|own| stored_channels.iter().all(|view| view.name != own.name));
         let stored = stored_channels
             .iter()
-            .flat_map(|it| ChannelClient::stored(args, it, policy, clock));
+            .flat_map(|view| ChannelClient::stored(args, view, policy, clock));
+        let clients: Vec<_> = own.chain(stored).collect();
 
         for ChannelClient {
             notifier, ui_url, ..
-        } in own.chain(stored).collect::<Vec<_>>()
+        } in clients
         {
             let mut destinations = notifier.destinations();
             let existing = self.destinations();
@@ -331,8 +329,9 @@ impl Watchdog {
                     notification: notification.clone(),
                     maybe_sent,
                 };
-                self.in_flight
-                    .extend(requests.try_send(request).ok().map(|()| notification.id));
+                if requests.try_send(request).is_ok() {
+                    self.in_flight.insert(notification.id);
+                }
             }
         }
     }

@@ -32,9 +32,9 @@ impl WatchdogOutbox {
         self.pending
             .retain(|notification| destinations.contains(&notification.destination));
         // The previous run may have sent them without saving that.
-        self.pending
-            .iter_mut()
-            .for_each(|notification| notification.unsent = false);
+        for notification in &mut self.pending {
+            notification.unsent = false;
+        }
     }
 
     /// Opens or closes the incident, and adds a notification for each recipient.
@@ -45,7 +45,10 @@ impl WatchdogOutbox {
                 .pending
                 .iter()
                 .filter(|notification| notification.destination == *destination);
-            if let Some(opposite) = waiting.map(|it| it.id).nth(PENDING_MAX - 1) {
+            if let Some(opposite) = waiting
+                .map(|notification| notification.id)
+                .nth(PENDING_MAX - 1)
+            {
                 // The recipient is left with the same final state as if it got both notifications.
                 self.remove(opposite);
                 continue;
@@ -93,8 +96,14 @@ mod tests {
                 "c1",
             );
             assert!(outbox.pending.len() <= PENDING_MAX);
-            assert_eq!(outbox.pending.last().map(|it| it.alert.kind), Some(kind));
-            assert_eq!(outbox.next(&Destination::Console).map(|it| it.id), Some(1));
+            assert_eq!(
+                outbox.pending.last().map(|pending| pending.alert.kind),
+                Some(kind)
+            );
+            assert_eq!(
+                outbox.next(&Destination::Console).map(|pending| pending.id),
+                Some(1)
+            );
         }
     }
 }

@@ -6,9 +6,9 @@
 //! and delivers records. For a standby consumer, progress is a renewal by an active consumer that has progress itself.
 //! A consumer without state has no lease. For it, a cluster that has a leader and a connected subscription suffice.
 //!
-//! There is no progress while a partition refuses records or cannot be read, or while the producer or the broker of `aklight serve`
-//! does not stay up, because rules then get no samples. Other errors only explain a lack of progress. They never cause
-//! a notification by themselves.
+//! There is no progress while a partition refuses records or cannot be read, or while the producer or the broker of
+//! `aklight serve` does not stay up, because rules then get no samples. Other errors only explain a lack of progress.
+//! They never cause a notification by themselves.
 //!
 //! Invariant: the lock is held only to copy a value, so a thread that hangs cannot block the watchdog.
 

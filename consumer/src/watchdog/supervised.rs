@@ -126,11 +126,13 @@ pub(super) fn start_reporting(progress: EvalProgress, clock: SharedClock) -> io:
                 cause,
             };
             // The watchdog treats a lost report as a lack of progress.
-            let _ = serde_json::to_vec(&report).map(|report| socket.send(&report));
+            if let Ok(datagram) = serde_json::to_vec(&report) {
+                let _ = socket.send(&datagram);
+            }
         }
     };
     std::thread::Builder::new()
         .name("progress".to_owned())
-        .spawn(report)
-        .map(drop)
+        .spawn(report)?;
+    Ok(())
 }

@@ -144,7 +144,7 @@ async fn each_webhook_gets_the_format_of_its_service() {
     let names: Vec<_> = notifiers
         .iter()
         .flat_map(Notifier::destinations)
-        .map(|it| it.display_name())
+        .map(|destination| destination.display_name())
         .collect();
     assert_eq!(names, ["127.0.0.1", "127.0.0.1 2", "127.0.0.1 3"]);
 

@@ -89,10 +89,8 @@ fn run_script_with_interval(interval_ms: u64, conditions: &str, script: &str) {
             tick(&rule, &mut state, now_ms)
         } else {
             let (value, age) = event.split_once('@').unwrap_or((event, "0s"));
-            let (late, value) = (
-                value.starts_with("late "),
-                value.trim_start_matches("late "),
-            );
+            let late = value.starts_with("late ");
+            let value = value.trim_start_matches("late ");
             let (age, ahead) = match age.strip_prefix('-') {
                 Some(ahead) => (0, ms(ahead)),
                 None => (ms(age), 0),
@@ -807,7 +805,7 @@ fn a_promql_alert_waits_for_its_for_and_keep_firing_for() {
                 .expect("few");
             alerts
                 .first()
-                .map_or(".", |it| &it.alert.state().as_str()[..1])
+                .map_or(".", |first| &first.alert.state().as_str()[..1])
         })
         .collect();
     assert_eq!(changes, ".....f....o..f..o");

@@ -43,9 +43,12 @@ impl Dispatcher {
         if !self.is_active {
             return;
         }
-        let is_due = |it: &&PendingNotification| {
-            it.destination == Destination::Console
-                || (it.due_ms <= now_ms && !it.unsent && !self.in_flight.contains(&it.id))
+
+        let is_due = |notification: &&PendingNotification| {
+            notification.destination == Destination::Console
+                || (notification.due_ms <= now_ms
+                    && !notification.unsent
+                    && !self.in_flight.contains(&notification.id))
         };
         let due: Vec<_> = self.notifications.iter().filter(is_due).cloned().collect();
         for notification in due {
@@ -56,15 +59,12 @@ impl Dispatcher {
                 self.remove(id);
                 self.mark_dirty(DirtyState::Urgent);
             } else if let Some(notifier) = self.notifier(&notification.destination) {
+                let request = SendRequest {
+                    notification,
+                    maybe_sent,
+                };
                 // `try_send` fails only if the sender task has stopped, which happens when the consumer stops.
-                if notifier
-                    .requests
-                    .try_send(SendRequest {
-                        notification,
-                        maybe_sent,
-                    })
-                    .is_ok()
-                {
+                if notifier.requests.try_send(request).is_ok() {
                     self.in_flight.insert(id);
                     self.in_doubt.remove(&id);
                 }
@@ -90,7 +90,11 @@ impl Dispatcher {
         self.mark_dirty(DirtyState::Urgent);
         match event {
             DeliveryEvent::Accepted { id, sid } => {
-                if let Some(notification) = self.notifications.iter_mut().find(|it| it.id == id) {
+                if let Some(notification) = self
+                    .notifications
+                    .iter_mut()
+                    .find(|pending| pending.id == id)
+                {
                     notification.sid = Some(sid);
                 }
                 self.publish_delivery(id, DeliveryStatus::Sent, DeliveryDetails::default(), now_ms);
@@ -136,11 +140,9 @@ impl Dispatcher {
         now_ms: u64,
     ) {
         if let Some(notification) = self.notification(id).cloned() {
-            let at = format_time(now_ms);
-            let consumer = self.consumer.clone();
             let dead_letter = DeadLetter {
-                at,
-                consumer,
+                at: format_time(now_ms),
+                consumer: self.consumer.clone(),
                 reason: reason.to_owned(),
                 notification,
             };

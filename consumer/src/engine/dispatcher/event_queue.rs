@@ -87,7 +87,9 @@ impl AlertEventQueue {
         {
             self.events.pop_front();
         }
-        self.is_full &= self.events.len() > ALERT_EVENTS_MAX / 2;
+        if self.events.len() <= ALERT_EVENTS_MAX / 2 {
+            self.is_full = false;
+        }
     }
 
     /// Returns the sequence number of the first event that the broker has not stored, which may be a future one.

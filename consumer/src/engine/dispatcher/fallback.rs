@@ -32,33 +32,33 @@ impl Dispatcher {
         }
 
         for other in &mut self.notifications {
-            other.fell_back |=
-                other.fallback == notification.fallback && other.alerts().eq(notification.alerts());
+            if other.fallback == notification.fallback && other.alerts().eq(notification.alerts()) {
+                other.fell_back = true;
+            }
         }
-        let alerts = notification
+
+        let alerts: Vec<_> = notification
             .alerts()
-            .filter(|alert| self.needs_fallback(evaluator, notification, alert));
-        for alert in alerts.collect::<Vec<_>>() {
+            .filter(|alert| self.needs_fallback(evaluator, notification, alert))
+            .collect();
+        for alert in alerts {
             let rule = evaluator.rule_of(alert);
             let is_notified = |channel| rule.is_some_and(|rule| rule.notifies(channel));
-            let next = notification
-                .fallback
-                .iter()
-                .enumerate()
-                .find_map(|(n, channel)| {
-                    let destinations = self.destinations(|other| other == *channel);
-                    let is_next = !destinations.is_empty() && !is_notified(*channel);
-                    is_next.then(|| {
-                        (
-                            *channel,
-                            destinations,
-                            notification.fallback[n + 1..].to_vec(),
-                        )
-                    })
-                });
-
-            let (channel, destinations, remaining) =
-                next.unwrap_or((Channel::Console, Vec::new(), Vec::new()));
+            let next = notification.fallback.iter().position(|&channel| {
+                !self.destinations(|other| other == channel).is_empty() && !is_notified(channel)
+            });
+            let (channel, destinations, remaining) = match next {
+                Some(index) => {
+                    let channel = notification.fallback[index];
+                    let destinations = self.destinations(|other| other == channel);
+                    (
+                        channel,
+                        destinations,
+                        notification.fallback[index + 1..].to_vec(),
+                    )
+                }
+                None => (Channel::Console, Vec::new(), Vec::new()),
+            };
             if is_notified(channel) || !self.track_fallback(alert, channel) {
                 continue;
             }
@@ -68,11 +68,12 @@ impl Dispatcher {
             }
             for destination in destinations {
                 // Another notification to this destination may already contain the alert.
-                let mut waiting = self
+                let is_queued = self
                     .notifications
                     .iter()
-                    .filter(|it| it.destination == destination);
-                if !waiting.any(|other| other.alerts().any(|it| it == alert)) {
+                    .filter(|pending| pending.destination == destination)
+                    .any(|pending| pending.alerts().any(|queued| queued == alert));
+                if !is_queued {
                     let reference = self.enqueue(
                         evaluator,
                         destination,
@@ -108,10 +109,10 @@ impl Dispatcher {
                 .state_of(alert)
                 .is_some_and(AlertInstanceState::is_firing);
         }
-        !self.notifications.iter().any(|it| {
-            it.destination == notification.destination
-                && it.id < notification.id
-                && it.contains(alert)
+        !self.notifications.iter().any(|pending| {
+            pending.destination == notification.destination
+                && pending.id < notification.id
+                && pending.contains(alert)
         })
     }
 
@@ -122,9 +123,10 @@ impl Dispatcher {
         if let Some(existing) = self
             .fallbacks
             .iter_mut()
-            .find(|it| it.matches(alert) && it.channel == channel)
+            .find(|fallback| fallback.matches(alert) && fallback.channel == channel)
         {
-            return !std::mem::replace(&mut existing.ended, is_resolved) || !is_resolved;
+            let had_ended = std::mem::replace(&mut existing.ended, is_resolved);
+            return !had_ended || !is_resolved;
         }
 
         if !is_resolved {
@@ -134,11 +136,9 @@ impl Dispatcher {
     }
 
     pub(super) fn add_fallback(&mut self, alert: &Alert, channel: Channel) {
-        let rule = alert.rule.clone();
-        let topic = alert.topic.clone();
         self.fallbacks.push_back(FallbackDelivery {
-            rule,
-            topic,
+            rule: alert.rule.clone(),
+            topic: alert.topic.clone(),
             channel,
             ended: false,
         });
@@ -158,19 +158,17 @@ impl Dispatcher {
     ) {
         let due_ms = not_before_ms.saturating_add(self.group_wait_ms);
         let mut channels = Vec::new();
-        for it in self
-            .fallbacks
-            .iter_mut()
-            .filter(|it| it.matches(alert) && !it.ended)
-        {
-            it.ended = true;
-            channels.push(it.channel);
+        for fallback in &mut self.fallbacks {
+            if fallback.matches(alert) && !fallback.ended {
+                fallback.ended = true;
+                channels.push(fallback.channel);
+            }
         }
 
-        for channel in channels
-            .into_iter()
-            .filter(|channel| !rule.notifies(*channel))
-        {
+        for channel in channels {
+            if rule.notifies(channel) {
+                continue;
+            }
             if channel == Channel::Console {
                 self.add_immediate(Destination::Console, alert);
             }

@@ -1,7 +1,7 @@
 //! Replaces a flood of alerts with a summary, so that other alerts are not delayed behind it.
 //!
-//! When [`WAITING_MAX`] alerts of one rule and one source wait for a destination, further ones are only counted. The count
-//! is sent as one alert. Every alert is still recorded, printed on the console, and listed in the web UI.
+//! When [`WAITING_MAX`] alerts of one rule and one source wait for a destination, further ones are only counted. The
+//! count is sent as one alert. Every alert is still recorded, printed on the console, and listed in the web UI.
 
 use std::collections::HashMap;
 
@@ -43,31 +43,31 @@ impl Dispatcher {
         destination: &Destination,
         alert: &Alert,
         fallback: &[Channel],
-        (due_ms, now_ms): (u64, u64),
+        due_ms: u64,
+        now_ms: u64,
     ) -> bool {
         let source = SampleSource::from_topic(&alert.topic).name();
         let key = (destination.clone(), alert.rule.clone(), source.to_owned());
-        if self
+        let is_paused = self
             .floods
             .get(&key)
-            .is_none_or(|it| now_ms.abs_diff(it.last_alert_ms) >= PAUSE_MS)
-        {
-            self.floods.retain(|_, it| {
-                now_ms < it.due_ms + PAUSE_MS || now_ms.abs_diff(it.last_alert_ms) < PAUSE_MS
+            .is_none_or(|flood| now_ms.abs_diff(flood.last_alert_ms) >= PAUSE_MS);
+        if is_paused {
+            self.floods.retain(|_, flood| {
+                now_ms < flood.due_ms + PAUSE_MS || now_ms.abs_diff(flood.last_alert_ms) < PAUSE_MS
             });
-            let pending = self
-                .notifications
-                .iter()
-                .filter(|it| it.destination == *destination && it.sid.is_none());
+            let pending = self.notifications.iter().filter(|notification| {
+                notification.destination == *destination && notification.sid.is_none()
+            });
             let is_similar = |other: &&Alert| {
                 other.rule == alert.rule && SampleSource::from_topic(&other.topic).name() == source
             };
-            if pending
+            let has_reached_limit = pending
                 .flat_map(PendingNotification::alerts)
                 .filter(is_similar)
                 .nth(WAITING_MAX - 1)
-                .is_none()
-            {
+                .is_some();
+            if !has_reached_limit {
                 return false;
             }
         }
@@ -75,12 +75,14 @@ impl Dispatcher {
         let mut flood = self.floods.remove(&key).unwrap_or_default();
         let open_id = flood.notification_id.filter(|id| {
             self.mutable_notifications()
-                .any(|it| it.id == *id && it.unsent)
+                .any(|notification| notification.id == *id && notification.unsent)
         });
         if open_id.is_none() {
-            let next_ms = flood
-                .notification_id
-                .map_or(0, |_| flood.due_ms + SUMMARY_INTERVAL_MS);
+            let next_ms = if flood.notification_id.is_some() {
+                flood.due_ms + SUMMARY_INTERVAL_MS
+            } else {
+                0
+            };
             // The first summary waits for a second even without `--group-wait`, so that it counts more than one alert.
             flood = FloodSummary {
                 due_ms: due_ms.max(next_ms).max(now_ms + 1000),
@@ -88,15 +90,15 @@ impl Dispatcher {
             };
         }
 
-        *if alert.kind == ChangeKind::Resolved {
-            &mut flood.resolved
+        if alert.kind == ChangeKind::Resolved {
+            flood.resolved += 1;
         } else {
-            &mut flood.fired
-        } += 1;
+            flood.fired += 1;
+        }
         flood.last_alert_ms = now_ms;
 
         let summary = flood.to_alert(alert, source, now_ms);
-        flood.notification_id = Some(match open_id {
+        let notification_id = match open_id {
             Some(id) => {
                 self.update_notification(id, vec![summary], now_ms);
                 id
@@ -117,7 +119,8 @@ impl Dispatcher {
                 );
                 id
             }
-        });
+        };
+        flood.notification_id = Some(notification_id);
         self.floods.insert(key, flood);
         true
     }
@@ -131,8 +134,6 @@ impl FloodSummary {
             due_ms,
             ..
         } = self;
-        let rule = newest.rule.clone();
-        let severity = newest.severity;
         Alert {
             kind: if *fired > 0 {
                 ChangeKind::Fired
@@ -148,8 +149,8 @@ impl FloodSummary {
             unit: String::new(),
             since_ms: None,
             at_ms: now_ms,
-            rule,
-            severity,
+            rule: newest.rule.clone(),
+            severity: newest.severity,
             ..Alert::example()
         }
     }

@@ -32,7 +32,7 @@ impl Dispatcher {
         let due_ms = not_before_ms.saturating_add(self.group_wait_ms);
         for destination in self.destinations(|channel| rule.notifies(channel)) {
             if self.coalesce(&destination, alert, now_ms).is_none()
-                && !self.summarize_flood(&destination, alert, &rule.fallback, (due_ms, now_ms))
+                && !self.summarize_flood(&destination, alert, &rule.fallback, due_ms, now_ms)
             {
                 self.enqueue(
                     evaluator,
@@ -60,6 +60,7 @@ impl Dispatcher {
         if let Some(reference) = self.coalesce(&destination, alert, now_ms) {
             return reference;
         }
+
         let group = self.mutable_notifications().find(|notification| {
             notification.destination == destination
                 && notification.fallback == fallback
@@ -75,7 +76,7 @@ impl Dispatcher {
         if let Some(notification) = self
             .notifications
             .iter_mut()
-            .find(|it| Some(it.id) == group_id)
+            .find(|pending| Some(pending.id) == group_id)
         {
             notification.other_alerts.push(alert.clone());
             return notification.reference(&self.consumer);
@@ -85,7 +86,7 @@ impl Dispatcher {
         let pending = self
             .notifications
             .iter()
-            .filter(|it| it.destination.channel() == channel);
+            .filter(|notification| notification.destination.channel() == channel);
         let is_full = pending.count() >= NOTIFICATIONS_MAX;
         let new = PendingNotification::new(self.next_notification_id, destination, alert.clone());
         let reference = new.reference(&self.consumer);
@@ -117,10 +118,14 @@ impl Dispatcher {
     ) -> Option<String> {
         let (id, reference, alerts) = self
             .mutable_notifications()
-            .filter(|it| it.destination == *destination)
-            .find_map(|it| {
-                let alerts = it.merged_alerts(alert)?;
-                Some((it.id, it.reference(&self.consumer), alerts))
+            .filter(|notification| notification.destination == *destination)
+            .find_map(|notification| {
+                let alerts = notification.merged_alerts(alert)?;
+                Some((
+                    notification.id,
+                    notification.reference(&self.consumer),
+                    alerts,
+                ))
             })?;
         self.update_notification(id, alerts, now_ms);
         Some(reference)
@@ -128,8 +133,12 @@ impl Dispatcher {
 
     /// Removes an alert from the notifications that wait to be sent, so that users are not notified of it.
     pub(super) fn withdraw(&mut self, alert: &Alert, now_ms: u64) {
-        let affected = self.mutable_notifications().filter(|it| it.contains(alert));
-        for notification in affected.cloned().collect::<Vec<_>>() {
+        let affected: Vec<_> = self
+            .mutable_notifications()
+            .filter(|notification| notification.contains(alert))
+            .cloned()
+            .collect();
+        for notification in affected {
             let others = notification
                 .alerts()
                 .filter(|other| !other.has_same_identity(alert));
@@ -139,7 +148,11 @@ impl Dispatcher {
 
     /// Replaces the alerts of a notification that was not sent yet. Withdraws the notification if `alerts` is empty.
     pub(super) fn update_notification(&mut self, id: u64, alerts: Vec<Alert>, now_ms: u64) {
-        let Some(notification) = self.notifications.iter_mut().find(|it| it.id == id) else {
+        let Some(notification) = self
+            .notifications
+            .iter_mut()
+            .find(|pending| pending.id == id)
+        else {
             return;
         };
         if let Some(changed) = notification.with_alerts(alerts, &self.consumer) {
@@ -161,10 +174,15 @@ impl Dispatcher {
         let deferred = self
             .notifications
             .iter_mut()
-            .filter(|it| it.due_ms > now_ms + self.group_wait_ms);
+            .filter(|notification| notification.due_ms > now_ms + self.group_wait_ms);
         for notification in deferred {
-            let until_ms = |alert| self.suppressions.until_ms(alert, now_ms).unwrap_or(now_ms);
-            let until_ms = notification.alerts().map(until_ms).max().unwrap_or(now_ms);
+            let suppressed_until_ms =
+                |alert| self.suppressions.until_ms(alert, now_ms).unwrap_or(now_ms);
+            let until_ms = notification
+                .alerts()
+                .map(suppressed_until_ms)
+                .max()
+                .unwrap_or(now_ms);
             let due_ms = until_ms.saturating_add(self.group_wait_ms);
             if due_ms < notification.due_ms {
                 notification.due_ms = due_ms;
@@ -178,7 +196,7 @@ impl Dispatcher {
     pub(in crate::engine) fn suppress_due(&mut self, evaluator: &mut AlertEvaluator, now_ms: u64) {
         let due: Vec<_> = self
             .mutable_notifications()
-            .filter(|it| it.due_ms <= now_ms)
+            .filter(|notification| notification.due_ms <= now_ms)
             .cloned()
             .collect();
         let mut suppressed_alerts: Vec<Alert> = Vec::new();

@@ -23,23 +23,25 @@ impl Dispatcher {
         let fallbacks = self
             .fallbacks
             .iter()
-            .filter(|it| it.matches(alert) && !it.ended);
+            .filter(|fallback| fallback.matches(alert) && !fallback.ended);
         let actions = AlertHandlingState {
             acknowledged_by: self.suppressions.acknowledged_by(alert).map(str::to_owned),
             muted_until_ms: self.suppressions.muted_until_ms(alert, now_ms),
-            notified_via: fallbacks.map(|it| it.channel).collect(),
+            notified_via: fallbacks.map(|fallback| fallback.channel).collect(),
         };
-        let pending = self
-            .notifications
-            .iter()
-            .filter(|it| it.destination != Destination::Console && it.contains(alert));
-        let references: Vec<_> = pending.map(|it| it.reference(&self.consumer)).collect();
+        let pending = self.notifications.iter().filter(|notification| {
+            notification.destination != Destination::Console && notification.contains(alert)
+        });
+        let references: Vec<_> = pending
+            .map(|notification| notification.reference(&self.consumer))
+            .collect();
         let payload = alert.record_payload(
             &self.consumer,
             &actions,
             evaluator.state_of(alert),
             &references,
         );
+
         match alert.record_topic() {
             Ok(topic) => self.events.push(&topic, payload),
             Err(error) => {

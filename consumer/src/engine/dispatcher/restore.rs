@@ -17,9 +17,9 @@ impl Dispatcher {
         predecessor: &PredecessorState,
         deliveries: &DeliveryLog,
     ) {
-        self.notifications.retain(|it| {
-            it.destination != Destination::Console
-                && deliveries.is_pending(&it.reference(&self.consumer))
+        self.notifications.retain(|notification| {
+            notification.destination != Destination::Console
+                && deliveries.is_pending(&notification.reference(&self.consumer))
         });
         predecessor.supersede(self.events.iter_mut());
         self.suppressions.clear();
@@ -39,10 +39,8 @@ impl Dispatcher {
             for channel in &record.notified_via {
                 self.add_fallback(&record.alert(), *channel);
             }
-            if let Some(by) = record
-                .acknowledged_by
-                .as_ref()
-                .filter(|_| record.is_firing())
+            if record.is_firing()
+                && let Some(by) = &record.acknowledged_by
             {
                 self.suppressions.acknowledge(&record.rule, topic, by);
             }
@@ -58,8 +56,11 @@ impl Dispatcher {
             let rule = evaluator.rule_of(&alert);
             let Some(latest) = deliveries.latest_per_recipient(&record.messages) else {
                 // The log has no record of these notifications. Either it was never stored, or retention deleted it.
-                let is_finished = record.messages.iter().all(|it| deliveries.is_finished(it));
-                if let Some(rule) = rule.filter(|_| !is_finished) {
+                let is_finished = record
+                    .messages
+                    .iter()
+                    .all(|reference| deliveries.is_finished(reference));
+                if !is_finished && let Some(rule) = rule {
                     self.notify_channels(evaluator, rule, &alert, due_ms, now_ms);
                 }
                 continue;
@@ -88,7 +89,10 @@ impl Dispatcher {
 
         for (reference, notification) in restored {
             let mut id = notification.id;
-            match self.notification(id).map(|it| it.reference(&self.consumer)) {
+            match self
+                .notification(id)
+                .map(|pending| pending.reference(&self.consumer))
+            {
                 // This consumer already has the notification, from when it was last active.
                 Some(existing) if existing == reference => continue,
                 Some(_) => id = self.add(notification),

@@ -87,16 +87,16 @@ impl Suppressions {
 
     pub fn acknowledge(&mut self, rule: &str, topic: &Topic, by: &str) {
         self.remove_acknowledgement(rule, topic);
-        let rule = rule.to_owned();
-        let topic = topic.clone();
-        let by = by.to_owned();
-        self.acknowledged
-            .push(AlertAcknowledgement { rule, topic, by });
+        self.acknowledged.push(AlertAcknowledgement {
+            rule: rule.to_owned(),
+            topic: topic.clone(),
+            by: by.to_owned(),
+        });
     }
 
     pub(super) fn remove_acknowledgement(&mut self, rule: &str, topic: &Topic) {
         self.acknowledged
-            .retain(|it| it.rule != rule || it.topic != *topic);
+            .retain(|acknowledged| acknowledged.rule != rule || acknowledged.topic != *topic);
     }
 
     /// Moves the acknowledgements of a container's alerts to its new name. Mutes are copied instead of moved, so they
@@ -115,27 +115,24 @@ impl Suppressions {
             })
         };
         let copies: Vec<_> = self.mutes.iter().filter_map(renamed).collect();
-        self.mutes.extend(
-            copies
-                .into_iter()
-                .take(MUTES_MAX.saturating_sub(self.mutes.len())),
-        );
+        let room = MUTES_MAX.saturating_sub(self.mutes.len());
+        self.mutes.extend(copies.into_iter().take(room));
     }
 
     pub(super) fn acknowledged_by(&self, alert: &Alert) -> Option<&str> {
-        let mut acknowledged = self.acknowledged.iter();
-        let found =
-            acknowledged.find(|it| it.rule == alert.rule && it.topic.as_str() == alert.topic);
-        found.map(|it| it.by.as_str())
+        self.acknowledged
+            .iter()
+            .find(|acknowledged| {
+                acknowledged.rule == alert.rule && acknowledged.topic.as_str() == alert.topic
+            })
+            .map(|acknowledged| acknowledged.by.as_str())
     }
 
     /// Returns the time at which the last mute of an alert expires.
     pub(super) fn muted_until_ms(&self, alert: &Alert, now_ms: u64) -> Option<u64> {
-        let mutes = self
-            .mutes
+        self.mutes
             .iter()
-            .filter(|mute| mute.covers(&alert.rule, &alert.topic));
-        mutes
+            .filter(|mute| mute.covers(&alert.rule, &alert.topic))
             .map(|mute| mute.until_ms)
             .filter(|until_ms| *until_ms > now_ms)
             .max()
@@ -146,7 +143,7 @@ impl Suppressions {
         let quiet_ms = self
             .quiet_hours
             .as_ref()
-            .and_then(|it| it.until_ms(alert.severity, now_ms));
+            .and_then(|quiet_hours| quiet_hours.until_ms(alert.severity, now_ms));
         quiet_ms.max(self.muted_until_ms(alert, now_ms))
     }
 

@@ -135,7 +135,7 @@ fn a_fallback_channel_also_gets_the_resolution() {
     let requests = harness.take_requests();
     let sent = requests.iter().map(|request| &request.notification);
     let notified: Vec<_> = sent
-        .map(|it| (it.destination.channel(), it.alert.kind))
+        .map(|notification| (notification.destination.channel(), notification.alert.kind))
         .collect();
     assert_eq!(
         notified,
@@ -158,7 +158,7 @@ fn a_fallback_channel_also_gets_the_resolution() {
     assert!(
         requests
             .iter()
-            .all(|it| it.notification.destination.channel() == Channel::Email)
+            .all(|request| request.notification.destination.channel() == Channel::Email)
     );
 }
 

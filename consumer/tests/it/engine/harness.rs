@@ -279,7 +279,7 @@ impl TestEngine {
     pub fn take_alerts<T>(&mut self, property: impl Fn(Alert) -> T) -> Vec<T> {
         self.take_requests()
             .into_iter()
-            .map(|it| property(it.notification.alert))
+            .map(|request| property(request.notification.alert))
             .collect()
     }
 
@@ -290,9 +290,10 @@ impl TestEngine {
     pub fn take_whatsapp_kinds(&mut self) -> Vec<ChangeKind> {
         let requests = self.take_requests();
         let sent = requests.iter().map(|request| &request.notification);
-        let whatsapp = sent.filter(|it| it.destination.channel() == Channel::WhatsApp);
+        let whatsapp =
+            sent.filter(|notification| notification.destination.channel() == Channel::WhatsApp);
         whatsapp
-            .flat_map(|it| it.alerts())
+            .flat_map(|notification| notification.alerts())
             .map(|alert| alert.kind)
             .collect()
     }

@@ -136,7 +136,7 @@ impl WatchdogFixture {
         let states: Vec<_> = self
             .notifications()
             .iter()
-            .map(|it| it["state"].clone())
+            .map(|notification| notification["state"].clone())
             .collect();
         assert_eq!(states, ["firing", "resolved"], "{what}");
     }
@@ -380,7 +380,8 @@ async fn each_failure_of_alerting_sends_one_notification_and_one_on_recovery() {
 
     // A scenario that fails does not stop the others, so that one run shows all failures.
     let results =
-        join_all(scenarios.map(|it| std::panic::AssertUnwindSafe(it).catch_unwind())).await;
+        join_all(scenarios.map(|scenario| std::panic::AssertUnwindSafe(scenario).catch_unwind()))
+            .await;
     assert_eq!(
         results.iter().filter(|result| result.is_err()).count(),
         0,
