@@ -161,15 +161,21 @@ impl AdminClient {
     pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, ClientError> {
         let mut failures = Vec::new();
         let mut rejection = None;
-        for n in self.attempt_order() {
-            let url = format!("http://{}{path}", self.addresses[n]);
+        for index in self.attempt_order() {
+            let url = format!("http://{}{path}", self.addresses[index]);
             match self
-                .send(&self.addresses[n], Method::GET, path, None, QUERY_TIMEOUT)
+                .send(
+                    &self.addresses[index],
+                    Method::GET,
+                    path,
+                    None,
+                    QUERY_TIMEOUT,
+                )
                 .await
             {
                 Ok(response) => {
                     // The next query then does not wait for an unresponsive broker again.
-                    self.preferred.store(n, Ordering::Relaxed);
+                    self.preferred.store(index, Ordering::Relaxed);
                     return decode_json(&url, response).await;
                 }
                 Err(RequestError::Rejected(error)) => rejection = rejection.or(Some(error)),
@@ -212,8 +218,8 @@ impl AdminClient {
         wait: Duration,
     ) -> Result<T, ClientError> {
         let mut failures = Vec::new();
-        for n in self.attempt_order() {
-            let address = &self.addresses[n];
+        for index in self.attempt_order() {
+            let address = &self.addresses[index];
             let url = format!("http://{address}{path}");
             match self
                 .send(address, method.clone(), path, body, MUTATION_TIMEOUT + wait)
@@ -233,20 +239,20 @@ impl AdminClient {
         })
     }
 
-    /// Sends a request that changes nothing and has a body to one broker after another, and returns the bytes of the first
-    /// response.
+    /// Sends a request that changes nothing and has a body to one broker after another, and returns the bytes of the
+    /// first response.
     async fn query_bytes(&self, path: &str, body: &Value) -> Result<Vec<u8>, ClientError> {
         let mut failures = Vec::new();
         let mut rejection = None;
-        for n in self.attempt_order() {
-            let address = &self.addresses[n];
+        for index in self.attempt_order() {
+            let address = &self.addresses[index];
             let reason = match self
                 .send(address, Method::POST, path, Some(body), MUTATION_TIMEOUT)
                 .await
             {
                 Ok(response) => match response.bytes().await {
                     Ok(bytes) => {
-                        self.preferred.store(n, Ordering::Relaxed);
+                        self.preferred.store(index, Ordering::Relaxed);
                         return Ok(bytes.into());
                     }
                     Err(error) => root_cause(&error),
@@ -405,8 +411,8 @@ impl AdminClient {
     /// Fails in the same cases as [`Self::reset_consumer`].
     pub async fn delete_consumer(&self, selector: &ConsumerSelector) -> Result<(), ClientError> {
         self.mutate::<Value>(Method::DELETE, &selector.path(""), None)
-            .await
-            .map(drop)
+            .await?;
+        Ok(())
     }
 
     /// Returns the transactions of Kafka producers that are not complete, as far as the client may see them.
@@ -427,8 +433,8 @@ impl AdminClient {
     /// Aborts the open transaction of a transactional id, and fences its producer.
     ///
     /// # Errors
-    /// Fails in the same cases as [`Self::mutate`]. The status is 404 if the id has no open transaction, and 409 if it has
-    /// just been committed.
+    /// Fails in the same cases as [`Self::mutate`]. The status is 404 if the id has no open transaction, and 409 if it
+    /// has just been committed.
     pub async fn abort_transaction(
         &self,
         selector: &TransactionSelector,
@@ -438,8 +444,8 @@ impl AdminClient {
             "/messages/transactions/abort",
             Some(&json!(selector)),
         )
-        .await
-        .map(drop)
+        .await?;
+        Ok(())
     }
 
     /// Sends a request to one broker.

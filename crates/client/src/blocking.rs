@@ -43,8 +43,8 @@ use super::dialer::Dialer;
 use super::disconnect::DisconnectReason;
 use super::dns_cache::DnsCache;
 use super::login::{Credentials, LoginError};
+use super::pipeline::ProducerPipeline;
 pub use super::pipeline::WindowFull;
-use super::pipeline::{DeliveryResult, ProducerPipeline};
 use super::socket::{self, NonblockingSocket, eof_error, error_text};
 use super::types::RecordMetadata;
 
@@ -166,7 +166,7 @@ impl ProducerLink {
         payload: &[u8],
     ) -> Result<(), WindowFull> {
         self.pipeline
-            .add(sequence, topic, (key, payload), RecordAttributes::NONE)
+            .add(sequence, topic, key, payload, RecordAttributes::NONE)
     }
 
     /// Changes the producer id under which records are sent. While there is a connection, call it only when no
@@ -242,11 +242,10 @@ impl ProducerLink {
             events |= PollFlags::POLLOUT;
         }
 
-        let mut fds: Vec<PollFd<'_>> = self
-            .fd()
-            .map(|fd| PollFd::new(fd, events))
-            .into_iter()
-            .collect();
+        let mut fds = Vec::new();
+        if let Some(fd) = self.fd() {
+            fds.push(PollFd::new(fd, events));
+        }
         // An interrupted poll needs no handling, because `drive` checks for itself what is ready.
         let _ = poll(&mut fds, timeout);
     }
@@ -277,15 +276,16 @@ impl ProducerLink {
     }
 
     fn collect_results(&mut self, events: &mut Vec<ProducerEvent>) {
-        let event = |(sequence, result): DeliveryResult| match result {
-            Ok(RecordMetadata { offset, partition }) => ProducerEvent::Stored {
-                sequence,
-                offset,
-                partition,
-            },
-            Err(error) => ProducerEvent::Rejected { sequence, error },
-        };
-        events.extend(self.pipeline.take_results().into_iter().map(event));
+        for (sequence, result) in self.pipeline.take_results() {
+            events.push(match result {
+                Ok(RecordMetadata { offset, partition }) => ProducerEvent::Stored {
+                    sequence,
+                    offset,
+                    partition,
+                },
+                Err(error) => ProducerEvent::Rejected { sequence, error },
+            });
+        }
     }
 
     /// Advances the connection by one step. Returns the reason as an error if connecting fails or the connection ends.
@@ -370,8 +370,8 @@ impl ProducerLink {
                 let handshake = self.config.handshake(&credentials, peer.ip())?;
                 let broker = self.dialer.broker().unwrap_or_default();
                 let stream =
-                    NonblockingSocket::new(socket.into(), credentials.tls_config(), broker);
-                self.state = LinkState::Connected { stream: stream? };
+                    NonblockingSocket::new(socket.into(), credentials.tls_config(), broker)?;
+                self.state = LinkState::Connected { stream };
                 return self.pipeline.on_connected(handshake, now_ms);
             }
             (Ok(None), Err(_)) if now_ms < deadline_ms => {
@@ -416,8 +416,10 @@ impl ProducerLink {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => break,
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) => {
-                    return Err(LoginError::from_tls_error(&error)
-                        .map_or_else(|| DisconnectReason::other(&error), DisconnectReason::Login));
+                    return Err(match LoginError::from_tls_error(&error) {
+                        Some(login_error) => DisconnectReason::Login(login_error),
+                        None => DisconnectReason::other(&error),
+                    });
                 }
             }
         }

@@ -13,8 +13,8 @@ use backon::{BackoffBuilder, ExponentialBuilder};
 use super::error::ClientError;
 use super::login::{CaSource, Credentials, KeyOrToken, KeySource, Login, LoginError};
 
-/// The maximum length of a reply in bytes. The longest reply contains a record in which every byte is escaped, plus some
-/// numeric fields. Escaping turns one byte into at most three (`%XX` in a record's header).
+/// The maximum length of a reply in bytes. The longest reply contains a record in which every byte is escaped, plus
+/// some numeric fields. Escaping turns one byte into at most three (`%XX` in a record's header).
 pub(crate) const REPLY_BYTES_MAX: usize = 3 * RECORD_BYTES_MAX + 512;
 
 /// The port of the line protocol if none is given. Brokers serve clients on this port by default.
@@ -156,11 +156,14 @@ impl ClientConfig {
             .encode(&mut auth);
         }
 
-        let key_id = credentials.key_id().filter(|_| self.prefixes_id);
-        Ok(Handshake {
-            auth,
-            id_prefix: key_id.map(|id| format!("{id}:")).unwrap_or_default(),
-        })
+        let id_prefix = if self.prefixes_id
+            && let Some(key_id) = credentials.key_id()
+        {
+            format!("{key_id}:")
+        } else {
+            String::new()
+        };
+        Ok(Handshake { auth, id_prefix })
     }
 }
 
@@ -222,10 +225,12 @@ fn parse_broker(entry: &str) -> Result<String, ClientError> {
         None => entry.find(':').unwrap_or(entry.len()),
     };
     let (host, port) = entry.split_at(host_end);
-    let is_valid_host = host.bytes().any(|b| b.is_ascii_alphanumeric() || b == b':')
+    let is_valid_host = host
+        .bytes()
+        .any(|byte| byte.is_ascii_alphanumeric() || byte == b':')
         && host
             .bytes()
-            .all(|b| b.is_ascii_graphic() && !matches!(b, b'/' | b'|'));
+            .all(|byte| byte.is_ascii_graphic() && !matches!(byte, b'/' | b'|'));
     if !is_valid_host {
         return Err(malformed());
     }
@@ -235,7 +240,7 @@ fn parse_broker(entry: &str) -> Result<String, ClientError> {
 
     let port: u16 = port
         .strip_prefix(':')
-        .and_then(|p| p.parse().ok())
+        .and_then(|digits| digits.parse().ok())
         .ok_or_else(malformed)?;
     if port == 0 {
         return Err(malformed());
@@ -325,11 +330,10 @@ impl ClientBuilder {
             .read()
             .map_err(|LoginError(text)| ClientError::InvalidInput(text))?;
 
-        let http_addresses = http_addresses
-            .as_deref()
-            .map(parse_brokers)
-            .transpose()?
-            .unwrap_or_default();
+        let http_addresses = match http_addresses {
+            Some(list) => parse_brokers(&list)?,
+            None => Vec::new(),
+        };
         Ok(ClientConfig {
             brokers: parse_brokers(&brokers)?,
             http_addresses,

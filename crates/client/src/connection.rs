@@ -8,6 +8,7 @@
 //! request.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use aklight_common::limits::FETCH_RECORDS_MAX;
 use aklight_common::record::RecordAttributesBuf;
@@ -90,18 +91,19 @@ impl Client {
         }))
     }
 
+    fn new(config: &ClientConfig, broker: &str, stream: MaybeTlsStream) -> Self {
+        Self {
+            config: config.clone(),
+            broker: broker.to_owned(),
+            stream,
+            decoder: LineDecoder::new(REPLY_BYTES_MAX),
+            out: Vec::new(),
+        }
+    }
+
     async fn open(config: &ClientConfig, broker: &str) -> Result<Self, DialError> {
         let (stream, handshake) = dial(config, broker).await?;
-        let decoder = LineDecoder::new(REPLY_BYTES_MAX);
-        let config = config.clone();
-        let broker = broker.to_owned();
-        let mut client = Self {
-            config,
-            broker,
-            stream,
-            decoder,
-            out: Vec::new(),
-        };
+        let mut client = Self::new(config, broker, stream);
         match client.handshake(handshake.auth).await {
             Ok(()) => Ok(client),
             Err(ClientError::Login { error, .. }) => Err(error.into()),
@@ -129,29 +131,16 @@ impl Client {
                 }
             };
 
-            let config = config.clone();
-            let broker = broker.clone();
-            let decoder = LineDecoder::new(REPLY_BYTES_MAX);
-            let mut client = Self {
-                config,
-                broker,
-                stream,
-                decoder,
-                out: Vec::new(),
-            };
-
+            let mut client = Self::new(&config, broker, stream);
             let mut key = String::new();
             let mut visit = |_: &str, _, payload: &[u8]| {
-                std::str::from_utf8(payload).ok().map(|it| key.push_str(it))
+                key.push_str(std::str::from_utf8(payload).ok()?);
+                Some(())
             };
-            client
-                .request_rows(
-                    &Command::Join {
-                        token: secret.as_bytes(),
-                    },
-                    &mut visit,
-                )
-                .await?;
+            let command = Command::Join {
+                token: secret.as_bytes(),
+            };
+            client.request_rows(&command, &mut visit).await?;
             return Ok(key);
         }
 
@@ -166,9 +155,8 @@ impl Client {
     pub async fn settings(&mut self, scope: &str) -> Result<Vec<SettingView>, ClientError> {
         let mut settings = Vec::new();
         let mut visit = |_: &str, _, payload: &[u8]| {
-            serde_json::from_slice(payload)
-                .ok()
-                .map(|it| settings.push(it))
+            settings.push(serde_json::from_slice(payload).ok()?);
+            Some(())
         };
         self.request_rows(&Command::Settings { scope }, &mut visit)
             .await?;
@@ -308,11 +296,12 @@ impl Client {
         let mut on_line = |reply: Reply<'_>| match reply {
             Reply::Time(ms) => time_ms.replace(ms).is_none(),
             reply => {
-                let message = Message::from_reply(reply).map(|it| Message {
-                    time_ms: time_ms.take(),
-                    ..it
-                });
-                message.map(|it| messages.push(it)).is_some()
+                let Some(mut message) = Message::from_reply(reply) else {
+                    return false;
+                };
+                message.time_ms = time_ms.take();
+                messages.push(message);
+                true
             }
         };
         let next = self.fetch_each(request, &mut on_line).await?;
@@ -334,28 +323,15 @@ impl Client {
         request: &FetchRequest,
         on_line: &mut (dyn FnMut(Reply<'_>) -> bool + Send),
     ) -> Result<Vec<(PartitionId, Offset)>, ClientError> {
-        let FetchRequest {
-            pattern,
-            offset,
-            partition,
-            max,
-            wait_ms,
-        } = request;
-        let offset = *offset;
-        let partition = *partition;
-        let max = *max;
-        let wait_ms = *wait_ms;
-        let pattern = pattern.as_str();
-
         // The broker may wait up to `wait_ms` for records, so the timeout for the reply is extended by `wait_ms`.
         let saved_timeout = self.config.request_timeout;
-        self.config.request_timeout += std::time::Duration::from_millis(wait_ms);
+        self.config.request_timeout += Duration::from_millis(request.wait_ms);
         let command = Command::Fetch {
-            pattern,
-            offset,
-            partition,
-            max,
-            wait_ms,
+            pattern: request.pattern.as_str(),
+            offset: request.offset,
+            partition: request.partition,
+            max: request.max,
+            wait_ms: request.wait_ms,
         };
         let result = self.request_list(&command, on_line).await;
         self.config.request_timeout = saved_timeout;
@@ -369,16 +345,11 @@ impl Client {
     /// Fails in the same cases as [`Self::fetch`].
     pub async fn fetch_all(&mut self, pattern: &Pattern) -> Result<Vec<Message>, ClientError> {
         let mut messages = Vec::new();
-        for PartitionInfo {
-            id,
-            start: mut offset,
-            end,
-            ..
-        } in self.partitions_for(pattern).await?
-        {
-            while offset < end {
+        for partition in self.partitions_for(pattern).await? {
+            let mut offset = partition.start;
+            while offset < partition.end {
                 let (page, next) = self
-                    .fetch_page(pattern, id, offset, FETCH_RECORDS_MAX)
+                    .fetch_page(pattern, partition.id, offset, FETCH_RECORDS_MAX)
                     .await?;
                 messages.extend(page);
                 if next <= offset {
@@ -406,9 +377,8 @@ impl Client {
         offset: Offset,
         max: u64,
     ) -> Result<(Vec<Message>, Offset), ClientError> {
-        let pattern = pattern.clone();
         let mut request = FetchRequest {
-            pattern,
+            pattern: pattern.clone(),
             offset,
             partition: Some(partition),
             max,
@@ -432,7 +402,7 @@ impl Client {
             }
 
             let partitions = self.cluster().await?.partitions;
-            match partitions.into_iter().find(|it| it.id == partition) {
+            match partitions.into_iter().find(|info| info.id == partition) {
                 None => return Ok((Vec::new(), Offset(u64::MAX))),
                 Some(PartitionInfo { start, .. }) if start > request.offset => {
                     tracing::warn!(%partition, from = %request.offset, %start, "records were deleted before they were read");
@@ -468,22 +438,15 @@ impl Client {
         pattern: &Pattern,
     ) -> Result<BTreeSet<PartitionId>, ClientError> {
         // A request beyond the end of the log reads nothing, and its reply names the partitions that it covers.
-        let pattern = pattern.clone();
-        let offset = Offset(u64::MAX);
         let request = FetchRequest {
-            pattern,
-            offset,
+            pattern: pattern.clone(),
+            offset: Offset(u64::MAX),
             partition: None,
             max: 1,
             wait_ms: 0,
         };
-        Ok(self
-            .fetch(&request)
-            .await?
-            .next
-            .into_iter()
-            .map(|(id, _)| id)
-            .collect())
+        let response = self.fetch(&request).await?;
+        Ok(response.next.into_iter().map(|(id, _)| id).collect())
     }
 
     /// Reads the newest record of each matching topic.
@@ -511,7 +474,9 @@ impl Client {
         };
         self.request_list(&command, &mut |reply| match reply {
             Reply::Topic { name, records } => {
-                topics.extend(Topic::new(name).map(|topic| TopicCount { topic, records }));
+                if let Ok(topic) = Topic::new(name) {
+                    topics.push(TopicCount { topic, records });
+                }
                 true
             }
             _ => false,
@@ -659,7 +624,9 @@ impl Client {
                 )),
                 Reply::Err(error) => Err(ClientError::Rejected(error)),
                 reply => {
-                    count += u64::from(!matches!(reply, Reply::Time(_)));
+                    if !matches!(reply, Reply::Time(_)) {
+                        count += 1;
+                    }
                     let kind = reply_name(&reply);
                     if on_line(reply) {
                         return true;
@@ -740,10 +707,11 @@ impl Client {
 }
 
 fn push_message(reply: Reply<'_>, messages: &mut Vec<Message>) -> bool {
-    let message = Message::from_reply(reply);
-    let is_message = message.is_some();
-    messages.extend(message);
-    is_message
+    let Some(message) = Message::from_reply(reply) else {
+        return false;
+    };
+    messages.push(message);
+    true
 }
 
 fn reply_name(reply: &Reply<'_>) -> &'static str {

@@ -107,12 +107,13 @@ impl ConnectionLog {
         if reason.is_login_failure() {
             return self.on_login_failure(broker, &reason.to_string());
         }
+
         match self.failed.iter_mut().find(|(failed, _)| failed == broker) {
             Some((_, last_reason)) => *last_reason = reason.to_string(),
             None => self.failed.push((broker.to_owned(), reason.to_string())),
         }
-
         self.failures += 1;
+
         // An outage is logged only after every broker has been tried once. If the client was connected before
         // (`self.current`), one of the `failures` is just the loss of that connection, so one more is needed.
         let threshold = self.brokers + usize::from(self.current.is_some());

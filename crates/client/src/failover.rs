@@ -70,7 +70,7 @@ impl FailoverConnection {
                         .config
                         .brokers
                         .iter()
-                        .position(|it| it == client.broker());
+                        .position(|broker| broker == client.broker());
                     self.config.brokers.rotate_left(index.unwrap_or(0));
                     client
                 }
@@ -104,8 +104,9 @@ impl FailoverConnection {
     /// Returns how long to wait before the next attempt. It is zero unless the last attempt has failed.
     #[must_use]
     pub fn retry_delay(&self) -> Duration {
-        self.failures
-            .checked_sub(1)
-            .map_or(Duration::ZERO, |n| self.config.backoff.delay(n))
+        match self.failures {
+            0 => Duration::ZERO,
+            failures => self.config.backoff.delay(failures - 1),
+        }
     }
 }

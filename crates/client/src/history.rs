@@ -74,7 +74,8 @@ impl Client {
         self.config.request_timeout += QUERY_TIMEOUT;
         let result = self.request_list(command, &mut on_line).await;
         self.config.request_timeout -= QUERY_TIMEOUT;
-        result.map(drop)
+        result?;
+        Ok(())
     }
 
     /// Evaluates a PromQL query at each step of a range of Unix milliseconds. The result is ordered by series and time.
@@ -85,37 +86,33 @@ impl Client {
         step_ms: u64,
     ) -> Result<Vec<QuerySample>, ClientError> {
         let mut samples = Vec::new();
-        let mut series = (String::new(), Labels::default());
+        let mut series_name = String::new();
+        let mut series_labels = Labels::default();
         let mut visit = |name: &str, ms, payload: &[u8]| {
-            if series.0 != name {
+            if series_name != name {
                 let mut pairs = Vec::new();
                 labels::parse_text(name, &mut pairs)?;
-                series = (
-                    name.to_owned(),
-                    Labels::new(pairs.iter().map(|(name, value)| (&**name, &**value))),
-                );
+                name.clone_into(&mut series_name);
+                series_labels = Labels::new(pairs.iter().map(|(name, value)| (&**name, &**value)));
             }
 
             // A computed histogram may be one that could not be stored, for example with negative counts.
             let value = value_from_json(std::str::from_utf8(payload).ok()?)
                 .or_else(|| Some(Value::Histogram(serde_json::from_slice(payload).ok()?)))?;
             samples.push(QuerySample {
-                labels: series.1.clone(),
+                labels: series_labels.clone(),
                 ms,
                 value,
             });
             Some(())
         };
 
-        self.request_rows(
-            &Command::Query {
-                times,
-                step_ms,
-                promql: promql.as_bytes().into(),
-            },
-            &mut visit,
-        )
-        .await?;
+        let command = Command::Query {
+            times,
+            step_ms,
+            promql: promql.as_bytes().into(),
+        };
+        self.request_rows(&command, &mut visit).await?;
         Ok(samples)
     }
 
@@ -128,16 +125,13 @@ impl Client {
         let mut next = Some(request.clone());
         while let Some(request) = next {
             let mut visit = |topic: &str, ms, payload: &[u8]| {
-                let previous = rows
-                    .last()
-                    .map(|row| &row.0)
-                    .filter(|previous| previous.as_str() == topic);
-                rows.extend(
-                    previous
-                        .cloned()
-                        .or_else(|| Topic::new(topic).ok())
-                        .map(|topic| (topic, ms, payload.to_vec())),
-                );
+                let topic = match rows.last() {
+                    Some((previous, ..)) if previous.as_str() == topic => Some(previous.clone()),
+                    _ => Topic::new(topic).ok(),
+                };
+                if let Some(topic) = topic {
+                    rows.push((topic, ms, payload.to_vec()));
+                }
             };
             next = self.history_page(&request, &mut visit).await?;
         }
@@ -182,8 +176,9 @@ impl Client {
     pub async fn days(&mut self) -> Result<Vec<RangeInclusive<u64>>, ClientError> {
         let mut days = Vec::new();
         let mut visit = |_: &str, ms: u64, _: &[u8]| {
-            ms.checked_add(DAY_MS - 1)
-                .map(|last_ms| days.push(ms..=last_ms))
+            let last_ms = ms.checked_add(DAY_MS - 1)?;
+            days.push(ms..=last_ms);
+            Some(())
         };
         self.request_rows(&Command::Days, &mut visit).await?;
         Ok(days)
@@ -194,10 +189,8 @@ impl Client {
         let mut result = (0, 0);
         let mut visit = |_: &str, _, payload: &[u8]| {
             let json: serde_json::Value = serde_json::from_slice(payload).ok()?;
-            json["samples"]
-                .as_u64()
-                .zip(json["digest"].as_u64())
-                .map(|found| result = found)
+            result = (json["samples"].as_u64()?, json["digest"].as_u64()?);
+            Some(())
         };
         self.request_rows(&Command::Digest { times }, &mut visit)
             .await?;

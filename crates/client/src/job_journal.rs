@@ -87,9 +87,8 @@ impl JobJournal {
         }
 
         status.ts = self.pool.time_ms().await?;
-        self.write(&status.job.status_topic(), &status)
-            .await
-            .map(drop)
+        self.write(&status.job.status_topic(), &status).await?;
+        Ok(())
     }
 
     /// Returns a status with its staged error, if the client may read that.
@@ -109,12 +108,10 @@ impl JobJournal {
 
     /// Returns the end offset of each partition.
     pub async fn end_offsets(&self) -> Result<PartitionOffsets> {
-        Ok(self
-            .pool
-            .partitions()
-            .await?
+        let partitions = self.pool.partitions().await?;
+        Ok(partitions
             .into_iter()
-            .map(|it| (it.id, it.end))
+            .map(|partition| (partition.id, partition.end))
             .collect())
     }
 
@@ -165,20 +162,14 @@ impl JobJournal {
 
     /// Returns the status of each named job.
     pub async fn jobs(&self) -> Result<Vec<JobStatus>> {
-        Ok(self
-            .latest(&format!("{STATUS}/+"))
-            .await?
-            .into_iter()
-            .map(|(_, it)| it)
-            .collect())
+        let records = self.latest::<JobStatus>(&format!("{STATUS}/+")).await?;
+        Ok(records.into_iter().map(|(_, status)| status).collect())
     }
 
     /// Returns the position at which the last 24 hours begin in a partition.
     pub async fn recent_start(&self, partition: u32) -> Result<Position> {
-        let offsets = self
-            .pool
-            .offsets_for_time(self.pool.time_ms().await?.saturating_sub(RECENT_MS))
-            .await?;
+        let from_ms = self.pool.time_ms().await?.saturating_sub(RECENT_MS);
+        let offsets = self.pool.offsets_for_time(from_ms).await?;
         Ok((partition, offsets.get(PartitionId(partition)).0))
     }
 
@@ -191,9 +182,10 @@ impl JobJournal {
         let statuses = reader
             .read_until::<JobStatus>(latest.offset.next().0)
             .await?;
+
         let by_id: BTreeMap<_, _> = statuses
             .into_iter()
-            .map(|(_, it)| (it.job.id.clone(), it))
+            .map(|(_, status)| (status.job.id.clone(), status))
             .collect();
         let mut queries: Vec<_> = by_id.into_values().collect();
         queries.sort_by_key(|query| query.command_offset);
@@ -233,6 +225,7 @@ impl JobJournal {
             .produce_once(&producer, commit.run, (&topic, KEY), &payloads)
             .await?;
         let stored = stored.ok_or_else(|| JournalError::Deleted(topic.clone()))?;
+
         let mut committed = Vec::new();
         self.read_into(
             &mut committed,
@@ -325,8 +318,8 @@ impl TopicTailReader {
             // The records were deleted or are corrupt. The reader continues after them.
             Err(error) if is_out_of_range(&error) => {
                 let partitions = self.pool.partitions().await?;
-                let partition = partitions.iter().find(|it| it.id.0 == self.next.0);
-                let start = partition.map_or(0, |it| it.start.0);
+                let partition = partitions.iter().find(|info| info.id.0 == self.next.0);
+                let start = partition.map_or(0, |info| info.start.0);
                 self.next.1 = start.max(self.next.1 + 1);
                 Ok(Vec::new())
             }
@@ -356,7 +349,12 @@ fn is_deleted_partition(error: &ClientError) -> bool {
 }
 
 fn decode_all<T: DeserializeOwned>(messages: Vec<Message>) -> Vec<(u64, T)> {
-    let decode = |it: Message| Some((it.offset.0, serde_json::from_slice(&it.payload).ok()?));
+    let decode = |message: Message| {
+        Some((
+            message.offset.0,
+            serde_json::from_slice(&message.payload).ok()?,
+        ))
+    };
     messages.into_iter().filter_map(decode).collect()
 }
 

@@ -19,11 +19,17 @@
 //!
 //! # Guarantees
 //!
-//! - *A reconnection neither loses nor duplicates a record.* A producer keeps each record until a broker has acknowledged it. After a reconnection the producer sends all unacknowledged records again, in order and under the same sequences. PRODUCE_ONCE lets the broker detect repeated records.
+//! - *A reconnection neither loses nor duplicates a record.* A producer keeps each record until a broker has
+//!   acknowledged it. After a reconnection the producer sends all unacknowledged records again, in order and under the
+//!   same sequences. PRODUCE_ONCE lets the broker detect repeated records.
 //! - *A producer or consumer retries temporary errors, and passes all others to the caller.*
-//! - *Any broker can be used.* The client goes through the list by itself and resolves names again each time. If a broker runs but cannot serve (it has no leader, or is partitioned from the others), the client fails over to the next one. A failover, an outage and its end are each logged once, with `tracing`.
-//! - *Nothing waits forever.* Connecting, replies and idle connections each have a timeout. Where a client waits for its caller, or for a broker to come back, its documentation states this.
-//! - *A rejected login loses no record.* The key and the certificates are read again for each connection. If a broker rejects the key later, a producer or consumer logs this once and tries again.
+//! - *Any broker can be used.* The client goes through the list by itself and resolves names again each time. If a
+//!   broker runs but cannot serve (it has no leader, or is partitioned from the others), the client fails over to the
+//!   next one. A failover, an outage and its end are each logged once, with `tracing`.
+//! - *Nothing waits forever.* Connecting, replies and idle connections each have a timeout. Where a client waits for
+//!   its caller, or for a broker to come back, its documentation states this.
+//! - *A rejected login loses no record.* The key and the certificates are read again for each connection. If a broker
+//!   rejects the key later, a producer or consumer logs this once and tries again.
 //! - *A key never crosses a network in clear text*, unless [`ClientBuilder::allow_plaintext_auth`] is set.
 //!
 //! The client supports only Linux. It does not support client certificates, and does not renew tokens.

@@ -4,8 +4,8 @@
 //! files again for each connection and gets [`Credentials`]. So a key can be replaced, or can appear late, while a
 //! program runs.
 //!
-//! Invariant: a key is sent only over TLS or to a loopback address, unless the user has given `--allow-plaintext-auth`. Other
-//! modules get a key to send only from [`Credentials::key_for`]. A [`Login`] is serialized only to pass it to a
+//! Invariant: a key is sent only over TLS or to a loopback address, unless the user has given `--allow-plaintext-auth`.
+//! Other modules get a key to send only from [`Credentials::key_for`]. A [`Login`] is serialized only to pass it to a
 //! child process through a pipe.
 #![expect(
     clippy::disallowed_methods,
@@ -57,11 +57,12 @@ impl KeyOrToken {
                 .0
                 .bytes()
                 .all(|byte| byte.is_ascii_alphanumeric() || b"._-@".contains(&byte));
-        is_valid.then_some(self).ok_or_else(|| {
-            LoginError(format!(
+        if !is_valid {
+            return Err(LoginError(format!(
                 "{source} does not hold a key: a key has the form ID.SECRET"
-            ))
-        })
+            )));
+        }
+        Ok(self)
     }
 }
 
@@ -124,7 +125,7 @@ impl Login {
         only_key
             .read()
             .ok()
-            .and_then(|it| it.key)
+            .and_then(|credentials| credentials.key)
             .map(|key| key.0.into_bytes())
             .unwrap_or_default()
     }
@@ -133,16 +134,16 @@ impl Login {
     #[must_use]
     pub fn account(&self) -> Option<String> {
         let credentials = self.read().ok()?;
-        credentials.key_id().map(str::to_owned).or_else(|| {
-            let claims = BASE64_URL_SAFE_NO_PAD
-                .decode(credentials.key?.0.split('.').nth(1)?)
-                .ok()?;
-            Some(
-                serde_json::from_slice::<serde_json::Value>(&claims).ok()?["sub"]
-                    .as_str()?
-                    .to_owned(),
-            )
-        })
+        if let Some(key_id) = credentials.key_id() {
+            return Some(key_id.to_owned());
+        }
+
+        let token = credentials.key?;
+        let claims = BASE64_URL_SAFE_NO_PAD
+            .decode(token.0.split('.').nth(1)?)
+            .ok()?;
+        let claims: serde_json::Value = serde_json::from_slice(&claims).ok()?;
+        claims["sub"].as_str().map(str::to_owned)
     }
 
     /// Reads the key and the certificates for one connection.
@@ -156,25 +157,27 @@ impl Login {
             Some(KeySource::Given(key)) => Some(key.clone().validated("--key (AKLIGHT_KEY)")?),
             Some(KeySource::File(path)) => {
                 let text = read_file("--key-file", path, 2 * KEY_BYTES_MAX)?;
-                Some(
-                    KeyOrToken(String::from_utf8_lossy(&text).trim().to_owned())
-                        .validated(path.display())?,
-                )
+                let key = KeyOrToken(String::from_utf8_lossy(&text).trim().to_owned());
+                Some(key.validated(path.display())?)
             }
         };
 
-        let tls_config = self.ca_source.as_ref().map(|ca_source| match ca_source {
-            CaSource::Pem(pem) => TlsConfig::from_pem(pem.as_bytes()),
-            CaSource::File(path) => {
-                TlsConfig::from_pem(&read_file("--ca", path, CERTIFICATES_BYTES_MAX)?).map_err(
-                    |LoginError(reason)| LoginError(format!("--ca {}: {reason}", path.display())),
-                )
+        let tls_config = match &self.ca_source {
+            None => None,
+            Some(CaSource::Pem(pem)) => Some(TlsConfig::from_pem(pem.as_bytes())?),
+            Some(CaSource::File(path)) => {
+                let pem = read_file("--ca", path, CERTIFICATES_BYTES_MAX)?;
+                let config = TlsConfig::from_pem(&pem).map_err(|LoginError(reason)| {
+                    LoginError(format!("--ca {}: {reason}", path.display()))
+                })?;
+                Some(config)
             }
-            CaSource::System => TlsConfig::from_system(),
-        });
+            Some(CaSource::System) => Some(TlsConfig::from_system()?),
+        };
+
         Ok(Credentials {
             key,
-            tls_config: tls_config.transpose()?,
+            tls_config,
             allows_plaintext_auth: self.allows_plaintext_auth,
         })
     }
@@ -203,10 +206,12 @@ fn open(path: &Path) -> io::Result<File> {
         .read(true)
         .custom_flags(OFlag::O_NOFOLLOW.bits())
         .open(path);
-    file.map_err(|error| match path.is_symlink() {
-        true => io::Error::other("it is a symbolic link of another user: name its target"),
-        false => error,
-    })
+    if file.is_err() && path.is_symlink() {
+        return Err(io::Error::other(
+            "it is a symbolic link of another user: name its target",
+        ));
+    }
+    file
 }
 
 /// The key and the TLS settings for one connection.
@@ -231,8 +236,8 @@ impl Credentials {
         let Some(key) = &self.key else {
             return Ok(None);
         };
-        self.check_transport("key", peer)
-            .map(|()| Some(key.0.as_str()))
+        self.check_transport("key", peer)?;
+        Ok(Some(key.0.as_str()))
     }
 
     /// Checks that a secret may be sent to the address `peer`. `kind` names the secret in the error, as in `password`.

@@ -40,7 +40,11 @@ impl Client {
         while let Some(offset) = search.next() {
             let found = self.probe(pattern, partition, offset).await?;
             let older = found.iter().filter(|found| is_older(found)).count();
-            let first = found.first().filter(|_| 2 * older > found.len());
+            let first = if 2 * older > found.len() {
+                found.first()
+            } else {
+                None
+            };
             search.narrow(offset, first.map(|first| first.offset));
         }
 
@@ -58,10 +62,10 @@ impl Client {
         partition: &PartitionInfo,
         offset: Offset,
     ) -> Result<Vec<Message>, ClientError> {
-        Ok(self
+        let (messages, _) = self
             .fetch_page(pattern, partition.id, offset, PROBE_RECORDS)
-            .await?
-            .0)
+            .await?;
+        Ok(messages)
     }
 }
 
@@ -74,12 +78,10 @@ struct BinarySearch {
 impl BinarySearch {
     /// Returns the offset to fetch from in the next step of the binary search, or `None` when the search is over.
     fn next(&self) -> Option<Offset> {
-        let remaining = self
-            .high
-            .0
-            .checked_sub(self.low.0)
-            .filter(|remaining| *remaining > 0)?;
-        Some(Offset(self.low.0 + remaining / 2))
+        if self.low.0 >= self.high.0 {
+            return None;
+        }
+        Some(Offset(self.low.0 + (self.high.0 - self.low.0) / 2))
     }
 
     /// Narrows the binary search after some records were fetched from the offset `probed`. If most of them are older

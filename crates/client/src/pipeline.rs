@@ -25,8 +25,9 @@
 //! If the reply for a record is `unavailable` for [`STUCK_MS_MAX`], the connection is closed, because
 //! the broker may be partitioned from a leader that the next broker can reach.
 //!
-//! Records are sent in the order of their sequence numbers, even after a reconnection. After a temporary error, the broker
-//! also refuses the records of that partition that are in flight behind the rejected one, so they are stored in that order.
+//! Records are sent in the order of their sequence numbers, even after a reconnection. After a temporary error, the
+//! broker also refuses the records of that partition that are in flight behind the rejected one, so they are stored in
+//! that order.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
@@ -154,7 +155,7 @@ impl ProducerPipeline {
         payload: &[u8],
     ) -> Result<u64, WindowFull> {
         let sequence = self.next_sequence;
-        self.add(sequence, topic, (key, payload), RecordAttributes::NONE)?;
+        self.add(sequence, topic, key, payload, RecordAttributes::NONE)?;
         Ok(sequence)
     }
 
@@ -163,7 +164,8 @@ impl ProducerPipeline {
         &mut self,
         sequence: u64,
         topic: &str,
-        (key, payload): (&[u8], &[u8]),
+        key: &[u8],
+        payload: &[u8],
         attributes: RecordAttributes<'_>,
     ) -> Result<(), WindowFull> {
         if self.records.contains_key(&sequence) {
@@ -220,6 +222,7 @@ impl ProducerPipeline {
         if !self.has_capacity(sequence, line.len()) {
             return Err(WindowFull);
         }
+
         let topic_start = memchr::memchr_iter(b'|', &line)
             .nth(pipes_before_topic - 1)
             .map_or(0, |index| index + 1);
@@ -470,7 +473,11 @@ impl ProducerPipeline {
 
     /// Returns the time at which a pause ends. Returns `None` while a record in flight may still be rejected.
     fn resume_ms(&self) -> Option<u64> {
-        self.paused_until_ms.filter(|_| self.in_flight.is_empty())
+        if self.in_flight.is_empty() {
+            self.paused_until_ms
+        } else {
+            None
+        }
     }
 
     /// Moves records to the output buffer until it is full. Call it before writing.
@@ -558,8 +565,8 @@ fn check_record(sequence: u64, topic: &str) -> Result<(), WireError> {
         return Err(ErrorCode::BadSequence.with_message("sequences are counted from 1"));
     }
     check_topic(topic.as_bytes())
-        .map(|_| ())
-        .map_err(|error| ErrorCode::BadTopic.with_message(&error.to_string()))
+        .map_err(|error| ErrorCode::BadTopic.with_message(&error.to_string()))?;
+    Ok(())
 }
 
 #[cfg(test)]

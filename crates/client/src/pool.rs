@@ -77,13 +77,12 @@ impl ConnectionPool {
     /// Creates a pool that retries a request at most `retries_max` times, each time at the next broker.
     #[must_use]
     pub fn with_retries(config: ClientConfig, retries_max: u32) -> Self {
-        let (idle, failures, has_connected) = Default::default();
         Self(Arc::new(PoolState {
             config,
             retries_max,
-            idle,
-            failures,
-            has_connected,
+            idle: Mutex::default(),
+            failures: AtomicUsize::new(0),
+            has_connected: AtomicBool::new(false),
         }))
     }
 
@@ -140,7 +139,8 @@ impl ConnectionPool {
                 offsets = positions.iter().copied().collect();
                 true
             };
-            client.request(&Command::Since { ms }, on_reply).await.map(|()| offsets)
+            client.request(&Command::Since { ms }, on_reply).await?;
+            Ok(offsets)
         })
     }
 
@@ -274,15 +274,19 @@ impl ConnectionPool {
                 let register = Command::RegisterProducer { id: producer, mode: ProducerMode::PerRecord };
                 client.request_ok(&register).await?;
                 for (sequence, payload) in (first..).zip(chunk) {
-                    let (key, payload) = (key.into(), (*payload).into());
+                    let key = key.into();
+                    let payload = (*payload).into();
                     Command::ProduceOnce { sequence, topic, key, payload }.encode(&mut client.out);
                 }
-                let mut results = client.read_acks(chunk.len()).await?.into_iter();
-                results.try_fold(None, |_, result| match result {
-                    Ok(stored) => Ok(Some(stored)),
-                    Err(error) if error.code == ErrorCode::BadSequence => Ok(None),
-                    Err(error) => Err(ClientError::Rejected(error)),
-                })
+                let mut newest = None;
+                for result in client.read_acks(chunk.len()).await? {
+                    newest = match result {
+                        Ok(stored) => Some(stored),
+                        Err(error) if error.code == ErrorCode::BadSequence => None,
+                        Err(error) => return Err(ClientError::Rejected(error)),
+                    };
+                }
+                Ok(newest)
             });
             last = stored?;
         }
@@ -293,6 +297,7 @@ impl ConnectionPool {
         if let Some(client) = self.0.idle.lock().pop() {
             return Ok(client);
         }
+
         let mut config = self.0.config.clone();
         let first = self.0.failures.load(Ordering::Relaxed) % config.brokers.len().max(1);
         config.brokers.rotate_left(first);
@@ -314,6 +319,7 @@ impl ConnectionPool {
         if !error.is_retryable() || !has_connected || attempt >= self.0.retries_max {
             return Err(error);
         }
+
         tracing::debug!(%error, "retrying a request");
         // Close the idle connections too, because they probably go to the broker that has just failed.
         self.0.idle.lock().clear();
@@ -324,7 +330,10 @@ impl ConnectionPool {
 }
 
 fn ensure_leaders(partitions: Vec<PartitionInfo>) -> Result<Vec<PartitionInfo>, ClientError> {
-    if let Some(PartitionInfo { id, .. }) = partitions.iter().find(|it| it.leader.is_none()) {
+    if let Some(PartitionInfo { id, .. }) = partitions
+        .iter()
+        .find(|partition| partition.leader.is_none())
+    {
         return Err(ErrorCode::Unavailable
             .with_message(&format!("partition {id} has no leader"))
             .into());

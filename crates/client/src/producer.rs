@@ -199,7 +199,7 @@ impl Producer {
         let sequence = state.pipeline.next_sequence();
         state
             .pipeline
-            .add(sequence, topic, (key, payload), attributes)
+            .add(sequence, topic, key, payload, attributes)
             .ok()?;
 
         let (sender, receiver) = oneshot::channel();

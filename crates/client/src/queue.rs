@@ -56,14 +56,16 @@ impl QueueClient {
     /// Connects to a broker. The queue need not exist: its first message creates it.
     ///
     /// # Errors
-    /// [`ClientError::InvalidInput`] for an invalid name, and the errors of [`Client::connect`](crate::Client::connect).
+    /// [`ClientError::InvalidInput`] for an invalid name, and the errors of
+    /// [`Client::connect`](crate::Client::connect).
     pub async fn connect(config: ClientConfig, queue: &str) -> Result<Self, ClientError> {
         let queue = queue
             .parse::<QueueName>()
             .map_err(|error| ClientError::InvalidInput(error.to_string()))?;
         let mut client = Self::new(config, queue);
         client.connection.begin().await?;
-        client.connection.end(Ok(())).map(|()| client)
+        client.connection.end(Ok(()))?;
+        Ok(client)
     }
 
     /// Creates a client that connects with its first request.
@@ -87,12 +89,11 @@ impl QueueClient {
     /// [`ClientError::Rejected`] if the broker rejects the message. After any other error it may be stored, so a second
     /// attempt may duplicate it. A [`Producer`](crate::Producer) that writes to `$queue/NAME` does not.
     pub async fn send(&mut self, group: &[u8], payload: &[u8]) -> Result<u64, ClientError> {
-        Ok(self
+        let stored = self
             .connection
             .produce(&self.queue.topic(), group, payload)
-            .await?
-            .offset
-            .get())
+            .await?;
+        Ok(stored.offset.get())
     }
 
     /// Receives at most `max` messages, and waits up to `wait` for the first one. Other workers cannot receive them for
@@ -163,9 +164,9 @@ impl QueueClient {
             return Ok(());
         }
         let mut ranges = Vec::new();
-        receipts
-            .iter()
-            .for_each(|receipt| receipt.add_to(&mut ranges));
+        for receipt in receipts {
+            receipt.add_to(&mut ranges);
+        }
 
         let command = Command::Done {
             queue: self.queue.as_str(),

@@ -48,7 +48,9 @@ impl TlsConfig {
             return Err(LoginError(empty_error.to_owned()));
         }
 
-        let is_cluster_ca = (roots.roots.iter())
+        let is_cluster_ca = roots
+            .roots
+            .iter()
             .any(|root| memchr::memmem::find(&root.subject, AUTHORITY_NAME.as_bytes()).is_some());
         let mut config = verifier.client_config().with_no_client_auth();
         // Each connection builds a new configuration, so a saved TLS session would never be resumed.
@@ -65,9 +67,10 @@ impl TlsConfig {
 
     /// Returns the host name that the broker's certificate must contain. `broker` has the form `host:port`.
     pub(super) fn expected_host<'a>(&self, broker: &'a str) -> &'a str {
-        match self.is_cluster_ca {
-            true => BROKER_NAME,
-            false => broker.rsplit_once(':').map_or(broker, |(host, _)| host),
+        if self.is_cluster_ca {
+            BROKER_NAME
+        } else {
+            broker.rsplit_once(':').map_or(broker, |(host, _)| host)
         }
     }
 

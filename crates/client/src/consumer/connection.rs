@@ -93,9 +93,10 @@ impl ConsumerConnection {
 
     /// Sends the `AUTH` line, unless it is empty.
     pub(super) fn log_in(&mut self, auth: &[u8]) {
-        self.out.extend_from_slice(auth);
-        self.pending
-            .extend((!auth.is_empty()).then_some(PendingRequest::Auth));
+        if !auth.is_empty() {
+            self.out.extend_from_slice(auth);
+            self.pending.push_back(PendingRequest::Auth);
+        }
     }
 
     /// Requests the headers of records.
@@ -120,17 +121,12 @@ impl ConsumerConnection {
     /// Sends a batch of ACKs, followed by a PING.
     pub(super) fn acknowledge(&mut self, batch: &AckBatch) {
         for (partition, (topic, offset)) in batch {
-            let topic = topic.as_str();
-            let offset = *offset;
-            let partition = *partition;
-            self.send(
-                &Command::Ack {
-                    topic,
-                    offset,
-                    partition,
-                },
-                None,
-            );
+            let command = Command::Ack {
+                topic: topic.as_str(),
+                offset: *offset,
+                partition: *partition,
+            };
+            self.send(&command, None);
         }
         self.send(
             &Command::Ping { token: TOKEN },

@@ -6,8 +6,12 @@
 //!
 //! Which records are delivered after a reconnection depends on the kind of consumer:
 //!
-//! - **persistent**: the broker knows which records were acknowledged and sends the others again. The subscription drops those that the caller already has (`progress`), so that a record is delivered once within one process. After a restart, a process gets all records that it had not acknowledged.
-//! - **not persistent**: the client first fetches the records that were stored in the meantime, and only then delivers new ones. So `aklight tail` misses no line when a broker restarts. With several patterns, the fetched records arrive pattern by pattern.
+//! - **persistent**: the broker knows which records were acknowledged and sends the others again. The subscription
+//!   drops those that the caller already has (`progress`), so that a record is delivered once within one process. After
+//!   a restart, a process gets all records that it had not acknowledged.
+//! - **not persistent**: the client first fetches the records that were stored in the meantime, and only then delivers
+//!   new ones. So `aklight tail` misses no line when a broker restarts. With several patterns, the fetched records
+//!   arrive pattern by pattern.
 //!
 //! The modules: `acks` and `progress` are pure state. `task` connects and passes records on, `catch_up` fetches missed
 //! records, and `connection` handles one socket.
@@ -131,7 +135,7 @@ impl Consumer {
     ) -> Result<Self, ClientError> {
         let patterns = patterns
             .iter()
-            .map(|it| Pattern::new(it))
+            .map(|pattern| Pattern::new(pattern))
             .collect::<Result<Vec<_>, _>>()?;
         if patterns.is_empty() {
             let text = "a consumer needs at least one pattern";
@@ -140,6 +144,7 @@ impl Consumer {
 
         // The background task would retry a wrong address or key forever.
         Client::connect(config.clone()).await?.quit().await?;
+
         let brokers = config.brokers.len();
         let mut failures = Vec::new();
         let mut consumer = Self::open(config, persistent, patterns);

@@ -75,7 +75,7 @@ impl LivePositions {
         Self {
             patterns: patterns
                 .iter()
-                .map(|p| (p.clone(), PartitionOffsets::default()))
+                .map(|pattern| (pattern.clone(), PartitionOffsets::default()))
                 .collect(),
         }
     }

@@ -77,15 +77,18 @@ impl LoginArgs {
     #[must_use]
     pub fn login(&self) -> Login {
         let non_empty =
-            |path: &Option<PathBuf>| path.clone().filter(|it| !it.as_os_str().is_empty());
+            |flag: &Option<PathBuf>| flag.clone().filter(|path| !path.as_os_str().is_empty());
         let inline_key = self
             .key
             .clone()
             .filter(|key| !key.0.is_empty())
             .map(KeySource::Given);
-        let ca_source = non_empty(&self.ca).map(|path| match path == Path::new(SYSTEM) {
-            true => CaSource::System,
-            false => CaSource::File(path),
+        let ca_source = non_empty(&self.ca).map(|path| {
+            if path == Path::new(SYSTEM) {
+                CaSource::System
+            } else {
+                CaSource::File(path)
+            }
         });
         let key = non_empty(&self.key_file)
             .map(KeySource::File)

@@ -384,7 +384,7 @@ async fn an_early_record_does_not_acknowledge_another_pattern() {
     // Wait until the fake broker has received the subscription to `b`. Otherwise it would send the
     // record "later" before the record "older".
     until("b is subscribed", || {
-        broker.lock().lines.iter().any(|it| it == "SUBSCRIBE|b")
+        broker.lock().lines.iter().any(|line| line == "SUBSCRIBE|b")
     })
     .await;
     broker.append("a", "later", 0);
@@ -502,7 +502,7 @@ async fn a_live_subscription_under_load_misses_and_duplicates_nothing() {
     let received = next_payloads(&mut live, RECORDS).await;
     let mut actual: Vec<usize> = received
         .iter()
-        .map(|it| it.parse().expect("a number"))
+        .map(|payload| payload.parse().expect("a number"))
         .collect();
     writer.join().expect("written");
     broker.append("metrics/a", "last", 0);
