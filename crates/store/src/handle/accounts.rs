@@ -74,12 +74,13 @@ impl Store {
         self.try_refresh_accounts().await;
         let (principal, link) = self.authenticator.redeem_link(from, token)?;
         let session = principal.new_session(Some(link))?;
-        match self
-            .handle(principal.clone())
+
+        let handle = self.handle(principal.clone());
+        let committed = handle
             .accounts()
             .commit(session.change.clone(), ACTION)
-            .await
-        {
+            .await;
+        match committed {
             Ok(()) => Ok((principal, session)),
             Err(StoreError::Denied(_)) => Err(principal
                 .deny(ACTION, RedeemedLoginLink::already_used())
@@ -103,8 +104,8 @@ impl Store {
         self.handle(principal)
             .accounts()
             .commit(change, "join, and get a new key")
-            .await
-            .map(|()| key)
+            .await?;
+        Ok(key)
     }
 
     /// Waits briefly until this broker has the newest accounts. If no majority of brokers responds, the broker uses the
@@ -195,15 +196,12 @@ impl AccountsHandle<'_> {
     ) -> Result<Account, StoreError> {
         let summary = edit.summary();
         self.handle.store.metadata.barrier(READ_TIMEOUT).await?;
-        self.put_account(
-            "create",
-            self.handle
-                .principal
-                .create_account(kind, name, edit)
-                .await?,
-            &summary,
-        )
-        .await
+        let change = self
+            .handle
+            .principal
+            .create_account(kind, name, edit)
+            .await?;
+        self.put_account("create", change, &summary).await
     }
 
     /// Changes an account, and returns it.
@@ -219,12 +217,8 @@ impl AccountsHandle<'_> {
     ) -> Result<Account, StoreError> {
         let summary = edit.summary();
         self.handle.store.metadata.barrier(READ_TIMEOUT).await?;
-        self.put_account(
-            "change",
-            self.handle.principal.edit_account(kind, name, edit).await?,
-            &summary,
-        )
-        .await
+        let change = self.handle.principal.edit_account(kind, name, edit).await?;
+        self.put_account("change", change, &summary).await
     }
 
     /// Changes a key and gives it a new secret. Returns its account, and the new key as `id.secret`.
@@ -240,7 +234,8 @@ impl AccountsHandle<'_> {
         let summary = edit.summary();
         self.handle.store.metadata.barrier(READ_TIMEOUT).await?;
         let (change, key) = self.handle.principal.renew_key(id, edit).await?;
-        Ok((self.put_account("renew", change, &summary).await?, key))
+        let account = self.put_account("renew", change, &summary).await?;
+        Ok((account, key))
     }
 
     /// Changes the principal's own password. The principal must come from [`Store::log_in`].
@@ -261,11 +256,8 @@ impl AccountsHandle<'_> {
     pub async fn delete(&self, kind: AccountKind, name: &str) -> Result<(), StoreError> {
         self.handle.store.metadata.barrier(READ_TIMEOUT).await?;
         let change = self.handle.principal.delete_account(kind, name)?;
-        self.commit(
-            change,
-            &format!("delete the {} {}", kind.name(), name.trim()),
-        )
-        .await
+        let action = format!("delete the {} {}", kind.name(), name.trim());
+        self.commit(change, &action).await
     }
 
     /// Opens a session for a browser.
@@ -276,8 +268,8 @@ impl AccountsHandle<'_> {
     pub async fn open_session(&self) -> Result<NewSession, StoreError> {
         let session = self.handle.principal.new_session(None)?;
         self.commit(session.change.clone(), "open a session")
-            .await
-            .map(|()| session)
+            .await?;
+        Ok(session)
     }
 
     /// Returns the sessions that the principal may see, the oldest first.
@@ -316,25 +308,24 @@ impl AccountsHandle<'_> {
             account.kind.name(),
             account.name
         );
-        self.commit(change, &action).await.map(|()| account)
+        self.commit(change, &action).await?;
+        Ok(account)
     }
 
     /// Stores a change in the metadata, and records it in the audit log.
     async fn commit(&self, change: DirectoryChange, action: &str) -> Result<(), StoreError> {
-        let Store { metadata, .. } = &*self.handle.store;
+        let metadata = &self.handle.store.metadata;
         // The audit entry is made first, because the change may take effect even if the client disconnects or the write
         // times out.
         self.handle.principal.audit(action);
         metadata
             .write(&MetadataCommand::Accounts(change.clone()))
             .await?;
+
         if !metadata.state().has_applied(&change) {
             let text = "another request has changed the account at the same time: try again";
-            return Err(self
-                .handle
-                .principal
-                .deny(action, AuthError::Conflict(text.to_owned()))
-                .into());
+            let error = AuthError::Conflict(text.to_owned());
+            return Err(self.handle.principal.deny(action, error).into());
         }
         metadata.request_checkpoint();
         Ok(())

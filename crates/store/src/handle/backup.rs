@@ -6,6 +6,7 @@ use aklight_auth::Permission;
 use aklight_cluster::backup::BackupRequest;
 use aklight_common::{BrokerId, PartitionId, Pattern, boxed};
 use aklight_partition::StoreError;
+use aklight_partition::blocking::run_blocking;
 use aklight_partition::partition::{PRODUCE_TIMEOUT, PartitionProxy};
 use aklight_partition::read::backup::BackupQuery;
 use aklight_partition::read::barrier::{READ_TIMEOUT, ReadScope};
@@ -50,30 +51,25 @@ impl ClusterHandle<'_> {
             BackupRequest::Metadata => {
                 self.handle.audit(action);
                 self.handle.store.metadata.barrier(READ_TIMEOUT).await?;
-                let checkpoint = aklight_partition::blocking::run_blocking(|| {
-                    self.handle.store.metadata.group().backup_checkpoint()
-                });
-                checkpoint
+                run_blocking(|| self.handle.store.metadata.group().backup_checkpoint())
                     .map(Bytes::from)
                     .map_err(|error| StoreError::Internal(error.to_string()))
             }
             BackupRequest::Pin { first } => {
                 let streams = partitions.streams();
-                let pinned = streams
+                let ids = streams
                     .iter()
-                    .filter(|stream| stream.is_default() || stream.single_topic().is_some());
-                let ids = pinned
+                    .filter(|stream| stream.is_default() || stream.single_topic().is_some())
                     .flat_map(|stream| stream.partitions())
                     .filter(|id| id.0 >= first);
                 self.notify_replicas(&partitions.select(ids), &BackupQuery::Pin)
                     .await;
                 Ok(Bytes::new())
             }
-            BackupRequest::Replica { partition } => encode(
-                &self
-                    .most_complete_replica(&*partitions.find(PartitionId(partition))?)
-                    .await,
-            ),
+            BackupRequest::Replica { partition } => {
+                let proxy = partitions.find(PartitionId(partition))?;
+                encode(&self.most_complete_replica(&proxy).await)
+            }
             BackupRequest::DefaultEnds => encode(&self.consistent_ends().await?),
             BackupRequest::Part {
                 partition,
@@ -81,11 +77,9 @@ impl ClusterHandle<'_> {
                 query,
             } => {
                 self.handle.audit(&format!("back up partition {partition}"));
-                Ok(partitions
-                    .find(PartitionId(partition))?
-                    .query_broker(BrokerId(broker), &query)
-                    .await?
-                    .0)
+                let proxy = partitions.find(PartitionId(partition))?;
+                let part = proxy.query_broker(BrokerId(broker), &query).await?;
+                Ok(part.0)
             }
         }
     }
@@ -127,10 +121,10 @@ impl ClusterHandle<'_> {
         if 2 * starts.len() <= proxy.replica_brokers().len() {
             return None;
         }
-        let best = starts
+        starts
             .into_iter()
-            .min_by_key(|(broker, start)| (*start, *broker != self.handle.store.broker));
-        best.map(|(broker, _)| broker.0)
+            .min_by_key(|(broker, start)| (*start, *broker != self.handle.store.broker))
+            .map(|(broker, _)| broker.0)
     }
 
     /// Returns a last entry for each partition of the stream `default`, such that each step of a message's move to another
@@ -166,11 +160,9 @@ impl ClusterHandle<'_> {
                 return Ok(ends);
             }
 
-            self.notify_replicas(
-                &self.handle.store.partitions.select(ids.iter().copied()),
-                &BackupQuery::PauseMoves,
-            )
-            .await;
+            let proxies = self.handle.store.partitions.select(ids.iter().copied());
+            self.notify_replicas(&proxies, &BackupQuery::PauseMoves)
+                .await;
         }
 
         Err(StoreError::Unavailable(

@@ -152,10 +152,10 @@ impl ClientStatesHandle<'_> {
         let acl = self.handle.principal.acl()?;
         let prefix = format!("{kind}//");
         Ok(self.handle.store.metadata.state().states(|table| {
-            let ids = table
+            table
                 .with_prefix(&prefix)
-                .map(|(key, _)| &key[prefix.len()..]);
-            ids.filter(|id| can_view(&acl, id))
+                .map(|(key, _)| &key[prefix.len()..])
+                .filter(|id| can_view(&acl, id))
                 .map(str::to_owned)
                 .collect()
         }))
@@ -195,13 +195,11 @@ impl ClientStatesHandle<'_> {
         old: &ClientState,
         new: Option<ClientState>,
     ) -> Result<(), StoreError> {
-        if (ClientStateHandle {
+        let state = ClientStateHandle {
             handle: self.handle.clone(),
             key: key.into(),
-        })
-        .write(Some(old), new)
-        .await?
-        {
+        };
+        if state.write(Some(old), new).await? {
             return Ok(());
         }
         let text = "a client has used the consumer during the request: stop it, and try again";
@@ -238,21 +236,15 @@ impl ClientStatesHandle<'_> {
                 "a will cannot act on alerts: publish to {} directly",
                 record.topic
             );
-            return Err(self
-                .handle
-                .principal
-                .deny("set a will", AuthError::Forbidden(text))
-                .into());
+            let error = AuthError::Forbidden(text);
+            return Err(self.handle.principal.deny("set a will", error).into());
         }
 
         if record.topic.starts_with(TOPIC_PREFIX) {
             SendOptions::check(record.attributes).map_err(|error| StoreError::Invalid(error.0))?;
         }
-        Ok(create_will(
-            record,
-            self.handle.principal.account_name(),
-            delay_ms,
-        ))
+        let account = self.handle.principal.account_name();
+        Ok(create_will(record, account, delay_ms))
     }
 
     /// Stores the record of a will.
@@ -323,12 +315,14 @@ impl ClientStateHandle {
             }
             change => change?,
         };
+
         let new_version = version(change.state.as_deref());
         self.handle
             .store
             .metadata
             .write(&MetadataCommand::States(vec![change]))
             .await?;
+
         match version(self.get().as_deref()) {
             current if current == new_version => Ok(true),
             current if current == version(old) => Err(no_space()),
@@ -345,9 +339,9 @@ impl ClientStateHandle {
         let state = new.map(|new| self.finalize(new)).transpose()?;
         let metadata = self.handle.store.metadata.state();
         // A state that exists may grow, and one that ends with its connection is limited by the quota of connections.
-        if let Some(new) = state
-            .as_ref()
-            .filter(|new| old.is_none() && new.keep_ms > 0)
+        if old.is_none()
+            && let Some(new) = &state
+            && new.keep_ms > 0
         {
             let usage = metadata.states(|table| table.usage(&new.account));
             self.handle

@@ -1,7 +1,6 @@
 //! Describes and changes the brokers of the cluster.
 
-use std::collections::BTreeMap;
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 
 use aklight_auth::{Acl, Permission};
 use aklight_common::{BrokerId, Pattern, boxed};
@@ -33,10 +32,14 @@ impl ClusterHandle<'_> {
         let streams = self.handle.store.partitions.streams();
         // The name of a stream is often that of a topic, which the principal may not be allowed to know.
         let acl = self.handle.principal.acl().ok();
-        let visible = streams
+        let visible: HashSet<_> = streams
             .iter()
-            .filter(|it| acl.as_ref().is_some_and(|acl| streams::can_view(acl, it)));
-        let visible: HashSet<_> = visible.map(|stream| &stream.name).collect();
+            .filter(|stream| {
+                acl.as_ref()
+                    .is_some_and(|acl| streams::can_view(acl, stream))
+            })
+            .map(|stream| &stream.name)
+            .collect();
         for group in &mut cluster.groups {
             group.stream.take_if(|name| !visible.contains(name));
         }
@@ -55,11 +58,11 @@ impl ClusterHandle<'_> {
     #[must_use]
     pub fn has_quorum(&self) -> bool {
         let voters = self.handle.store.metadata.group().voters();
-        2 * voters
+        let alive = voters
             .iter()
             .filter(|id| self.handle.store.failure_detector.is_alive(**id))
-            .count()
-            > voters.len()
+            .count();
+        2 * alive > voters.len()
     }
 
     /// Returns the addresses of the live brokers that serve Kafka clients. `includes_dead` adds the dead ones, and the recent
@@ -67,17 +70,19 @@ impl ClusterHandle<'_> {
     #[must_use]
     pub fn kafka_addresses(&self, includes_dead: bool) -> BTreeMap<BrokerId, Vec<String>> {
         let mut recent = self.handle.store.recent_coordinators.lock().clone();
-        recent.retain(|_, _| includes_dead);
+        if !includes_dead {
+            recent.clear();
+        }
+
         let mut brokers = self.handle.store.metadata.state().brokers();
         brokers.retain(|id, info| {
             !info.kafka.is_empty()
                 && (includes_dead || self.handle.store.failure_detector.is_alive(*id))
         });
 
-        let recent = recent
-            .into_iter()
-            .map(|(id, (addresses, _))| (id, addresses));
         recent
+            .into_iter()
+            .map(|(id, (addresses, _))| (id, addresses))
             .chain(brokers.into_iter().map(|(id, info)| (id, info.kafka)))
             .collect()
     }

@@ -71,7 +71,7 @@ impl ConsumerPositions {
     pub(super) fn patterns(&self) -> Vec<Pattern> {
         self.subscriptions
             .iter()
-            .map(|it| it.pattern.clone())
+            .map(|subscription| subscription.pattern.clone())
             .collect()
     }
 }
@@ -143,12 +143,12 @@ impl ConsumersHandle<'_> {
             .blocking_executor
             .run(|| self.stored_consumers(&acl))
             .await;
-        found.retain(|it| {
-            it.id == *id
-                && kind.is_none_or(|kind| kind == it.kind)
+        found.retain(|consumer| {
+            consumer.id == *id
+                && kind.is_none_or(|kind| kind == consumer.kind)
                 && account
                     .as_ref()
-                    .is_none_or(|account| *account == it.account)
+                    .is_none_or(|account| *account == consumer.account)
         });
 
         let id = id.escape_debug();
@@ -196,14 +196,18 @@ impl ConsumersHandle<'_> {
                     MQTT_SESSION => state.keep_ms > 0 && !state.has_expired(now_ms),
                     _ => true,
                 };
+                if !is_listed {
+                    continue;
+                }
+
                 let account = state.account.clone();
                 let state = (name != KAFKA_MEMBERS).then_some((key, state));
-                all.extend(is_listed.then_some(StoredConsumer {
+                all.push(StoredConsumer {
                     kind,
                     id,
                     account,
                     state,
-                }));
+                });
             }
         }
 
@@ -215,11 +219,13 @@ impl ConsumersHandle<'_> {
 
     /// Whether the principal may reset or delete a consumer.
     pub(super) fn can_change(&self, acl: &Acl, consumer: &StoredConsumer) -> bool {
-        acl.has(Permission::Admin, &Pattern::all())
-            || match consumer.kind.is_per_account() {
-                true => self.handle.principal.account_name() == Some(consumer.account.as_str()),
-                false => acl.can_consume_as(&consumer.id),
-            }
+        if acl.has(Permission::Admin, &Pattern::all()) {
+            true
+        } else if consumer.kind.is_per_account() {
+            self.handle.principal.account_name() == Some(consumer.account.as_str())
+        } else {
+            acl.can_consume_as(&consumer.id)
+        }
     }
 
     /// Returns the saved sessions of a shared subscription's members, unless they have ended.
@@ -246,11 +252,11 @@ impl ConsumersHandle<'_> {
                 (is_local || self.handle.store.peers.others().is_empty()).then_some(is_local)
             }
             ConsumerKind::Kafka => {
-                match self
-                    .handle
-                    .client_states()
-                    .saved_state(KAFKA_MEMBERS, "", &consumer.id)
-                {
+                let members =
+                    self.handle
+                        .client_states()
+                        .saved_state(KAFKA_MEMBERS, "", &consumer.id);
+                match members {
                     None => Some(false),
                     Some(members) => has_kafka_members(&members, self.handle.now_us() / 1000).ok(),
                 }
@@ -304,21 +310,15 @@ impl ConsumersHandle<'_> {
                 for (filter, subscription) in session.subscriptions {
                     let (kind, pattern) = parse_filter(&filter).map_err(StoreError::Internal)?;
                     let mut start = subscription.start;
-                    for (id, offset) in session
-                        .half_sent
-                        .iter()
-                        .filter(|_| kind == FilterKind::Plain)
-                    {
-                        start.raise(PartitionId(*id), Offset(offset + 1));
+                    if kind == FilterKind::Plain {
+                        for (id, offset) in &session.half_sent {
+                            start.raise(PartitionId(*id), Offset(offset + 1));
+                        }
                     }
 
                     if kind != FilterKind::Shared {
-                        loaded.push(
-                            filter,
-                            pattern,
-                            start,
-                            usize::from(kind == FilterKind::Last),
-                        );
+                        let delivery = if kind == FilterKind::Last { 1 } else { 0 };
+                        loaded.push(filter, pattern, start, delivery);
                     }
                 }
             }
@@ -327,7 +327,11 @@ impl ConsumersHandle<'_> {
                 // A group whose sessions have all ended begins at the end of the log when it gets a new member.
                 if !self.member_sessions(&consumer.account, &group).is_empty() {
                     let (_, pattern) = parse_filter(&consumer.id).map_err(StoreError::Internal)?;
-                    let assigned: usize = group.members.iter().map(|it| it.assigned.len()).sum();
+                    let assigned: usize = group
+                        .members
+                        .iter()
+                        .map(|member| member.assigned.len())
+                        .sum();
                     loaded.in_flight = (assigned + group.returned.len()) as u64;
                     loaded.push(pattern.to_string(), pattern, group.next, 0);
                 }
@@ -343,16 +347,17 @@ impl ConsumersHandle<'_> {
         counter: &mut LagCounter<'_>,
         has_partitions: bool,
     ) -> ConsumerView {
-        let stored = (consumer.kind == ConsumerKind::Native)
-            .then(|| self.handle.store.metadata.state().positions(&consumer.id))
-            .flatten();
+        let stored = match consumer.kind {
+            ConsumerKind::Native => self.handle.store.metadata.state().positions(&consumer.id),
+            _ => None,
+        };
         let offsets = |stored: PartitionOffsets| -> Vec<u64> {
             self.handle
                 .store
                 .partitions
                 .default
                 .iter()
-                .map(|it| stored.get(it.id).0)
+                .map(|partition| stored.get(partition.id).0)
                 .collect()
         };
         let mut view = ConsumerView {
@@ -385,6 +390,7 @@ impl ConsumersHandle<'_> {
     ) -> Result<(), StoreError> {
         counter.check_deadline()?;
         let positions = self.load_positions(consumer)?;
+
         // If the account is unknown or deleted, another one with any permissions may continue the consumer.
         let own_acl = self
             .handle
@@ -392,8 +398,9 @@ impl ConsumersHandle<'_> {
             .authenticator
             .acl_of(&consumer.account)
             .ok()
-            .flatten();
-        let own_acl = own_acl.unwrap_or_default();
+            .flatten()
+            .unwrap_or_default();
+
         let partitions = &self.handle.store.partitions;
         let streams = partitions.streams();
         let is_kafka = consumer.kind == ConsumerKind::Kafka;
@@ -408,19 +415,21 @@ impl ConsumersHandle<'_> {
         {
             counter.check_deadline()?;
             let own = own_acl.readable(&pattern);
-            is_narrowed |= !own.iter().all(|it| acl.has(Permission::Read, it));
+            if !own.iter().all(|topics| acl.has(Permission::Read, topics)) {
+                is_narrowed = true;
+            }
             if acl.readable(&pattern).is_empty() {
                 continue;
             }
 
-            let included = own.iter().flat_map(|it| acl.readable(it)).collect();
+            let included = own.iter().flat_map(|topics| acl.readable(topics)).collect();
             let selection = Arc::new(TopicSelection {
                 included,
                 excluded: Vec::new(),
             });
 
             // A Kafka client reads a topic only from its current stream, and without the records of a deleted topic.
-            let kafka_topic = pattern.as_literal().filter(|_| is_kafka);
+            let kafka_topic = if is_kafka { pattern.as_literal() } else { None };
             let ids = match kafka_topic {
                 Some(_) => streams.numbered_partitions(&pattern),
                 None => streams.covering(&selection.included),
@@ -434,10 +443,13 @@ impl ConsumersHandle<'_> {
             for partition in partitions.select(ids) {
                 let id = partition.id;
                 let offset = positions.next.get(id).max(start.get(id));
-                let from = kafka_topic.map_or(offset, |it| {
-                    offset.max(self.handle.topics().deleted_before(it, id))
-                });
-                let topic = streams.for_partition(id).and_then(|it| it.single_topic());
+                let from = match kafka_topic {
+                    Some(topic) => offset.max(self.handle.topics().deleted_before(topic, id)),
+                    None => offset,
+                };
+                let topic = streams
+                    .for_partition(id)
+                    .and_then(|stream| stream.single_topic());
                 let has_all = topic.is_some_and(|topic| selection.matches(topic));
                 let records = counter.count(&partition, &selection, from, has_all)?;
                 shown.lag += records;
@@ -483,21 +495,18 @@ fn count_union(
 ) -> Result<u64, StoreError> {
     lags.sort_by_key(|lag| lag.from);
     let mut total = lags.first().map_or(0, |first| first.records);
-    for (
-        index,
-        PartitionLag {
+    for (index, lag) in lags.iter().enumerate().skip(1) {
+        let PartitionLag {
             from,
             selection,
             records,
-        },
-    ) in lags.iter().enumerate().skip(1)
-    {
+        } = lag;
         counter.check_deadline()?;
         let overlaps = |other: &&Pattern| {
             selection
                 .included
                 .iter()
-                .any(|it| it.intersection(other).is_some())
+                .any(|pattern| pattern.intersection(other).is_some())
         };
         let earlier = lags[..index].iter().flat_map(|lag| &lag.selection.included);
         let excluded: Vec<_> = earlier.filter(overlaps).cloned().collect();

@@ -38,9 +38,10 @@ impl StoredConsumer {
 
     fn name(&self) -> String {
         let name = format!("the {} consumer '{}'", self.kind, self.id.escape_debug());
-        match self.kind.is_per_account() && !self.account.is_empty() {
-            true => format!("{name} of {}", self.account),
-            false => name,
+        if self.kind.is_per_account() && !self.account.is_empty() {
+            format!("{name} of {}", self.account)
+        } else {
+            name
         }
     }
 }
@@ -75,16 +76,18 @@ fn check_all_resolved(target: &StartPosition, new: &PartitionOffsets) -> Result<
     let StartPosition::Positions(explicit) = target else {
         return Ok(());
     };
-    explicit.iter().find(|(id, _)| !new.contains(*id)).map_or(Ok(()), |(id, _)| {
-        Err(StoreError::NoPartition(format!(
+    if let Some((id, _)) = explicit.iter().find(|(id, _)| !new.contains(*id)) {
+        return Err(StoreError::NoPartition(format!(
             "the consumer does not read partition {id}: `aklight consumers show` lists its partitions"
-        )))
-    })
+        )));
+    }
+    Ok(())
 }
 
 fn set_all(positions: &mut PartitionOffsets, new: &PartitionOffsets) {
-    new.iter()
-        .for_each(|(id, offset)| positions.set(id, offset));
+    for (id, offset) in new.iter() {
+        positions.set(id, offset);
+    }
 }
 
 impl ConsumersHandle<'_> {
@@ -104,13 +107,12 @@ impl ConsumersHandle<'_> {
         control::rewind_consumer(&self.handle.store, id, &offsets).await?;
         self.handle.audit(&format!("set the consumer {id} back"));
 
-        let kind = Some(ConsumerKind::Native);
-        self.get(&ConsumerSelector {
+        let selector = ConsumerSelector {
             id: id.to_owned(),
-            kind,
+            kind: Some(ConsumerKind::Native),
             account: None,
-        })
-        .await
+        };
+        self.get(&selector).await
     }
 
     /// Moves the positions of a consumer backwards or forwards. With explicit positions, all other partitions keep
@@ -142,12 +144,15 @@ impl ConsumersHandle<'_> {
         } else {
             let mut patterns = self.load_positions(&consumer)?.patterns();
             patterns.retain(|pattern| only.is_none_or(|only| only == pattern));
-            let Some((key, old)) = consumer.state.as_ref().filter(|_| !patterns.is_empty()) else {
-                return Err(StoreError::Invalid(format!(
-                    "{} does not read {}: `aklight consumers show` lists its patterns",
-                    consumer.name(),
-                    only.map_or("any topic", Pattern::as_str)
-                )));
+            let (key, old) = match &consumer.state {
+                Some(state) if !patterns.is_empty() => state,
+                _ => {
+                    return Err(StoreError::Invalid(format!(
+                        "{} does not read {}: `aklight consumers show` lists its patterns",
+                        consumer.name(),
+                        only.map_or("any topic", Pattern::as_str)
+                    )));
+                }
             };
 
             self.handle.catch_up(ReadScope::Patterns(&patterns)).await?;
@@ -172,7 +177,6 @@ impl ConsumersHandle<'_> {
                 .collect::<PartitionOffsets>()
                 .to_string(),
         };
-
         let scope = only
             .map(|pattern| format!(" in {pattern}"))
             .unwrap_or_default();
@@ -188,18 +192,17 @@ impl ConsumersHandle<'_> {
     ) -> Result<PartitionOffsets, StoreError> {
         let mut new = PartitionOffsets::default();
         for partition in partitions {
-            let start = partition.start_offset();
-            let end = partition.end();
             let range = OffsetRange {
-                start,
-                end,
+                start: partition.start_offset(),
+                end: partition.end(),
                 ..OffsetRange::default()
             };
             if let Some(offset) = resolve(target, &partition, range).await? {
                 new.set(partition.id, offset);
             }
         }
-        check_all_resolved(target, &new).map(|()| new)
+        check_all_resolved(target, &new)?;
+        Ok(new)
     }
 
     async fn reset_kafka(
@@ -217,12 +220,8 @@ impl ConsumersHandle<'_> {
         for pattern in patterns {
             let committed = offsets.entry(pattern.clone()).or_default();
             let mut new = PartitionOffsets::default();
-            for partition in self
-                .handle
-                .store
-                .partitions
-                .select(self.handle.topics().layout(pattern).partitions)
-            {
+            let ids = self.handle.topics().layout(pattern).partitions;
+            for partition in self.handle.store.partitions.select(ids) {
                 // A Kafka client accepts only offsets within the topic's own range.
                 let range = self.handle.offset_range(pattern, partition.id).await?;
                 if let Some(offset) = resolve(target, &partition, range).await? {
@@ -250,20 +249,18 @@ impl ConsumersHandle<'_> {
             let mut group: MqttSharedGroup = parse(old)?;
             set_all(&mut group.next, &new);
             group.returned.retain(is_unchanged);
-            group
-                .members
-                .iter_mut()
-                .for_each(|member| member.assigned.retain(is_unchanged));
+            for member in &mut group.members {
+                member.assigned.retain(is_unchanged);
+            }
             return with_value(old, &group);
         }
 
         // The messages in flight stay, because the client may remember their packet identifiers.
         let mut session: MqttSession = parse(old)?;
         set_all(&mut session.next, &new);
-        session
-            .subscriptions
-            .values_mut()
-            .for_each(|it| set_all(&mut it.start, &new));
+        for subscription in session.subscriptions.values_mut() {
+            set_all(&mut subscription.start, &new);
+        }
         session.half_sent.retain(is_unchanged);
         with_value(old, &session)
     }
@@ -307,6 +304,7 @@ impl ConsumersHandle<'_> {
                 .update_state(&format!("{KAFKA_MEMBERS}//{}", consumer.id), &members, None)
                 .await?;
         }
+
         self.handle.audit(&format!("delete {}", consumer.name()));
         Ok(format!("the positions of {} are deleted", consumer.name()))
     }
@@ -320,10 +318,12 @@ impl ConsumersHandle<'_> {
     ) -> Result<StoredConsumer, StoreError> {
         self.handle.client_states().refresh().await?;
         let consumer = self.find_consumer(selector).await?;
+
         let name = consumer.name();
-        let required = match consumer.kind.is_per_account() {
-            true => "admin #".to_owned(),
-            false => format!("consumer {}", consumer.id),
+        let required = if consumer.kind.is_per_account() {
+            "admin #".to_owned()
+        } else {
+            format!("consumer {}", consumer.id)
         };
         let allows = |acl: &Acl| self.can_change(acl, &consumer);
         self.handle
@@ -364,24 +364,27 @@ impl ConsumersHandle<'_> {
             }
 
             // Offsets in a topic that was deleted, or never had a record, mean nothing.
-            let partitions = self
-                .handle
-                .store
-                .partitions
-                .select(self.handle.topics().layout(pattern).partitions);
-            let has_had_records = |(partition, topics): &(Arc<PartitionProxy>, Vec<TopicEntry>)| {
-                topics
-                    .iter()
-                    .any(|it| it.last >= self.handle.topics().deleted_before(topic, partition.id).0)
-            };
+            let ids = self.handle.topics().layout(pattern).partitions;
+            let partitions = self.handle.store.partitions.select(ids);
+            if !partitions
+                .iter()
+                .any(|partition| committed.contains(partition.id))
+            {
+                return false;
+            }
 
-            // The offsets count as being in use if a partition cannot be reached.
-            partitions.iter().any(|it| committed.contains(it.id))
-                && block_on(query_all(
-                    partitions,
-                    &TopicsQuery::including_emptied(pattern),
-                ))
-                .map_or(true, |it| it.iter().any(has_had_records))
+            let query = TopicsQuery::including_emptied(pattern);
+            let Ok(found) = block_on(query_all(partitions, &query)) else {
+                // The offsets count as being in use if a partition cannot be reached.
+                return true;
+            };
+            let has_had_records =
+                |(partition, entries): &(Arc<PartitionProxy>, Vec<TopicEntry>)| {
+                    entries.iter().any(|entry| {
+                        entry.last >= self.handle.topics().deleted_before(topic, partition.id).0
+                    })
+                };
+            found.iter().any(has_had_records)
         };
 
         let search = || {
@@ -390,19 +393,22 @@ impl ConsumersHandle<'_> {
                 .states_of_kind(KAFKA_OFFSETS)
                 .into_iter()
                 .find_map(|(key, state)| {
-                    let mut topics = parse::<KafkaOffsets>(&state).ok()?.into_iter();
-                    let (topic, _) =
-                        topics.find(|(it, all)| is_in_use(it, kafka_positions(all)))?;
-                    Some((key.split_once("//")?.1.to_owned(), topic))
+                    let (topic, _) = parse::<KafkaOffsets>(&state)
+                        .ok()?
+                        .into_iter()
+                        .find(|(pattern, offsets)| is_in_use(pattern, kafka_positions(offsets)))?;
+                    let (_, group) = key.split_once("//")?;
+                    Some((group.to_owned(), topic))
                 })
         };
         let Some((group, topic)) = self.handle.store.blocking_executor.run(search).await else {
             return Ok(());
         };
 
-        let group = match can_view(&self.handle.principal.acl()?, &group) {
-            true => format!("the Kafka group '{}'", group.escape_debug()),
-            false => "a Kafka group of another account".to_owned(),
+        let group = if can_view(&self.handle.principal.acl()?, &group) {
+            format!("the Kafka group '{}'", group.escape_debug())
+        } else {
+            "a Kafka group of another account".to_owned()
         };
         Err(StoreError::Refused(format!(
             "{group} has committed offsets for {topic}, which a new stream would make invalid: let it read all records, stop it, and delete it with `aklight consumers remove`"

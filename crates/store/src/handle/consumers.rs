@@ -58,87 +58,79 @@ impl ConsumersHandle<'_> {
             self.handle.authorize_consumer(id)?;
             self.check_consumer_quota(id)?;
         }
+
+        // The consumer is marked as connected first, so that its stored positions are not deleted while it registers.
+        let id: Arc<str> = id.into();
+        let connected = persistent.then(|| self.handle.store.metadata.connect(id.clone()));
+        let positions = timeout(APPEND_TIMEOUT, self.initial_positions(&id, persistent))
+            .await
+            .map_err(|_| timed_out())??;
+
+        let consumer = RegisteredConsumer {
+            handle: self.handle.clone(),
+            id,
+            persistent: connected,
+        };
+        Ok((consumer, positions))
+    }
+
+    /// Returns the positions at which a consumer begins. Those of a new persistent consumer are also stored.
+    async fn initial_positions(
+        &self,
+        id: &str,
+        persistent: bool,
+    ) -> Result<PartitionOffsets, StoreError> {
         let Store {
             metadata,
             partitions,
             ..
         } = &*self.handle.store;
-        let registered = async {
-            if persistent && let Some(positions) = metadata.resume_positions(id).await? {
-                return Ok::<_, StoreError>(positions);
-            }
+        if persistent && let Some(positions) = metadata.resume_positions(id).await? {
+            return Ok(positions);
+        }
 
-            // In a partition that is offline, the consumer begins at the last known end, so it misses nothing.
-            // Only a persistent consumer keeps its positions, so the others need not ask other brokers for them.
-            metadata
-                .barrier(APPEND_TIMEOUT - Duration::from_millis(500))
-                .await
-                .map_err(unknown_end)?;
+        // Each wait ends before the whole request does, so that the error names its cause.
+        let wait = APPEND_TIMEOUT - Duration::from_millis(500);
+        metadata.barrier(wait).await.map_err(unknown_end)?;
 
-            let streams = partitions.streams();
-            let mut ids = Vec::from_iter(streams.default_stream().partitions());
-            if persistent || self.handle.partitions().is_local(ReadScope::All) {
-                let is_online = |id: &PartitionId| {
-                    partitions
-                        .get(*id)
-                        .is_none_or(|proxy| self.handle.cluster().has_live_majority(&proxy))
-                };
-                ids.extend(streams.partitions().skip(ids.len()).filter(is_online));
-            }
-
-            let scope = ReadScope::Partitions(&ids);
-            // This ends before the whole request does, so that the error names the partition.
-            let caught_up = barrier::catch_up(
-                partitions,
-                scope,
-                APPEND_TIMEOUT - Duration::from_millis(500),
-            )
-            .await;
-            caught_up.map_err(unknown_end)?;
-
-            let ends = partitions.ends(&partitions.proxies());
-            if persistent {
-                Ok(metadata.register(id, ends).await?)
-            } else {
-                Ok(ends)
-            }
-        };
-
-        let id: Arc<str> = id.into();
-        // The consumer is marked as connected first, so that its stored positions are not deleted while it registers.
-        let connected = persistent.then(|| metadata.connect(id.clone()));
-        let positions = timeout(APPEND_TIMEOUT, registered)
+        // In a partition that is offline, the consumer begins at the last known end, so it misses nothing.
+        // Only a persistent consumer keeps its positions, so the others need not ask other brokers for them.
+        let streams = partitions.streams();
+        let mut ids = Vec::from_iter(streams.default_stream().partitions());
+        if persistent || self.handle.partitions().is_local(ReadScope::All) {
+            let is_online = |id: &PartitionId| {
+                partitions
+                    .get(*id)
+                    .is_none_or(|proxy| self.handle.cluster().has_live_majority(&proxy))
+            };
+            ids.extend(streams.partitions().skip(ids.len()).filter(is_online));
+        }
+        barrier::catch_up(partitions, ReadScope::Partitions(&ids), wait)
             .await
-            .map_err(|_| timed_out())??;
-        Ok((
-            RegisteredConsumer {
-                handle: self.handle.clone(),
-                id,
-                persistent: connected,
-            },
-            positions,
-        ))
+            .map_err(unknown_end)?;
+
+        let ends = partitions.ends(&partitions.proxies());
+        if persistent {
+            Ok(metadata.register(id, ends).await?)
+        } else {
+            Ok(ends)
+        }
     }
 
     fn check_consumer_quota(&self, id: &str) -> Result<(), StoreError> {
         let acl = self.handle.principal.acl()?;
         let state = self.handle.store.metadata.state();
-        match acl.own_consumer_prefix(id) {
-            Some(prefix)
-                if !state.has_consumer(id)
-                    && state.count_consumers_with_prefix(prefix) >= OWN_CONSUMERS_MAX =>
-            {
-                let error = AuthError::Forbidden(format!(
-                    "an account may have at most {OWN_CONSUMERS_MAX} persistent consumers of its own: delete one, or ask an administrator for the permission 'consumer {prefix}*'"
-                ));
-                Err(self
-                    .handle
-                    .principal
-                    .deny(&format!("register the consumer {id}"), error)
-                    .into())
-            }
-            _ => Ok(()),
+        if let Some(prefix) = acl.own_consumer_prefix(id)
+            && !state.has_consumer(id)
+            && state.count_consumers_with_prefix(prefix) >= OWN_CONSUMERS_MAX
+        {
+            let error = AuthError::Forbidden(format!(
+                "an account may have at most {OWN_CONSUMERS_MAX} persistent consumers of its own: delete one, or ask an administrator for the permission 'consumer {prefix}*'"
+            ));
+            let action = format!("register the consumer {id}");
+            return Err(self.handle.principal.deny(&action, error).into());
         }
+        Ok(())
     }
 
     /// Waits until a consumer's acknowledgement and all earlier ones are durable. `number` is the serial number of that
@@ -162,9 +154,11 @@ impl RegisteredConsumer {
     /// consumer.
     #[must_use]
     pub fn positions(&self) -> Option<PartitionOffsets> {
-        self.persistent
-            .as_ref()
-            .and_then(|_| self.handle.store.metadata.positions(&self.id))
+        if self.persistent.is_some() {
+            self.handle.store.metadata.positions(&self.id)
+        } else {
+            None
+        }
     }
 
     /// Stores the patterns of a persistent consumer in the background, so that its lag can be counted. Call it whenever
@@ -173,6 +167,7 @@ impl RegisteredConsumer {
         if self.persistent.is_none() || subscriptions.is_empty() {
             return;
         }
+
         let fits = subscriptions.len() <= CONSUMER_PATTERNS_MAX;
         let patterns = if fits {
             subscriptions.patterns()
@@ -206,29 +201,27 @@ impl RegisteredConsumer {
         if partitions.get(partition).is_none() {
             // The client may have read the record from a broker that already knows a new stream.
             let scope = ReadScope::Partitions(&[partition]);
-            drop(
-                Box::pin(barrier::catch_up(
-                    partitions,
-                    scope,
-                    barrier::SHORT_READ_TIMEOUT,
-                ))
-                .await,
-            );
+            let catching_up = barrier::catch_up(partitions, scope, barrier::SHORT_READ_TIMEOUT);
+            drop(Box::pin(catching_up).await);
             if partitions.streams().is_deleted(partition) {
                 return Ok(None);
             }
         }
 
         let replica = partitions.find(partition)?;
-        if offset >= replica.end()
+        if offset >= replica.end() {
             // Wait for this broker's log to catch up before refusing the offset. The client may have read the
             // record from another broker, whose log is further ahead.
-            && let Some(Err(error)) = Box::pin(barrier::confirm(std::slice::from_ref(&replica), Instant::now() + barrier::SHORT_READ_TIMEOUT)).await.pop()
-            && offset >= replica.end()
-        {
-            return Err(StoreError::Unavailable(format!(
-                "this broker does not currently know whether partition {partition} has offset {offset} ({error}): acknowledge it again, here or at another broker"
-            )));
+            let deadline = Instant::now() + barrier::SHORT_READ_TIMEOUT;
+            let mut confirmed =
+                Box::pin(barrier::confirm(std::slice::from_ref(&replica), deadline)).await;
+            if let Some(Err(error)) = confirmed.pop()
+                && offset >= replica.end()
+            {
+                return Err(StoreError::Unavailable(format!(
+                    "this broker does not currently know whether partition {partition} has offset {offset} ({error}): acknowledge it again, here or at another broker"
+                )));
+            }
         }
 
         let end = replica.end();
@@ -249,6 +242,7 @@ impl RegisteredConsumer {
                     .to_owned(),
             ));
         }
+
         let next = subscriptions.acknowledge(partition, offset);
         Ok(Some(metadata.acknowledge(&self.id, partition, next)))
     }

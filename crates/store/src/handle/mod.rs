@@ -41,13 +41,18 @@ mod transactions;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-pub use accounts::AccountsHandle;
 use aklight_auth::Principal;
 use aklight_common::record::Record;
 use aklight_common::{Offset, PartitionId, Pattern};
 use aklight_partition::StoreError;
 use aklight_partition::partition::AppendOutcome;
 use aklight_partition::read::latest;
+use tokio_util::sync::CancellationToken;
+
+use crate::store::Store;
+use crate::writer::{self, BatchWriter};
+
+pub use accounts::AccountsHandle;
 pub use client_state::{ClientStateHandle, ClientStateWatch, ClientStatesHandle, StateOwnerGuard};
 pub use cluster::ClusterHandle;
 pub use consumers::{ConsumersHandle, RegisteredConsumer};
@@ -58,14 +63,10 @@ pub use read::TimeRangeReader;
 pub use series::SeriesHandle;
 pub use settings::SettingsHandle;
 pub use streams::StreamsHandle;
-use tokio_util::sync::CancellationToken;
 pub use topics::{StartPosition, TopicLayout, TopicsHandle};
 pub use transactions::{
     TRANSACTION_TIMEOUT_MS_MAX, TransactionError, TransactionHandle, TransactionsHandle,
 };
-
-use crate::store::Store;
-use crate::writer::{self, BatchWriter};
 
 /// The handle through which one client's requests reach a store.
 #[derive(Clone)]
@@ -113,8 +114,10 @@ impl StoreHandle {
     /// other brokers.
     #[must_use]
     pub fn highest_sequence(&self, producer: &str, partition: PartitionId) -> Option<u64> {
-        let replica = self.store.partitions.get(partition);
-        replica.map_or(Some(0), |proxy| proxy.local()?.highest_sequence(producer))
+        match self.store.partitions.get(partition) {
+            Some(proxy) => proxy.local()?.highest_sequence(producer),
+            None => Some(0),
+        }
     }
 
     /// Checks that the principal may write to a topic. A [`BatchWriter`] checks this too. A protocol server calls this
@@ -175,18 +178,17 @@ impl StoreHandle {
         &self,
         records: &[Record<'_>],
     ) -> Result<Vec<(PartitionId, Offset)>, StoreError> {
+        let bytes = records
+            .iter()
+            .map(|record| record.topic.len() + record.key.len() + record.payload.len())
+            .sum();
         let mut writer = self.writer();
-        writer.reserve(
-            records
-                .iter()
-                .map(|it| it.topic.len() + it.key.len() + it.payload.len())
-                .sum(),
-        );
-
+        writer.reserve(bytes);
         let partitions: Vec<_> = records
             .iter()
             .map(|record| writer.add(record))
             .collect::<Result<_, _>>()?;
+
         let mut batches = HashMap::new();
         let appends = writer.submit().await;
         let is_split = appends.len() > 1;
@@ -233,9 +235,11 @@ impl StoreHandle {
         key: &[u8],
         payload: &[u8],
     ) -> Result<Offset, StoreError> {
-        let newest = latest::find_latest(&self.store.partitions, vec![earlier.clone()]).await?;
-        let newest = newest.into_iter().max_by_key(|newest| newest.time_us);
-        let partition = newest.map(|newest| newest.partition);
+        let partition = latest::find_latest(&self.store.partitions, vec![earlier.clone()])
+            .await?
+            .into_iter()
+            .max_by_key(|record| record.time_us)
+            .map(|record| record.partition);
         self.write_to(partition, Record::new(topic, key, payload))
             .await
     }

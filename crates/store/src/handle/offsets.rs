@@ -40,6 +40,15 @@ pub struct CreateTimeRange {
     pub time_ms_max: i64,
 }
 
+/// The retained record of a topic in one partition. The newest one of a topic is the greatest.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct RetainedCandidate {
+    time_us: u64,
+    partition: PartitionId,
+    /// `None` if the record is cleared, or too new to be sent.
+    offset: Option<Offset>,
+}
+
 impl StoreHandle {
     /// Returns the range of offsets that some topics occupy in a partition. These are the topics that match `pattern`
     /// and that the principal may read.
@@ -56,7 +65,10 @@ impl StoreHandle {
         let partition = self.store.partitions.find(id)?;
         let streams = self.store.partitions.streams();
         if pattern.as_literal().is_some()
-            && streams.for_partition(id).and_then(|it| it.single_topic()) == pattern.as_literal()
+            && streams
+                .for_partition(id)
+                .and_then(|stream| stream.single_topic())
+                == pattern.as_literal()
         {
             let start = partition.start_offset();
             return Ok(OffsetRange {
@@ -67,10 +79,10 @@ impl StoreHandle {
         }
 
         let mut range = OffsetRange::default();
-        for entry in partition
+        let entries = partition
             .query(&TopicsQuery::including_emptied(pattern))
-            .await?
-        {
+            .await?;
+        for entry in entries {
             if acl.can_read(entry.topic.as_bytes()) {
                 range.end = range.end.max(Offset(entry.last + 1));
                 range.lost_before = range.lost_before.max(Offset(entry.lost_before));
@@ -145,6 +157,7 @@ impl StoreHandle {
             .find(partition)?
             .local()
             .ok_or_else(moved)?;
+
         let end = partition.high_watermark().max(from);
         let mut range = CreateTimeRange {
             end,
@@ -201,6 +214,7 @@ impl StoreHandle {
                 }
                 Err(error) => return Err(error),
             };
+
             let mut records = chunk.records();
             let mut offset = chunk.base_offset();
             while let Some(record) = records.next(|name| Some(filter.matches(name).then_some(name)))
@@ -213,7 +227,9 @@ impl StoreHandle {
                     sequence,
                     attributes,
                 } = record?;
-                if let Some(topic) = topic.filter(|_| offset >= from) {
+                if let Some(topic) = topic
+                    && offset >= from
+                {
                     let record = RawRecord {
                         time_us,
                         topic,
@@ -268,9 +284,8 @@ impl StoreHandle {
     ) -> Result<Vec<(PartitionId, Offset)>, StoreError> {
         let query = RetainedQuery(vec![pattern.clone()]);
         let mut newest = BTreeMap::new();
-        for (partition, entries) in
-            query_all(self.store.partitions.covering(&query.0), &query).await?
-        {
+        let found = query_all(self.store.partitions.covering(&query.0), &query).await?;
+        for (partition, entries) in found {
             for RetainedPosition {
                 topic,
                 offset,
@@ -279,22 +294,22 @@ impl StoreHandle {
             } in entries
             {
                 let is_sent = !is_cleared && offset < ends.get(partition.id).0;
-                let entry = (
+                let candidate = RetainedCandidate {
                     time_us,
-                    partition.id,
-                    is_sent.then_some((partition.id, Offset(offset))),
-                );
+                    partition: partition.id,
+                    offset: is_sent.then_some(Offset(offset)),
+                };
                 newest
                     .entry(topic)
-                    .and_modify(|known| *known = entry.max(*known))
-                    .or_insert(entry);
+                    .and_modify(|known| *known = candidate.max(*known))
+                    .or_insert(candidate);
                 tokio::task::consume_budget().await;
             }
         }
 
         Ok(newest
             .into_values()
-            .filter_map(|(.., position)| position)
+            .filter_map(|candidate| Some((candidate.partition, candidate.offset?)))
             .collect())
     }
 }

@@ -59,11 +59,13 @@ impl PartitionView {
             leader: leader.map(BrokerId),
             start: Offset(start),
             end: Offset(end),
-            high_watermark: local.as_ref().map_or(Offset(end), |it| it.high_watermark()),
+            high_watermark: local
+                .as_ref()
+                .map_or(Offset(end), |replica| replica.high_watermark()),
             bytes,
             remote_bytes,
             is_local: local.is_some(),
-            has_transactions: local.is_some_and(|it| it.transactions().is_used()),
+            has_transactions: local.is_some_and(|replica| replica.transactions().is_used()),
         }
     }
 }
@@ -89,26 +91,17 @@ impl PartitionsHandle<'_> {
         let proxies = self.handle.store.partitions.proxies();
         proxies
             .iter()
-            .filter(|it| it.is_local())
-            .map(|it| PartitionView::of(it))
+            .filter(|proxy| proxy.is_local())
+            .map(|proxy| PartitionView::of(proxy))
             .collect()
     }
 
     /// Returns the brokers that have a complete replica of a partition, or `None` if every broker has one.
     #[must_use]
     pub fn replicas_of(&self, id: PartitionId) -> Option<Vec<BrokerId>> {
-        Some(
-            self.handle
-                .store
-                .partitions
-                .streams()
-                .assignment(id)?
-                .replicas
-                .iter()
-                .copied()
-                .map(BrokerId)
-                .collect(),
-        )
+        let streams = self.handle.store.partitions.streams();
+        let replicas = &streams.assignment(id)?.replicas;
+        Some(replicas.iter().copied().map(BrokerId).collect())
     }
 
     /// Whether a partition is open, and has no complete replica on this broker.
@@ -118,7 +111,7 @@ impl PartitionsHandle<'_> {
             .store
             .partitions
             .get(id)
-            .is_some_and(|it| !it.is_local())
+            .is_some_and(|proxy| !proxy.is_local())
     }
 
     /// Whether this broker has a complete replica of every partition in `scope`, by its own metadata.
@@ -128,7 +121,7 @@ impl PartitionsHandle<'_> {
         scope
             .resolve(&partitions.streams())
             .into_iter()
-            .all(|id| partitions.get(id).is_some_and(|it| it.is_local()))
+            .all(|id| partitions.get(id).is_some_and(|proxy| proxy.is_local()))
     }
 
     /// Returns one partition, or `None` if it does not exist or this broker has not opened it yet.
@@ -146,24 +139,27 @@ impl PartitionsHandle<'_> {
     #[must_use]
     pub fn is_visible(&self, id: PartitionId) -> bool {
         let partitions = &self.handle.store.partitions;
+        if partitions.is_default(id) {
+            return true;
+        }
+
         // Every broker writes its own metrics to the stream `series`. They alone do not make it visible.
         let has_records = |claim: &Pattern| {
             !claim.as_str().starts_with('$')
                 && partitions
                     .get(id)
-                    .is_some_and(|it| it.state().has_client_topics)
+                    .is_some_and(|proxy| proxy.state().has_client_topics)
         };
         let is_readable = |stream: &Arc<Stream>| {
             stream.topics.iter().any(|claim| {
                 self.handle.may_read_any(claim) && (!stream.is_series() || has_records(claim))
             })
         };
-        partitions.is_default(id)
-            || partitions.get(id).is_some_and(|it| it.end().0 > 0)
-                && partitions
-                    .streams()
-                    .for_partition(id)
-                    .is_some_and(is_readable)
+        partitions.get(id).is_some_and(|proxy| proxy.end().0 > 0)
+            && partitions
+                .streams()
+                .for_partition(id)
+                .is_some_and(is_readable)
     }
 
     /// Returns the visible partitions ([`Self::is_visible`]), after checking that each one's leader still responds. If a
@@ -178,28 +174,25 @@ impl PartitionsHandle<'_> {
                 .await
                 .is_ok();
         let partitions = self.handle.store.partitions.proxies();
-        let caught_up = match has_all {
-            true => vec![true; partitions.len()],
+        let caught_up = if has_all {
+            vec![true; partitions.len()]
+        } else {
             // The elections have had their time, so this needs only one round trip.
-            false => barrier::confirm(&partitions, Instant::now() + wait / 4)
-                .await
-                .iter()
-                .map(Result::is_ok)
-                .collect(),
+            let confirmed = barrier::confirm(&partitions, Instant::now() + wait / 4).await;
+            confirmed.iter().map(Result::is_ok).collect()
         };
 
-        let view = |(partition, is_caught_up): (&Arc<PartitionProxy>, bool)| {
-            let view = PartitionView::of(partition);
-            PartitionView {
-                leader: view.leader.filter(|_| is_caught_up),
-                ..view
+        let mut views = Vec::new();
+        for (partition, is_caught_up) in partitions.iter().zip(caught_up) {
+            if !self.is_visible(partition.id) {
+                continue;
             }
-        };
-        partitions
-            .iter()
-            .zip(caught_up)
-            .filter(|(it, _)| self.is_visible(it.id))
-            .map(view)
-            .collect()
+            let mut view = PartitionView::of(partition);
+            if !is_caught_up {
+                view.leader = None;
+            }
+            views.push(view);
+        }
+        views
     }
 }

@@ -165,9 +165,8 @@ impl QueueHandle {
             queue: self.name.clone(),
             event,
         };
-        Ok(queues::send_to_leader(self.partition(), request, None)
-            .await?
-            .written)
+        let response = queues::send_to_leader(self.partition(), request, None).await?;
+        Ok(response.written)
     }
 
     /// Writes an event about the whole queue. The principal's next request to this broker sees the change.
@@ -247,12 +246,14 @@ impl QueueHandle {
     ) -> Result<(), StoreError> {
         new.check(&self.name)
             .map_err(|error| StoreError::Invalid(error.0))?;
+
         let old_queue = old.and_then(|old| old.dead_letter_queue.as_ref());
-        let new_queue = new
-            .dead_letter_queue
-            .as_ref()
-            .filter(|queue| Some(*queue) != old_queue);
-        new_queue.map_or(Ok(()), |queue| self.handle.authorize_write(&queue.topic()))
+        if let Some(queue) = &new.dead_letter_queue
+            && Some(queue) != old_queue
+        {
+            self.handle.authorize_write(&queue.topic())?;
+        }
+        Ok(())
     }
 
     /// Changes the settings. `change` is called again if another client has changed them meanwhile.
@@ -265,6 +266,7 @@ impl QueueHandle {
     ) -> Result<(), StoreError> {
         self.authorize_work("change")?;
         self.handle.authorize_write(&self.name.topic())?;
+
         for _ in 0..UPDATE_ATTEMPTS_MAX {
             self.catch_up().await?;
             let current = self.with_queue(|queue| (queue.settings().clone(), queue.changed()))?;
@@ -323,25 +325,25 @@ impl QueueHandle {
         self.authorize("peek at", |acl, name| {
             acl.can_consume_queue(name.as_str()) || acl.can_read(name.topic().as_bytes())
         })?;
+
         self.catch_up().await?;
         let messages = self.with_queue(|queue| queue.peek(from, count))?;
         let (slices, in_flight): (Vec<_>, Vec<_>) = messages
             .ok_or_else(|| self.not_found())?
             .into_iter()
             .unzip();
+
         let reading = queues::read_available(
             self.partition(),
             &self.name,
             &slices,
             |slice, id, record| {
-                sink(
-                    slice.receipt,
-                    in_flight[slices.partition_point(|it| it.receipt.id < id)],
-                    record,
-                );
+                let index = slices.partition_point(|other| other.receipt.id < id);
+                sink(slice.receipt, in_flight[index], record);
             },
         );
-        reading.await.map(drop)
+        reading.await?;
+        Ok(())
     }
 
     async fn clear(&self, verb: &str, event: QueueEvent) -> Result<(), StoreError> {
@@ -364,15 +366,10 @@ impl QueueHandle {
     pub async fn send(&self, messages: &[OutgoingMessage<'_>]) -> Result<Vec<u64>, StoreError> {
         let topic = self.name.topic();
         let mut writer = self.handle.writer();
-        for OutgoingMessage {
-            group,
-            payload,
-            attributes,
-        } in messages
-        {
+        for message in messages {
             writer.add(&Record {
-                attributes: *attributes,
-                ..Record::new(&topic, group, payload)
+                attributes: message.attributes,
+                ..Record::new(&topic, message.group, message.payload)
             })?;
         }
 
@@ -393,12 +390,11 @@ impl QueueHandle {
                     "the partition gave a message no id".to_owned(),
                 ));
             };
-            ids.push(
-                match SendOptions::from_attributes(message.attributes).dedup {
-                    Some(dedup) => self.original_id(dedup, offset).await?,
-                    None => offset.0,
-                },
-            );
+            let id = match SendOptions::from_attributes(message.attributes).dedup {
+                Some(dedup) => self.original_id(dedup, offset).await?,
+                None => offset.0,
+            };
+            ids.push(id);
         }
         Ok(ids)
     }
@@ -460,13 +456,12 @@ impl QueueHandle {
     #[boxed]
     pub async fn receive(&self, params: ReceiveRequest) -> Result<DeliveredMessages, StoreError> {
         self.validate_receive(&params)?;
+
         let store = &self.handle.store;
-        let queue = self.name.clone();
-        let worker = self.handle.principal.to_string();
         let request = QueueRequest::Receive {
-            queue,
+            queue: self.name.clone(),
             params,
-            worker,
+            worker: self.handle.principal.to_string(),
         };
         let forbidden = async {
             while self.handle.principal.account_name().is_some() {
@@ -485,7 +480,8 @@ impl QueueHandle {
             }
         };
         // The permission may have been revoked while the worker waited.
-        self.authorize_work(RECEIVE_VERB).map(|()| messages)
+        self.authorize_work(RECEIVE_VERB)?;
+        Ok(messages)
     }
 
     /// Acknowledges messages. Returns for each receipt whether all of its messages have left the queue. The result is
@@ -605,8 +601,10 @@ impl QueueHandle {
     #[boxed]
     pub async fn redrive(&self, to: Option<QueueName>, id: Option<u64>) -> Result<u64, StoreError> {
         self.authorize_work("redrive")?;
-        to.as_ref()
-            .map_or(Ok(()), |to| self.handle.authorize_write(&to.topic()))?;
+        if let Some(to) = &to {
+            self.handle.authorize_write(&to.topic())?;
+        }
+
         self.catch_up().await?;
         if !self.exists().await? {
             return Err(self.not_found());
@@ -642,11 +640,8 @@ impl QueueHandle {
         };
 
         loop {
-            match queues::send_to_leader(partition, request.clone(), None)
-                .await?
-                .written
-                .messages
-            {
+            let response = queues::send_to_leader(partition, request.clone(), None).await?;
+            match response.written.messages {
                 0 => return Ok(moved),
                 count => moved += count,
             }

@@ -67,10 +67,8 @@ impl StoreHandle {
     /// # Errors
     /// When the principal may read none of these topics.
     pub fn filter(&self, pattern: &Pattern) -> Result<TopicFilter, StoreError> {
-        Ok(TopicFilter::new(
-            pattern,
-            self.authorize_read(std::slice::from_ref(pattern))?,
-        ))
+        let acl = self.authorize_read(std::slice::from_ref(pattern))?;
+        Ok(TopicFilter::new(pattern, acl))
     }
 
     /// Waits until this broker has caught up, so that it can return every record that any broker has already
@@ -90,13 +88,10 @@ impl StoreHandle {
     /// `Unavailable` after the time of two elections.
     #[boxed]
     pub async fn strict_read_barrier<'a>(&'a self, scope: ReadScope<'a>) -> Result<(), StoreError> {
-        let caught_up = barrier::catch_up(
-            &self.store.partitions,
-            scope,
-            self.store.partitions.read_timeout(),
-        )
-        .await;
-        caught_up.map_err(|error| StoreError::Unavailable(error.to_string()))
+        let partitions = &self.store.partitions;
+        barrier::catch_up(partitions, scope, partitions.read_timeout())
+            .await
+            .map_err(|error| StoreError::Unavailable(error.to_string()))
     }
 
     /// Returns a channel that changes whenever there are new records.
@@ -108,14 +103,12 @@ impl StoreHandle {
     /// Makes [`Self::commits`] change without delay when a partition on another broker gets a record after its offset in
     /// `positions`. Call it before each wait.
     pub fn poll_remote(&self, positions: &PartitionOffsets) {
-        let remote = self
-            .store
-            .partitions
-            .select(positions.iter().map(|(id, _)| id));
-        remote
-            .iter()
-            .filter(|it| !it.is_local())
-            .for_each(|it| remote::prefetch(it, positions.get(it.id).max(it.end())));
+        let ids = positions.iter().map(|(id, _)| id);
+        for proxy in &self.store.partitions.select(ids) {
+            if !proxy.is_local() {
+                remote::prefetch(proxy, positions.get(proxy.id).max(proxy.end()));
+            }
+        }
     }
 
     /// Returns the last stable offset of each partition that may hold records for one of the patterns.
@@ -269,7 +262,8 @@ impl StoreHandle {
                 }
             },
         );
-        reading.await.map(|()| count)
+        reading.await?;
+        Ok(count)
     }
 
     /// Like [`Self::read_latest`], for synchronous code.
@@ -322,10 +316,10 @@ impl StoreHandle {
                 deleted.push(format!("the start offset of partition {id} is {start}"));
             }
         }
-
         if !deleted.is_empty() {
             return Err(StoreError::OutOfRange(deleted.join("; ")));
         }
+
         Ok(selected
             .into_iter()
             .map(|partition| (partition.id, offset.max(partition.start_offset())))
@@ -398,10 +392,10 @@ impl StoreHandle {
                         .collect()
                 }
             };
-
             if batches.is_empty() {
                 return Ok(end);
             }
+
             for batch in &batches {
                 for record in reader::records(batch, next) {
                     let (offset, record) = record?;
@@ -431,15 +425,10 @@ impl StoreHandle {
         let patterns = self.readable(patterns)?;
         let prepare = |proxy: Arc<PartitionProxy>| {
             let source = match proxy.local() {
-                Some(local) => TimeRangeSource::Local(
-                    Box::new(TopicSet::from_patterns(
-                        &local,
-                        &patterns,
-                        since_us,
-                        &|_| true,
-                    )),
-                    local,
-                ),
+                Some(local) => {
+                    let topics = TopicSet::from_patterns(&local, &patterns, since_us, &|_| true);
+                    TimeRangeSource::Local(Box::new(topics), local)
+                }
                 None => TimeRangeSource::Remote(proxy),
             };
             (source, budget)
@@ -475,9 +464,9 @@ impl TimeRangeReader {
     /// # Errors
     /// When a partition cannot be read.
     pub fn read(&mut self, range: &Range<u64>, sink: RecordSink<'_>) -> Result<bool, StoreError> {
-        let mut complete = true;
+        let mut has_read_all = true;
         for (source, budget) in &mut self.sources {
-            complete &= match source {
+            let is_complete = match source {
                 TimeRangeSource::Local(topics, partition) => {
                     time_range::read_range(partition, topics, range.clone(), budget, sink)?
                 }
@@ -489,11 +478,14 @@ impl TimeRangeReader {
                     };
                     let (page, is_complete, left) = block_on(proxy.query(&query))?;
                     *budget = left;
-                    page.visit(|offset, record| sink(proxy.id, offset, record))
-                        .map(|()| is_complete)?
+                    page.visit(|offset, record| sink(proxy.id, offset, record))?;
+                    is_complete
                 }
             };
+            if !is_complete {
+                has_read_all = false;
+            }
         }
-        Ok(complete)
+        Ok(has_read_all)
     }
 }

@@ -51,7 +51,7 @@ async fn catch_up(store: &Store, patterns: &[Pattern]) -> Result<(), StoreError>
         .partitions
         .covering(patterns)
         .iter()
-        .filter_map(|it| it.local())
+        .filter_map(|proxy| proxy.local())
         .collect();
     behind.retain(|partition| {
         partition
@@ -63,9 +63,10 @@ async fn catch_up(store: &Store, patterns: &[Pattern]) -> Result<(), StoreError>
     }
 
     run_cancellable(move |cancelled| {
-        behind
-            .iter()
-            .try_for_each(|it| stores::catch_up(it, &|| cancelled.is_cancelled()).map(drop))
+        for partition in &behind {
+            stores::catch_up(partition, &|| cancelled.is_cancelled())?;
+        }
+        Ok::<_, StoreError>(())
     })
     .await?
 }
@@ -129,16 +130,15 @@ impl SeriesHandle<'_> {
         let timestamps = self.handle.store.timestamps.clone();
         let budget = self.handle.request_budget();
         let _cancel = budget.cancel_on_drop();
+
         run_cancellable(move |cancelled| {
             // The permit is held until the query has ended, even if the client no longer waits for the response.
             let _permit = permit;
-            let output = query(&HistoryReader::new(
-                partitions,
-                timestamps,
-                &acl,
-                budget.clone(),
-                cancelled,
-            ))?;
+            let output = {
+                let reader =
+                    HistoryReader::new(partitions, timestamps, &acl, budget.clone(), cancelled);
+                query(&reader)?
+            };
             budget.check().map_err(StoreError::from)?;
             Ok(output)
         })
@@ -157,12 +157,14 @@ impl SeriesHandle<'_> {
     ) -> Result<RejectedPoints, E> {
         let store = &self.handle.store;
         let topics = Vec::from_iter(Pattern::new(&format!("{}#", series::PREFIX)));
+
         catch_up_in_time(store, &topics).await?;
         let has_remote = store
             .partitions
             .covering(&topics)
             .iter()
-            .any(|it| !it.is_local());
+            .any(|proxy| !proxy.is_local());
+
         let shared = store.clone();
         let principal = self.handle.principal.clone();
         let budget = self.handle.request_budget();
@@ -187,11 +189,12 @@ impl SeriesHandle<'_> {
                 is_stored: false,
             };
             let mut batch = SampleBatch::new(shared, principal, remote, &budget);
-            decode(&mut batch).map(|()| (batch.take_records(), batch, metadata))
+            decode(&mut batch)?;
+            Ok::<_, E>((batch.take_records(), batch, metadata))
         })
         .await?;
-
         let (records, batch, mut metadata) = decoded?;
+
         // Even a write that fails may store the samples.
         batch.reservation.commit();
         self.write_sample_records(&records).await?;
@@ -222,6 +225,7 @@ impl SeriesHandle<'_> {
         self.handle
             .strict_read_barrier(ReadScope::Patterns(&patterns))
             .await?;
+
         let partitions = &self.handle.store.partitions;
         let mut key = String::new();
         put_field_key(&mut key, topic, VALUE, kind::NUMBER);
@@ -251,8 +255,8 @@ impl SeriesHandle<'_> {
             .principal
             .account()?
             .and_then(|account| account.limits.bytes_per_second);
-        if let Some(limit) =
-            limit.filter(|limit| bytes > THROTTLE_SECONDS_MAX * u64::from(limit.get()))
+        if let Some(limit) = limit
+            && bytes > THROTTLE_SECONDS_MAX * u64::from(limit.get())
         {
             return Err(StoreError::Invalid(format!(
                 "the request would store {bytes} bytes, and the account may store {limit} a second: send smaller batches"
@@ -263,11 +267,8 @@ impl SeriesHandle<'_> {
         let mut writer = self.handle.writer().with_series_checked();
         let mut chunk_bytes = 0;
         for (topic, payload) in records {
-            writer.add(&Record::new(
-                topic,
-                series::source(topic).unwrap_or_default().as_bytes(),
-                payload,
-            ))?;
+            let source = series::source(topic).unwrap_or_default();
+            writer.add(&Record::new(topic, source.as_bytes(), payload))?;
             chunk_bytes += payload.len();
             if chunk_bytes >= CHUNK_BYTES {
                 chunk_bytes = 0;
@@ -299,6 +300,7 @@ impl SeriesHandle<'_> {
             acl.has(Permission::Admin, &Pattern::all())
         })?;
         self.handle.audit(action);
+
         self.handle
             .strict_read_barrier(ReadScope::Patterns(&sample_patterns()))
             .await?;
@@ -346,9 +348,10 @@ impl Store {
                 "the stream for series is not created yet".to_owned(),
             ));
         }
-        payloads
-            .iter()
-            .try_for_each(|payload| writer.add(&Record::new(&topic, b"", payload)).map(drop))?;
+
+        for payload in payloads {
+            writer.add(&Record::new(&topic, b"", payload))?;
+        }
         writer.flush().await
     }
 }

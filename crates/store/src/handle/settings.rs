@@ -93,22 +93,24 @@ impl SettingsHandle<'_> {
             revision,
             by,
         } = stored;
-        let secrets = ciphertext.map_or(Some(Map::new()), |text| {
-            let json = self
+        let secrets = match ciphertext {
+            Some(ciphertext) => self
                 .handle
                 .store
                 .authenticator
-                .decrypt(&setting_key(kind, &name), &text)?;
-            serde_json::from_slice(&json).ok()
-        });
+                .decrypt(&setting_key(kind, &name), &ciphertext)
+                .and_then(|json| serde_json::from_slice(&json).ok()),
+            None => Some(Map::new()),
+        };
         let error = secrets.is_none().then(|| UNDECRYPTABLE.to_owned());
+
+        let secrets: Map<String, Value> = secrets.unwrap_or_default();
         let names = secrets
-            .iter()
-            .flat_map(Map::keys)
+            .keys()
             .filter(|name| kind.secret_fields().contains(&name.as_str()))
             .cloned()
             .collect();
-        fields.extend(secrets.unwrap_or_default());
+        fields.extend(secrets);
         SettingView {
             name,
             source: SettingView::STORED.to_owned(),
@@ -190,15 +192,11 @@ impl SettingsHandle<'_> {
                     format_args!("producer {host}"),
                     |acl| acl.host() == Some(host) || acl.can_produce_as(host),
                 )?;
-                (
-                    SettingKind::Targets,
-                    Permission::Write,
-                    MonitoringTopic::HostSample {
-                        host,
-                        metric: "cpu",
-                    }
-                    .to_string(),
-                )
+                let topic = MonitoringTopic::HostSample {
+                    host,
+                    metric: "cpu",
+                };
+                (SettingKind::Targets, Permission::Write, topic.to_string())
             }
             _ => {
                 return Err(StoreError::Invalid(
@@ -206,8 +204,8 @@ impl SettingsHandle<'_> {
                 ));
             }
         };
-
         self.authorize_all(&action, permission, &topics)?;
+
         self.handle.store.metadata.barrier(READ_TIMEOUT).await?;
         let mut stored = self
             .handle
@@ -215,10 +213,10 @@ impl SettingsHandle<'_> {
             .metadata
             .state()
             .settings(|table| table.of_kind(kind));
-        stored.retain(|(_, it)| it.fields.get("host").and_then(Value::as_str) == host);
+        stored.retain(|(_, setting)| setting.fields.get("host").and_then(Value::as_str) == host);
         Ok(stored
             .into_iter()
-            .map(|(name, it)| self.decrypted(kind, name, it))
+            .map(|(name, setting)| self.decrypted(kind, name, setting))
             .collect())
     }
 
@@ -252,7 +250,9 @@ impl SettingsHandle<'_> {
         self.authorize_change(kind)?;
         let metadata = &self.handle.store.metadata;
         let key = setting_key(kind, name);
-        if replaces == 0 && metadata.state().settings(|it| it.of_kind(kind).len()) >= SETTINGS_MAX {
+        if replaces == 0
+            && metadata.state().settings(|table| table.of_kind(kind).len()) >= SETTINGS_MAX
+        {
             let text = format!(
                 "there are {SETTINGS_MAX} {} already: delete one",
                 kind.as_str()
@@ -280,27 +280,23 @@ impl SettingsHandle<'_> {
             }
             None => format!("delete the {} {name}", kind.noun()),
         };
-
         self.handle.audit(&action);
+
         let revision = setting.as_ref().map_or(0, |setting| setting.revision);
-        metadata
-            .write(&MetadataCommand::Setting(SettingChange {
-                key: key.clone(),
-                replaces,
-                setting,
-            }))
-            .await?;
+        let change = SettingChange {
+            key: key.clone(),
+            replaces,
+            setting,
+        };
+        metadata.write(&MetadataCommand::Setting(change)).await?;
 
         if metadata.state().settings(|table| table.revision(&key)) != revision {
             let text = format!(
                 "another request has changed the {} at the same time: try again",
                 kind.noun()
             );
-            return Err(self
-                .handle
-                .principal
-                .deny(&action, AuthError::Conflict(text))
-                .into());
+            let error = AuthError::Conflict(text);
+            return Err(self.handle.principal.deny(&action, error).into());
         }
         metadata.request_checkpoint();
         Ok(())
@@ -325,15 +321,18 @@ impl SettingsHandle<'_> {
             kind.secret_fields().contains(&name.as_str())
                 || name == "url" && without_query(value).is_some()
         });
-        let encrypt = |json: Value| {
-            self.handle
-                .store
-                .authenticator
-                .encrypt(key, json.to_string().as_bytes())
+        let ciphertext = if secrets.is_empty() {
+            None
+        } else {
+            let json = Value::from(secrets).to_string();
+            Some(
+                self.handle
+                    .store
+                    .authenticator
+                    .encrypt(key, json.as_bytes())?,
+            )
         };
-        let ciphertext = (!secrets.is_empty())
-            .then(|| encrypt(secrets.into()))
-            .transpose()?;
+
         let by = self
             .handle
             .principal
@@ -354,6 +353,7 @@ impl SettingsHandle<'_> {
     /// When the principal lacks `read #`.
     pub fn storage(&self) -> Result<StorageView, StoreError> {
         self.authorize_all("see the disk use", Permission::Read, "#")?;
+
         let partitions = &self.handle.store.partitions;
         let stats = &self.handle.store.stats;
         let all = partitions.all();
@@ -366,28 +366,34 @@ impl SettingsHandle<'_> {
             .with_retention(partitions.stored_retention());
         let blocks: Vec<_> = all
             .iter()
-            .flat_map(|it| it.series().tsdb.manifest().blocks)
+            .flat_map(|partition| partition.series().tsdb.manifest().blocks)
             .collect();
         let series_bytes: u64 = blocks.iter().map(|block| block.bytes).sum();
 
         // The spans are added by day, so that a single very old sample does not count as years.
         let mut days = BTreeMap::<_, (i64, i64)>::new();
         for block in &blocks {
-            let span = days
+            let (first, last) = days
                 .entry(block.day())
                 .or_insert((block.min_ms, block.max_ms));
-            *span = (span.0.min(block.min_ms), span.1.max(block.max_ms));
+            *first = block.min_ms.min(*first);
+            *last = block.max_ms.max(*last);
         }
 
         let covered_ms: i64 = days.values().map(|(first, last)| last - first).sum();
         let series_bytes_per_day = (covered_ms >= ESTIMATE_AFTER_MS)
             .then(|| (series_bytes as f64 * DAY_MS as f64 / covered_ms as f64) as u64);
         let series_bytes_max = series.bytes_max_on(stats, self.handle.streams().has_object_store());
+        let days_that_fit = match (series_bytes_max, series_bytes_per_day) {
+            (Some(max), Some(per_day)) => max.checked_div(per_day),
+            _ => None,
+        };
+
         Ok(StorageView {
             retention: RetentionSetting {
                 series_ms: series
                     .retention
-                    .and_then(|it| it.as_millis().try_into().ok()),
+                    .and_then(|retention| retention.as_millis().try_into().ok()),
                 series_bytes: series.bytes_max,
                 log_ms: log.age_us.map(|us| us / 1000),
                 log_bytes: log.bytes,
@@ -397,9 +403,7 @@ impl SettingsHandle<'_> {
             series_bytes,
             series_bytes_max,
             series_bytes_per_day,
-            days_that_fit: series_bytes_max
-                .zip(series_bytes_per_day)
-                .and_then(|(max, day)| max.checked_div(day)),
+            days_that_fit,
         })
     }
 }

@@ -11,15 +11,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use aklight_auth::SharedResource;
-use aklight_auth::{Acl, Permission};
+use aklight_auth::{Acl, Permission, SharedResource};
 use aklight_cluster::retention::release_older;
 use aklight_common::quota::QuotaUsage;
 use aklight_common::{Offset, PartitionId, Pattern, boxed};
 use aklight_partition::StoreError;
 use aklight_partition::partition::query::query_all;
-use aklight_partition::read::barrier;
-use aklight_partition::read::barrier::{READ_TIMEOUT, ReadScope};
+use aklight_partition::read::barrier::{self, READ_TIMEOUT, ReadScope};
 use aklight_partition::streams::{
     ACCOUNT_PARTITIONS_MAX, REPLICAS_DEFAULT, Stream, StreamChange, StreamTable,
 };
@@ -89,20 +87,15 @@ impl StreamsHandle<'_> {
     pub async fn list(&self) -> Result<Vec<StreamView>, StoreError> {
         let acl = self.handle.principal.acl()?;
         // The error is ignored: if no majority of brokers responds, the list comes from this broker's own metadata.
-        drop(
-            self.handle
-                .store
-                .metadata
-                .barrier(self.handle.store.partitions.read_timeout())
-                .await,
-        );
+        let wait = self.handle.store.partitions.read_timeout();
+        drop(self.handle.store.metadata.barrier(wait).await);
 
         let streams = self.handle.store.partitions.streams();
-        let replicas = self.broker_count();
+        let brokers = self.broker_count();
         Ok(streams
             .iter()
-            .filter(|it| can_view(&acl, it))
-            .map(|it| self.stream_view(it, replicas))
+            .filter(|stream| can_view(&acl, stream))
+            .map(|stream| self.stream_view(stream, brokers))
             .collect())
     }
 
@@ -113,14 +106,9 @@ impl StreamsHandle<'_> {
     #[boxed]
     pub async fn get(&self, name: &str) -> Result<StreamView, StoreError> {
         let stream = self.find_stream(name).await?;
+        let ids: Vec<_> = stream.partitions().collect();
         // A partition that cannot be reached is shown without a leader.
-        drop(
-            self.handle
-                .read_barrier(ReadScope::Partitions(
-                    &stream.partitions().collect::<Vec<_>>(),
-                ))
-                .await,
-        );
+        drop(self.handle.read_barrier(ReadScope::Partitions(&ids)).await);
         Ok(self.stream_view(&stream, self.broker_count()))
     }
 
@@ -161,22 +149,28 @@ impl StreamsHandle<'_> {
 
     /// Checks that a local retention size can be honored.
     fn check_local_retention(&self, settings: &StreamSettings) -> Result<(), StoreError> {
-        match settings.local_retention_bytes {
-            Some(1..) if !self.has_object_store() => Err(StoreError::Refused(
-                "a local retention size needs tiered storage: start the brokers with --object-store".to_owned(),
-            )),
-            Some(1..) if settings.kafka_configs.get("remote.storage.enable").is_some_and(|it| it == "false") => Err(StoreError::Refused(
-                "a local retention size needs tiered storage: remove the Kafka setting remote.storage.enable=false".to_owned(),
-            )),
-            _ => Ok(()),
+        if !matches!(settings.local_retention_bytes, Some(1..)) {
+            return Ok(());
         }
+
+        if !self.has_object_store() {
+            let text = "a local retention size needs tiered storage: start the brokers with --object-store";
+            return Err(StoreError::Refused(text.to_owned()));
+        }
+        let remote_storage = settings.kafka_configs.get("remote.storage.enable");
+        if remote_storage.is_some_and(|enabled| enabled == "false") {
+            let text = "a local retention size needs tiered storage: remove the Kafka setting remote.storage.enable=false";
+            return Err(StoreError::Refused(text.to_owned()));
+        }
+        Ok(())
     }
 
     /// Checks the replication factor in the settings of a stream.
     fn check_replication_factor(&self, settings: &StreamSettings) -> Result<(), StoreError> {
-        let (Some(replicas), brokers) = (settings.replicas, self.broker_count()) else {
+        let Some(replicas) = settings.replicas else {
             return Ok(());
         };
+        let brokers = self.broker_count();
         if !(1..=brokers).contains(&replicas) {
             return Err(StoreError::Invalid(format!(
                 "the number of replicas must be from 1 to the number of brokers, which is {brokers}"
@@ -188,29 +182,29 @@ impl StreamsHandle<'_> {
     pub(super) fn stream_view(&self, stream: &Stream, brokers: u32) -> StreamView {
         let streams = self.handle.store.partitions.streams();
         let members = self.handle.store.metadata.state().members();
-        let replicas = stream.replication_factor(brokers as usize) as u32;
         let is_placed = stream
             .partitions()
             .all(|id| streams.assignment(id).is_some());
         let replicas = if is_placed {
-            replicas
+            stream.replication_factor(brokers as usize) as u32
         } else {
             members.len().max(1) as u32
         };
+
         let partition = |id: PartitionId| match self.handle.partitions().get(id) {
-            Some(it) => StreamPartitionView {
+            Some(view) => StreamPartitionView {
                 id: id.0,
-                leader: it
+                leader: view
                     .leader
                     .filter(|id| self.handle.store.failure_detector.is_alive(*id))
                     .map(|id| id.0),
-                start: it.start.0,
-                end: it.end.0,
-                bytes: it.bytes,
-                remote_bytes: it.remote_bytes,
+                start: view.start.0,
+                end: view.end.0,
+                bytes: view.bytes,
+                remote_bytes: view.remote_bytes,
                 replicas: streams
                     .assignment(id)
-                    .map_or(&members, |it| &it.replicas)
+                    .map_or(&members, |assignment| &assignment.replicas)
                     .clone(),
             },
             None => StreamPartitionView {
@@ -246,7 +240,7 @@ impl StreamsHandle<'_> {
             .partitions
             .streams()
             .get(name)
-            .filter(|it| can_view(&acl, it))
+            .filter(|stream| can_view(&acl, stream))
             .cloned();
         stream.ok_or_else(|| {
             StoreError::NoStream(format!("there is no stream {}", name.escape_debug()))
@@ -256,7 +250,8 @@ impl StreamsHandle<'_> {
     /// Returns a stream that the principal may change.
     async fn find_own_stream(&self, name: &str, action: &str) -> Result<Arc<Stream>, StoreError> {
         let stream = self.find_stream(name).await?;
-        self.authorize_change(&stream, action).map(|()| stream)
+        self.authorize_change(&stream, action)?;
+        Ok(stream)
     }
 
     /// Checks that the principal may give a stream settings with which it keeps less than by default.
@@ -288,13 +283,18 @@ impl StreamsHandle<'_> {
 
     fn authorize_change(&self, stream: &Stream, action: &str) -> Result<(), StoreError> {
         let allows = |acl: &Acl| {
-            acl.has(Permission::Admin, &Pattern::all())
-                || !stream.is_built_in()
-                    && (has_all(acl, Permission::Admin, stream)
-                        || has_all(acl, Permission::Write, stream)
-                            && has_all(acl, Permission::Read, stream)
-                            && !has_sample_topics(stream))
+            if acl.has(Permission::Admin, &Pattern::all()) {
+                return true;
+            }
+            if stream.is_built_in() {
+                return false;
+            }
+            let reads_and_writes =
+                has_all(acl, Permission::Write, stream) && has_all(acl, Permission::Read, stream);
+            has_all(acl, Permission::Admin, stream)
+                || (reads_and_writes && !has_sample_topics(stream))
         };
+
         let acl = self.handle.principal.acl()?;
         let unreadable = stream
             .topics
@@ -309,6 +309,7 @@ impl StreamsHandle<'_> {
             }
             _ => format!("admin {}", stream.topics[0]),
         };
+
         let name = &stream.name;
         self.handle.principal.authorize(
             format_args!("{action} the stream {name}"),
@@ -351,18 +352,16 @@ impl StreamsHandle<'_> {
         self.check_replication_factor(&settings)?;
         self.check_local_retention(&settings)?;
 
-        let is_admin = acl.has(Permission::Admin, &Pattern::all());
+        let owner = if acl.has(Permission::Admin, &Pattern::all()) {
+            ""
+        } else {
+            self.handle.principal.account_name().unwrap_or_default()
+        };
         let stream = Stream {
             id: rand::random::<u64>().max(1),
             name: new.name,
             topics,
-            owner: self
-                .handle
-                .principal
-                .account_name()
-                .filter(|_| !is_admin)
-                .unwrap_or_default()
-                .to_owned(),
+            owner: owner.to_owned(),
             mqtt_partition_levels: new.mqtt_partition_levels,
             key_routing: Default::default(),
             settings,
@@ -374,38 +373,11 @@ impl StreamsHandle<'_> {
         let claims = stream.topics.clone();
         let change = control::creation(&self.handle.store, stream, new.partitions.unwrap_or(1));
         let changed = self.check_change(&change)?;
-        for claim in claims
-            .iter()
-            .filter(|claim| !acl.has(Permission::Admin, claim))
-        {
-            // A nested stream overrides the retention that the enclosing one promises.
-            for outer in changed.iter().filter(|it| it.id != id && !it.is_built_in()) {
-                if outer.topics.iter().any(|outer| outer.covers(claim)) {
-                    self.authorize_change(outer, &format!("take {claim} from"))?;
-                }
-            }
-
-            let is_taken = |topic: &str| changed.for_topic(topic).id == id;
-            if let Some(topic) = self
-                .handle
-                .topics()
-                .first_topic_with_records(claim, is_taken)
-                .await?
-            {
-                let topic = if acl.can_read(topic.as_bytes()) {
-                    topic.to_string()
-                } else {
-                    claim.to_string()
-                };
-                let action = format_args!("take over {topic}, which has records, for a new stream");
-                self.handle
-                    .principal
-                    .authorize(action, format_args!("admin {claim}"), |acl| {
-                        acl.has(Permission::Admin, claim)
-                    })?;
+        for claim in &claims {
+            if !acl.has(Permission::Admin, claim) {
+                self.authorize_takeover(&acl, claim, &changed, id).await?;
             }
         }
-
         self.handle
             .consumers()
             .check_no_kafka_offsets(&changed, id)
@@ -413,9 +385,53 @@ impl StreamsHandle<'_> {
         if validate_only {
             return Ok(());
         }
+
         control::change_streams(&self.handle.store, change).await?;
         self.handle.audit(&action);
         control::wait_until_writable(&self.handle.store, id).await
+    }
+
+    /// Checks that a new stream may take the topics of `claim` from the streams that have them now. `changed` is the
+    /// table with the new stream, whose id is `id`.
+    async fn authorize_takeover(
+        &self,
+        acl: &Acl,
+        claim: &Pattern,
+        changed: &StreamTable,
+        id: u64,
+    ) -> Result<(), StoreError> {
+        // A nested stream overrides the retention that the enclosing one promises.
+        for outer in changed.iter() {
+            if outer.id != id
+                && !outer.is_built_in()
+                && outer.topics.iter().any(|topics| topics.covers(claim))
+            {
+                self.authorize_change(outer, &format!("take {claim} from"))?;
+            }
+        }
+
+        let is_taken = |topic: &str| changed.for_topic(topic).id == id;
+        let taken = self
+            .handle
+            .topics()
+            .first_topic_with_records(claim, is_taken)
+            .await?;
+        let Some(topic) = taken else {
+            return Ok(());
+        };
+
+        let topic = if acl.can_read(topic.as_bytes()) {
+            topic
+        } else {
+            claim.to_string()
+        };
+        let action = format_args!("take over {topic}, which has records, for a new stream");
+        self.handle
+            .principal
+            .authorize(action, format_args!("admin {claim}"), |acl| {
+                acl.has(Permission::Admin, claim)
+            })?;
+        Ok(())
     }
 
     /// Changes the settings of a stream. `update` gets the current settings.
@@ -432,31 +448,32 @@ impl StreamsHandle<'_> {
         let old = Box::new(stream.settings.clone());
         let mut new = Box::new(stream.settings.clone());
         update(&mut new)?;
+
         let is_remote = |id| {
             self.handle
                 .partitions()
                 .get(id)
-                .is_some_and(|it| it.remote_bytes > 0)
+                .is_some_and(|partition| partition.remote_bytes > 0)
         };
         if new.cleanup.compacts() && !old.cleanup.compacts() && stream.partitions().any(is_remote) {
-            return Err(StoreError::Refused(format!(
+            let text = format!(
                 "the stream {name} has records in the object store, which cannot be compacted: delete them first, or create another stream"
-)).into());
+            );
+            return Err(StoreError::Refused(text).into());
         }
 
         if new.local_retention_bytes != old.local_retention_bytes {
             self.check_local_retention(&new)?;
         }
         if new.replicas != old.replicas && !stream.is_on_all_brokers() {
-            let majority = new
+            let replicas = new
                 .replicas
-                .unwrap_or_else(|| self.default_replication_factor())
-                / 2
-                + 1;
+                .unwrap_or_else(|| self.default_replication_factor());
+            let majority = replicas / 2 + 1;
             let required = new
                 .kafka_configs
                 .get("min.insync.replicas")
-                .and_then(|it| it.parse().ok());
+                .and_then(|text| text.parse().ok());
             if required > Some(majority) {
                 let text = format!(
                     "only {majority} of these replicas would acknowledge a record: lower the Kafka setting min.insync.replicas first"
@@ -471,17 +488,12 @@ impl StreamsHandle<'_> {
             "set the stream {name} to {}",
             serde_json::to_string(&new).unwrap_or_default()
         );
-        Ok(self
-            .change_stream(
-                StreamChange::Alter {
-                    stream: stream.id,
-                    old,
-                    new,
-                },
-                &action,
-                validate_only,
-            )
-            .await?)
+        let change = StreamChange::Alter {
+            stream: stream.id,
+            old,
+            new,
+        };
+        Ok(self.change_stream(change, &action, validate_only).await?)
     }
 
     /// Raises the number of a stream's partitions to `total`, and waits until the new ones accept records.
@@ -496,30 +508,21 @@ impl StreamsHandle<'_> {
         validate_only: bool,
     ) -> Result<(), StoreError> {
         let stream = self.find_own_stream(name, "change").await?;
-        let (members, replicas) = control::place_partitions(
-            &self.handle.store,
-            &stream,
-            total.saturating_sub(stream.partition_count()),
-        );
-        let (stream, change) = (
-            stream.id,
-            StreamChange::AddPartitions {
-                stream: stream.id,
-                total,
-                members,
-                replicas,
-            },
-        );
-        self.change_stream(
-            change,
-            &format!("give the stream {name} {total} partitions"),
-            validate_only,
-        )
-        .await?;
+        let added = total.saturating_sub(stream.partition_count());
+        let (members, replicas) = control::place_partitions(&self.handle.store, &stream, added);
+        let change = StreamChange::AddPartitions {
+            stream: stream.id,
+            total,
+            members,
+            replicas,
+        };
+
+        let action = format!("give the stream {name} {total} partitions");
+        self.change_stream(change, &action, validate_only).await?;
         if validate_only {
             Ok(())
         } else {
-            control::wait_until_writable(&self.handle.store, stream).await
+            control::wait_until_writable(&self.handle.store, stream.id).await
         }
     }
 
@@ -547,17 +550,20 @@ impl StreamsHandle<'_> {
         };
         self.handle.catch_up(ReadScope::Partitions(&ids)).await?;
 
-        let offsets = ids.iter().map(|id| self.new_start_offset(*id, before));
-        for (id, before) in ids.iter().zip(offsets.collect::<Result<Vec<_>, _>>()?) {
-            self.change_stream(
-                StreamChange::DeleteRecords {
-                    partition: id.0,
-                    before: before.0,
-                },
-                &format!("delete the records of partition {id} before offset {before}"),
-                before <= self.handle.store.partitions.streams().deleted_before(*id),
-            )
-            .await?;
+        let offsets = ids
+            .iter()
+            .map(|id| self.new_start_offset(*id, before))
+            .collect::<Result<Vec<_>, _>>()?;
+        for (id, before) in ids.iter().zip(offsets) {
+            let change = StreamChange::DeleteRecords {
+                partition: id.0,
+                before: before.0,
+            };
+            let action = format!("delete the records of partition {id} before offset {before}");
+            let is_already_deleted =
+                before <= self.handle.store.partitions.streams().deleted_before(*id);
+            self.change_stream(change, &action, is_already_deleted)
+                .await?;
         }
         Ok(())
     }
@@ -577,12 +583,13 @@ impl StreamsHandle<'_> {
             )));
         }
 
-        match before.unwrap_or(end) {
-            before if before > end => Err(StoreError::OutOfRange(format!(
+        let before = before.unwrap_or(end);
+        if before > end {
+            return Err(StoreError::OutOfRange(format!(
                 "partition {id} has no offset {before}: the next to be written is {end}"
-            ))),
-            before => Ok(before),
+            )));
         }
+        Ok(before)
     }
 
     /// Deletes a stream with its records. Its topics then belong to the stream with the next most specific claim.
@@ -605,8 +612,9 @@ impl StreamsHandle<'_> {
         // A stream must be deletable when the brokers of its own replicas are lost.
         let confirmed = barrier::confirm(&related, Instant::now() + READ_TIMEOUT).await;
         let mut confirmed = confirmed.into_iter();
-        related.retain(|it| {
-            confirmed.next().is_some_and(|it| it.is_ok()) || stream.range_of(it.id).is_none()
+        related.retain(|partition| {
+            let is_confirmed = confirmed.next().is_some_and(|result| result.is_ok());
+            is_confirmed || stream.range_of(partition.id).is_none()
         });
         release_older(related, stream.topics.clone()).await?;
 
@@ -623,17 +631,10 @@ impl StreamsHandle<'_> {
             self.handle
                 .strict_read_barrier(ReadScope::Partitions(&ids))
                 .await?;
-            let days = query_all(
-                self.handle.store.partitions.select(stream.partitions()),
-                &DaysQuery,
-            )
-            .await?;
-            Ok::<_, StoreError>(
-                days.into_iter()
-                    .flat_map(|(_, days)| days)
-                    .collect::<BTreeSet<_>>()
-                    .len(),
-            )
+            let partitions = self.handle.store.partitions.select(stream.partitions());
+            let found = query_all(partitions, &DaysQuery).await?;
+            let days: BTreeSet<_> = found.into_iter().flat_map(|(_, days)| days).collect();
+            Ok::<_, StoreError>(days.len())
         };
 
         let history = match days.await {
@@ -657,11 +658,11 @@ impl StreamsHandle<'_> {
         let new = old.apply(change).map_err(|error| match error {
             StoreError::Refused(_) if old.exceeds_account_limit(change, account) => {
                 let limit = ACCOUNT_PARTITIONS_MAX.into();
-                StoreError::Refused(
-                    self.handle
-                        .principal
-                        .refuse_over_quota(SharedResource::Partitions, limit),
-                )
+                let text = self
+                    .handle
+                    .principal
+                    .refuse_over_quota(SharedResource::Partitions, limit);
+                StoreError::Refused(text)
             }
             error => error,
         })?;
@@ -710,8 +711,11 @@ impl StreamsHandle<'_> {
 
 /// Returns how many replicas a broker has when they are spread evenly.
 fn replicas_per_broker(streams: &StreamTable, brokers: usize) -> usize {
-    let replicas = streams
+    let replicas: usize = streams
         .iter()
-        .map(|it| it.partition_count() as usize * it.replication_factor(brokers).min(brokers));
-    replicas.sum::<usize>().div_ceil(brokers)
+        .map(|stream| {
+            stream.partition_count() as usize * stream.replication_factor(brokers).min(brokers)
+        })
+        .sum();
+    replicas.div_ceil(brokers)
 }

@@ -83,25 +83,31 @@ impl StoreHandle {
             StartPosition::End => return Ok(partitions.ends(&covering)),
             StartPosition::Time(us) => return self.offsets_for_time(covering, us).await,
             StartPosition::Offset(offset) => {
-                return Ok(partitions.positions(
-                    covering
-                        .iter()
-                        .map(|it| (it.id, offset.max(it.start_offset()).min(it.end()))),
-                ));
+                let nearest = covering.iter().map(|partition| {
+                    (
+                        partition.id,
+                        offset.max(partition.start_offset()).min(partition.end()),
+                    )
+                });
+                return Ok(partitions.positions(nearest));
             }
             StartPosition::Positions(explicit) => explicit,
         };
 
-        let mut positions =
-            partitions.positions(partitions.default.iter().map(|it| (it.id, it.end())));
-        for (id, offset) in explicit
-            .into_iter()
-            .filter(|(id, _)| !partitions.streams().is_deleted(*id))
-        {
+        let default_ends = partitions
+            .default
+            .iter()
+            .map(|partition| (partition.id, partition.end()));
+        let mut positions = partitions.positions(default_ends);
+        for (id, offset) in explicit {
+            if partitions.streams().is_deleted(id) {
+                continue;
+            }
             if !is_current && id >= partitions.streams().next_partition() {
                 let text = format!("this broker does not know partition {id} yet: try again");
                 return Err(StoreError::Unavailable(text));
             }
+
             let end = partitions.find(id)?.end();
             // Only an up-to-date broker refuses an offset beyond the end. A lagging one may just lack the record.
             if is_current && offset > end {
@@ -121,11 +127,10 @@ impl StoreHandle {
         time_us: u64,
     ) -> Result<PartitionOffsets, StoreError> {
         let offsets = query_all(partitions, &OffsetForTimeQuery(time_us)).await?;
-        Ok(self.store.partitions.positions(
-            offsets
-                .into_iter()
-                .map(|(it, offset)| (it.id, Offset(offset))),
-        ))
+        let offsets = offsets
+            .into_iter()
+            .map(|(partition, offset)| (partition.id, Offset(offset)));
+        Ok(self.store.partitions.positions(offsets))
     }
 
     /// Waits until this broker has all metadata, and all records in `scope`, that any broker has committed.
@@ -153,7 +158,7 @@ impl TopicsHandle<'_> {
     ) -> Result<BTreeMap<String, u64>, StoreError> {
         let mut counts = BTreeMap::new();
         self.visit_topics(pattern, |_, entry| {
-            *counts.entry(entry.topic).or_default() += entry.records
+            *counts.entry(entry.topic).or_default() += entry.records;
         })
         .await?;
         Ok(counts)
@@ -168,14 +173,13 @@ impl TopicsHandle<'_> {
         let patterns = std::slice::from_ref(pattern);
         let acl = self.handle.authorize_read(patterns)?;
         let covering = self.handle.store.partitions.covering(patterns);
-        for (partition, topics) in query_all(covering, &TopicsQuery::new(patterns.to_vec())).await?
-        {
-            for entry in topics
-                .into_iter()
-                .filter(|it| acl.can_read(it.topic.as_bytes()))
-            {
-                visit(&partition, entry);
-                tokio::task::consume_budget().await;
+        let found = query_all(covering, &TopicsQuery::new(patterns.to_vec())).await?;
+        for (partition, entries) in found {
+            for entry in entries {
+                if acl.can_read(entry.topic.as_bytes()) {
+                    visit(&partition, entry);
+                    tokio::task::consume_budget().await;
+                }
             }
         }
         Ok(())
@@ -192,7 +196,7 @@ impl TopicsHandle<'_> {
             stream: stream.map(|stream| stream.name.clone()),
             is_exclusive: stream.is_some_and(|stream| stream.single_topic().is_some()),
             is_compacted: stream.is_some_and(|stream| stream.settings.cleanup.compacts()),
-            uses_log_append_time: timestamp_type.is_some_and(|it| it == "LogAppendTime"),
+            uses_log_append_time: timestamp_type.is_some_and(|name| name == "LogAppendTime"),
             partitions: streams.numbered_partitions(pattern),
         }
     }
@@ -232,11 +236,8 @@ impl TopicsHandle<'_> {
         predicate: impl Fn(&str) -> bool,
     ) -> Result<Option<String>, StoreError> {
         let query = TopicsQuery::new(vec![pattern.clone()]);
-        let found = query_all(
-            self.handle.store.partitions.covering(&query.patterns),
-            &query,
-        )
-        .await?;
+        let covering = self.handle.store.partitions.covering(&query.patterns);
+        let found = query_all(covering, &query).await?;
         Ok(found.into_iter().find_map(|(partition, topics)| {
             let is_live = |entry: &TopicEntry| {
                 predicate(&entry.topic) && self.live_record_count(&partition, entry) > 0
@@ -262,14 +263,16 @@ impl TopicsHandle<'_> {
     /// When the principal may read none of these topics.
     #[boxed]
     pub async fn list(&self, pattern: &Pattern) -> Result<BTreeMap<String, u64>, StoreError> {
-        let acl = self.handle.authorize_read(std::slice::from_ref(pattern))?;
-        // If no majority of brokers responds, the list comes from the local replicas.
         let patterns = std::slice::from_ref(pattern);
-        if self
+        let acl = self.handle.authorize_read(patterns)?;
+
+        // If no majority of brokers responds, the list comes from the local replicas.
+        let is_current = self
             .handle
             .catch_up(ReadScope::Patterns(patterns))
             .await
-            .is_err()
+            .is_ok();
+        if !is_current
             && !self
                 .handle
                 .partitions()
@@ -284,14 +287,11 @@ impl TopicsHandle<'_> {
         let streams = self.handle.store.partitions.streams();
         let claimed = streams
             .iter()
-            .filter(|it| !it.is_built_in())
-            .flat_map(|it| &it.topics)
-            .filter_map(Pattern::as_literal);
-        counts.extend(
-            claimed
-                .filter(|topic| pattern.matches(topic))
-                .map(|topic| (topic.to_owned(), 0)),
-        );
+            .filter(|stream| !stream.is_built_in())
+            .flat_map(|stream| &stream.topics)
+            .filter_map(Pattern::as_literal)
+            .filter(|topic| pattern.matches(topic));
+        counts.extend(claimed.map(|topic| (topic.to_owned(), 0)));
 
         let visiting = self.visit_topics(pattern, |partition, entry| {
             let records = self.live_record_count(partition, &entry);
@@ -307,13 +307,13 @@ impl TopicsHandle<'_> {
     /// Returns the number of a topic's records in a partition that do not count as deleted. Deleting a topic only marks
     /// its records, and retention removes them later. While only some of them are removed, the result is too low.
     fn live_record_count(&self, partition: &PartitionProxy, stats: &TopicEntry) -> u64 {
-        match self
+        let deleted = self
             .handle
             .store
             .metadata
             .state()
-            .topics(|topics| topics.deleted(&stats.topic, partition.id))
-        {
+            .topics(|topics| topics.deleted(&stats.topic, partition.id));
+        match deleted {
             Some(deleted) if stats.last < deleted.end => 0,
             Some(deleted) if partition.start_offset().0 < deleted.end => {
                 stats.records.saturating_sub(deleted.records).max(1)
@@ -333,17 +333,22 @@ impl TopicsHandle<'_> {
             .partitions
             .covering(std::slice::from_ref(topic));
         let found = query_all(partitions, &TopicsQuery::including_emptied(topic)).await?;
-        let found = found.iter().filter_map(|(partition, topics)| {
-            let stats = topics.first()?;
-            let deleted = DeletedRange {
-                partition: partition.id.0,
-                end: stats.last + 1,
-                records: stats.records,
+
+        let mut ranges = Vec::new();
+        for (partition, entries) in &found {
+            let Some(stats) = entries.first() else {
+                continue;
             };
-            (deleted.end > self.deleted_before(topic.as_str(), partition.id).0).then_some(deleted)
-        });
-        let found: Vec<_> = found.collect();
-        Ok((!found.is_empty()).then_some(found))
+            let end = stats.last + 1;
+            if end > self.deleted_before(topic.as_str(), partition.id).0 {
+                ranges.push(DeletedRange {
+                    partition: partition.id.0,
+                    end,
+                    records: stats.records,
+                });
+            }
+        }
+        Ok((!ranges.is_empty()).then_some(ranges))
     }
 
     /// Creates a topic, with a stream of its own that has the partitions and settings of `stream`. The name and the topics
@@ -364,6 +369,7 @@ impl TopicsHandle<'_> {
         self.handle
             .catch_up(ReadScope::Patterns(std::slice::from_ref(&pattern)))
             .await?;
+
         let is_claimed = || {
             let stream = self
                 .handle
@@ -384,23 +390,16 @@ impl TopicsHandle<'_> {
             .partitions
             .streams()
             .name_for_topic(topic.as_str());
-        let topics = vec![topic.to_string()];
-        match self
-            .handle
-            .streams()
-            .create(
-                NewStream {
-                    name,
-                    topics,
-                    ..stream
-                },
-                validate_only,
-            )
-            .await
-        {
+        let stream = NewStream {
+            name,
+            topics: vec![topic.to_string()],
+            ..stream
+        };
+        match self.handle.streams().create(stream, validate_only).await {
+            Ok(()) => Ok(true),
             // Another request has created it at the same time.
             Err(StoreError::Refused(_)) if is_claimed() => Ok(false),
-            created => created.map(|()| true),
+            Err(error) => Err(error),
         }
     }
 
@@ -419,9 +418,13 @@ impl TopicsHandle<'_> {
             .catch_up(ReadScope::Patterns(std::slice::from_ref(&pattern)))
             .await?;
 
-        let own = self.layout(&pattern);
-        let own = own.stream.filter(|_| own.is_exclusive);
-        if let Some(name) = &own {
+        let layout = self.layout(&pattern);
+        let own_stream = if layout.is_exclusive {
+            layout.stream
+        } else {
+            None
+        };
+        if let Some(name) = &own_stream {
             self.handle.streams().delete(name, false).await?;
         } else {
             self.handle.authorize_read(std::slice::from_ref(&pattern))?;
@@ -441,7 +444,7 @@ impl TopicsHandle<'_> {
         let mut retained = query_all(covering, &RetainedQuery(vec![pattern.clone()])).await?;
         retained.retain(|(_, entries)| !entries.is_empty());
         if deleted.is_none() && retained.is_empty() {
-            return Ok(own.is_some());
+            return Ok(own_stream.is_some());
         }
 
         self.handle.authorize_read(std::slice::from_ref(&pattern))?;
@@ -453,15 +456,25 @@ impl TopicsHandle<'_> {
                 .await?;
         }
 
-        let Some(deleted) = deleted else {
-            return Ok(true);
-        };
+        if let Some(deleted) = deleted {
+            self.mark_deleted(topic, deleted).await?;
+        }
+        Ok(true)
+    }
+
+    /// Stores the marker that makes records of a topic count as deleted.
+    async fn mark_deleted(
+        &self,
+        topic: &Topic,
+        deleted: Vec<DeletedRange>,
+    ) -> Result<(), StoreError> {
+        let store = &self.handle.store;
         let starts = store.partitions.positions(
             store
                 .partitions
                 .proxies()
                 .iter()
-                .map(|it| (it.id, it.start_offset())),
+                .map(|partition| (partition.id, partition.start_offset())),
         );
         let change = TopicChange {
             name: topic.to_string(),
@@ -473,12 +486,13 @@ impl TopicsHandle<'_> {
             .write(&MetadataCommand::Topic(change.clone()))
             .await?;
         store.metadata.request_checkpoint();
-        if store
+
+        let is_stored = store
             .metadata
             .state()
-            .topics(|topics| topics.has_applied(&change))
-        {
-            return Ok(true);
+            .topics(|topics| topics.has_applied(&change));
+        if is_stored {
+            return Ok(());
         }
         Err(StoreError::Refused(format!(
             "the cluster has reached its limit of {TOPIC_MARKERS_MAX} deleted topics whose records it still has: wait until retention has removed some"

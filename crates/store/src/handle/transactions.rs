@@ -4,7 +4,7 @@
 //! computes the producer's next state from this broker's metadata, and proposes it as a compare-and-swap
 //! (`metadata/transactions.rs`). A request that changes nothing is confirmed by a read barrier instead.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use aklight_auth::{Acl, Permission, SharedResource};
@@ -81,7 +81,7 @@ fn check_epoch(
     stored: Option<&TransactionalProducer>,
     producer: ProducerEpoch,
 ) -> Result<&TransactionalProducer, TransactionError> {
-    match stored.filter(|it| it.current.id == producer.id) {
+    match stored.filter(|stored| stored.current.id == producer.id) {
         None => Err(TransactionError::UnknownProducer),
         Some(stored) if stored.current.epoch != producer.epoch || producer.epoch == i16::MAX => {
             Err(TransactionError::Fenced)
@@ -134,7 +134,7 @@ impl StoreHandle {
 impl TransactionsHandle<'_> {
     /// Returns the account of each transactional producer that is not fenced. It must not be shown to a client.
     #[must_use]
-    pub fn transactional_accounts(&self) -> std::collections::HashMap<ProducerEpoch, String> {
+    pub fn transactional_accounts(&self) -> HashMap<ProducerEpoch, String> {
         let entry = |(key, stored): (&String, &Arc<TransactionalProducer>)| {
             (stored.current, split_key(key).0.to_owned())
         };
@@ -213,7 +213,10 @@ impl TransactionsHandle<'_> {
             .client_states()
             .consumer_state(KAFKA_OFFSETS, group)?;
         let old = saved.get();
-        let mut merged: GroupOffsets = old.as_deref().map(parse).transpose()?.unwrap_or_default();
+        let mut merged: GroupOffsets = match old.as_deref() {
+            Some(old) => parse(old)?,
+            None => GroupOffsets::default(),
+        };
         merge(&mut merged, offsets);
 
         // The offsets in deleted topics would otherwise stay for as long as the group commits.
@@ -229,10 +232,8 @@ impl TransactionsHandle<'_> {
             keep_ms: self.handle.client_states().offsets_ttl_ms(),
             ..ClientState::default()
         };
-        saved.change(
-            old.as_deref(),
-            Some(saved.changed_by_principal(with_value(&new, &merged)?)),
-        )
+        let new = saved.changed_by_principal(with_value(&new, &merged)?);
+        saved.change(old.as_deref(), Some(new))
     }
 
     /// Whether the principal's account has a transactional id.
@@ -265,8 +266,8 @@ impl TransactionsHandle<'_> {
     /// `Refused` if the partition allows no transactions, `NoPartition`, or `Denied`.
     pub fn authorize_write(&self, partition: PartitionId) -> Result<(), StoreError> {
         let streams = self.handle.store.partitions.streams();
-        let stream = streams.for_partition(partition);
-        let stream = stream
+        let stream = streams
+            .for_partition(partition)
             .ok_or_else(|| StoreError::NoPartition(format!("there is no partition {partition}")))?;
         let Some(topic) = stream.single_topic() else {
             return Err(StoreError::Refused(format!(
@@ -311,9 +312,9 @@ impl TransactionsHandle<'_> {
     /// Whether a transaction that is not complete has the partition.
     pub(super) fn has_open_transaction(&self, partition: PartitionId) -> bool {
         self.handle.store.metadata.state().transactions(|table| {
-            table.unfinished().any(|(_, it)| {
-                it.transaction.branches.contains_key(&partition.0)
-                    && !control::is_marked(&self.handle.store, &it.transaction)
+            table.unfinished().any(|(_, producer)| {
+                producer.transaction.branches.contains_key(&partition.0)
+                    && !control::is_marked(&self.handle.store, &producer.transaction)
             })
         })
     }
@@ -322,9 +323,9 @@ impl TransactionsHandle<'_> {
     #[must_use]
     pub fn has_pending_offsets(&self, group: &str) -> bool {
         self.handle.store.metadata.state().transactions(|table| {
-            table.unfinished().any(|(_, it)| {
-                it.transaction.state == TransactionState::Ongoing
-                    && it.transaction.offsets.contains_key(group)
+            table.unfinished().any(|(_, producer)| {
+                producer.transaction.state == TransactionState::Ongoing
+                    && producer.transaction.offsets.contains_key(group)
             })
         })
     }
@@ -334,13 +335,11 @@ impl TransactionsHandle<'_> {
     #[must_use]
     pub fn unstable_offsets(&self, group: &str) -> BTreeSet<(String, PartitionId)> {
         self.handle.store.metadata.state().transactions(|table| {
-            let transactions = table
+            table
                 .unfinished()
-                .map(|(_, producer)| &producer.transaction);
-            let topics = transactions
-                .filter(|it| !control::is_marked(&self.handle.store, it))
-                .filter_map(|it| it.offsets.get(group));
-            topics
+                .map(|(_, producer)| &producer.transaction)
+                .filter(|transaction| !control::is_marked(&self.handle.store, transaction))
+                .filter_map(|transaction| transaction.offsets.get(group))
                 .flatten()
                 .flat_map(|(topic, offsets)| {
                     offsets.keys().map(|id| (topic.clone(), PartitionId(*id)))
@@ -357,26 +356,22 @@ impl TransactionsHandle<'_> {
     pub fn list(&self) -> Result<Vec<TransactionView>, StoreError> {
         let acl = self.handle.principal.acl()?;
         let streams = self.handle.store.partitions.streams();
-        let sees_all = [Permission::Read, Permission::Admin]
-            .iter()
-            .any(|it| acl.has(*it, &Pattern::all()));
+        let sees_all = acl.has(Permission::Read, &Pattern::all())
+            || acl.has(Permission::Admin, &Pattern::all());
+
         let view = |(key, producer): (&String, &Arc<TransactionalProducer>)| {
             let (account, id) = split_key(key);
             let transaction = &producer.transaction;
-            if !sees_all && self.handle.principal.account_name() != Some(account)
-                || control::is_marked(&self.handle.store, transaction)
-            {
+            let is_visible = sees_all || self.handle.principal.account_name() == Some(account);
+            if !is_visible || control::is_marked(&self.handle.store, transaction) {
                 return None;
             }
 
-            let topic = |id: &u32| {
-                Some(
-                    streams
-                        .for_partition(PartitionId(*id))?
-                        .single_topic()?
-                        .to_owned(),
-                )
-            };
+            let topics: BTreeSet<_> = transaction
+                .branches
+                .keys()
+                .filter_map(|id| streams.for_partition(PartitionId(*id))?.single_topic())
+                .collect();
             Some(TransactionView {
                 id: id.to_owned(),
                 account: account.to_owned(),
@@ -387,13 +382,7 @@ impl TransactionsHandle<'_> {
                 },
                 age_ms: (self.handle.now_us() / 1000).saturating_sub(transaction.started_ms),
                 timeout_ms: producer.timeout_ms.into(),
-                topics: transaction
-                    .branches
-                    .keys()
-                    .filter_map(topic)
-                    .collect::<BTreeSet<_>>()
-                    .into_iter()
-                    .collect(),
+                topics: topics.into_iter().map(str::to_owned).collect(),
                 partitions: transaction.branches.keys().copied().collect(),
                 groups: transaction.offsets.keys().cloned().collect(),
             })
@@ -418,10 +407,10 @@ impl TransactionsHandle<'_> {
         self.handle
             .principal
             .authorize("abort a transaction", "admin #", is_admin)?;
+
         self.handle.client_states().refresh().await?;
         let mut found = self.list()?;
-        found.retain(|it| it.id == id && account.is_none_or(|account| it.account == account));
-
+        found.retain(|view| view.id == id && account.is_none_or(|account| view.account == account));
         let key = match &found[..] {
             [] => return Ok(false),
             [found] => producer_key(&found.account, id),
@@ -432,29 +421,31 @@ impl TransactionsHandle<'_> {
                 )));
             }
         };
+
         let transaction = TransactionHandle {
             handle: self.handle,
             key,
             guard: &|| true,
         };
-        let aborting =
-            transaction.update(|stored| match stored.map(|it| (it, it.transaction.state)) {
+        let aborting = transaction.update(|stored| {
+            match stored.map(|stored| (stored, stored.transaction.state)) {
                 Some((stored, TransactionState::Ongoing)) => {
                     Ok(Some((stored.fenced(Some(stored.current)), Vec::new())))
                 }
                 Some((_, TransactionState::PrepareAbort | TransactionState::CompleteAbort)) => {
                     Ok(None)
                 }
-                _ => Err(StoreError::Refused(
-                    "the transaction has been committed, and cannot be aborted".to_owned(),
-                )
-                .into()),
-            });
-
+                _ => {
+                    let text = "the transaction has been committed, and cannot be aborted";
+                    Err(StoreError::Refused(text.to_owned()).into())
+                }
+            }
+        });
         let aborted = aborting.await.map_err(|error| match error {
             TransactionError::Store(error) => error,
             error => StoreError::Unavailable(error.to_string()),
         })?;
+
         self.handle.audit(&format!(
             "abort the transaction {}",
             transaction.key.escape_debug()
@@ -502,19 +493,19 @@ impl TransactionHandle<'_> {
         let next = |stored: Option<&TransactionalProducer>| {
             let epoch = match stored {
                 None => i16::MAX,
-                Some(it) if current.is_none_or(|current| current == it.current) => {
-                    it.current.epoch.saturating_add(1)
+                Some(old) if current.is_none_or(|current| current == old.current) => {
+                    old.current.epoch.saturating_add(1)
                 }
-                Some(it) if current == it.previous => it.current.epoch,
+                Some(old) if current == old.previous => old.current.epoch,
                 Some(_) => return Err(TransactionError::Fenced),
             };
             let instance = match stored {
-                Some(it) if it.transaction.state == TransactionState::Ongoing => {
-                    return Ok(Some((it.fenced(current), Vec::new())));
+                Some(old) if old.transaction.state == TransactionState::Ongoing => {
+                    return Ok(Some((old.fenced(current), Vec::new())));
                 }
-                Some(it) if epoch < i16::MAX => ProducerEpoch {
+                Some(old) if epoch < i16::MAX => ProducerEpoch {
                     epoch,
-                    ..it.current
+                    ..old.current
                 },
                 _ => ProducerEpoch {
                     id: rand::random::<i64>() & i64::MAX,
@@ -551,13 +542,14 @@ impl TransactionHandle<'_> {
         producer: ProducerEpoch,
         partitions: &[PartitionId],
     ) -> Result<(), TransactionError> {
-        partitions
-            .iter()
-            .try_for_each(|id| self.handle.transactions().authorize_write(*id))?;
+        for id in partitions {
+            self.handle.transactions().authorize_write(*id)?;
+        }
+
         self.extend(producer, |transaction| {
-            partitions
-                .iter()
-                .for_each(|id| _ = transaction.branches.entry(id.0).or_insert(UNASSIGNED));
+            for id in partitions {
+                transaction.branches.entry(id.0).or_insert(UNASSIGNED);
+            }
         })
         .await
     }
@@ -574,7 +566,7 @@ impl TransactionHandle<'_> {
     ) -> Result<(), TransactionError> {
         self.handle.authorize_consumer(group)?;
         self.extend(producer, |transaction| {
-            _ = transaction.offsets.entry(group.to_owned()).or_default()
+            transaction.offsets.entry(group.to_owned()).or_default();
         })
         .await
     }
@@ -592,21 +584,20 @@ impl TransactionHandle<'_> {
     ) -> Result<(), TransactionError> {
         let adding = self.update(|stored| {
             let stored = check_epoch(stored, producer)?;
+            let is_open = stored.transaction.state == TransactionState::Ongoing;
             let mut new = stored.clone();
-            let pending = new
-                .transaction
-                .offsets
-                .get_mut(group)
-                .filter(|_| stored.transaction.state == TransactionState::Ongoing);
-            merge(
-                pending.ok_or(TransactionError::InvalidState(
-                    "the group was not added to an open transaction",
-                ))?,
-                offsets,
-            );
+            match new.transaction.offsets.get_mut(group) {
+                Some(pending) if is_open => merge(pending, offsets),
+                _ => {
+                    return Err(TransactionError::InvalidState(
+                        "the group was not added to an open transaction",
+                    ));
+                }
+            }
             Ok((new != *stored).then_some((new, Vec::new())))
         });
-        adding.await.map(drop)
+        adding.await?;
+        Ok(())
     }
 
     /// Returns the key of the saved state with the offsets of the transaction's first group, if it has a group.
@@ -617,14 +608,12 @@ impl TransactionHandle<'_> {
             .transactions()
             .transactional_producer(&self.key)?;
         let group = stored.transaction.offsets.keys().next()?;
-        Some(
-            self.handle
-                .client_states()
-                .consumer_state(KAFKA_OFFSETS, group)
-                .ok()?
-                .key()
-                .clone(),
-        )
+        let saved = self
+            .handle
+            .client_states()
+            .consumer_state(KAFKA_OFFSETS, group)
+            .ok()?;
+        Some(saved.key().clone())
     }
 
     /// Commits or aborts the open transaction. It may be repeated until the next one begins. `offsets_guard` is dropped
@@ -672,14 +661,11 @@ impl TransactionHandle<'_> {
         &self,
         transaction: &TransactionMetadata,
     ) -> Result<Vec<ClientStateChange>, StoreError> {
-        let change = |(group, offsets): (&String, _)| {
-            self.handle.transactions().offset_change(group, offsets)
-        };
         transaction
             .offsets
             .iter()
             .filter(|(_, offsets)| !offsets.is_empty())
-            .map(change)
+            .map(|(group, offsets)| self.handle.transactions().offset_change(group, offsets))
             .collect()
     }
 
@@ -697,19 +683,18 @@ impl TransactionHandle<'_> {
                 ..stored.clone()
             };
             if new.transaction.state != TransactionState::Ongoing {
-                let state = TransactionState::Ongoing;
-                let started_ms = self.handle.now_us() / 1000;
                 new.transaction = TransactionMetadata {
-                    state,
+                    state: TransactionState::Ongoing,
                     number: UNASSIGNED,
-                    started_ms,
+                    started_ms: self.handle.now_us() / 1000,
                     ..TransactionMetadata::default()
                 };
             }
             add(&mut new.transaction);
             Ok((new != *stored).then_some((new, Vec::new())))
         });
-        extending.await.map(drop)
+        extending.await?;
+        Ok(())
     }
 
     /// Replaces the producer by the result of `next`, and returns it.
@@ -734,7 +719,10 @@ impl TransactionHandle<'_> {
                             .map_err(|_| TransactionError::Concurrent)?;
                     }
 
-                    let replaced = (self.key.as_str(), stored.map_or(0, |it| it.revision));
+                    let replaced = (
+                        self.key.as_str(),
+                        stored.map_or(0, |stored| stored.revision),
+                    );
                     if let Some(new) =
                         control::replace_producer(store, replaced, new, offsets).await?
                     {
@@ -742,7 +730,8 @@ impl TransactionHandle<'_> {
                     }
                 }
                 result if is_current => {
-                    return result.and(stored.ok_or(TransactionError::UnknownProducer));
+                    result?;
+                    return stored.ok_or(TransactionError::UnknownProducer);
                 }
                 _ => Box::pin(self.handle.client_states().refresh()).await?,
             }
@@ -784,11 +773,11 @@ impl TransactionHandle<'_> {
 
         let prefix = producer_key(account, "");
         let before_ms = (self.handle.now_us() / 1000).saturating_sub(EVICTION_IDLE_MS);
-        if store
+        let has_idle_ids = store
             .metadata
             .state()
-            .transactions(|table| table.expired(&prefix, before_ms).next().is_some())
-        {
+            .transactions(|table| table.expired(&prefix, before_ms).next().is_some());
+        if has_idle_ids {
             control::change_transactions(store, TransactionChange::Expire { prefix, before_ms })
                 .await?;
         }
