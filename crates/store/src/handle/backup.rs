@@ -127,12 +127,12 @@ impl ClusterHandle<'_> {
             .map(|(broker, _)| broker.0)
     }
 
-    /// Returns a last entry for each partition of the stream `default`, such that each step of a message's move to another
-    /// queue comes with the earlier steps.
+    /// Returns a last entry for each partition of the stream `default`, such that each step of a message's move to
+    /// another queue comes with the earlier steps.
     ///
     /// That holds if no moved message has arrived from before the first barrier until after the second. Each that has
-    /// arrived before had begun to move before the first. Each that was removed from its old queue before the ends were read
-    /// has arrived by the second.
+    /// arrived before had begun to move before the first. Each that was removed from its old queue before the ends were
+    /// read has arrived by the second.
     async fn consistent_ends(&self) -> Result<Vec<Option<u64>>, StoreError> {
         let replicas = &self.handle.store.partitions.default;
         let ids: Vec<_> = replicas.iter().map(|replica| replica.id).collect();

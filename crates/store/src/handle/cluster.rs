@@ -65,8 +65,8 @@ impl ClusterHandle<'_> {
         2 * alive > voters.len()
     }
 
-    /// Returns the addresses of the live brokers that serve Kafka clients. `includes_dead` adds the dead ones, and the recent
-    /// coordinators that have been removed or have lost their listener.
+    /// Returns the addresses of the live brokers that serve Kafka clients. `includes_dead` adds the dead ones, and the
+    /// recent coordinators that have been removed or have lost their listener.
     #[must_use]
     pub fn kafka_addresses(&self, includes_dead: bool) -> BTreeMap<BrokerId, Vec<String>> {
         let mut recent = self.handle.store.recent_coordinators.lock().clone();

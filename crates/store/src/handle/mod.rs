@@ -110,8 +110,8 @@ impl StoreHandle {
     }
 
     /// Returns the highest sequence number of a producer in the local replica of a partition, or 0 if it has none.
-    /// Returns `None` if the partition may have evicted the producer, which may then begin with any number, or if it is on
-    /// other brokers.
+    /// Returns `None` if the partition may have evicted the producer, which may then begin with any number, or if it is
+    /// on other brokers.
     #[must_use]
     pub fn highest_sequence(&self, producer: &str, partition: PartitionId) -> Option<u64> {
         match self.store.partitions.get(partition) {
@@ -223,8 +223,8 @@ impl StoreHandle {
             .ok_or_else(unknown)
     }
 
-    /// Stores a record in the partition that holds the newest record whose topic matches `earlier`, if that belongs to the
-    /// stream of `topic`. Readers then get the new record after that one.
+    /// Stores a record in the partition that holds the newest record whose topic matches `earlier`, if that belongs to
+    /// the stream of `topic`. Readers then get the new record after that one.
     ///
     /// # Errors
     /// Fails in the same cases as [`Self::write`].

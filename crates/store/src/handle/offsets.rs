@@ -102,8 +102,8 @@ impl StoreHandle {
         })
     }
 
-    /// Waits until one of these partitions has grown beyond the offset at which it ends for an isolation level, or has no
-    /// replica here. Unlike [`Self::commits`], it is not woken by the records of other partitions.
+    /// Waits until one of these partitions has grown beyond the offset at which it ends for an isolation level, or has
+    /// no replica here. Unlike [`Self::commits`], it is not woken by the records of other partitions.
     #[boxed]
     pub async fn wait_for_records(&self, ends: &BTreeMap<PartitionId, (IsolationLevel, Offset)>) {
         let mut waits = FuturesUnordered::new();
@@ -139,8 +139,9 @@ impl StoreHandle {
         }
     }
 
-    /// Reads about `bytes_max` bytes of a partition's records, of all topics and transactions, starting at `from`. Returns the offset
-    /// after them, their size, and their highest [`RawRecord::create_time_ms`]. Deleted records are skipped.
+    /// Reads about `bytes_max` bytes of a partition's records, of all topics and transactions, starting at `from`.
+    /// Returns the offset after them, their size, and their highest [`RawRecord::create_time_ms`]. Deleted records are
+    /// skipped.
     ///
     /// # Errors
     /// When this broker has no replica of the partition, or it cannot be read.

@@ -28,7 +28,8 @@ pub struct PartitionView {
     pub bytes: u64,
     /// The size of the partition's records in the object store, in bytes.
     pub remote_bytes: u64,
-    /// Whether this broker has a complete replica. Otherwise the other fields are those that another broker last reported.
+    /// Whether this broker has a complete replica. Otherwise the other fields are those that another broker last
+    /// reported.
     pub is_local: bool,
     /// Whether this broker's replica has had a transaction.
     pub has_transactions: bool,
@@ -162,8 +163,8 @@ impl PartitionsHandle<'_> {
                 .is_some_and(is_readable)
     }
 
-    /// Returns the visible partitions ([`Self::is_visible`]), after checking that each one's leader still responds. If a
-    /// leader does not respond, its partition is returned without a leader, and with the end offset that this broker
+    /// Returns the visible partitions ([`Self::is_visible`]), after checking that each one's leader still responds. If
+    /// a leader does not respond, its partition is returned without a leader, and with the end offset that this broker
     /// knows, which may be too low.
     #[boxed]
     pub async fn with_live_leaders(&self) -> Vec<PartitionView> {

@@ -100,8 +100,8 @@ impl StoreHandle {
         self.store.partitions.commits.subscribe()
     }
 
-    /// Makes [`Self::commits`] change without delay when a partition on another broker gets a record after its offset in
-    /// `positions`. Call it before each wait.
+    /// Makes [`Self::commits`] change without delay when a partition on another broker gets a record after its offset
+    /// in `positions`. Call it before each wait.
     pub fn poll_remote(&self, positions: &PartitionOffsets) {
         let ids = positions.iter().map(|(id, _)| id);
         for proxy in &self.store.partitions.select(ids) {
@@ -139,9 +139,9 @@ impl StoreHandle {
             .is_none_or(|range| range.is_reached(position))
     }
 
-    /// Adds a pattern to the subscriptions of a connection. `start` holds the offset in each partition at which delivery
-    /// begins. The subscription also covers the streams that are created later, from their first record on. Does nothing
-    /// if the pattern is already subscribed to.
+    /// Adds a pattern to the subscriptions of a connection. `start` holds the offset in each partition at which
+    /// delivery begins. The subscription also covers the streams that are created later, from their first record on.
+    /// Does nothing if the pattern is already subscribed to.
     ///
     /// # Errors
     /// `Refused` if the account has used its quota of subscriptions.

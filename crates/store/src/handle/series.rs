@@ -112,8 +112,8 @@ impl SeriesHandle<'_> {
     /// waiting where authentication is off.
     ///
     /// # Errors
-    /// `Unavailable` if this broker cannot confirm that it is up to date, or cannot read a block. `Refused` if the query
-    /// needs too much memory or time.
+    /// `Unavailable` if this broker cannot confirm that it is up to date, or cannot read a block. `Refused` if the
+    /// query needs too much memory or time.
     pub async fn query<T: Send + 'static, E: From<StoreError> + Send + 'static>(
         &self,
         protocol: &str,
@@ -149,8 +149,8 @@ impl SeriesHandle<'_> {
     /// are stored. If a partition of the series is on other brokers, `decode` is called twice.
     ///
     /// # Errors
-    /// The error of `decode`. `Invalid` if the request is too large for the account's limit on bytes. Otherwise, when it
-    /// is not certain that the samples are stored. The request may then be sent again.
+    /// The error of `decode`. `Invalid` if the request is too large for the account's limit on bytes. Otherwise, when
+    /// it is not certain that the samples are stored. The request may then be sent again.
     pub async fn store_samples<E: From<StoreError> + Send + 'static>(
         &self,
         decode: impl Fn(&mut SampleBatch) -> Result<(), E> + Send + 'static,
@@ -207,12 +207,12 @@ impl SeriesHandle<'_> {
         Ok(batch.rejections)
     }
 
-    /// Checks that the history of a topic can take `value` at a time in Unix milliseconds: it has no sample then, or the
-    /// same one. Unlike the check of a writer, this one sees what other brokers have just acknowledged.
+    /// Checks that the history of a topic can take `value` at a time in Unix milliseconds: it has no sample then, or
+    /// the same one. Unlike the check of a writer, this one sees what other brokers have just acknowledged.
     ///
     /// # Errors
-    /// `Refused` if the history has another value. `Unavailable` if this broker cannot confirm that it is up to date, or
-    /// cannot read a block.
+    /// `Refused` if the history has another value. `Unavailable` if this broker cannot confirm that it is up to date,
+    /// or cannot read a block.
     #[boxed]
     pub async fn check_sample_conflict(
         &self,

@@ -64,8 +64,8 @@ impl StoreHandle {
         StreamsHandle { handle: self }
     }
 
-    /// Returns the accounts that this broker has recently refused for a quota, each with the resource. The caller checks
-    /// the permissions.
+    /// Returns the accounts that this broker has recently refused for a quota, each with the resource. The caller
+    /// checks the permissions.
     #[must_use]
     pub fn exceeded_quotas(&self) -> Vec<(String, SharedResource)> {
         self.store.authenticator.exceeded_quotas()
@@ -529,9 +529,9 @@ impl StreamsHandle<'_> {
     /// Deletes the records of a stream before an offset, or all of them, in one partition or in each.
     ///
     /// # Errors
-    /// `OutOfRange` if the offset is beyond the end. `Refused` if the stream is built in or only compacted, or an open transaction may have one of the records.
-    /// `NoPartition` if the partition is not one of the stream. Nothing is deleted in these cases. Otherwise as for
-    /// [`Self::alter`].
+    /// `OutOfRange` if the offset is beyond the end. `Refused` if the stream is built in or only compacted, or an open
+    /// transaction may have one of the records. `NoPartition` if the partition is not one of the stream. Nothing is
+    /// deleted in these cases. Otherwise as for [`Self::alter`].
     #[boxed]
     pub async fn delete_records(
         &self,

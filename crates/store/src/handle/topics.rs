@@ -1,8 +1,8 @@
 //! Creates, lists and deletes topics, and finds the positions at which a reader starts.
 //!
 //! The log knows a topic only by its records. A topic that a user creates gets a stream of its own, and is deleted with
-//! it. The records of any other topic cannot be deleted, so the registry in the metadata (`metadata/topics.rs`) marks them
-//! as deleted. Only the methods of this file use the registry. All other reads show the log as it is.
+//! it. The records of any other topic cannot be deleted, so the registry in the metadata (`metadata/topics.rs`) marks
+//! them as deleted. Only the methods of this file use the registry. All other reads show the log as it is.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,8 +29,8 @@ pub enum StartPosition {
     Time(u64),
     /// At this offset in every partition. If a partition does not have the offset, at its nearest offset.
     Offset(Offset),
-    /// Exactly at these offsets. A partition of the stream `default` that is not named begins at its end. Any other begins
-    /// at offset 0, because it may be newer than the positions. Partitions of deleted streams are ignored.
+    /// Exactly at these offsets. A partition of the stream `default` that is not named begins at its end. Any other
+    /// begins at offset 0, because it may be newer than the positions. Partitions of deleted streams are ignored.
     Positions(Vec<(PartitionId, Offset)>),
 }
 
@@ -351,8 +351,8 @@ impl TopicsHandle<'_> {
         Ok((!ranges.is_empty()).then_some(ranges))
     }
 
-    /// Creates a topic, with a stream of its own that has the partitions and settings of `stream`. The name and the topics
-    /// in `stream` are not used. Returns false if the topic exists: it has such a stream, it has records,
+    /// Creates a topic, with a stream of its own that has the partitions and settings of `stream`. The name and the
+    /// topics in `stream` are not used. Returns false if the topic exists: it has such a stream, it has records,
     /// or it belongs to the stream `state`.
     ///
     /// # Errors
@@ -407,8 +407,8 @@ impl TopicsHandle<'_> {
     /// deleted. Returns false if it does not exist.
     ///
     /// # Errors
-    /// When the principal may not both read and write the topic, a shared stream claims it by name, or the change cannot
-    /// be stored.
+    /// When the principal may not both read and write the topic, a shared stream claims it by name, or the change
+    /// cannot be stored.
     #[boxed]
     pub async fn delete(&self, topic: &Topic) -> Result<bool, StoreError> {
         let pattern = literal_pattern(topic)?;

@@ -1,7 +1,7 @@
 //! The requests of Kafka's transactional producers, and of administrators who list and abort transactions.
 //!
-//! A transactional id belongs to the account that uses it, so two accounts can neither fence nor see each other. Each request
-//! computes the producer's next state from this broker's metadata, and proposes it as a compare-and-swap
+//! A transactional id belongs to the account that uses it, so two accounts can neither fence nor see each other. Each
+//! request computes the producer's next state from this broker's metadata, and proposes it as a compare-and-swap
 //! (`metadata/transactions.rs`). A request that changes nothing is confirmed by a read barrier instead.
 
 use std::collections::{BTreeSet, HashMap};
@@ -103,8 +103,8 @@ impl StoreHandle {
         TransactionsHandle { handle: self }
     }
 
-    /// Returns the handle of one of the principal's transactional ids. `guard` is called after each read of the id's state.
-    /// If it returns false, the request ends without a further change.
+    /// Returns the handle of one of the principal's transactional ids. `guard` is called after each read of the id's
+    /// state. If it returns false, the request ends without a further change.
     ///
     /// # Errors
     /// When the principal may write no topic, or the id is not valid.
@@ -145,8 +145,8 @@ impl TransactionsHandle<'_> {
             .transactions(|table| table.iter().map(entry).collect())
     }
 
-    /// Commits offsets of a group in place of those that open transactions have for the same partitions. Otherwise their
-    /// commits would set the group back. Does nothing if there are none.
+    /// Commits offsets of a group in place of those that open transactions have for the same partitions. Otherwise
+    /// their commits would set the group back. Does nothing if there are none.
     ///
     /// # Errors
     /// When the principal may not use the group, or it is not certain that the offsets are replaced.
@@ -259,8 +259,8 @@ impl TransactionsHandle<'_> {
             .transactions(|table| table.get(key).cloned())
     }
 
-    /// Checks that the principal may write a partition in a transaction. Its readers wait for every open transaction, so it
-    /// must have no other topic, and nothing that metrics or alerts depend on.
+    /// Checks that the principal may write a partition in a transaction. Its readers wait for every open transaction,
+    /// so it must have no other topic, and nothing that metrics or alerts depend on.
     ///
     /// # Errors
     /// `Refused` if the partition allows no transactions, `NoPartition`, or `Denied`.
@@ -286,8 +286,8 @@ impl TransactionsHandle<'_> {
         Ok(())
     }
 
-    /// Returns the branch that the records of a producer's open transaction get in a partition, by this broker's metadata.
-    /// If that lags, the result is an error or a branch that the partition refuses.
+    /// Returns the branch that the records of a producer's open transaction get in a partition, by this broker's
+    /// metadata. If that lags, the result is an error or a branch that the partition refuses.
     ///
     /// # Errors
     /// When the producer is not the current one of the id, or its open transaction does not have the partition.
@@ -330,8 +330,8 @@ impl TransactionsHandle<'_> {
         })
     }
 
-    /// Returns the topics and partitions in which a transaction may still change the offset of a group, or has changed it
-    /// while its own records are not readable yet.
+    /// Returns the topics and partitions in which a transaction may still change the offset of a group, or has changed
+    /// it while its own records are not readable yet.
     #[must_use]
     pub fn unstable_offsets(&self, group: &str) -> BTreeSet<(String, PartitionId)> {
         self.handle.store.metadata.state().transactions(|table| {
@@ -348,8 +348,8 @@ impl TransactionsHandle<'_> {
         })
     }
 
-    /// Returns the transactions that are not complete, ordered by account and id. The principal sees those of its account,
-    /// or all if it may read all topics.
+    /// Returns the transactions that are not complete, ordered by account and id. The principal sees those of its
+    /// account, or all if it may read all topics.
     ///
     /// # Errors
     /// When the principal's credential was revoked.
@@ -479,8 +479,8 @@ impl TransactionHandle<'_> {
         }
     }
 
-    /// Fences the earlier instances of the producer, finishes their transaction, and returns the new instance. A producer
-    /// that has been running passes its `current` instance, and is refused if another one has replaced it.
+    /// Fences the earlier instances of the producer, finishes their transaction, and returns the new instance. A
+    /// producer that has been running passes its `current` instance, and is refused if another one has replaced it.
     ///
     /// # Errors
     /// `Fenced` in that case, and `Concurrent` if the partitions of the last transaction cannot be reached.
