@@ -126,7 +126,9 @@ impl Action {
         if !number.is_some_and(|number| number.trim().parse().is_ok_and(f64::is_finite)) {
             return Err("fire must be a comparison with a number, as in > 80".into());
         }
-        let is_duration = |text| humantime::parse_duration(text).is_ok_and(|it| it.as_millis() > 0);
+
+        let is_duration =
+            |text| humantime::parse_duration(text).is_ok_and(|duration| duration.as_millis() > 0);
         if !r#for.as_deref().is_none_or(is_duration) {
             return Err("for must be a duration above 0, as in 5m".into());
         }
@@ -211,6 +213,7 @@ pub(crate) async fn handler(
 ) -> Result<Json<DoneResponse>, Problem> {
     action.ts = store.now_us() / 1000;
     action.check().map_err(Problem::bad_request)?;
+
     let summary = action.summary();
     let payload = serde_json::to_vec(&ActionRecord::from(action)).map_err(Problem::bad_request)?;
     store

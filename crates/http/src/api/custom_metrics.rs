@@ -35,9 +35,19 @@ pub(crate) async fn handler(
     let topic = format!("metrics/{name}");
     check_topic(topic.as_bytes()).map_err(Problem::bad_request)?;
     store.authorize_write(&topic)?;
-    let ParsedSample { payload, value, stated_ms } = parse_sample(&body, (store.now_us() / 1000).cast_signed()).ok_or_else(|| {
-        Problem::bad_request("send a number, as in 42, or an object with a value: {\"value\":42}. Its optional ts is a Unix time or one as in 2026-01-31T12:00:00Z, at most ten years ago or two days ahead")
-    })?;
+
+    let now_ms = (store.now_us() / 1000).cast_signed();
+    let Some(ParsedSample {
+        payload,
+        value,
+        stated_ms,
+    }) = parse_sample(&body, now_ms)
+    else {
+        return Err(Problem::bad_request(
+            "send a number, as in 42, or an object with a value: {\"value\":42}. Its optional ts is a Unix time or one \
+             as in 2026-01-31T12:00:00Z, at most ten years ago or two days ahead",
+        ));
+    };
     if let Some(ms) = stated_ms {
         store
             .series()
@@ -72,6 +82,7 @@ fn parse_sample(body: &[u8], now_ms: i64) -> Option<ParsedSample> {
         Some(ts) => Some(parse_time(ts.get(), now_ms)?),
         None => None,
     };
+
     let ts = stated_ms.unwrap_or(now_ms);
     let other_fields = serde_json::to_string(&fields).ok()?;
     let payload = format!("{{\"ts\":{ts},{}", &other_fields[1..]);
@@ -86,12 +97,9 @@ fn parse_sample(body: &[u8], now_ms: i64) -> Option<ParsedSample> {
 fn parse_time(json: &str, now_ms: i64) -> Option<i64> {
     let is_storable = |ms: &i64| TIME_WINDOW_MS.contains(&ms.saturating_sub(now_ms));
     let Ok(number) = json.parse::<f64>() else {
-        return serde_json::from_str::<&str>(json)
-            .ok()?
-            .parse()
-            .ok()
-            .map(jiff::Timestamp::as_millisecond)
-            .filter(is_storable);
+        let text: &str = serde_json::from_str(json).ok()?;
+        let ms = text.parse::<jiff::Timestamp>().ok()?.as_millisecond();
+        return is_storable(&ms).then_some(ms);
     };
 
     [number, number * 1e3, number / 1e3, number / 1e6]

@@ -43,6 +43,7 @@ pub(crate) async fn handler(
     let (ForgetRequest::Producer(name) | ForgetRequest::Consumer(name)) = &forget;
     check_client_id(name.as_bytes())
         .map_err(|rule| Problem::bad_request(format!("'{name}' is not a valid name: {rule}")))?;
+
     let ts = store.now_us() / 1000;
     let (topic, key, tombstone, earlier) = match &forget {
         ForgetRequest::Producer(host) => (
@@ -65,11 +66,8 @@ pub(crate) async fn handler(
     // Write permission is checked first. Otherwise a consumer could lose its positions and still be shown.
     store.authorize_write(&topic)?;
     if let ForgetRequest::Consumer(name) = &forget {
-        match store
-            .cluster()
-            .change(ClusterChange::DeleteConsumer(name.clone()))
-            .await
-        {
+        let change = ClusterChange::DeleteConsumer(name.clone());
+        match store.cluster().change(change).await {
             // It is not an error if the consumer has no stored positions.
             Ok(_) | Err(StoreError::NoConsumer(_)) => {}
             Err(error) => return Err(error.into()),
@@ -87,6 +85,7 @@ pub(crate) async fn handler(
             tombstone.to_json().as_bytes(),
         )
         .await?;
+
     if let ForgetRequest::Consumer(name) = &forget {
         clear_alerts(&store, name).await?;
     }
@@ -110,13 +109,14 @@ async fn clear_alerts(store: &StoreHandle, consumer: &str) -> Result<(), Problem
         .collect();
     let mut unresolved = Vec::new();
     store.blocking_read_latest(&latest, &mut |_, _, record| {
-        let alert = AlertRecord::from_json(record.payload);
-        if alert
-            .is_some_and(|alert| alert.consumer == consumer && alert.state != Some(AlertState::Ok))
+        if let Some(alert) = AlertRecord::from_json(record.payload)
+            && alert.consumer == consumer
+            && alert.state != Some(AlertState::Ok)
         {
             unresolved.push(record.topic.to_owned());
         }
     })?;
+
     for topic in unresolved {
         let earlier = Pattern::new(&topic).map_err(Problem::bad_request)?;
         store

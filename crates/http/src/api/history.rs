@@ -79,6 +79,7 @@ pub(crate) async fn handler(
             "from ({from}) must be before to ({to})"
         )));
     }
+
     let points = query.points.unwrap_or(POINTS_DEFAULT);
     if !(1..=POINTS_MAX).contains(&points) {
         return Err(Problem::bad_request(format!(
@@ -106,23 +107,20 @@ pub(crate) async fn handler(
     }
 
     context.authorize_series(&patterns)?;
-    let range = from.cast_signed()..to.cast_signed();
-    let points = points as usize;
-    let clock_offset_ms = query.behind.unwrap_or_default();
     let request = ChartRequest {
         patterns,
         fields,
-        range,
-        points,
-        clock_offset_ms,
+        range: from.cast_signed()..to.cast_signed(),
+        points: points as usize,
+        clock_offset_ms: query.behind.unwrap_or_default(),
     };
     context
         .query(move |reader| {
-            serde_json::to_vec(&HistoryResponse {
+            let response = HistoryResponse {
                 now: now_ms,
                 chart: reader.chart(&request)?,
-            })
-            .map_err(Problem::internal)
+            };
+            serde_json::to_vec(&response).map_err(Problem::internal)
         })
         .await
 }

@@ -63,9 +63,10 @@ impl TryFrom<String> for FieldFilter {
         let (field, text) = condition
             .split_once('=')
             .ok_or("where must have the form FIELD=TEXT")?;
-        let (field, is_negated) = field
-            .strip_suffix('!')
-            .map_or((field, false), |field| (field, true));
+        let (field, is_negated) = match field.strip_suffix('!') {
+            Some(field) => (field, true),
+            None => (field, false),
+        };
         Ok(Self {
             field: field.to_owned(),
             text: text.to_owned(),
@@ -83,15 +84,13 @@ impl FieldFilter {
 
 /// Whether each of the lowercase `words` occurs in the topic or the payload.
 fn contains_words(record: &Record<'_>, words: &[String]) -> bool {
-    words.is_empty() || {
-        let text = format!(
-            "{} {}",
-            record.topic,
-            String::from_utf8_lossy(record.payload)
-        )
-        .to_lowercase();
-        words.iter().all(|word| text.contains(word))
+    if words.is_empty() {
+        return true;
     }
+
+    let payload = String::from_utf8_lossy(record.payload);
+    let text = format!("{} {payload}", record.topic).to_lowercase();
+    words.iter().all(|word| text.contains(word))
 }
 
 /// Returns the newest record of each topic, ordered by topic.
@@ -111,56 +110,61 @@ pub(crate) async fn handler(
     } = query;
     let words = super::search_words(search.as_deref())?;
     let from_us = from.map_or(0, |UnixMillis(ms)| ms * 1000);
-    let read = context.read(patterns.clone(), move |store, cancelled| {
-        let mut latest = store.blocking_latest(&patterns)?;
-        let is_included = |topic: &str| except.as_ref().is_none_or(|except| !except.matches(topic));
-        latest.retain(|newest| newest.time_us >= from_us && is_included(&newest.topic));
 
-        // The records are sorted newest first. So if the response cannot hold them all, it omits the topics that have
-        // been idle for longest.
-        if search.is_none() {
-            latest.sort_unstable_by_key(|newest| Reverse(newest.time_us));
-        }
+    context
+        .read(patterns.clone(), move |store, cancelled| {
+            let mut latest = store.blocking_latest(&patterns)?;
+            let is_included =
+                |topic: &str| except.as_ref().is_none_or(|except| !except.matches(topic));
+            latest.retain(|newest| newest.time_us >= from_us && is_included(&newest.topic));
 
-        let is_filtered = r#where.is_some() || !words.is_empty();
-        // The key of a record is the index of its topic in `latest`.
-        let mut page = RecordPage::new(limit.unwrap_or(usize::MAX));
-        let mut matching = 0;
-        for (start, chunk) in (0..)
-            .step_by(TOPICS_PER_READ)
-            .zip(latest.chunks(TOPICS_PER_READ))
-        {
-            if cancelled.is_cancelled() || (page.is_full() && !is_filtered) {
-                matching += chunk.len();
-                continue;
+            // The records are sorted newest first. So if the response cannot hold them all, it omits the topics that have
+            // been idle for longest.
+            if search.is_none() {
+                latest.sort_unstable_by_key(|newest| Reverse(newest.time_us));
             }
 
-            let indexes: HashMap<_, usize> = chunk
-                .iter()
-                .map(|it| it.topic.as_str())
-                .zip(start..)
-                .collect();
-            let mut add = |_, _, record: &Record<'_>| {
-                if let Some(index) = indexes.get(record.topic)
-                    && !cancelled.is_cancelled()
-                    && r#where.as_ref().is_none_or(|it| it.matches(record.payload))
-                    && contains_words(record, &words)
-                {
-                    matching += 1;
-                    page.add(*index, None, record);
+            let is_filtered = r#where.is_some() || !words.is_empty();
+            // The key of a record is the index of its topic in `latest`.
+            let mut page = RecordPage::new(limit.unwrap_or(usize::MAX));
+            let mut matching = 0;
+            for (start, chunk) in (0..)
+                .step_by(TOPICS_PER_READ)
+                .zip(latest.chunks(TOPICS_PER_READ))
+            {
+                if cancelled.is_cancelled() || (page.is_full() && !is_filtered) {
+                    matching += chunk.len();
+                    continue;
                 }
-            };
-            store.blocking_read_latest(chunk, &mut add)?;
-        }
 
-        let mut list = RecordList::default();
-        let mut records = page.into_json(matching, PayloadFormat::Json);
-        list.omitted += matching - records.len();
-        records.sort_unstable_by_key(|(index, _)| &latest[*index].topic);
-        records
-            .into_iter()
-            .for_each(|(_, json)| list.push_json(&json));
-        Ok(list.into_response_body(store.now_us() / 1000))
-    });
-    read.await
+                let indexes: HashMap<_, usize> = chunk
+                    .iter()
+                    .map(|newest| newest.topic.as_str())
+                    .zip(start..)
+                    .collect();
+                let mut add = |_, _, record: &Record<'_>| {
+                    if let Some(index) = indexes.get(record.topic)
+                        && !cancelled.is_cancelled()
+                        && r#where
+                            .as_ref()
+                            .is_none_or(|filter| filter.matches(record.payload))
+                        && contains_words(record, &words)
+                    {
+                        matching += 1;
+                        page.add(*index, None, record);
+                    }
+                };
+                store.blocking_read_latest(chunk, &mut add)?;
+            }
+
+            let mut list = RecordList::default();
+            let mut records = page.into_json(matching, PayloadFormat::Json);
+            list.omitted += matching - records.len();
+            records.sort_unstable_by_key(|(index, _)| &latest[*index].topic);
+            for (_, json) in records {
+                list.push_json(&json);
+            }
+            Ok(list.into_response_body(store.now_us() / 1000))
+        })
+        .await
 }

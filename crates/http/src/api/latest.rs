@@ -12,8 +12,8 @@ use serde_json::Value;
 
 use crate::problem::Problem;
 
-/// The records of one host or consumer may take this part of a budget, so that it cannot hide the others. With the default
-/// budget, that suffices for over 10,000 containers.
+/// The records of one host or consumer may take this part of a budget, so that it cannot hide the others. With the
+/// default budget, that suffices for over 10,000 containers.
 const SOURCE_BUDGET_DIVISOR: usize = 8;
 
 /// A record whose payload is a JSON object.
@@ -61,8 +61,8 @@ fn source_of(topic: &str) -> Option<&str> {
         .next()
 }
 
-/// Reads records, and leaves out those that are not a JSON object of at most `bytes_max` bytes, and those of a source that
-/// has used its part of the budget. It blocks.
+/// Reads records, and leaves out those that are not a JSON object of at most `bytes_max` bytes, and those of a source
+/// that has used its part of the budget. It blocks.
 ///
 /// # Errors
 /// When the records cannot be read, or exhaust the budget.
@@ -118,6 +118,7 @@ pub(crate) async fn latest_json(
     let patterns = parse_patterns(patterns)?;
     let budget = budget.clone();
     store.read_barrier(ReadScope::Patterns(&patterns)).await?;
+
     let read = aklight_store::spawn_blocking(move || {
         let latest = store.blocking_latest(&patterns)?;
         let mut records = read_json(&store, &latest, usize::MAX, &budget)?;

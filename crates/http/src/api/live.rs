@@ -15,6 +15,7 @@
 //!
 //! A stream also ends when its credential expires or is revoked.
 
+use std::convert::Infallible;
 use std::time::Duration;
 
 use aklight_auth::ConnectionGuard;
@@ -99,10 +100,11 @@ pub(crate) async fn handler(
         permit,
         _quota: quota,
     };
+
     let events = stream::unfold(session, |mut session| async {
         let event = session.next().await?;
         session.waiter.reset_idle_timer();
-        Some((Ok::<_, std::convert::Infallible>(event), session))
+        Some((Ok::<_, Infallible>(event), session))
     });
     // This header tells nginx not to buffer the response.
     Ok(([("x-accel-buffering", "no")], Sse::new(events)).into_response())

@@ -135,7 +135,8 @@ impl ReadContext {
             let _permit = permit;
             read(&store, &cancelled)
         });
-        Ok(self.respond(task.await.map_err(|_| Problem::shutting_down())??))
+        let json = task.await.map_err(|_| Problem::shutting_down())??;
+        Ok(self.respond(json))
     }
 
     /// Like [`Self::read`], for the series store.
@@ -152,10 +153,9 @@ impl ReadContext {
             .iter()
             .filter_map(aklight_common::series::split_pattern)
             .map(|(sources, _)| sources);
-        Ok(self
-            .store
-            .authorize_read(&patterns.iter().cloned().chain(sources).collect::<Vec<_>>())
-            .map(drop)?)
+        let all_patterns: Vec<_> = patterns.iter().cloned().chain(sources).collect();
+        self.store.authorize_read(&all_patterns)?;
+        Ok(())
     }
 
     fn respond(&self, json: Vec<u8>) -> Response {

@@ -93,7 +93,8 @@ pub(super) struct RecordPage<K> {
     records: BTreeMap<K, OwnedRecord>,
     limit: usize,
     bytes: usize,
-    /// The smallest key of a record that did not fit. Records with greater keys are not selected, so a page has no gaps.
+    /// The smallest key of a record that did not fit. Records with greater keys are not selected, so a page has no
+    /// gaps.
     end: Option<K>,
 }
 
@@ -128,16 +129,23 @@ impl<K: Ord> RecordPage<K> {
         if self.end.as_ref().is_some_and(|end| key > *end) {
             return;
         }
+
+        let record_key = if location.is_some() {
+            record.key.to_vec()
+        } else {
+            Vec::new()
+        };
         let record = OwnedRecord {
             topic: record.topic.to_owned(),
             location,
-            key: location.map_or_else(Vec::new, |_| record.key.to_vec()),
+            key: record_key,
             time_us: record.time_us,
             payload: record.payload.to_vec(),
             attributes: record.attributes.to_buf(),
         };
         self.bytes += record.bytes();
         self.records.insert(key, record);
+
         while (self.records.len() > self.limit
             || (self.bytes > RESPONSE_BYTES_MAX && self.records.len() > 1))
             && let Some((key, record)) = self.records.pop_last()
@@ -158,30 +166,14 @@ impl<K: Ord> RecordPage<K> {
     pub(super) fn into_json(self, count: usize, format: PayloadFormat) -> Vec<(K, Vec<u8>)> {
         let mut encoded = Vec::new();
         let mut bytes = 0;
-        for (
-            key,
-            OwnedRecord {
-                topic,
-                location,
-                key: record_key,
-                time_us,
-                payload,
-                attributes,
-            },
-        ) in self.records.into_iter().take(count)
-        {
+        for (key, owned) in self.records.into_iter().take(count) {
+            let record = Record {
+                time_us: owned.time_us,
+                attributes: owned.attributes.get(),
+                ..Record::new(&owned.topic, &owned.key, &owned.payload)
+            };
             let mut json = Vec::new();
-            let record = Record::new(&topic, &record_key, &payload);
-            put_record(
-                &mut json,
-                location,
-                &Record {
-                    time_us,
-                    attributes: attributes.get(),
-                    ..record
-                },
-                format,
-            );
+            put_record(&mut json, owned.location, &record, format);
 
             // A comma follows each record.
             bytes += json.len() + 1;
@@ -216,13 +208,8 @@ fn put_record(
         );
         put_json(out, &text(record.key));
         if std::str::from_utf8(record.payload).is_err() {
-            out.extend_from_slice(
-                format!(
-                    ",\"payload_base64\":\"{}\"",
-                    STANDARD.encode(record.payload)
-                )
-                .as_bytes(),
-            );
+            let base64 = STANDARD.encode(record.payload);
+            out.extend_from_slice(format!(",\"payload_base64\":\"{base64}\"").as_bytes());
         }
     }
 
@@ -243,8 +230,8 @@ fn put_record(
 fn put_payload(out: &mut Vec<u8>, payload: &[u8]) {
     let is_embeddable = payload.trim_ascii() != b"null"
         && aklight_common::json::depth(payload).is_some_and(|depth| depth <= DEPTH_MAX);
-    // The text is copied, so that numbers keep their digits. In valid JSON a line break is only white space, but it would
-    // end a server-sent event.
+    // The text is copied, so that numbers keep their digits. In valid JSON a line break is only white space, but it
+    // would end a server-sent event.
     if !is_embeddable {
         put_json(out, &Value::from(String::from_utf8_lossy(payload)));
     } else if memchr::memchr2(b'\n', b'\r', payload).is_none() {

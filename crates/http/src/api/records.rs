@@ -110,9 +110,8 @@ pub(crate) async fn handler(
     context: ReadContext,
     Query(query): Query<RecordsQuery>,
 ) -> Result<Response, Problem> {
-    if !query
-        .limit
-        .is_none_or(|limit| (1..=LIMIT_MAX).contains(&limit))
+    if let Some(limit) = query.limit
+        && !(1..=LIMIT_MAX).contains(&limit)
     {
         return Err(Problem::bad_request(format!(
             "limit must be a number from 1 to {LIMIT_MAX}"
@@ -132,7 +131,7 @@ pub(crate) async fn handler(
         (Some(partition), Some(offset)) if !has_times => {
             context
                 .read(topics, move |store, _| {
-                    read_from(store, &query, (PartitionId(partition), Offset(offset)))
+                    read_from(store, &query, PartitionId(partition), Offset(offset))
                 })
                 .await
         }
@@ -145,40 +144,33 @@ pub(crate) async fn handler(
 fn read_from(
     store: &StoreHandle,
     query: &RecordsQuery,
-    start: (PartitionId, Offset),
+    partition: PartitionId,
+    first_offset: Offset,
 ) -> Result<Vec<u8>, Problem> {
     let mut list = RecordList::default();
     let mut left = query.limit.unwrap_or(LIMIT_DEFAULT);
-    let mut bytes = 0;
+    let mut bytes: usize = 0;
     let next = store.read_forward(
         &query.r#match.0,
-        start,
+        (partition, first_offset),
         READ_BYTES_MAX,
         &mut |offset, record| {
-            list.push(Some((start.0, offset)), record, query.payload);
+            list.push(Some((partition, offset)), record, query.payload);
+            left -= 1;
             // JSON takes at most eight bytes for one of a payload, so that no record is omitted.
-            left = left - 1;
-            bytes =
-                bytes + 8 * (record.payload.len() + record.key.len() + record.attributes.size());
+            bytes += 8 * (record.payload.len() + record.key.len() + record.attributes.size());
             left > 0 && bytes < RESPONSE_BYTES_MAX / 2
         },
     )?;
 
-    let next = Some(next).filter(|next| {
-        store
-            .partitions()
-            .get(start.0)
-            .is_some_and(|it| *next < it.end)
-    });
+    let has_more = store
+        .partitions()
+        .get(partition)
+        .is_some_and(|log| next < log.end);
+    let next = serde_json::json!(has_more.then(|| next.to_string()));
     let mut response = list.into_response_body(store.now_us() / 1000);
     response.pop();
-    response.extend_from_slice(
-        format!(
-            ",\"next\":{}}}",
-            serde_json::json!(next.map(|it| it.to_string()))
-        )
-        .as_bytes(),
-    );
+    response.extend_from_slice(format!(",\"next\":{next}}}").as_bytes());
     Ok(response)
 }
 
@@ -191,9 +183,12 @@ fn read(
     let to = query.to.map_or(u64::MAX, |UnixMillis(ms)| ms * 1000);
     let before = query.before;
     let to = before.map_or(to, |before| to.min(before.time_us.saturating_add(1)));
-    let from = query.from.map(|UnixMillis(ms)| ms * 1000);
-    let from = from.unwrap_or_else(|| now_us.min(to).saturating_sub(DEFAULT_LOOKBACK_US));
+    let from = match query.from {
+        Some(UnixMillis(ms)) => ms * 1000,
+        None => now_us.min(to).saturating_sub(DEFAULT_LOOKBACK_US),
+    };
     let limit = query.limit.unwrap_or(LIMIT_DEFAULT);
+
     let mut reader = store.time_range_reader(&query.r#match.0, from, READ_BYTES_MAX)?;
     let mut end = to;
     let mut window_us = FIRST_WINDOW_US;
@@ -219,7 +214,7 @@ fn read(
             }
         };
 
-        is_complete &= reader.read(&(start..end), &mut add)?;
+        is_complete = reader.read(&(start..end), &mut add)?;
         if !is_complete && record_count > 0 {
             break;
         }
@@ -231,19 +226,20 @@ fn read(
     // The records of an incomplete window are the oldest ones, and `record_count` does not count them.
     let mut list = RecordList::default();
     let records = page.into_json(record_count, query.payload);
-    records.iter().for_each(|(_, json)| list.push_json(json));
+    for (_, json) in &records {
+        list.push_json(json);
+    }
     list.omitted += record_count - records.len();
 
     let has_more = !is_complete || record_count == limit || list.omitted > 0;
     let mut response = list.into_response_body(now_us / 1000);
     response.pop();
-    let last = records.last().filter(|_| has_more);
-    let next = last.map_or("null".to_owned(), |(Reverse(position), _)| {
-        format!(
-            "\"{}-{}-{}\"",
-            position.time_us, position.partition, position.offset
-        )
-    });
+    let next = match records.last() {
+        Some((Reverse(last), _)) if has_more => {
+            format!("\"{}-{}-{}\"", last.time_us, last.partition, last.offset)
+        }
+        _ => "null".to_owned(),
+    };
     response.extend_from_slice(format!(",\"whole\":{is_complete},\"next\":{next}}}").as_bytes());
     Ok(response)
 }

@@ -79,29 +79,27 @@ pub(crate) async fn list(
             && (words.is_empty() || has_words())
     };
 
-    let read = context.query(move |reader| {
-        let mut rows =
-            reader.last_rows(&pattern, from_ms.cast_signed()..=i64::MAX / 2, &is_listed)?;
-        let mut list = RecordList::default();
-        let mut left = limit.unwrap_or(usize::MAX);
-        if left > 0 {
-            rows.read(&mut |topic, ms, payload| {
-                list.push(
-                    None,
-                    &Record {
+    context
+        .query(move |reader| {
+            let mut rows =
+                reader.last_rows(&pattern, from_ms.cast_signed()..=i64::MAX / 2, &is_listed)?;
+            let mut list = RecordList::default();
+            let mut left = limit.unwrap_or(usize::MAX);
+            if left > 0 {
+                rows.read(&mut |topic, ms, payload| {
+                    let record = Record {
                         time_us: ms.cast_unsigned() * 1000,
                         ..Record::new(topic, b"", payload)
-                    },
-                    PayloadFormat::Json,
-                );
-                left -= 1;
-                left > 0 && list.omitted == 0
-            })?;
-        }
-        list.omitted += rows.topics_left();
-        Ok(list.into_response_body(now_ms))
-    });
-    read.await
+                    };
+                    list.push(None, &record, PayloadFormat::Json);
+                    left -= 1;
+                    left > 0 && list.omitted == 0
+                })?;
+            }
+            list.omitted += rows.topics_left();
+            Ok(list.into_response_body(now_ms))
+        })
+        .await
 }
 
 #[derive(Debug, Deserialize)]

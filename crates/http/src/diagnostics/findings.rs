@@ -139,16 +139,17 @@ pub fn check_brokers(cluster: &ClusterView, version: &str) -> Vec<Finding> {
         findings.push(Finding::ok("broker", text));
     }
 
-    findings.extend(cluster.describe_under_replicated().map(|text| {
-        let advice = match cluster
+    if let Some(text) = cluster.describe_under_replicated() {
+        let is_reassigning = cluster
             .under_replicated()
-            .all(|it| !it.target_replicas.is_empty())
-        {
-            true => "wait until the new replicas are complete",
-            false => "start the brokers that do not respond, or add a broker",
+            .all(|group| !group.target_replicas.is_empty());
+        let advice = if is_reassigning {
+            "wait until the new replicas are complete"
+        } else {
+            "start the brokers that do not respond, or add a broker"
         };
-        Finding::problem("replicas", format!("{text}: {advice}"))
-    }));
+        findings.push(Finding::problem("replicas", format!("{text}: {advice}")));
+    }
 
     for group in &cluster.groups {
         if aklight_store::replaces_lost_partition(group.start, group.end) {
@@ -161,19 +162,20 @@ pub fn check_brokers(cluster: &ClusterView, version: &str) -> Vec<Finding> {
         }
     }
 
-    if let count @ 1.. = cluster.reassigning().count() {
+    let count = cluster.reassigning().count();
+    if count > 0 {
         let text =
             format!("partitions are being moved: {count}; `aklight cluster` shows the progress");
         findings.push(Finding::note("replicas", text));
     }
 
     let remote = cluster.version.clone();
-    findings.push(if remote == version {
-        Finding::ok("version", remote)
+    if remote == version {
+        findings.push(Finding::ok("version", remote));
     } else {
         let text = format!("the broker is {remote}, this program {version}: upgrade the older one");
-        Finding::note("version", text)
-    });
+        findings.push(Finding::note("version", text));
+    }
     findings
 }
 
@@ -186,21 +188,19 @@ fn check_insecure(is_insecure: bool) -> Option<Finding> {
 /// Compares the client's clock with the time in the broker's response.
 fn check_clock(diagnostics: &Diagnostics) -> Option<Finding> {
     let remote = diagnostics.now_ms;
-    let skew_ms = remote.abs_diff(diagnostics.requested_ms?);
-    Some(if skew_ms < CLOCK_SKEW_MAX_MS {
-        Finding::ok("clock", "this host and the broker agree".to_owned())
-    } else {
-        let direction = if Some(remote) > diagnostics.requested_ms {
-            "behind"
-        } else {
-            "ahead of"
-        };
-        let text = format!(
-            "this host's clock is {} s {direction} the broker's: set the wrong one (timedatectl set-ntp true)",
-            skew_ms / 1000
-        );
-        Finding::problem("clock", text)
-    })
+    let local = diagnostics.requested_ms?;
+    let skew_ms = remote.abs_diff(local);
+    if skew_ms < CLOCK_SKEW_MAX_MS {
+        let text = "this host and the broker agree";
+        return Some(Finding::ok("clock", text.to_owned()));
+    }
+
+    let direction = if remote > local { "behind" } else { "ahead of" };
+    let text = format!(
+        "this host's clock is {} s {direction} the broker's: set the wrong one (timedatectl set-ntp true)",
+        skew_ms / 1000
+    );
+    Some(Finding::problem("clock", text))
 }
 
 fn check_hosts(diagnostics: &Diagnostics) -> Vec<Finding> {
@@ -271,26 +271,27 @@ fn check_disks(diagnostics: &Diagnostics) -> Vec<Finding> {
         .iter()
         .filter(|record| record.age_ms(diagnostics.now_ms) <= DISK_STALE_AFTER_MS)
         .collect();
-    let full = records.iter().filter_map(|record| {
-        let sample = &record.payload;
-        let mount = sample.mount.as_deref().unwrap_or("/");
-        let name = record.source();
-        let text = if sample.fs_read_only == 1 {
-            format!("{mount} of {name} has become read-only: look for disk errors with dmesg")
-        } else {
-            let percent = sample
-                .fs_used_percent
-                .filter(|percent| *percent >= DISK_FULL_PERCENT)?;
-            format!("{mount} of {name} is {percent:.0} % full: delete or move something")
-        };
-        Some(Finding::problem("disk", text))
-    });
-
-    let full: Vec<_> = full.collect();
-    if full.is_empty() && !records.is_empty() {
+    let problems: Vec<_> = records.iter().copied().filter_map(check_disk).collect();
+    if problems.is_empty() && !records.is_empty() {
         return vec![Finding::ok("disk", "all have free space".to_owned())];
     }
-    full
+    problems
+}
+
+fn check_disk(record: &Report<DiskSample>) -> Option<Finding> {
+    let sample = &record.payload;
+    let mount = sample.mount.as_deref().unwrap_or("/");
+    let name = record.source();
+    let text = if sample.fs_read_only == 1 {
+        format!("{mount} of {name} has become read-only: look for disk errors with dmesg")
+    } else if let Some(percent) = sample.fs_used_percent
+        && percent >= DISK_FULL_PERCENT
+    {
+        format!("{mount} of {name} is {percent:.0} % full: delete or move something")
+    } else {
+        return None;
+    };
+    Some(Finding::problem("disk", text))
 }
 
 /// Whether a consumer has just started, and has not evaluated a record yet.
@@ -366,13 +367,8 @@ fn check_deliveries(diagnostics: &Diagnostics) -> Vec<Finding> {
         };
         // A channel that no consumer uses any more is ignored.
         let is_used = diagnostics.consumers.iter().any(|report| {
-            report.source() == consumer
-                && report
-                    .payload
-                    .status
-                    .channels
-                    .iter()
-                    .any(|name| name == channel)
+            let channels = &report.payload.status.channels;
+            report.source() == consumer && channels.iter().any(|name| name == channel)
         });
         let has_failed = matches!(
             record.payload.status,
@@ -467,70 +463,78 @@ mod tests {
 
         let cases: [(Change, &str); 16] = [
             (
-                |it| it.cluster.brokers[0].state = BrokerState::Dead,
+                |diagnostics| diagnostics.cluster.brokers[0].state = BrokerState::Dead,
                 "does not respond: restart it",
             ),
             (
-                |it| it.cluster.groups[0].leader = None,
+                |diagnostics| diagnostics.cluster.groups[0].leader = None,
                 "partition 0 has no leader",
             ),
             (
-                |it| {
-                    it.cluster.groups[0].leader = None;
-                    it.cluster.groups[0].stream = Some("logs".into());
-                    it.cluster.groups = vec![it.cluster.groups[0].clone(); 1_000];
+                |diagnostics| {
+                    diagnostics.cluster.groups[0].leader = None;
+                    diagnostics.cluster.groups[0].stream = Some("logs".into());
+                    diagnostics.cluster.groups = vec![diagnostics.cluster.groups[0].clone(); 1_000];
                 },
                 "partition 0 of the stream logs and 999 more partitions have no leader",
             ),
             (
-                |it| it.cluster.version = "1.3.0".into(),
+                |diagnostics| diagnostics.cluster.version = "1.3.0".into(),
                 "the broker is 1.3.0, this program 1.2.3",
             ),
             (
-                |it| it.requested_ms = Some(NOW + 180_000),
+                |diagnostics| diagnostics.requested_ms = Some(NOW + 180_000),
                 "180 s ahead of the broker's",
             ),
-            (|it| it.usage.clear(), "no host is reporting"),
             (
-                |it| {
-                    it.host_infos = record("info/docker/nas", Some(()));
-                    it.host_infos[0].stored_ms = NOW;
+                |diagnostics| diagnostics.usage.clear(),
+                "no host is reporting",
+            ),
+            (
+                |diagnostics| {
+                    diagnostics.host_infos = record("info/docker/nas", Some(()));
+                    diagnostics.host_infos[0].stored_ms = NOW;
                 },
                 "no host is reporting",
             ),
             (
-                |it| it.usage[0].stored_ms = NOW - 200_000,
+                |diagnostics| diagnostics.usage[0].stored_ms = NOW - 200_000,
                 "nas has sent nothing since",
             ),
             (
-                |it| it.usage[0].payload.engine_error = Some("no".into()),
+                |diagnostics| diagnostics.usage[0].payload.engine_error = Some("no".into()),
                 "reports no containers",
             ),
             (
-                |it| it.disks[0].payload.fs_used_percent = Some(99.0),
+                |diagnostics| diagnostics.disks[0].payload.fs_used_percent = Some(99.0),
                 "is 99 % full",
             ),
-            (|it| it.disks[0].payload.fs_read_only = 1, "read-only"),
             (
-                |it| it.consumers[0].stored_ms = NOW - 30_000,
+                |diagnostics| diagnostics.disks[0].payload.fs_read_only = 1,
+                "read-only",
+            ),
+            (
+                |diagnostics| diagnostics.consumers[0].stored_ms = NOW - 30_000,
                 "consumer1 has not evaluated rules since",
             ),
             (
-                |it| it.consumers[0].payload.lease.evaluating = Some(false),
+                |diagnostics| diagnostics.consumers[0].payload.lease.evaluating = Some(false),
                 "consumer1 has not evaluated rules since",
             ),
             (
-                |it| it.consumers[0].payload.lease.state = LeaseState::Ended,
+                |diagnostics| diagnostics.consumers[0].payload.lease.state = LeaseState::Ended,
                 "No consumer is running",
             ),
             (
-                |it| it.consumers[0].payload.status.channels = vec!["console".into()],
+                |diagnostics| {
+                    diagnostics.consumers[0].payload.status.channels = vec!["console".into()]
+                },
                 "its own log only",
             ),
             (
-                |it| {
-                    it.deliveries[0].payload.status = Some(DeliveryStatus::Failed);
-                    it.deliveries[0].payload.reason = Some("404".into());
+                |diagnostics| {
+                    diagnostics.deliveries[0].payload.status = Some(DeliveryStatus::Failed);
+                    diagnostics.deliveries[0].payload.reason = Some("404".into());
                 },
                 "did not arrive",
             ),

@@ -13,56 +13,64 @@ const DAYS_MIN: f64 = 3.0;
 /// An estimate of more days than this is not meaningful.
 const DAYS_MAX: f64 = 1000.0;
 
-/// Checks the metrics of the series stores, each given with its broker and its name.
-pub(super) fn check_stores(metrics: &[(String, String, f64)]) -> Vec<Finding> {
-    let mut by_broker = BTreeMap::<_, BTreeMap<_, f64>>::new();
-    for (broker, name, value) in metrics {
+/// A value that a broker has stored about its series store.
+pub(super) struct BrokerMetric {
+    pub(super) broker: String,
+    pub(super) name: String,
+    pub(super) value: f64,
+}
+
+/// Returns a finding about the series store of each broker.
+pub(super) fn check_stores(metrics: &[BrokerMetric]) -> Vec<Finding> {
+    let mut by_broker = BTreeMap::<&str, BTreeMap<String, f64>>::new();
+    for metric in metrics {
+        let name = metric.name.replace("aklight_series_", "");
         by_broker
-            .entry(broker.clone())
+            .entry(metric.broker.as_str())
             .or_default()
-            .insert(name.replace("aklight_series_", ""), *value);
+            .insert(name, metric.value);
     }
 
-    let finding = |(broker, values): (String, BTreeMap<String, f64>)| {
-        let names = [
-            "active",
-            "history_seconds",
-            "block_bytes",
-            "block_limit_bytes",
-            "corrupt_blocks",
-        ];
-        let [active, seconds, bytes, limit, corrupt] =
-            names.map(|name| values.get(name).copied().unwrap_or_default());
-        let days = seconds / 86_400.0;
-        if corrupt > 0.0 {
-            let text = format!(
-                "broker {broker} has {corrupt} corrupt blocks, so queries of their days fail: start the other brokers, or restore a backup"
-            );
-            return Finding::problem("history", text);
-        }
+    by_broker
+        .into_iter()
+        .map(|(broker, values)| check_store(broker, &values))
+        .collect()
+}
 
-        if values.get("aklight_object_store_failing") == Some(&1.0) {
-            let text = format!(
-                "broker {broker} cannot use the object store, so its disk fills up and old data cannot be read: its log says why"
-            );
-            return Finding::problem("history", text);
-        }
+fn check_store(broker: &str, values: &BTreeMap<String, f64>) -> Finding {
+    let metric = |name: &str| values.get(name).copied().unwrap_or_default();
 
-        let mut text = format!(
-            "broker {broker} has {active} active series, and {:.1} MiB of blocks for {days} days",
-            bytes / f64::from(1 << 20)
+    let corrupt = metric("corrupt_blocks");
+    if corrupt > 0.0 {
+        let text = format!(
+            "broker {broker} has {corrupt} corrupt blocks, so queries of their days fail: start the other brokers, or restore a backup"
         );
-        if days >= DAYS_MIN && limit > 0.0 {
-            text += &match limit / bytes * (days - 1.0) {
-                days @ ..DAYS_MAX => {
-                    format!("; about {days:.0} days fit (--series-retention-size)")
-                }
-                _ => "; there is space for years (--series-retention-size)".to_owned(),
-            };
+        return Finding::problem("history", text);
+    }
+    if values.get("aklight_object_store_failing") == Some(&1.0) {
+        let text = format!(
+            "broker {broker} cannot use the object store, so its disk fills up and old data cannot be read: its log says why"
+        );
+        return Finding::problem("history", text);
+    }
+
+    let active = metric("active");
+    let days = metric("history_seconds") / 86_400.0;
+    let bytes = metric("block_bytes");
+    let limit = metric("block_limit_bytes");
+    let mut text = format!(
+        "broker {broker} has {active} active series, and {:.1} MiB of blocks for {days} days",
+        bytes / f64::from(1 << 20)
+    );
+    if days >= DAYS_MIN && limit > 0.0 {
+        let days_that_fit = limit / bytes * (days - 1.0);
+        if days_that_fit < DAYS_MAX {
+            text += &format!("; about {days_that_fit:.0} days fit (--series-retention-size)");
+        } else {
+            text += "; there is space for years (--series-retention-size)";
         }
-        Finding::ok("history", text)
-    };
-    by_broker.into_iter().map(finding).collect()
+    }
+    Finding::ok("history", text)
 }
 
 /// Describes acknowledged samples that the history does not have as they were sent.
@@ -113,7 +121,11 @@ mod tests {
 
     #[test]
     fn the_days_that_fit_follow_from_the_complete_days() {
-        let series = |name: &str, value| ("1".to_owned(), format!("aklight_series_{name}"), value);
+        let series = |name: &str, value| BrokerMetric {
+            broker: "1".to_owned(),
+            name: format!("aklight_series_{name}"),
+            value,
+        };
         let result = [
             series("history_seconds", 950_400.0),
             series("block_bytes", 10_485_760.0),

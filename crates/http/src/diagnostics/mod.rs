@@ -3,11 +3,11 @@
 mod findings;
 mod history;
 
-use aklight_auth::AccountKind;
+use aklight_auth::{AccountKind, Permission};
 use aklight_common::labels::NAME;
 use aklight_common::sample::Value as SampleValue;
 use aklight_promql::{Annotations, EvalSteps, Query as PromqlQuery};
-use aklight_protocol::api::{BrokerState, DiagnosticsView, Finding, TransactionView};
+use aklight_protocol::api::{BrokerState, ClusterView, DiagnosticsView, Finding, TransactionView};
 use aklight_protocol::monitoring::{
     DeliveryRecord, DiskSample, MonitoringTopic, Payload as _, UsageSample, topics,
 };
@@ -20,6 +20,7 @@ use serde_json::Value;
 use self::findings::{
     ConsumerReport, Diagnostics, Report, check_brokers, examine, is_consumer_starting,
 };
+use self::history::BrokerMetric;
 use crate::api::latest::{JsonRecord, latest_json};
 use crate::problem::Problem;
 use crate::{AuthenticatedStore, SharedState};
@@ -94,6 +95,7 @@ pub(crate) async fn handler(
         channel: "+",
     }
     .to_string();
+
     let diagnostics = Diagnostics {
         cluster: cluster.clone(),
         is_insecure: state.config.is_insecure,
@@ -117,23 +119,11 @@ pub(crate) async fn handler(
     drop(diagnostics);
     drop(permit);
 
-    // A request that fails gives no finding, because the account may lack the permission for it.
-    let mut metrics = series_metrics(&store).await.unwrap_or_default();
-    // The last samples of a broker outlive it by some minutes.
-    let alive = cluster
-        .brokers
-        .iter()
-        .filter(|it| it.state == BrokerState::Alive);
-    metrics.retain(|(broker, ..)| alive.clone().any(|it| it.id.to_string() == *broker));
-    findings.extend(history::check_stores(&metrics));
-    findings.extend(irregular_samples(&store).await.unwrap_or_default());
+    findings.extend(check_history(&store, &cluster).await);
     findings.extend(check_transactions(&store.transactions().list()?));
 
-    if store
-        .principal()
-        .acl()?
-        .has_any(aklight_auth::Permission::Admin)
-    {
+    let is_admin = store.principal().acl()?.has_any(Permission::Admin);
+    if is_admin {
         for kind in [AccountKind::Key, AccountKind::User] {
             let accounts = store.accounts().list(kind).await.unwrap_or_default();
             findings.extend(history::check_permissions(&accounts));
@@ -144,6 +134,21 @@ pub(crate) async fn handler(
         is_consumer_starting,
         findings,
     }))
+}
+
+/// Checks the series stores. A query that fails gives no finding, because the account may lack the permission for it.
+async fn check_history(store: &StoreHandle, cluster: &ClusterView) -> Vec<Finding> {
+    let mut metrics = series_metrics(store).await.unwrap_or_default();
+    // The last samples of a broker outlive it by some minutes.
+    metrics.retain(|metric| {
+        cluster.brokers.iter().any(|broker| {
+            broker.state == BrokerState::Alive && broker.id.to_string() == metric.broker
+        })
+    });
+
+    let mut findings = history::check_stores(&metrics);
+    findings.extend(irregular_samples(store).await.unwrap_or_default());
+    findings
 }
 
 /// Returns a finding for each kind of reason why this broker accepts no writes. As in `/readyz`, the details are shown
@@ -176,8 +181,8 @@ fn check_writes(broker: u64, failures: &[ReadinessFailure], has_details: bool) -
 fn check_transactions(transactions: &[TransactionView]) -> Option<Finding> {
     let oldest = transactions
         .iter()
-        .filter(|it| !it.topics.is_empty())
-        .max_by_key(|it| it.age_ms)?;
+        .filter(|transaction| !transaction.topics.is_empty())
+        .max_by_key(|transaction| transaction.age_ms)?;
     let text = format!(
         "the transaction of '{}' began {} s ago, and readers get no later records of {}: see `aklight transactions list`",
         oldest.id.escape_debug(),
@@ -187,8 +192,8 @@ fn check_transactions(transactions: &[TransactionView]) -> Option<Finding> {
     (oldest.age_ms > LONG_TRANSACTION_MS).then(|| Finding::note("transactions", text))
 }
 
-/// Returns the metrics that the brokers store about their series stores: the broker, the name and the value of each.
-async fn series_metrics(store: &StoreHandle) -> Result<Vec<(String, String, f64)>, Problem> {
+/// Returns the metrics that the brokers store about their series stores.
+async fn series_metrics(store: &StoreHandle) -> Result<Vec<BrokerMetric>, Problem> {
     store
         .series()
         .query("http", |reader| {
@@ -202,11 +207,11 @@ async fn series_metrics(store: &StoreHandle) -> Result<Vec<(String, String, f64)
                 let Some(Some(SampleValue::Float(value))) = series.values.first() else {
                     return None;
                 };
-                Some((
-                    series.labels.get("instance").to_owned(),
-                    series.labels.get(NAME).to_owned(),
-                    *value,
-                ))
+                Some(BrokerMetric {
+                    broker: series.labels.get("instance").to_owned(),
+                    name: series.labels.get(NAME).to_owned(),
+                    value: *value,
+                })
             });
             Ok(metrics.collect())
         })
@@ -225,11 +230,8 @@ async fn irregular_samples(store: &StoreHandle) -> Result<Vec<Finding>, Problem>
                 "max by (source, reason) (({COUNTER} - {COUNTER} offset 1d) >= 0 or {COUNTER}) > 0"
             );
             let steps = EvalSteps::new(reader.now_ms(), reader.now_ms(), 1)?;
-            let series = PromqlQuery::parse(&text, reader.budget())?.range_query(
-                steps,
-                reader,
-                &mut Annotations::default(),
-            )?;
+            let query = PromqlQuery::parse(&text, reader.budget())?;
+            let series = query.range_query(steps, reader, &mut Annotations::default())?;
             let findings = series.iter().filter_map(|series| {
                 let count = series.values.first()?.as_ref()?.float()?;
                 Some(history::describe_irregular(

@@ -4,15 +4,15 @@ use aklight_protocol::api::ConsumerView;
 
 use super::snapshot::{Family, Labels, ScrapeSnapshot};
 
-const LAG: Family = (
+const LAG: Family = Family::new(
     "aklight_consumer_lag",
     "The consumer's own messages that it has not acknowledged.",
 );
-const PATTERN_LAG: Family = (
+const PATTERN_LAG: Family = Family::new(
     "aklight_consumer_pattern_lag",
     "The lag of a consumer in one topic or pattern.",
 );
-const CONNECTED: Family = (
+const CONNECTED: Family = Family::new(
     "aklight_consumer_connected",
     "1 if the consumer is connected, or the group has members.",
 );
@@ -36,11 +36,7 @@ pub(super) fn collect(consumers: &[ConsumerView], snapshot: &mut ScrapeSnapshot)
         ];
         let labels = Labels::new(names);
         snapshot.add(LAG, &labels, consumer.lag.map(|lag| lag as f64));
-        snapshot.add(
-            CONNECTED,
-            &labels,
-            consumer.connected.map(|it| f64::from(u8::from(it))),
-        );
+        snapshot.add(CONNECTED, &labels, consumer.connected.map(f64::from));
 
         if consumer.subscriptions.len() <= PATTERNS_MAX {
             for subscription in &consumer.subscriptions {

@@ -16,7 +16,7 @@ use aklight_store::history::container_metrics::{
 };
 use aklight_store::{StoreError, StoreHandle};
 
-use super::snapshot::{Labels, ScrapeSnapshot};
+use super::snapshot::{Family, Labels, ScrapeSnapshot};
 use crate::MetricNamingScheme;
 use crate::api::readable_pattern;
 
@@ -73,9 +73,12 @@ pub(super) fn collect(
     let mut bytes = 0;
     let mut visit = |_, _, record: &Record<'_>| {
         if let Some((key, source)) = container_of(record.topic) {
-            let is_selected = source == INFO || !is_stale(record, now_us);
-            bytes += if is_selected { record.payload.len() } else { 0 };
-            if is_selected && bytes <= PAYLOADS_BYTES_MAX {
+            if source != INFO && is_stale(record, now_us) {
+                return;
+            }
+
+            bytes += record.payload.len();
+            if bytes <= PAYLOADS_BYTES_MAX {
                 let newest = (record.time_us, record.payload.to_vec());
                 containers
                     .entry(key)
@@ -136,7 +139,7 @@ fn add_container(
             continue;
         };
         snapshot.add(
-            (metric.name, metric.help),
+            Family::new(metric.name, metric.help),
             &labels.with(metric.label),
             metric.value(payload, &info),
         );

@@ -13,48 +13,48 @@ use aklight_store::{StoreError, StoreHandle};
 use super::snapshot::{Family, Labels, ScrapeSnapshot};
 use crate::api::readable_pattern;
 
-const STATE: Family = ("aklight_job_state", "1 for the state that the job is in.");
-const TASKS: Family = (
+const STATE: Family = Family::new("aklight_job_state", "1 for the state that the job is in.");
+const TASKS: Family = Family::new(
     "aklight_job_tasks",
     "Tasks of the current run, or of the last one.",
 );
-const FINISHED: Family = ("aklight_job_finished_tasks", "Finished tasks of that run.");
-const RUNS: Family = ("aklight_job_runs_total", "Runs whose output is published.");
-const ROWS: Family = ("aklight_job_rows_total", "Rows that the job has published.");
-const RETRIES: Family = (
+const FINISHED: Family = Family::new("aklight_job_finished_tasks", "Finished tasks of that run.");
+const RUNS: Family = Family::new("aklight_job_runs_total", "Runs whose output is published.");
+const ROWS: Family = Family::new("aklight_job_rows_total", "Rows that the job has published.");
+const RETRIES: Family = Family::new(
     "aklight_job_retries_total",
     "Runs, tasks and programs that were started again after a failure.",
 );
-const DEAD: Family = (
+const DEAD: Family = Family::new(
     "aklight_job_dead_letters",
     "Inputs for which a program has failed in every attempt.",
 );
-const RESULT_TIMESTAMP: Family = (
+const RESULT_TIMESTAMP: Family = Family::new(
     "aklight_job_result_timestamp_seconds",
     "When the input of the last published run was frozen, in Unix time.",
 );
-const PRESENT: Family = ("aklight_jobs_server_present", "1 if a jobs server runs.");
-const QUERIES: Family = (
+const PRESENT: Family = Family::new("aklight_jobs_server_present", "1 if a jobs server runs.");
+const QUERIES: Family = Family::new(
     "aklight_jobs_running_queries",
     "Queries that the server runs.",
 );
-const SCORE: Family = (
+const SCORE: Family = Family::new(
     "aklight_jobs_worker_score_ratio",
     "The worker's score from 0 to 1. The worker with the highest one gets the next task.",
 );
-const SLOTS: Family = (
+const SLOTS: Family = Family::new(
     "aklight_jobs_worker_slots",
     "Tasks that the worker can run at a time.",
 );
-const BUSY: Family = (
+const BUSY: Family = Family::new(
     "aklight_jobs_worker_busy_slots",
     "Tasks that the worker runs now.",
 );
-const DONE: Family = (
+const DONE: Family = Family::new(
     "aklight_jobs_worker_tasks_done_total",
     "Tasks that have succeeded.",
 );
-const FAILED: Family = (
+const FAILED: Family = Family::new(
     "aklight_jobs_worker_tasks_failed_total",
     "Tasks that have failed.",
 );
@@ -83,12 +83,10 @@ pub(super) fn collect(
 
     if let Some(pattern) = readable_pattern(&acl, SERVER) {
         let mut lease = None;
-        store.blocking_read_latest(
-            &store.blocking_latest(&[pattern])?,
-            &mut |_, _, record: &Record<'_>| {
-                lease = serde_json::from_slice::<JobsServerLease>(record.payload).ok();
-            },
-        )?;
+        let latest = store.blocking_latest(&[pattern])?;
+        store.blocking_read_latest(&latest, &mut |_, _, record: &Record<'_>| {
+            lease = serde_json::from_slice::<JobsServerLease>(record.payload).ok();
+        })?;
 
         // The metrics of the jobs server are left out if jobs were never used. Otherwise it would be reported as down.
         if has_jobs || lease.is_some() {
@@ -102,14 +100,17 @@ pub(super) fn collect(
 }
 
 fn add_job(snapshot: &mut ScrapeSnapshot, record: &Record<'_>) {
-    let status = serde_json::from_slice::<JobStatus>(record.payload).ok();
-    // The job's name is taken from the topic. A name in the payload could duplicate the series of another job.
-    let Some((status, (_, name))) = status.zip(record.topic.rsplit_once('/')) else {
+    let Ok(status) = serde_json::from_slice::<JobStatus>(record.payload) else {
         return;
     };
+    // The job's name is taken from the topic. A name in the payload could duplicate the series of another job.
+    let Some((_, name)) = record.topic.rsplit_once('/') else {
+        return;
+    };
+
     let labels = Labels::new([("job_name", name)]);
     for state in JobState::ALL {
-        let value = f64::from(u8::from(state == status.state));
+        let value = f64::from(state == status.state);
         snapshot.add(STATE, &labels.with(("state", state.as_str())), Some(value));
     }
 
@@ -118,7 +119,7 @@ fn add_job(snapshot: &mut ScrapeSnapshot, record: &Record<'_>) {
         status
             .stages
             .iter()
-            .fold(0.0, |sum, it| sum + count(it) as f64)
+            .fold(0.0, |sum, stage| sum + count(stage) as f64)
     };
     snapshot.add(TASKS, &labels, Some(sum(|stage| stage.tasks)));
     snapshot.add(FINISHED, &labels, Some(sum(|stage| stage.done)));
@@ -145,13 +146,18 @@ fn add_server(snapshot: &mut ScrapeSnapshot, lease: Option<JobsServerLease>) {
     snapshot.add(
         PRESENT,
         &Labels::default(),
-        Some(f64::from(u8::from(lease.is_some()))),
+        Some(f64::from(lease.is_some())),
     );
 
     let Some(lease) = lease else { return };
     snapshot.add(QUERIES, &Labels::default(), Some(lease.queries as f64));
+
     // A series must not appear twice, so only the last worker is reported if several have the same name.
-    let workers: BTreeMap<_, _> = lease.workers.iter().map(|it| (&it.name, it)).collect();
+    let workers: BTreeMap<_, _> = lease
+        .workers
+        .iter()
+        .map(|worker| (&worker.name, worker))
+        .collect();
     for (name, worker) in workers {
         let labels = Labels::new([("worker", name)]);
         snapshot.add(SCORE, &labels, Some(f64::from(worker.score) / 100.0));

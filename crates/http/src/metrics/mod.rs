@@ -31,9 +31,9 @@ use axum::response::{IntoResponse, Response};
 use prometheus_client::encoding::text::encode_registry;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
-use snapshot::ScrapeSnapshot;
 use tokio::sync::Semaphore;
 
+use self::snapshot::ScrapeSnapshot;
 use super::api::readable_pattern;
 use super::limits::ConnectionContext;
 use super::problem::Problem;
@@ -118,25 +118,25 @@ pub(super) async fn handler(
                 || jobs::can_read_any(acl)
                 || !consumers.is_empty()
         })?;
+
     let reads_all = acl.has(Permission::Read, &Pattern::all());
     let broker_metrics = if reads_all {
         to_text(&metrics.registry)?
     } else {
         String::new()
     };
-    let content_type = [(header::CONTENT_TYPE, TEXT_FORMAT)];
-    let log_metrics = metrics.collect(store, consumers, move |store, names, snapshot| {
-        if reads_all {
-            partitions::collect(store, snapshot);
-        }
-        containers::collect(store, names, snapshot)
-    });
-    let log_metrics = log_metrics.await?;
-    let body = state
-        .api
-        .response_budget
-        .track((broker_metrics + &log_metrics).into(), conn.permit());
-    Ok((content_type, body).into_response())
+    let log_metrics = metrics
+        .collect(store, consumers, move |store, names, snapshot| {
+            if reads_all {
+                partitions::collect(store, snapshot);
+            }
+            containers::collect(store, names, snapshot)
+        })
+        .await?;
+
+    let text = broker_metrics + &log_metrics;
+    let body = state.api.response_budget.track(text.into(), conn.permit());
+    Ok(([(header::CONTENT_TYPE, TEXT_FORMAT)], body).into_response())
 }
 
 impl ScrapeSnapshot {
@@ -157,6 +157,7 @@ impl ScrapeSnapshot {
 fn to_text(registry: &Registry) -> Result<String, Problem> {
     let mut openmetrics = String::new();
     encode_registry(&mut openmetrics, registry).map_err(Problem::internal)?;
+
     let mut text = String::with_capacity(openmetrics.len());
     let mut help = None;
     for line in openmetrics.lines() {
@@ -183,14 +184,14 @@ fn to_text(registry: &Registry) -> Result<String, Problem> {
 
 #[cfg(test)]
 mod tests {
-    use super::snapshot::Labels;
+    use super::snapshot::{Family, Labels};
     use super::*;
 
     #[test]
     fn families_are_grouped_and_labels_are_escaped() {
         let mut snapshot = ScrapeSnapshot::default();
-        let a = ("a", "A.");
-        let b = ("b_total", "B.");
+        let a = Family::new("a", "A.");
+        let b = Family::new("b_total", "B.");
         let special = Labels::new([("name", "we\\b\n\"1\""), ("none", "")]);
         snapshot.add(a, &special, Some(1.5));
         snapshot.add(b, &Labels::new([("x", "y")]).with(("z", "w")), Some(2.0));

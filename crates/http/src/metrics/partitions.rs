@@ -3,58 +3,60 @@
 //! The name of a partition's stream is in a series of its own. As a label of the other series, it would change their
 //! identity.
 
+use std::collections::BTreeMap;
+
 use aklight_store::StoreHandle;
 
 use super::snapshot::{Family, Labels, ScrapeSnapshot};
 
-const END: Family = (
+const END: Family = Family::new(
     "aklight_partition_end_offset",
     "The high watermark: the offset after the last replicated record.",
 );
-const UNSTABLE: Family = (
+const UNSTABLE: Family = Family::new(
     "aklight_partition_unstable_records",
     "Records that readers do not get yet, because they follow an open transaction.",
 );
-const START: Family = ("aklight_partition_start_offset", "The log start offset.");
-const SIZE: Family = (
+const START: Family = Family::new("aklight_partition_start_offset", "The log start offset.");
+const SIZE: Family = Family::new(
     "aklight_partition_size_bytes",
     "Size of the partition's log on disk.",
 );
-const INFO: Family = (
+const INFO: Family = Family::new(
     "aklight_partition_info",
     "1 for the stream that the partition belongs to.",
 );
 
-const LAG: Family = (
+const LAG: Family = Family::new(
     "aklight_replica_lag_entries",
     "Entries that a follower lacks, in the partitions that this broker leads.",
 );
-const UNDER_REPLICATED: Family = (
+const UNDER_REPLICATED: Family = Family::new(
     "aklight_under_replicated_partitions",
     "Partitions of the cluster that have fewer replicas on live brokers than their replication factor.",
 );
-const REASSIGNING: Family = (
+const REASSIGNING: Family = Family::new(
     "aklight_reassigning_partitions",
     "Partitions of the cluster whose replicas are being moved.",
 );
-const REMOTE: Family = (
+const REMOTE: Family = Family::new(
     "aklight_partition_remote_bytes",
     "Size of the partition's records in the object store.",
 );
-const BYTES: Family = (
+const BYTES: Family = Family::new(
     "aklight_log_size_bytes",
     "Size of the logs of all partitions on disk.",
 );
 
-const QUOTA: Family = (
+const QUOTA: Family = Family::new(
     "aklight_quota_exceeded",
     "1 if the account was refused for its quota of the resource in the last five minutes.",
 );
 
 /// Adds the metrics of all partitions. The caller checks the permissions.
 pub(super) fn collect(store: &StoreHandle, snapshot: &mut ScrapeSnapshot) {
-    let me = store.cluster().broker_and_leader().0.get();
-    let mut lags = std::collections::BTreeMap::<_, u64>::new();
+    let (broker, _) = store.cluster().broker_and_leader();
+    let own_id = broker.get();
     let cluster = store.cluster().view();
     snapshot.add(
         UNDER_REPLICATED,
@@ -67,16 +69,16 @@ pub(super) fn collect(store: &StoreHandle, snapshot: &mut ScrapeSnapshot) {
         Some(cluster.reassigning().count() as f64),
     );
 
-    for group in cluster
-        .groups
-        .iter()
-        .filter(|group| group.leader == Some(me))
-    {
-        group
-            .replicas
-            .iter()
-            .filter(|it| it.broker != me)
-            .for_each(|it| *lags.entry(it.broker).or_default() += it.lag);
+    let mut lags = BTreeMap::<_, u64>::new();
+    for group in &cluster.groups {
+        if group.leader != Some(own_id) {
+            continue;
+        }
+        for replica in &group.replicas {
+            if replica.broker != own_id {
+                *lags.entry(replica.broker).or_default() += replica.lag;
+            }
+        }
     }
 
     for (account, resource) in store.exceeded_quotas() {
@@ -96,8 +98,9 @@ pub(super) fn collect(store: &StoreHandle, snapshot: &mut ScrapeSnapshot) {
     }
 
     let partitions = store.partitions().local();
-    let bytes: u64 = partitions.iter().map(|it| it.bytes).sum();
+    let bytes: u64 = partitions.iter().map(|partition| partition.bytes).sum();
     snapshot.add(BYTES, &Labels::default(), Some(bytes as f64));
+
     for partition in partitions {
         // A partition stays open for a moment after its stream was deleted.
         let Some(stream) = store.streams().name_of(partition.id) else {

@@ -14,41 +14,41 @@ use aklight_store::{StoreError, StoreHandle};
 use super::snapshot::{Family, Labels, ScrapeSnapshot};
 use crate::api::readable_pattern;
 
-const MESSAGES: Family = ("aklight_queue_messages", "Unfinished messages, by state.");
-const SENT: Family = (
+const MESSAGES: Family = Family::new("aklight_queue_messages", "Unfinished messages, by state.");
+const SENT: Family = Family::new(
     "aklight_queue_sent_total",
     "Messages that the queue has accepted.",
 );
-const DONE: Family = (
+const DONE: Family = Family::new(
     "aklight_queue_done_total",
     "Messages that were finished, moved, expired or purged.",
 );
-const SIZE: Family = (
+const SIZE: Family = Family::new(
     "aklight_queue_size_bytes",
     "Size of the unfinished messages.",
 );
-const OLDEST: Family = (
+const OLDEST: Family = Family::new(
     "aklight_queue_oldest_message_age_seconds",
     "Age of the oldest unfinished message, or 0 if there is none.",
 );
-const DEAD_LETTERS: Family = (
+const DEAD_LETTERS: Family = Family::new(
     "aklight_queue_dead_letters",
     "Unfinished messages in a queue that receives dead letters.",
 );
-const BREAKER: Family = (
+const BREAKER: Family = Family::new(
     "aklight_worker_breaker",
     "1 for the state that the worker's circuit breaker is in.",
 );
-const JOBS: Family = (
+const JOBS: Family = Family::new(
     "aklight_worker_jobs",
     "Commands that the worker may run at a time.",
 );
-const RUNNING: Family = (
+const RUNNING: Family = Family::new(
     "aklight_worker_running",
     "Commands that the worker runs now.",
 );
-const SUCCEEDED: Family = ("aklight_worker_done_total", "Commands that have succeeded.");
-const FAILED: Family = ("aklight_worker_failed_total", "Commands that have failed.");
+const SUCCEEDED: Family = Family::new("aklight_worker_done_total", "Commands that have succeeded.");
+const FAILED: Family = Family::new("aklight_worker_failed_total", "Commands that have failed.");
 
 /// Whether the permissions cover at least one queue or worker.
 pub(super) fn can_read_any(acl: &Acl) -> bool {
@@ -65,16 +65,17 @@ pub(super) fn collect(
     snapshot: &mut ScrapeSnapshot,
 ) -> Result<(), StoreError> {
     let now_ms = store.now_us() / 1000;
-    queues
-        .iter()
-        .for_each(|queue| add_queue(snapshot, queue, now_ms));
+    for queue in queues {
+        add_queue(snapshot, queue, now_ms);
+    }
+
     let targets: foldhash::HashSet<_> = queues
         .iter()
         .filter_map(|queue| queue.settings.dead_letter_queue.as_ref())
         .collect();
     for QueueView { name, counts, .. } in queues
         .iter()
-        .filter(|it| it.name.dead_letter_queue().is_none() || targets.contains(&it.name))
+        .filter(|queue| queue.name.dead_letter_queue().is_none() || targets.contains(&queue.name))
     {
         let count = counts.ready + counts.delayed + counts.in_flight + counts.moving;
         snapshot.add(
@@ -123,15 +124,19 @@ fn add_queue(snapshot: &mut ScrapeSnapshot, queue: &QueueView, now_ms: u64) {
 }
 
 fn add_worker(snapshot: &mut ScrapeSnapshot, record: &Record<'_>) {
-    let report = serde_json::from_slice::<WorkerReport>(record.payload)
-        .ok()
-        .filter(|it| !it.ended);
-    let Some((report, (queue, worker))) = report.zip(parse_topic(record.topic)) else {
+    let Ok(report) = serde_json::from_slice::<WorkerReport>(record.payload) else {
         return;
     };
+    let Some((queue, worker)) = parse_topic(record.topic) else {
+        return;
+    };
+    if report.ended {
+        return;
+    }
+
     let labels = Labels::new([("queue", queue), ("worker", worker)]);
     for state in BreakerState::ALL {
-        let value = f64::from(u8::from(state == report.breaker));
+        let value = f64::from(state == report.breaker);
         snapshot.add(
             BREAKER,
             &labels.with(("state", state.as_str())),

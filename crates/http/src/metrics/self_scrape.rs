@@ -25,8 +25,9 @@ const METADATA_INTERVAL_MS: u64 = 3_600_000;
 #[derive(Default)]
 struct ScrapeState {
     fields: BTreeSet<String>,
-    /// The metrics whose metadata is stored, and the hour for which that holds.
-    described: (u64, BTreeSet<String>),
+    /// The metrics whose metadata was stored in `described_hour`.
+    described: BTreeSet<String>,
+    described_hour: u64,
 }
 
 impl ScrapeState {
@@ -48,11 +49,12 @@ impl ScrapeState {
     /// Returns the payloads of a scrape, and the state after they are stored.
     fn encode(&self, text: &str, ms: u64, interval_ms: u64) -> (Vec<Vec<u8>>, Self) {
         let hour = ms / METADATA_INTERVAL_MS;
-        let mut described = if self.described.0 == hour {
-            self.described.1.clone()
+        let mut described = if self.described_hour == hour {
+            self.described.clone()
         } else {
             BTreeSet::new()
         };
+
         let mut metadata = BTreeMap::new();
         let mut samples = BTreeMap::new();
         let mut help = "";
@@ -102,14 +104,14 @@ impl ScrapeState {
             ..RecordHeader::default()
         };
         let mut writer = RecordWriter::new(header);
-        samples
-            .iter()
-            .chain(ended)
-            .for_each(|(field, value)| _ = writer.push(field, &(*value).into()));
+        for (field, value) in samples.iter().chain(ended) {
+            let _ = writer.push(field, &(*value).into());
+        }
 
         let next = Self {
             fields: samples.into_keys().collect(),
-            described: (hour, described),
+            described,
+            described_hour: hour,
         };
         (writer.finish().1, next)
     }
@@ -135,6 +137,7 @@ impl HttpServer {
             let now_ms = handle.now_us() / 1000;
             let ms = (now_ms + 1).next_multiple_of(interval_ms);
             tokio::time::sleep(Duration::from_millis(ms - now_ms)).await;
+
             let (id, leader) = handle.cluster().broker_and_leader();
             let scrape = async {
                 // With thousands of partitions, this would delay heartbeats.
@@ -147,12 +150,9 @@ impl HttpServer {
                     return Ok(());
                 }
 
+                let consumers = handle.consumers().list().await?;
                 let text = metrics
-                    .collect(
-                        handle.clone(),
-                        handle.consumers().list().await?,
-                        |_, _, _| Ok(()),
-                    )
+                    .collect(handle.clone(), consumers, |_, _, _| Ok(()))
                     .await?;
                 cluster
                     .store(&store, "cluster", &text, ms, interval_ms)

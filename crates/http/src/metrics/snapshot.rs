@@ -11,7 +11,17 @@ use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 
 /// The name and the help text of a metric family. It is a counter if the name ends in `_total`, and otherwise a gauge.
-pub(super) type Family = (&'static str, &'static str);
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Family {
+    name: &'static str,
+    help: &'static str,
+}
+
+impl Family {
+    pub(super) const fn new(name: &'static str, help: &'static str) -> Self {
+        Self { name, help }
+    }
+}
 
 /// The labels of a series. All series of a container, queue or job share its labels, and may add one extra label.
 #[derive(Debug, Clone, Default)]
@@ -40,41 +50,54 @@ impl Labels {
 
 /// The values of one scrape, by metric family.
 #[derive(Debug, Default)]
-pub(super) struct ScrapeSnapshot(BTreeMap<&'static str, (&'static str, Samples)>);
+pub(super) struct ScrapeSnapshot {
+    families: BTreeMap<&'static str, FamilySamples>,
+}
 
-type Samples = Vec<(Labels, f64)>;
+#[derive(Debug)]
+struct FamilySamples {
+    help: &'static str,
+    samples: Vec<(Labels, f64)>,
+}
 
 impl ScrapeSnapshot {
     /// Adds a value, unless it is missing or not a finite number.
-    pub(super) fn add(&mut self, (name, help): Family, labels: &Labels, value: Option<f64>) {
-        if let Some(value) = value.filter(|value| value.is_finite()) {
-            self.0
-                .entry(name)
-                .or_insert((help, Vec::new()))
-                .1
-                .push((labels.clone(), value));
+    pub(super) fn add(&mut self, family: Family, labels: &Labels, value: Option<f64>) {
+        if let Some(value) = value
+            && value.is_finite()
+        {
+            let entry = self.families.entry(family.name).or_insert(FamilySamples {
+                help: family.help,
+                samples: Vec::new(),
+            });
+            entry.samples.push((labels.clone(), value));
         }
     }
 }
 
 impl Collector for ScrapeSnapshot {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        for (name, (help, series)) in &self.0 {
+        for (name, FamilySamples { help, samples }) in &self.families {
             let counter = name.strip_suffix("_total");
-            let kind = counter.map_or(MetricType::Gauge, |_| MetricType::Counter);
+            let kind = if counter.is_some() {
+                MetricType::Counter
+            } else {
+                MetricType::Gauge
+            };
             let mut family =
                 encoder.encode_descriptor(counter.unwrap_or(name), help, None, kind)?;
-            for (Labels { shared, extra }, value) in series {
+            for (Labels { shared, extra }, value) in samples {
                 let labels = (&shared[..], extra.as_slice());
                 let encoder = family.encode_family(&labels)?;
                 // As a float, a whole number would be written with `.0`.
-                let integer = Some(*value as u64).filter(|integer| *integer as f64 == *value);
-                match (counter, integer) {
-                    (Some(_), Some(integer)) => ConstCounter::new(integer).encode(encoder),
-                    (Some(_), None) => ConstCounter::new(*value).encode(encoder),
-                    (None, Some(integer)) => ConstGauge::new(integer).encode(encoder),
-                    (None, None) => ConstGauge::new(*value).encode(encoder),
-                }?;
+                let integer = *value as u64;
+                let is_integer = integer as f64 == *value;
+                match counter {
+                    Some(_) if is_integer => ConstCounter::new(integer).encode(encoder)?,
+                    Some(_) => ConstCounter::new(*value).encode(encoder)?,
+                    None if is_integer => ConstGauge::new(integer).encode(encoder)?,
+                    None => ConstGauge::new(*value).encode(encoder)?,
+                }
             }
         }
         Ok(())

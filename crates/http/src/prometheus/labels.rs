@@ -41,24 +41,22 @@ fn put_union<T: Ord + serde::Serialize, I: IntoIterator<Item = T>>(
     find: impl Fn(&[Matcher], RangeInclusive<i64>) -> Result<I, StoreError>,
 ) -> Result<(), Error> {
     // The bounds leave space for the margins that are added to a range.
-    let [start, end] = [("start", i64::MIN), ("end", i64::MAX)].map(|(name, default)| {
-        params
-            .time(name)
-            .map(|ms| ms.unwrap_or(default).clamp(0, i64::MAX / 2))
-    });
-    let range = start?..=end?;
+    let start = params.time("start")?.unwrap_or(i64::MIN);
+    let end = params.time("end")?.unwrap_or(i64::MAX);
+    let range = start.clamp(0, i64::MAX / 2)..=end.clamp(0, i64::MAX / 2);
+
     let mut selectors = params.selectors(reader.budget())?;
+    if selectors.is_empty() {
+        selectors.push(Vec::new());
+    }
     let mut found = BTreeSet::new();
-    selectors.resize_with(selectors.len().max(1), Vec::new);
     for matchers in &selectors {
         found.extend(find(matchers, range.clone())?);
     }
 
     let mut annotations = Annotations::default();
-    put(
-        out,
-        &truncated(Vec::from_iter(found), params.limit()?, &mut annotations),
-    );
+    let found = truncated(Vec::from_iter(found), params.limit()?, &mut annotations);
+    put(out, &found);
     put_annotations(out, &annotations);
     Ok(())
 }
@@ -98,14 +96,14 @@ fn unescape_name(escaped: &str) -> Option<String> {
     let mut name = String::new();
     let mut rest = escaped.strip_prefix("U__")?;
     while let Some((plain, after)) = rest.split_once('_') {
-        let code;
-        (code, rest) = after.split_once('_')?;
+        let (code, after_code) = after.split_once('_')?;
         name.push_str(plain);
-        name.push(if code.is_empty() {
-            '_'
+        if code.is_empty() {
+            name.push('_');
         } else {
-            char::from_u32(u32::from_str_radix(code, 16).ok()?)?
-        });
+            name.push(char::from_u32(u32::from_str_radix(code, 16).ok()?)?);
+        }
+        rest = after_code;
     }
     Some(name + rest)
 }
@@ -116,16 +114,13 @@ fn put_metadata(
     out: &mut Vec<u8>,
 ) -> Result<(), Error> {
     let metric = params.get_all("metric").next();
-    let selected = reader
+    let selected: BTreeMap<_, _> = reader
         .metadata()?
         .into_iter()
-        .filter(|(name, _)| metric.is_none_or(|metric| metric == name));
-    put(
-        out,
-        &selected
-            .take(params.limit()?)
-            .map(|(name, metadata)| (name, [metadata]))
-            .collect::<BTreeMap<_, _>>(),
-    );
+        .filter(|(name, _)| metric.is_none_or(|metric| metric == name))
+        .take(params.limit()?)
+        .map(|(name, metadata)| (name, [metadata]))
+        .collect();
+    put(out, &selected);
     Ok(())
 }

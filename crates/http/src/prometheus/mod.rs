@@ -47,10 +47,10 @@ use axum::Json;
 use axum::extract::{FromRequest, FromRequestParts, RawPathParams, Request};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use params::QueryParams;
 use serde::Serialize;
 use serde_json::Value;
 
+use self::params::QueryParams;
 use super::api::ReadContext;
 use super::problem::Problem;
 use super::{SharedState, body};
@@ -111,6 +111,7 @@ impl FromRequest<SharedState> for PrometheusRequest {
         let path = RawPathParams::from_request_parts(&mut parts, state).await;
         let path = path.map_err(|error| Problem::bad_request(error.body_text()))?;
         let form = body::read_up_to(&mut body, body::QUERY_BYTES_MAX).await?;
+
         let texts = [&form[..], parts.uri.query().unwrap_or_default().as_bytes()];
         let decoded = texts
             .into_iter()
@@ -130,11 +131,10 @@ impl PrometheusRequest {
     /// Responds with data from the series store.
     async fn respond_with_series(self, data: DataWriter<HistoryReader>) -> Response {
         let Self { context, params } = self;
-        to_response(
-            context
-                .query(move |reader| success_body(reader, &params, data))
-                .await,
-        )
+        let result = context
+            .query(move |reader| success_body(reader, &params, data))
+            .await;
+        to_response(result)
     }
 
     /// Responds with data from the records of alerts and consumers.
@@ -144,11 +144,10 @@ impl PrometheusRequest {
             .into_iter()
             .flat_map(Pattern::new)
             .collect();
-        to_response(
-            context
-                .read(topics, move |store, _| success_body(store, &params, data))
-                .await,
-        )
+        let result = context
+            .read(topics, move |store, _| success_body(store, &params, data))
+            .await;
+        to_response(result)
     }
 }
 
@@ -171,20 +170,22 @@ fn success_body<S>(
 }
 
 fn to_response(result: Result<Response, Problem>) -> Response {
-    result.unwrap_or_else(|problem| {
-        let kind = match problem.status {
-            StatusCode::BAD_REQUEST => "bad_data",
-            StatusCode::UNPROCESSABLE_ENTITY => "execution",
-            _ => return problem.into_response(),
-        };
-        let status = "error".to_owned();
-        let error = problem.text.clone();
-        problem.with_body(Json(ErrorResponse {
-            status,
-            error_type: kind.to_owned(),
-            error,
-        }))
-    })
+    let problem = match result {
+        Ok(response) => return response,
+        Err(problem) => problem,
+    };
+    let kind = match problem.status {
+        StatusCode::BAD_REQUEST => "bad_data",
+        StatusCode::UNPROCESSABLE_ENTITY => "execution",
+        _ => return problem.into_response(),
+    };
+
+    let body = ErrorResponse {
+        status: "error".to_owned(),
+        error_type: kind.to_owned(),
+        error: problem.text.clone(),
+    };
+    problem.with_body(Json(body))
 }
 
 fn to_problem(error: Error) -> Problem {

@@ -11,11 +11,10 @@ pub(super) struct QueryParams(pub(super) Vec<(String, String)>);
 
 impl QueryParams {
     pub(super) fn get_all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
-        let matching = self
-            .0
+        self.0
             .iter()
-            .filter(move |(key, value)| key == name && !value.is_empty());
-        matching.map(|(_, value)| value.as_str())
+            .filter(move |(key, value)| key == name && !value.is_empty())
+            .map(|(_, value)| value.as_str())
     }
 
     fn parse_param<T>(
@@ -24,11 +23,11 @@ impl QueryParams {
         expected: &str,
         parse: fn(&str) -> Option<T>,
     ) -> Result<Option<T>, Error> {
+        let Some(text) = self.get_all(name).next() else {
+            return Ok(None);
+        };
         let invalid = || Error::Invalid(format!("the parameter {name} must be {expected}"));
-        self.get_all(name)
-            .next()
-            .map(|text| parse(text).ok_or_else(invalid))
-            .transpose()
+        parse(text).map(Some).ok_or_else(invalid)
     }
 
     pub(super) fn query(&self, budget: &Budget) -> Result<Query, Error> {

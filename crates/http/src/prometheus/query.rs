@@ -43,6 +43,7 @@ fn instant_query(
 ) -> Result<(), Error> {
     let ms = params.time("time")?.unwrap_or(reader.now_ms());
     let limit = params.limit()?;
+
     let mut annotations = Annotations::default();
     match params
         .query(reader.budget())?
@@ -55,30 +56,29 @@ fn instant_query(
             put_result(out, "string", |out| put(out, &(ms as f64 / 1000.0, text)))
         }
         QueryResult::Vector(series) => put_result(out, "vector", |out| {
-            put_list(
-                out,
-                truncated(series, limit, &mut annotations),
-                |out, (labels, value)| {
-                    out.extend_from_slice(b"{\"metric\":");
-                    put(out, &labels);
-                    out.extend_from_slice(if value.float().is_some() {
-                        b",\"value\":"
-                    } else {
-                        b",\"histogram\":"
-                    });
-                    put_point(out, ms, &value);
-                    out.push(b'}');
-                },
-            );
+            let series = truncated(series, limit, &mut annotations);
+            put_list(out, series, |out, (labels, value)| {
+                out.extend_from_slice(b"{\"metric\":");
+                put(out, &labels);
+                if value.float().is_some() {
+                    out.extend_from_slice(b",\"value\":");
+                } else {
+                    out.extend_from_slice(b",\"histogram\":");
+                }
+                put_point(out, ms, &value);
+                out.push(b'}');
+            });
         }),
         QueryResult::Range(series) => {
             let series = truncated(series, limit, &mut annotations);
-            put_matrix(
-                out,
-                series
+            let matrix = series.iter().map(|series| {
+                let points = series
+                    .samples
                     .iter()
-                    .map(|it| (&it.labels, it.samples.iter().map(|it| (it.ms, &it.value)))),
-            );
+                    .map(|sample| (sample.ms, &sample.value));
+                (&series.labels, points)
+            });
+            put_matrix(out, matrix);
         }
     }
     put_annotations(out, &annotations);
@@ -90,21 +90,24 @@ fn range_query(
     params: &QueryParams,
     out: &mut Vec<u8>,
 ) -> Result<(), Error> {
-    let [start_ms, end_ms] = ["start", "end"].map(|name| required(name, params.time(name)?));
-    let start_ms = start_ms?;
+    let start_ms = required("start", params.time("start")?)?;
     let step_ms = required("step", params.step()?)?;
-    let steps = EvalSteps::new(start_ms, end_ms?, step_ms)?;
+    let end_ms = required("end", params.time("end")?)?;
+    let steps = EvalSteps::new(start_ms, end_ms, step_ms)?;
+
     let mut annotations = Annotations::default();
     let series = params
         .query(reader.budget())?
         .range_query(steps, reader, &mut annotations)?;
     let series = truncated(series, params.limit()?, &mut annotations);
-    let points = series.iter().map(|it| {
-        (0..)
-            .zip(&it.values)
-            .filter_map(|(step, value)| Some((start_ms + step * step_ms, value.as_ref()?)))
+
+    let matrix = series.iter().map(|series| {
+        let points = (0..)
+            .zip(&series.values)
+            .filter_map(|(step, value)| Some((start_ms + step * step_ms, value.as_ref()?)));
+        (&series.labels, points)
     });
-    put_matrix(out, series.iter().map(|it| &it.labels).zip(points));
+    put_matrix(out, matrix);
     put_annotations(out, &annotations);
     Ok(())
 }
@@ -125,12 +128,11 @@ pub(super) fn truncated<T>(
 }
 
 pub(super) fn put_annotations(out: &mut Vec<u8>, Annotations { warnings, infos }: &Annotations) {
-    for (name, texts) in [("warnings", warnings), ("infos", infos)]
-        .into_iter()
-        .filter(|it| !it.1.is_empty())
-    {
-        let _ = write!(out, r#","{name}":"#);
-        put(out, texts);
+    for (name, texts) in [("warnings", warnings), ("infos", infos)] {
+        if !texts.is_empty() {
+            let _ = write!(out, r#","{name}":"#);
+            put(out, texts);
+        }
     }
 }
 
@@ -175,7 +177,9 @@ fn put_list<T>(
         if is_too_large(out) {
             break;
         }
-        out.extend((index > 0).then_some(b','));
+        if index > 0 {
+            out.push(b',');
+        }
         write(out, item);
     }
     out.push(b']');
@@ -195,7 +199,9 @@ fn put_point(out: &mut Vec<u8>, ms: i64, value: &Value) {
         Value::Float(value) if value.is_finite() => {
             out.push(b'"');
             put(out, value);
-            out.truncate(out.len() - if out.ends_with(b".0") { 2 } else { 0 });
+            if out.ends_with(b".0") {
+                out.truncate(out.len() - 2);
+            }
             out.push(b'"');
         }
         Value::Float(value) => put(out, &format_float(*value)),

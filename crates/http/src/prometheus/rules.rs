@@ -1,9 +1,9 @@
 //! `/api/v1/rules` and `/api/v1/alerts`: the rules of the active consumers, and their alerts.
 //!
-//! A threshold rule is not PromQL. It is listed in the group `AKLight`, and its `query` is the selector of `ALERTS` that
-//! shows when it has fired.
+//! A threshold rule is not PromQL. It is listed in the group `AKLight`, and its `query` is the selector of `ALERTS`
+//! that shows when it has fired.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use aklight_common::labels::Labels;
 use aklight_common::sample::format_float;
@@ -11,7 +11,7 @@ use aklight_promql::Error;
 use aklight_protocol::api::Severity;
 use aklight_protocol::monitoring::{AlertRecord, AlertState, LeaseState, MonitoringTopic, topics};
 use aklight_protocol::rule_groups::{
-    ALERT_TOPIC_PREFIX, GroupDefinition, GroupStatus, RuleDefinition,
+    ALERT_TOPIC_PREFIX, GroupDefinition, GroupStatus, RuleDefinition, rule_name,
 };
 use aklight_store::{StoreError, StoreHandle};
 use jiff::Timestamp;
@@ -88,7 +88,8 @@ impl From<AlertRecord> for ListedAlert {
     }
 }
 
-/// Returns the newest payload of each readable topic of a pattern, if it was stored since `from_us` and passes `filter`.
+/// Returns the newest payload of each readable topic of a pattern, if it was stored since `from_us` and passes
+/// `filter`.
 fn latest<T: DeserializeOwned>(
     store: &StoreHandle,
     pattern: &str,
@@ -97,16 +98,18 @@ fn latest<T: DeserializeOwned>(
 ) -> Result<BTreeMap<String, T>, Error> {
     let mut payloads = BTreeMap::new();
     let mut bytes = 0;
-    if let Some(pattern) =
-        readable_pattern(&store.principal().acl().map_err(StoreError::from)?, pattern)
-    {
-        store.blocking_read_latest(&store.blocking_latest(&[pattern])?, &mut |_, _, record| {
-            if let Some(payload) = serde_json::from_slice(record.payload)
-                .ok()
-                .filter(|it| record.time_us >= from_us && filter(it))
+    let acl = store.principal().acl().map_err(StoreError::from)?;
+    if let Some(pattern) = readable_pattern(&acl, pattern) {
+        let newest = store.blocking_latest(&[pattern])?;
+        store.blocking_read_latest(&newest, &mut |_, _, record| {
+            if let Ok(payload) = serde_json::from_slice::<T>(record.payload)
+                && record.time_us >= from_us
+                && filter(&payload)
             {
                 bytes += record.payload.len() + record.topic.len() + size_of::<T>();
-                payloads.extend((bytes <= BYTES_MAX).then(|| (record.topic.to_owned(), payload)));
+                if bytes <= BYTES_MAX {
+                    payloads.insert(record.topic.to_owned(), payload);
+                }
             }
         })?;
     }
@@ -120,28 +123,33 @@ fn latest<T: DeserializeOwned>(
 }
 
 fn active_alerts(store: &StoreHandle) -> Result<Vec<ListedAlert>, Error> {
-    Ok(latest(store, topics::ALL_ALERTS, 0, |it: &ListedAlert| {
-        matches!(it.state, Some(AlertState::Firing | AlertState::Pending))
-    })?
-    .into_values()
-    .collect())
+    let alerts = latest(store, topics::ALL_ALERTS, 0, |alert: &ListedAlert| {
+        matches!(alert.state, Some(AlertState::Firing | AlertState::Pending))
+    })?;
+    Ok(alerts.into_values().collect())
 }
 
 impl ListedAlert {
     /// Returns the id of the alert's rule if that is a PromQL rule.
     fn rule_id(&self) -> Option<&str> {
+        if self.labels.get("alertname").is_empty() {
+            return None;
+        }
         self.topic
             .strip_prefix(ALERT_TOPIC_PREFIX)?
             .split('/')
             .next()
-            .filter(|_| !self.labels.get("alertname").is_empty())
     }
 
     fn to_json(&self) -> Value {
         let (labels, annotations) = match self.rule_id() {
             Some(_) => (json!(self.labels), json!(self.annotations)),
             None => (
-                json!({ "alertname": self.rule, "severity": self.severity.map_or("", Severity::as_str), "topic": self.topic }),
+                json!({
+                    "alertname": self.rule,
+                    "severity": self.severity.map_or("", Severity::as_str),
+                    "topic": self.topic,
+                }),
                 json!({ "summary": self.text }),
             ),
         };
@@ -150,16 +158,34 @@ impl ListedAlert {
             .non_finite_value
             .clone()
             .unwrap_or_else(|| format_float(self.value.unwrap_or(f64::NAN)));
-        json!({ "labels": labels, "annotations": annotations, "state": self.state, "activeAt": since, "value": value })
+        json!({
+            "labels": labels,
+            "annotations": annotations,
+            "state": self.state,
+            "activeAt": since,
+            "value": value,
+        })
     }
 }
 
 fn put_alerts(store: &StoreHandle, _: &QueryParams, out: &mut Vec<u8>) -> Result<(), Error> {
-    put(
-        out,
-        &json!({ "alerts": active_alerts(store)?.iter().map(ListedAlert::to_json).collect::<Value>() }),
-    );
+    let alerts: Value = active_alerts(store)?
+        .iter()
+        .map(ListedAlert::to_json)
+        .collect();
+    put(out, &json!({ "alerts": alerts }));
     Ok(())
+}
+
+/// The alerts by the id of a PromQL rule and its consumer, or else by the name of their rule and an empty string.
+type AlertsByRule<'a> = BTreeMap<(&'a str, &'a str), Vec<&'a ListedAlert>>;
+
+/// A group of rules with the result of its last evaluation.
+struct ListedGroup {
+    /// Empty for the group of the threshold rules.
+    consumer: String,
+    definition: GroupDefinition,
+    status: GroupStatus,
 }
 
 fn put_rules(store: &StoreHandle, params: &QueryParams, out: &mut Vec<u8>) -> Result<(), Error> {
@@ -170,87 +196,101 @@ fn put_rules(store: &StoreHandle, params: &QueryParams, out: &mut Vec<u8>) -> Re
         ));
     }
 
-    let is_selected = |name, text: &str| {
-        params.get_all(name).next().is_none() || params.get_all(name).any(|it| it == text)
-    };
     let consumers = latest(
         store,
         topics::CONSUMER_STATUSES,
         store.now_us().saturating_sub(STATUS_TTL_US),
-        |it: &ConsumerRecord| it.state == LeaseState::Working,
+        |consumer: &ConsumerRecord| consumer.state == LeaseState::Working,
     )?;
     let alerts = active_alerts(store)?;
-    let pattern = MonitoringTopic::RuleGroupStatus {
+    let mut by_rule = AlertsByRule::new();
+    for alert in &alerts {
+        let key = match alert.rule_id() {
+            Some(id) => (id, alert.consumer.as_str()),
+            None => (alert.rule.as_str(), ""),
+        };
+        by_rule.entry(key).or_default().push(alert);
+    }
+
+    let mut groups = promql_groups(store, &consumers)?;
+    let thresholds = threshold_group(&consumers, &groups, &by_rule, store.now_us() / 1000);
+    groups.insert(0, thresholds);
+
+    let groups: Value = groups
+        .iter()
+        .filter_map(|group| group_json(group, &by_rule, params, kind))
+        .collect();
+    put(out, &json!({ "groups": groups }));
+    Ok(())
+}
+
+/// Returns the groups of PromQL rules that these consumers evaluate now.
+fn promql_groups(
+    store: &StoreHandle,
+    consumers: &BTreeMap<String, ConsumerRecord>,
+) -> Result<Vec<ListedGroup>, Error> {
+    let status_pattern = MonitoringTopic::RuleGroupStatus {
         consumer: "+",
         group: "+",
-    }
-    .to_string();
-    let statuses = latest::<GroupStatus>(store, &pattern, 0, |_| true)?;
-
-    // The alerts by the id of a PromQL rule and its consumer, or else by the name of their rule.
-    let mut by_rule = BTreeMap::<_, Vec<_>>::new();
-    for alert in &alerts {
-        by_rule
-            .entry(
-                alert
-                    .rule_id()
-                    .map_or((&*alert.rule, ""), |id| (id, &*alert.consumer)),
-            )
-            .or_default()
-            .push(alert);
-    }
+    };
+    let mut statuses = latest::<GroupStatus>(store, &status_pattern.to_string(), 0, |_| true)?;
+    let group_pattern = MonitoringTopic::RuleGroup {
+        consumer: "+",
+        group: "+",
+    };
+    let definitions = latest::<GroupDefinition>(store, &group_pattern.to_string(), 0, |_| true)?;
 
     let mut groups = Vec::new();
-    let unknown = GroupStatus::default();
-    let pattern = MonitoringTopic::RuleGroup {
-        consumer: "+",
-        group: "+",
-    }
-    .to_string();
-    for (topic, group) in latest::<GroupDefinition>(store, &pattern, 0, |_| true)? {
-        let Some(MonitoringTopic::RuleGroup {
-            consumer,
-            group: index,
-        }) = MonitoringTopic::parse(&topic)
+    for (topic, definition) in definitions {
+        let Some(MonitoringTopic::RuleGroup { consumer, group }) = MonitoringTopic::parse(&topic)
         else {
             continue;
         };
-        if consumers
-            .get(&MonitoringTopic::ConsumerStatus { consumer }.to_string())
-            .is_some_and(|it| it.rules_version == group.version)
-        {
-            let status = statuses
-                .get(
-                    &MonitoringTopic::RuleGroupStatus {
-                        consumer,
-                        group: index,
-                    }
-                    .to_string(),
-                )
-                .filter(|it| it.version == group.version)
-                .unwrap_or(&unknown);
-            groups.push((consumer.to_owned(), group, status));
+        let consumer_topic = MonitoringTopic::ConsumerStatus { consumer }.to_string();
+        let is_current = consumers
+            .get(&consumer_topic)
+            .is_some_and(|record| record.rules_version == definition.version);
+        if !is_current {
+            continue;
+        }
+
+        let status_topic = MonitoringTopic::RuleGroupStatus { consumer, group }.to_string();
+        let status = statuses
+            .remove(&status_topic)
+            .filter(|status| status.version == definition.version)
+            .unwrap_or_default();
+        groups.push(ListedGroup {
+            consumer: consumer.to_owned(),
+            definition,
+            status,
+        });
+    }
+    Ok(groups)
+}
+
+/// Returns the group `AKLight`, which has the rules that are not in `promql_groups`.
+fn threshold_group(
+    consumers: &BTreeMap<String, ConsumerRecord>,
+    promql_groups: &[ListedGroup],
+    by_rule: &AlertsByRule<'_>,
+    now_ms: u64,
+) -> ListedGroup {
+    let promql_names: Vec<_> = promql_groups
+        .iter()
+        .flat_map(|group| &group.definition.rules)
+        .map(|rule| rule_name(&rule.name))
+        .collect();
+    let mut names: BTreeSet<&str> = consumers
+        .values()
+        .flat_map(|consumer| &consumer.rule_names)
+        .filter(|name| !promql_names.contains(name))
+        .map(String::as_str)
+        .collect();
+    for &(name, consumer) in by_rule.keys() {
+        if consumer.is_empty() {
+            names.insert(name);
         }
     }
-
-    let with_promql: Vec<_> = groups
-        .iter()
-        .flat_map(|(_, group, _)| &group.rules)
-        .map(|rule| aklight_protocol::rule_groups::rule_name(&rule.name))
-        .collect();
-    let names = consumers
-        .values()
-        .flat_map(|it| &it.rule_names)
-        .filter(|name| !with_promql.contains(name))
-        .map(String::as_str);
-    let names: std::collections::BTreeSet<_> = names
-        .chain(
-            by_rule
-                .keys()
-                .filter(|key| key.1.is_empty())
-                .map(|key| key.0),
-        )
-        .collect();
 
     let rules = names.into_iter().map(|name| RuleDefinition {
         name: name.to_owned(),
@@ -258,46 +298,82 @@ fn put_rules(store: &StoreHandle, params: &QueryParams, out: &mut Vec<u8>) -> Re
         expr: format!("ALERTS{{alertname={}}}", json!(name)),
         ..RuleDefinition::default()
     });
-    let name = "AKLight".to_owned();
-    let file = "AKLight".to_owned();
-    let thresholds = GroupDefinition {
-        name,
-        file,
-        interval_ms: 1000,
-        rules: rules.collect(),
-        ..GroupDefinition::default()
-    };
-
-    let status = GroupStatus {
-        ts: store.now_us() / 1000,
-        ..GroupStatus::default()
-    };
-    groups.insert(0, (String::new(), thresholds, &status));
-
-    let groups = groups.iter().filter(|(_, group, _)| {
-        is_selected("rule_group[]", &group.name) && is_selected("file[]", &group.file)
-    });
-    let groups = groups.filter_map(|(consumer, group, status)| {
-        let rules = group.rules.iter().enumerate().filter(|(_, rule)| {
-            is_selected("rule_name[]", &rule.name) && kind.is_none_or(|kind| (kind == "alert") == rule.alert_id.is_some())
-        });
-        let rules = rules.map(|(index, rule)| {
-            let alerts = rule.alert_id.as_ref().and_then(|id| by_rule.get(&(id, consumer)));
-            rule_json(rule, (status, index), alerts.map_or(&[], Vec::as_slice))
-        });
-        let rules = Some(rules.collect::<Vec<_>>()).filter(|rules| !rules.is_empty())?;
-        Some(json!({
-            "name": group.name, "file": group.file, "rules": rules, "interval": group.interval_ms as f64 / 1000.0, "limit": group.limit,
-            "evaluationTime": status.seconds.iter().fold(0.0, |sum, it| sum + it), "lastEvaluation": format_time(status.ts.cast_signed()),
-        }))
-    });
-    put(out, &json!({ "groups": groups.collect::<Value>() }));
-    Ok(())
+    ListedGroup {
+        consumer: String::new(),
+        definition: GroupDefinition {
+            name: "AKLight".to_owned(),
+            file: "AKLight".to_owned(),
+            interval_ms: 1000,
+            rules: rules.collect(),
+            ..GroupDefinition::default()
+        },
+        status: GroupStatus {
+            ts: now_ms,
+            ..GroupStatus::default()
+        },
+    }
 }
 
+/// Returns a group with the rules that the parameters select, unless there are none. `kind` is the parameter `type`.
+fn group_json(
+    group: &ListedGroup,
+    by_rule: &AlertsByRule<'_>,
+    params: &QueryParams,
+    kind: Option<&str>,
+) -> Option<Value> {
+    let ListedGroup {
+        consumer,
+        definition,
+        status,
+    } = group;
+    let is_selected = |name: &str, text: &str| {
+        params.get_all(name).next().is_none() || params.get_all(name).any(|wanted| wanted == text)
+    };
+    if !is_selected("rule_group[]", &definition.name) || !is_selected("file[]", &definition.file) {
+        return None;
+    }
+
+    let mut rules = Vec::new();
+    for (index, rule) in definition.rules.iter().enumerate() {
+        let is_of_kind = kind.is_none_or(|kind| (kind == "alert") == rule.alert_id.is_some());
+        if is_of_kind && is_selected("rule_name[]", &rule.name) {
+            let alerts = rule
+                .alert_id
+                .as_ref()
+                .and_then(|id| by_rule.get(&(id.as_str(), consumer.as_str())));
+            rules.push(rule_json(
+                rule,
+                status,
+                index,
+                alerts.map_or(&[], Vec::as_slice),
+            ));
+        }
+    }
+    if rules.is_empty() {
+        return None;
+    }
+
+    // Unlike this fold, `sum` returns -0.0 for an empty list.
+    let evaluation_seconds = status
+        .seconds
+        .iter()
+        .fold(0.0, |sum, seconds| sum + seconds);
+    Some(json!({
+        "name": definition.name,
+        "file": definition.file,
+        "rules": rules,
+        "interval": definition.interval_ms as f64 / 1000.0,
+        "limit": definition.limit,
+        "evaluationTime": evaluation_seconds,
+        "lastEvaluation": format_time(status.ts.cast_signed()),
+    }))
+}
+
+/// Returns the rule at `index` in the group that has this status.
 fn rule_json(
     rule: &RuleDefinition,
-    (status, index): (&GroupStatus, usize),
+    status: &GroupStatus,
+    index: usize,
     alerts: &[&ListedAlert],
 ) -> Value {
     let error = status.errors.get(&index);
@@ -309,15 +385,22 @@ fn rule_json(
         "ok"
     };
     let mut json = json!({
-        "type": "recording", "name": rule.name, "query": rule.expr, "labels": rule.labels, "health": health,
-        "evaluationTime": status.seconds.get(index).unwrap_or(&0.0), "lastEvaluation": format_time(status.ts.cast_signed()),
+        "type": "recording",
+        "name": rule.name,
+        "query": rule.expr,
+        "labels": rule.labels,
+        "health": health,
+        "evaluationTime": status.seconds.get(index).unwrap_or(&0.0),
+        "lastEvaluation": format_time(status.ts.cast_signed()),
     });
-    error.inspect(|error| json["lastError"] = json!(error));
+    if let Some(error) = error {
+        json["lastError"] = json!(error);
+    }
 
     if rule.alert_id.is_some() {
         let state = [AlertState::Firing, AlertState::Pending]
             .into_iter()
-            .find(|state| alerts.iter().any(|it| it.state == Some(*state)));
+            .find(|state| alerts.iter().any(|alert| alert.state == Some(*state)));
         json["type"] = json!("alerting");
         json["state"] = json!(state.map_or("inactive", AlertState::as_str));
         json["annotations"] = json!(rule.annotations);

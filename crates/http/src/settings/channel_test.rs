@@ -44,7 +44,7 @@ async fn wait_until_applied(store: &StoreHandle, name: &str) -> Result<usize, Pr
         let channel = super::all_of_kind(store, SettingKind::Channels)
             .await?
             .into_iter()
-            .find(|it| it.name == name);
+            .find(|setting| setting.name == name);
         let channel = channel.ok_or_else(|| {
             Problem::new(StatusCode::NOT_FOUND, format!("there is no channel {name}"))
         })?;
@@ -85,12 +85,13 @@ pub(crate) async fn handler(
     let mut deliveries = BTreeMap::<String, DeliveryRecord>::new();
     let is_accepted =
         |delivery: &DeliveryRecord| delivery.status.is_some_and(DeliveryStatus::is_accepted);
-    while Instant::now() < deadline
-        && (deliveries.len() < consumers
-            || !deliveries
+    let is_complete = |deliveries: &BTreeMap<String, DeliveryRecord>| {
+        deliveries.len() >= consumers
+            && deliveries
                 .values()
-                .all(|it| is_accepted(it) || it.reason.is_some()))
-    {
+                .all(|delivery| is_accepted(delivery) || delivery.reason.is_some())
+    };
+    while Instant::now() < deadline && !is_complete(&deliveries) {
         sleep(POLL_INTERVAL).await;
         let mut add = |_, _, record: &Record<'_>| {
             let delivery = DeliveryRecord::from_json(record.payload).unwrap_or_default();

@@ -80,8 +80,8 @@ async fn reported(
     store: &StoreHandle,
     kind: SettingKind,
 ) -> Result<Vec<(String, SettingView)>, Problem> {
-    let is_readable =
-        Pattern::new(topics::ALL_CONSUMER_REPORTS).is_ok_and(|it| store.may_read_any(&it));
+    let is_readable = Pattern::new(topics::ALL_CONSUMER_REPORTS)
+        .is_ok_and(|pattern| store.may_read_any(&pattern));
     if !matches!(kind, SettingKind::Channels | SettingKind::Rules) || !is_readable {
         return Ok(Vec::new());
     }
@@ -90,6 +90,7 @@ async fn reported(
     let patterns = [topics::CONSUMER_STATUSES, &settings];
     let records = latest_json(store, &patterns, &store.request_budget()).await?;
     let now_ms = store.now_us() / 1000;
+
     let mut views = Vec::new();
     for record in &records {
         let Some(id) = record.active_consumer(now_ms) else {
@@ -98,24 +99,23 @@ async fn reported(
         let topic = MonitoringTopic::ConsumerSettings { consumer: id }.to_string();
         let report = records
             .iter()
-            .find(|it| it.topic == topic)
-            .and_then(|it| AppliedSettings::deserialize(&it.payload).ok());
-        let listed = report
-            .and_then(|mut it| it.settings.remove(kind.as_str()))
-            .unwrap_or_default();
-        let mut added = Vec::new();
+            .find(|other| other.topic == topic)
+            .and_then(|other| AppliedSettings::deserialize(&other.payload).ok());
+        if let Some(mut report) = report
+            && let Some(listed) = report.settings.remove(kind.as_str())
+        {
+            for view in listed {
+                views.push((id.to_owned(), view));
+            }
+        }
+
         if kind == SettingKind::Rules
             && let Some(status) = ConsumerStatus::from_value(&record.payload)
         {
-            added.extend(status.runtime_rules.into_iter().map(runtime_rule_view));
+            for rule in status.runtime_rules {
+                views.push((id.to_owned(), runtime_rule_view(rule)));
+            }
         }
-
-        views.extend(
-            listed
-                .into_iter()
-                .chain(added)
-                .map(|view| (id.to_owned(), view)),
-        );
     }
     Ok(views)
 }
@@ -145,7 +145,7 @@ async fn all_of_kind(store: &StoreHandle, kind: SettingKind) -> Result<Vec<Setti
         .list(kind)
         .await?
         .into_iter()
-        .map(|it| (it.name.clone(), it))
+        .map(|view| (view.name.clone(), view))
         .collect();
     for (consumer, reported) in reported(store, kind).await? {
         match (views.get_mut(&reported.name), reported.source.as_str()) {
@@ -160,13 +160,13 @@ async fn all_of_kind(store: &StoreHandle, kind: SettingKind) -> Result<Vec<Setti
             (Some(view), source) if source != ACTION_SOURCE => {
                 view.replaces = Some(reported.source)
             }
-            _ => drop(views.insert(
-                reported.name.clone(),
-                SettingView {
+            _ => {
+                let view = SettingView {
                     applied_by: vec![consumer],
                     ..reported
-                },
-            )),
+                };
+                views.insert(view.name.clone(), view);
+            }
         }
     }
     Ok(views.into_values().collect())
@@ -197,9 +197,10 @@ fn check_revision(
     expected: Option<u64>,
 ) -> Result<u64, Problem> {
     let noun = kind.noun();
-    let revision = old.map_or(0, |it| it.revision);
-    match expected.filter(|it| *it != revision) {
+    let revision = old.map_or(0, |view| view.revision);
+    match expected {
         None => Ok(revision),
+        Some(expected) if expected == revision => Ok(revision),
         Some(0) => Err(Problem::new(
             StatusCode::CONFLICT,
             format!("the {noun} {name} exists: choose another name"),
@@ -212,7 +213,8 @@ fn check_revision(
     }
 }
 
-/// Removes a rule that the action `add_rule` has added, because it would replace a stored one. Returns whether there was one.
+/// Removes a rule that the action `add_rule` has added, because it would replace a stored one. Returns whether there
+/// was one.
 async fn remove_added_rule(
     store: &StoreHandle,
     kind: SettingKind,
@@ -221,11 +223,32 @@ async fn remove_added_rule(
     let is_added = reported(store, kind)
         .await?
         .iter()
-        .any(|(_, it)| it.name == name && it.source == ACTION_SOURCE);
+        .any(|(_, view)| view.name == name && view.source == ACTION_SOURCE);
     if is_added {
         actions::write(store, ActionKind::RemoveRule, name, None).await?;
     }
     Ok(is_added)
+}
+
+/// Fails unless a host of this name has reported a sample.
+async fn check_host_exists(store: &StoreHandle, host: &str) -> Result<(), Problem> {
+    let pattern = MonitoringTopic::HostSample {
+        host: "+",
+        metric: "cpu",
+    }
+    .to_string();
+    let samples = latest_json(store, &[&pattern], &store.request_budget()).await?;
+
+    let topic = MonitoringTopic::HostSample {
+        host,
+        metric: "cpu",
+    }
+    .to_string();
+    if !samples.iter().any(|record| record.topic == topic) {
+        let reason = "no host of this name has reported: `aklight hosts list` shows the names";
+        return Err(FieldError::new("host", reason).into());
+    }
+    Ok(())
 }
 
 /// Creates or replaces a setting. It takes effect within seconds, without a restart.
@@ -236,7 +259,8 @@ async fn remove_added_rule(
     responses((status = 200, description = "Done", body = DoneResponse),
         (status = 409, description = "The revision differs, or a limit is reached"))))]
 pub(crate) async fn put(
-    (State(state), AuthenticatedStore(store)): (State<SharedState>, AuthenticatedStore),
+    State(state): State<SharedState>,
+    AuthenticatedStore(store): AuthenticatedStore,
     Path(SettingPath { kind, name }): Path<SettingPath>,
     Query(ChangeQuery { revision }): Query<ChangeQuery>,
     headers: HeaderMap,
@@ -250,8 +274,8 @@ pub(crate) async fn put(
 
     let checked_name = name.clone();
     let checked = Value::from(fields.clone());
-    // Compiling a rule is as expensive as a query.
     let clock = state.clock.clone();
+    // Compiling a rule is as expensive as a query.
     store
         .series()
         .query("http", move |_| {
@@ -265,24 +289,7 @@ pub(crate) async fn put(
             .and_then(Value::as_str)
             .unwrap_or_default();
         let _permit = state.api.acquire_read(&store).await;
-        let pattern = MonitoringTopic::HostSample {
-            host: "+",
-            metric: "cpu",
-        }
-        .to_string();
-        let hosts = latest_json(&store, &[&pattern], &store.request_budget()).await?;
-        let topic = MonitoringTopic::HostSample {
-            host,
-            metric: "cpu",
-        }
-        .to_string();
-        if !hosts.iter().any(|record| record.topic == topic) {
-            return Err(FieldError::new(
-                "host",
-                "no host of this name has reported: `aklight hosts list` shows the names",
-            )
-            .into());
-        }
+        check_host_exists(&store, host).await?;
         validate::check_target_is_unique(&name, &fields, &store.settings().list(kind).await?)?;
     }
 
@@ -308,17 +315,15 @@ pub(crate) async fn delete(
 ) -> Result<Json<DoneResponse>, Problem> {
     let old = store.settings().get_to_change(kind, &name).await?;
     if old.is_some() {
+        let replaces = check_revision(kind, &name, old.as_ref(), revision)?;
         store
             .settings()
-            .change(
-                (kind, &name),
-                check_revision(kind, &name, old.as_ref(), revision)?,
-                None,
-            )
+            .change((kind, &name), replaces, None)
             .await?;
     }
 
-    if !remove_added_rule(&store, kind, &name).await? && old.is_none() {
+    let was_added = remove_added_rule(&store, kind, &name).await?;
+    if !was_added && old.is_none() {
         return Err(Problem::new(
             StatusCode::NOT_FOUND,
             format!("there is no stored {} {name}", kind.noun()),

@@ -1,8 +1,9 @@
 //! `POST /api/alerts/preview`: shows when a rule would have fired, before it is saved.
 //!
-//! A threshold rule gets the samples of the series store, or the records of the log for topics that have no history. Only
-//! those topics are replayed whose extremes show that the rule may fire.
+//! A threshold rule gets the samples of the series store, or the records of the log for topics that have no history.
+//! Only those topics are replayed whose extremes show that the rule may fire.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
@@ -100,19 +101,14 @@ pub(crate) async fn handler(
             };
             run.replay(&handle, reader, &rules)?;
 
-            let PreviewRun {
-                preview: RulePreview { mut periods, .. },
-                response,
-                ..
-            } = run;
-            periods.sort_by_key(|period| std::cmp::Reverse(period.start_ms));
-
+            let mut periods = run.preview.periods;
+            periods.sort_by_key(|period| Reverse(period.start_ms));
             let total = periods.len();
             periods.truncate(PERIODS_MAX);
             Ok::<_, Problem>(PreviewResponse {
                 periods,
                 total,
-                ..response
+                ..run.response
             })
         })
         .await?;
@@ -132,10 +128,8 @@ impl PreviewRun {
         reader: &HistoryReader,
         rules: &RuleSet,
     ) -> Result<(), Problem> {
-        if let Some((group, rule)) = rules
-            .groups
-            .first()
-            .and_then(|group| Some((group, group.rules.first()?)))
+        if let Some(group) = rules.groups.first()
+            && let Some(rule) = group.rules.first()
         {
             return self.replay_query(reader, &rule.definition.expr, group.interval_ms);
         }
@@ -145,7 +139,10 @@ impl PreviewRun {
 
         // The series store has only the top-level fields of the topics below metrics/.
         let has_history = pattern.as_str().starts_with("metrics/")
-            && !self.preview.field().is_some_and(|it| it.contains('.'));
+            && !self
+                .preview
+                .field()
+                .is_some_and(|field| field.contains('.'));
         if has_history {
             self.replay_samples(reader, pattern)
         } else {
@@ -187,9 +184,9 @@ impl PreviewRun {
                 end_ms.cast_signed(),
                 step_ms.cast_signed(),
             )?;
+
             let mut samples = Vec::new();
             let step_budget = reader.budget().child(usize::MAX);
-
             for series in query.range_query(steps, reader, &mut Annotations::default())? {
                 let bytes = series.values.iter().flatten().count() * 2 * size_of::<QuerySample>();
                 step_budget
@@ -206,10 +203,8 @@ impl PreviewRun {
                 }));
             }
 
-            let processed = self
-                .preview
-                .process_results(steps.times().map(i64::cast_unsigned), samples);
-            processed
+            self.preview
+                .process_results(steps.times().map(i64::cast_unsigned), samples)
                 .map_err(|error| Problem::new(StatusCode::CONFLICT, error).with_field("expr"))?;
             start_ms = start_ms.saturating_add(step_ms.saturating_mul(STEPS_PER_QUERY));
         }
@@ -248,23 +243,22 @@ impl PreviewRun {
             .iter()
             .map(|line| (&line.topic, self.preview.first_relevant_ms(&line.points)))
             .collect();
-        self.response.topics = Some(
-            topics
-                .iter()
-                .filter(|(topic, has_field)| *has_field || starts.contains_key(topic))
-                .count(),
-        );
+        let topics_with_field = topics
+            .iter()
+            .filter(|(topic, has_field)| *has_field || starts.contains_key(topic))
+            .count();
+        self.response.topics = Some(topics_with_field);
 
         let mut skipped = 0;
         for (name, _) in &topics {
             let Some(start_ms) = starts.get(name).copied().unwrap_or(Some(from)) else {
                 continue;
             };
-            let (Ok(topic), Ok(pattern), true) = (
-                Topic::new(name),
-                Pattern::new(name),
-                Instant::now() < self.deadline,
-            ) else {
+            if Instant::now() >= self.deadline {
+                skipped += 1;
+                continue;
+            }
+            let (Ok(topic), Ok(pattern)) = (Topic::new(name), Pattern::new(name)) else {
                 skipped += 1;
                 continue;
             };
@@ -282,7 +276,12 @@ impl PreviewRun {
                 })?;
             self.preview.end_topic(self.response.to);
         }
-        self.response.incomplete = (skipped > 0).then(|| format!("{skipped} topics were not examined, because that takes too long: narrow the pattern"));
+
+        if skipped > 0 {
+            self.response.incomplete = Some(format!(
+                "{skipped} topics were not examined, because that takes too long: narrow the pattern"
+            ));
+        }
         Ok(())
     }
 

@@ -22,8 +22,8 @@ const SERIES_MS_MIN: u64 = 86_400_000;
 const LOG_MS_MIN: u64 = 60_000;
 const BYTES_MIN: u64 = 16 << 20;
 
-/// The fields that say who receives the secrets of a setting. A change of them could otherwise send a stored secret to a
-/// server of the user who makes the change.
+/// The fields that say who receives the secrets of a setting. A change of them could otherwise send a stored secret to
+/// a server of the user who makes the change.
 const RECIPIENT_FIELDS: [&str; 6] = ["type", "server", "username", "account_sid", "host", "url"];
 
 /// Removes the fields that are null or empty, and adds the stored secrets that a change omits.
@@ -34,10 +34,12 @@ pub(super) fn complete(
 ) {
     fields.retain(|_, value| !value.is_null() && *value != "");
     let Some(old) = old else { return };
-    let mut recipient = RECIPIENT_FIELDS
+
+    let has_same_recipient = RECIPIENT_FIELDS
         .into_iter()
-        .filter(|name| !kind.secret_fields().contains(name));
-    if recipient.all(|name| fields.get(name) == old.value.get(name)) {
+        .filter(|name| !kind.secret_fields().contains(name))
+        .all(|name| fields.get(name) == old.value.get(name));
+    if has_same_recipient {
         for name in &old.secrets {
             fields
                 .entry(name)
@@ -92,21 +94,7 @@ pub(super) fn check(
                 .map(drop)
         }
         SettingKind::Targets => check_target(&parse(fields)?),
-        SettingKind::Charts => {
-            let ChartSetting { title, expr } = parse(fields)?;
-            let query = aklight_promql::Query::parse(&expr, &Budget::from_bytes(RULE_BYTES_MAX))
-                .map_err(|error| FieldError::new("expr", error))?;
-            if !query.has_values_over_time() {
-                Err(FieldError::new(
-                    "expr",
-                    "the result must be a scalar or an instant vector",
-                ))
-            } else if title.trim().is_empty() {
-                Err(FieldError::new("title", "a chart needs a title"))
-            } else {
-                Ok(())
-            }
-        }
+        SettingKind::Charts => check_chart(&parse(fields)?),
         SettingKind::Retention if name != RetentionSetting::NAME => {
             Err(FieldError::new("name", "the only name is default"))
         }
@@ -114,117 +102,126 @@ pub(super) fn check(
     }
 }
 
-fn check_target(
-    TargetSetting {
-        url,
-        username,
-        password,
-        ..
-    }: &TargetSetting,
-) -> Result<(), FieldError> {
-    let uri = url
-        .parse()
+fn check_chart(chart: &ChartSetting) -> Result<(), FieldError> {
+    let query = aklight_promql::Query::parse(&chart.expr, &Budget::from_bytes(RULE_BYTES_MAX))
+        .map_err(|error| FieldError::new("expr", error))?;
+    if !query.has_values_over_time() {
+        return Err(FieldError::new(
+            "expr",
+            "the result must be a scalar or an instant vector",
+        ));
+    }
+    if chart.title.trim().is_empty() {
+        return Err(FieldError::new("title", "a chart needs a title"));
+    }
+    Ok(())
+}
+
+fn check_target(target: &TargetSetting) -> Result<(), FieldError> {
+    let uri = target
+        .url
+        .parse::<Uri>()
         .ok()
-        .filter(|it: &Uri| matches!(it.scheme_str(), Some("http" | "https")));
+        .filter(|uri| matches!(uri.scheme_str(), Some("http" | "https")));
     let authority = uri
         .as_ref()
         .and_then(Uri::authority)
-        .filter(|it| !it.host().is_empty());
-    match authority {
-        Some(it) if it.as_str().contains('@') => Err(FieldError::new(
-            "url",
-            "give the user and the password in their own fields",
-        )),
-        Some(it) if it.port_u16().is_none() && it.as_str() != it.host() => {
-            Err(FieldError::new("url", "the port is not valid"))
-        }
-        None => Err(FieldError::new(
+        .filter(|authority| !authority.host().is_empty());
+    let Some(authority) = authority else {
+        return Err(FieldError::new(
             "url",
             "write a URL, as in http://localhost:9100/metrics",
-        )),
-        _ if username.is_some() != password.is_some() => Err(FieldError::new(
-            if username.is_none() {
-                "username"
-            } else {
-                "password"
-            },
-            "give both a user and a password, or neither",
-        )),
-        _ => Ok(()),
+        ));
+    };
+    if authority.as_str().contains('@') {
+        return Err(FieldError::new(
+            "url",
+            "give the user and the password in their own fields",
+        ));
     }
+    if authority.port_u16().is_none() && authority.as_str() != authority.host() {
+        return Err(FieldError::new("url", "the port is not valid"));
+    }
+
+    let missing_field = match (&target.username, &target.password) {
+        (None, Some(_)) => "username",
+        (Some(_), None) => "password",
+        _ => return Ok(()),
+    };
+    Err(FieldError::new(
+        missing_field,
+        "give both a user and a password, or neither",
+    ))
 }
 
-/// Refuses a target whose series would have the labels of another stored target. A producer would scrape only one of them.
+/// What determines the labels of a target's series.
+#[derive(PartialEq, Eq)]
+struct TargetIdentity {
+    job: String,
+    /// The host whose producer scrapes the target.
+    host: String,
+    address: String,
+    port: u16,
+}
+
+fn target_identity(name: &str, fields: &Value) -> Option<TargetIdentity> {
+    let host = fields["host"].as_str()?;
+    let url = fields["url"].as_str()?.parse::<Uri>().ok()?;
+    let address = url.host()?.to_ascii_lowercase();
+    let ip = address.trim_matches(['[', ']']).parse::<IpAddr>();
+    let is_local = matches!(&*address, "localhost" | "host.docker.internal")
+        || ip.is_ok_and(|ip| ip.is_loopback());
+    let default_port = if url.scheme_str() == Some("https") {
+        443
+    } else {
+        80
+    };
+
+    Some(TargetIdentity {
+        job: fields["job"].as_str().unwrap_or(name).to_owned(),
+        host: host.to_owned(),
+        address: if is_local { host.to_owned() } else { address },
+        port: url.port_u16().unwrap_or(default_port),
+    })
+}
+
+/// Refuses a target whose series would have the labels of another stored target. A producer would scrape only one of
+/// them.
 pub(super) fn check_target_is_unique(
     name: &str,
     fields: &Map<String, Value>,
     stored: &[SettingView],
 ) -> Result<(), FieldError> {
-    let labels = |name: &str, fields: &Value| {
-        let host = fields["host"].as_str()?;
-        let url = fields["url"].as_str()?.parse::<Uri>().ok()?;
-        let address = url.host()?.to_ascii_lowercase();
-        let ip = address.trim_matches(['[', ']']).parse::<IpAddr>();
-        let is_local = matches!(&*address, "localhost" | "host.docker.internal")
-            || ip.is_ok_and(|it| it.is_loopback());
-        let port = url
-            .port_u16()
-            .unwrap_or(if url.scheme_str() == Some("https") {
-                443
-            } else {
-                80
-            });
-
-        let job = fields["job"].as_str().unwrap_or(name).to_owned();
-        Some((
-            job,
-            host.to_owned(),
-            if is_local { host.to_owned() } else { address },
-            port,
-        ))
-    };
-
-    let own = labels(name, &Value::from(fields.clone()));
-    match stored
-        .iter()
-        .find(|it| it.name != name && labels(&it.name, &it.value) == own)
-    {
-        Some(other) => Err(FieldError::new(
-            "job",
-            format!(
+    let identity = target_identity(name, &Value::from(fields.clone()));
+    for other in stored {
+        if other.name != name && target_identity(&other.name, &other.value) == identity {
+            let reason = format!(
                 "the target {} has the same host, address and job: choose another job",
                 other.name
-            ),
-        )),
-        None => Ok(()),
+            );
+            return Err(FieldError::new("job", reason));
+        }
     }
+    Ok(())
 }
 
-fn check_retention(
-    RetentionSetting {
-        series_ms,
-        series_bytes,
-        log_ms,
-        log_bytes,
-    }: RetentionSetting,
-) -> Result<(), FieldError> {
+fn check_retention(retention: RetentionSetting) -> Result<(), FieldError> {
     let limits = [
-        ("series_ms", series_ms, SERIES_MS_MIN, "one day"),
-        ("series_bytes", series_bytes, BYTES_MIN, "16 MiB"),
-        ("log_ms", log_ms, LOG_MS_MIN, "one minute"),
-        ("log_bytes", log_bytes, BYTES_MIN, "16 MiB"),
+        ("series_ms", retention.series_ms, SERIES_MS_MIN, "one day"),
+        ("series_bytes", retention.series_bytes, BYTES_MIN, "16 MiB"),
+        ("log_ms", retention.log_ms, LOG_MS_MIN, "one minute"),
+        ("log_bytes", retention.log_bytes, BYTES_MIN, "16 MiB"),
     ];
-    // JSON parsers that use floats would round a larger number.
-    match limits
-        .into_iter()
-        .find(|(_, value, min, _)| value.is_some_and(|it| !(*min..1 << 53).contains(&it)))
-    {
-        Some((field, _, _, min)) => Err(FieldError::new(
-            field,
-            format!("the limit must be at least {min}, and below 2^53"),
-        )),
-        None => Ok(()),
+    for (field, limit, min, min_text) in limits {
+        // JSON parsers that use floats would round a larger number.
+        if let Some(limit) = limit
+            && !(min..1 << 53).contains(&limit)
+        {
+            let reason = format!("the limit must be at least {min_text}, and below 2^53");
+            return Err(FieldError::new(field, reason));
+        }
     }
+    Ok(())
 }
 
 #[cfg(test)]

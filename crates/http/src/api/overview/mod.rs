@@ -115,34 +115,46 @@ pub(crate) async fn handler(
     }
     .to_string();
     let patterns = parse_patterns(&[&samples, &infos])?;
-    let read = context.read(patterns.clone(), move |store, _| {
-        serde_json::to_vec(&build(store, &patterns, &query)?).map_err(Problem::internal)
-    });
-    read.await
+    context
+        .read(patterns.clone(), move |store, _| {
+            serde_json::to_vec(&build(store, &patterns, &query)?).map_err(Problem::internal)
+        })
+        .await
 }
 
-/// Splits a topic into its host, its container and its metric. The container is empty for a host's own topics.
-fn split_topic(topic: &str) -> Option<(&str, &str, &str)> {
-    match MonitoringTopic::parse(topic)? {
-        MonitoringTopic::HostInfo { host } => Some((host, "", "info")),
-        MonitoringTopic::ContainerInfo { host, container } => Some((host, container, "info")),
-        MonitoringTopic::HostSample { host, metric } if !metric.is_empty() => {
-            Some((host, "", metric))
-        }
+/// What a topic says about its records.
+struct TopicParts<'a> {
+    host: &'a str,
+    /// Empty for a host's own topics.
+    container: &'a str,
+    metric: &'a str,
+}
+
+fn split_topic(topic: &str) -> Option<TopicParts<'_>> {
+    let (host, container, metric) = match MonitoringTopic::parse(topic)? {
+        MonitoringTopic::HostInfo { host } => (host, "", "info"),
+        MonitoringTopic::ContainerInfo { host, container } => (host, container, "info"),
+        MonitoringTopic::HostSample { host, metric } if !metric.is_empty() => (host, "", metric),
         MonitoringTopic::FileSystemSample { host, .. } => {
             // The name of the metric is `disk/fs/{mount}`.
             let metric = &topic[topics::SAMPLES_PREFIX.len() + host.len() + 1..];
-            Some((host, "", metric))
+            (host, "", metric)
         }
         MonitoringTopic::ContainerSample {
             host,
             container,
             metric,
-        } => Some((host, container, metric)),
-        _ => None,
-    }
+        } => (host, container, metric),
+        _ => return None,
+    };
+    Some(TopicParts {
+        host,
+        container,
+        metric,
+    })
 }
 
+/// The entities by their host and their container.
 type Entities = BTreeMap<(String, String), MonitoredEntity>;
 
 /// Reads records into their entities, if those exist.
@@ -159,7 +171,11 @@ fn load(
         mut payload,
     } in records
     {
-        if let Some((host, container, metric)) = split_topic(&topic)
+        if let Some(TopicParts {
+            host,
+            container,
+            metric,
+        }) = split_topic(&topic)
             && let Some(entity) = entities.get_mut(&(host.to_owned(), container.to_owned()))
             && entity.metrics.len() < METRICS_MAX
         {
@@ -177,49 +193,15 @@ fn build(
 ) -> Result<Overview, Problem> {
     let now = store.now_us() / 1000;
     let mut latest = store.blocking_latest(patterns)?;
-    latest.retain(|it| {
-        split_topic(&it.topic).is_some_and(|(_, container, _)| {
-            let is_recent = now.saturating_sub(it.time_us / 1000) < CONTAINER_TTL_MS;
-            container.is_empty()
-                || is_recent
-                    && query
-                        .container
-                        .as_ref()
-                        .is_none_or(|name| name == container)
-        })
-    });
+    latest.retain(|record| is_listed(record, query, now));
+    let mut entities = empty_entities(&latest);
 
-    let mut last_seen = foldhash::HashMap::<_, u64>::default();
-    for it in latest
-        .iter()
-        .filter(|it| it.topic.starts_with(topics::METRICS_PREFIX))
-    {
-        if let Some((host, container, _)) = split_topic(&it.topic) {
-            let time = last_seen.entry((host, container)).or_default();
-            *time = (it.time_us / 1000).max(*time);
-        }
-    }
-
-    let entity = |((host, container), last_seen): ((&str, &str), u64)| {
-        let host = host.to_owned();
-        let container = container.to_owned();
-        (
-            (host.clone(), container.clone()),
-            MonitoredEntity {
-                host,
-                container,
-                last_seen,
-                ..MonitoredEntity::default()
-            },
-        )
-    };
-    let mut entities: Entities = last_seen.into_iter().map(entity).collect();
     let sorted_metric = query.sort.map(|order| order.source().0);
-    let (first, mut others): (Vec<_>, Vec<_>) = latest.into_iter().partition(|it| {
-        split_topic(&it.topic).is_some_and(|(_, container, metric)| {
-            matches!(metric, "info" | "state")
-                || container.is_empty() && matches!(metric, "cpu" | "cost")
-                || sorted_metric == Some(metric)
+    let (first, mut others): (Vec<_>, Vec<_>) = latest.into_iter().partition(|record| {
+        split_topic(&record.topic).is_some_and(|parts| {
+            matches!(parts.metric, "info" | "state")
+                || (parts.container.is_empty() && matches!(parts.metric, "cpu" | "cost"))
+                || sorted_metric == Some(parts.metric)
         })
     });
 
@@ -233,31 +215,33 @@ fn build(
     count_containers(&mut entities);
 
     let search = query.search.as_deref().unwrap_or_default().trim();
+    let is_reversed = query.reverse == Some(true);
     let (hosts, containers) = entities
         .into_values()
         .partition(|entity| entity.container.is_empty());
-    let mut hosts = select(hosts, search, None, query.hosts);
+    let mut hosts = select(hosts, search, None, false, query.hosts);
     let mut containers = select(
         containers,
         search,
-        query.sort.zip(Some(query.reverse == Some(true))),
+        query.sort,
+        is_reversed,
         query.containers,
     );
-    let keys: Vec<_> = hosts
-        .items
-        .iter()
-        .chain(&containers.items)
-        .map(|it| (it.host.clone(), it.container.clone()))
-        .collect();
-    let mut selected: Entities = keys
-        .iter()
-        .cloned()
-        .zip(hosts.items.drain(..).chain(containers.items.drain(..)))
-        .collect();
-    others.retain(|it| {
-        split_topic(&it.topic).is_some_and(|(host, container, metric)| {
-            (metric != "processes" || query.host.is_some())
-                && keys.iter().any(|key| key.0 == host && key.1 == container)
+
+    // The keys keep the order of the selection while the other records are loaded.
+    let mut keys = Vec::new();
+    let mut selected = Entities::new();
+    for entity in hosts.items.drain(..).chain(containers.items.drain(..)) {
+        let key = (entity.host.clone(), entity.container.clone());
+        keys.push(key.clone());
+        selected.insert(key, entity);
+    }
+    others.retain(|record| {
+        split_topic(&record.topic).is_some_and(|parts| {
+            (parts.metric != "processes" || query.host.is_some())
+                && keys
+                    .iter()
+                    .any(|(host, container)| host == parts.host && container == parts.container)
         })
     });
     load(store, &others, &mut selected, &budget)?;
@@ -265,12 +249,10 @@ fn build(
     for mut entity in keys.iter().filter_map(|key| selected.remove(key)) {
         evaluate(&mut entity, now);
         if entity.container.is_empty() {
-            &mut hosts
+            hosts.items.push(entity);
         } else {
-            &mut containers
+            containers.items.push(entity);
         }
-        .items
-        .push(entity);
     }
 
     Ok(Overview {
@@ -280,20 +262,63 @@ fn build(
     })
 }
 
+/// Whether a record belongs to a host, or is a recent one of a container that the query asks for.
+fn is_listed(record: &LatestRecord, query: &OverviewQuery, now_ms: u64) -> bool {
+    let Some(TopicParts { container, .. }) = split_topic(&record.topic) else {
+        return false;
+    };
+    if container.is_empty() {
+        return true;
+    }
+
+    let is_recent = now_ms.saturating_sub(record.time_us / 1000) < CONTAINER_TTL_MS;
+    is_recent
+        && query
+            .container
+            .as_ref()
+            .is_none_or(|name| name == container)
+}
+
+/// Returns an entity for each host and container that has a sample, with only the time of its last one.
+fn empty_entities(latest: &[LatestRecord]) -> Entities {
+    let mut last_samples = foldhash::HashMap::<_, u64>::default();
+    for record in latest {
+        if record.topic.starts_with(topics::METRICS_PREFIX)
+            && let Some(parts) = split_topic(&record.topic)
+        {
+            let time = last_samples
+                .entry((parts.host, parts.container))
+                .or_default();
+            *time = (record.time_us / 1000).max(*time);
+        }
+    }
+
+    let mut entities = Entities::new();
+    for ((host, container), last_seen) in last_samples {
+        let entity = MonitoredEntity {
+            host: host.to_owned(),
+            container: container.to_owned(),
+            last_seen,
+            ..MonitoredEntity::default()
+        };
+        entities.insert((host.to_owned(), container.to_owned()), entity);
+    }
+    entities
+}
+
 /// Removes the containers that were deleted, and the hosts that a user has removed and that have not reported since.
 fn remove_deleted(entities: &mut Entities) {
-    let is_deleted = |it: &MonitoredEntity| it.field("info", "value") == 0;
-    let hosts = entities
+    let is_deleted = |entity: &MonitoredEntity| entity.field("info", "value") == 0;
+    let removal_times: BTreeMap<_, _> = entities
         .values()
-        .filter(|it| it.container.is_empty() && is_deleted(it));
-    let removed: BTreeMap<_, _> = hosts
-        .map(|it| (it.host.clone(), it.field("info", "time").as_u64()))
+        .filter(|entity| entity.container.is_empty() && is_deleted(entity))
+        .map(|entity| (entity.host.clone(), entity.field("info", "time").as_u64()))
         .collect();
-    entities.retain(|_, it| {
-        removed
-            .get(&it.host)
-            .is_none_or(|time| Some(it.last_seen) > *time)
-            && (it.container.is_empty() || !is_deleted(it))
+    entities.retain(|_, entity| {
+        let is_host_present = removal_times
+            .get(&entity.host)
+            .is_none_or(|time| Some(entity.last_seen) > *time);
+        is_host_present && (entity.container.is_empty() || !is_deleted(entity))
     });
 }
 
@@ -320,25 +345,23 @@ fn add_alerts(
         };
 
         // The alert of a PromQL rule names its host and its container in labels. An exporter's instance has a port.
+        let instance = alert.label("instance");
         let labelled = (
-            alert
-                .label("instance")
-                .split(':')
-                .next()
-                .unwrap_or_default(),
+            instance.split(':').next().unwrap_or_default(),
             alert.label("name"),
         );
-        let (host, container) =
-            split_topic(&alert.topic).map_or(labelled, |(host, container, _)| (host, container));
-        let keys = [container, ""].map(|container| (host.to_owned(), container.to_owned()));
-        let is_labelled = (host, container) == labelled;
-        let key = keys
-            .into_iter()
-            .take(1 + usize::from(is_labelled))
-            .find(|key| entities.contains_key(key));
-        if let Some(entity) = key
-            .and_then(|key| entities.get_mut(&key))
-            .filter(|it| it.alerts.len() < ALERTS_MAX)
+        let (host, container) = match split_topic(&alert.topic) {
+            Some(parts) => (parts.host, parts.container),
+            None => labelled,
+        };
+
+        // If the labels name no known container, the alert belongs to the host.
+        let mut key = (host.to_owned(), container.to_owned());
+        if (host, container) == labelled && !entities.contains_key(&key) {
+            key = (host.to_owned(), String::new());
+        }
+        if let Some(entity) = entities.get_mut(&key)
+            && entity.alerts.len() < ALERTS_MAX
         {
             entity.alerts.push(record.payload);
         }
@@ -352,9 +375,15 @@ fn count_containers(entities: &mut Entities) {
     for entity in entities.values_mut() {
         if entity.container.is_empty() {
             host = Some(entity);
-        } else if let Some(host) = host.as_mut().filter(|host| host.host == entity.host) {
-            host.running += usize::from(is_running(entity));
-            host.problems += usize::from(entity.level <= StatusLevel::Warning);
+        } else if let Some(host) = host.as_mut()
+            && host.host == entity.host
+        {
+            if is_running(entity) {
+                host.running += 1;
+            }
+            if entity.level <= StatusLevel::Warning {
+                host.problems += 1;
+            }
         }
     }
 }
@@ -362,44 +391,45 @@ fn count_containers(entities: &mut Entities) {
 fn select(
     mut items: Vec<MonitoredEntity>,
     search: &str,
-    sort: Option<(ContainerOrder, bool)>,
+    sort: Option<ContainerOrder>,
+    is_reversed: bool,
     limit: Option<usize>,
 ) -> EntityList {
     let total = items.len();
-    let mut levels = BTreeMap::new();
     items.retain(|entity| search.is_empty() || matches(entity, search));
-    items
-        .iter()
-        .for_each(|entity| *levels.entry(entity.level).or_default() += 1);
+
+    let mut levels = BTreeMap::new();
+    for entity in &items {
+        *levels.entry(entity.level).or_default() += 1;
+    }
 
     match sort {
-        None => items.sort_by_cached_key(|it| {
-            let project = it.field("info", PROJECT).as_str().map(str::to_owned);
+        None => items.sort_by_cached_key(|entity| {
+            let project = entity.field("info", PROJECT).as_str().map(str::to_owned);
             (
-                it.level.min(StatusLevel::Ok),
-                it.problems == 0,
+                entity.level.min(StatusLevel::Ok),
+                entity.problems == 0,
                 project.is_none(),
                 project,
-                it.level,
+                entity.level,
             )
         }),
-        Some((ContainerOrder::Name, is_reversed)) => {
-            items.sort_by_cached_key(|it| it.container.to_lowercase());
+        Some(ContainerOrder::Name) => {
+            items.sort_by_cached_key(|entity| entity.container.to_lowercase());
             if is_reversed {
                 items.reverse();
             }
         }
-        Some((order, is_reversed)) => {
+        Some(order) => {
             // The last samples of a stopped container are not its present use. Containers without a number come last.
             let (metric, field) = order.source();
             let sign = if is_reversed { 1.0 } else { -1.0 };
-            let number = |it: &MonitoredEntity| {
-                it.field(metric, field)
-                    .as_f64()
-                    .filter(|_| is_running(it) || metric == "restarts")
+            let key = |entity: &MonitoredEntity| -> f64 {
+                match entity.field(metric, field).as_f64() {
+                    Some(number) if is_running(entity) || metric == "restarts" => sign * number,
+                    _ => f64::INFINITY,
+                }
             };
-            let key =
-                |it: &MonitoredEntity| number(it).map_or(f64::INFINITY, |number| sign * number);
             items.sort_by(|a, b| key(a).total_cmp(&key(b)));
         }
     }
@@ -425,22 +455,22 @@ fn matches(entity: &MonitoredEntity, search: &str) -> bool {
             .into_iter()
             .filter(|level| !level.is_empty());
         return search.split('/').zip(levels).all(|(pattern, level)| {
-            pattern == "+"
-                || pattern
-                    .strip_suffix('#')
-                    .map_or(pattern == level, |prefix| level.starts_with(prefix))
+            match pattern.strip_suffix('#') {
+                Some(prefix) => level.starts_with(prefix),
+                None => pattern == "+" || pattern == level,
+            }
         });
     }
 
-    let info = entity
-        .metrics
-        .get("info")
-        .and_then(Value::as_object)
-        .into_iter()
-        .flatten();
-    let info =
-        info.filter(|(name, _)| name.contains('.') || matches!(name.as_str(), "image" | "id"));
-    let info: Vec<_> = info.filter_map(|(_, value)| value.as_str()).collect();
+    let mut info = Vec::new();
+    if let Some(fields) = entity.metrics.get("info").and_then(Value::as_object) {
+        for (name, value) in fields {
+            if name.contains('.') || matches!(name.as_str(), "image" | "id") {
+                info.extend(value.as_str());
+            }
+        }
+    }
+
     let names = unescape(&format!("{host} {container}"));
     let text = format!(
         "{} {state} {detail} {}",

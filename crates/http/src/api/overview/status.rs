@@ -34,6 +34,7 @@ pub(super) fn evaluate(entity: &mut MonitoredEntity, now_ms: u64) {
     entity.state = state.to_owned();
     entity.state_level = level;
     entity.detail = detail;
+
     entity
         .alerts
         .sort_by_cached_key(|alert| alert_level(alert, now_ms));
@@ -41,9 +42,10 @@ pub(super) fn evaluate(entity: &mut MonitoredEntity, now_ms: u64) {
         .alerts
         .first()
         .map(|alert| alert_level(alert, now_ms));
-    entity.level = worst_alert.map_or(level, |it| it.min(level));
+    entity.level = worst_alert.map_or(level, |worst| worst.min(level));
 }
 
+/// Returns the level of the entity's state, the name of that state, and its details.
 fn describe(entity: &MonitoredEntity, now_ms: u64) -> (StatusLevel, &str, String) {
     use StatusLevel::{Critical, Info, Off, Ok, Warning};
 
@@ -52,13 +54,10 @@ fn describe(entity: &MonitoredEntity, now_ms: u64) -> (StatusLevel, &str, String
     let interval_ms = entity
         .field(if is_host { "cpu" } else { "state" }, "interval_ms")
         .as_u64();
-    if idle_ms
-        > STALE_AFTER_MS.max(
-            interval_ms
-                .unwrap_or_default()
-                .saturating_mul(MISSED_SAMPLES_MAX),
-        )
-    {
+    let missed_samples_ms = interval_ms
+        .unwrap_or_default()
+        .saturating_mul(MISSED_SAMPLES_MAX);
+    if idle_ms > STALE_AFTER_MS.max(missed_samples_ms) {
         let detail = format!("no data for {}", format_duration(idle_ms - idle_ms % 1000));
         // The containers of a host that is down are not further problems.
         return if is_host {
@@ -84,13 +83,10 @@ fn describe(entity: &MonitoredEntity, now_ms: u64) -> (StatusLevel, &str, String
         .as_i64()
         .map(|code| format!("exit code {code}"))
         .unwrap_or_default();
-    let throttled = entity
-        .field("throttling", "value")
-        .as_f64()
-        .filter(|it| *it >= THROTTLED_PERCENT_MIN);
-    let throttled = throttled
-        .map(|percent| format!("throttled {percent:.0}%"))
-        .unwrap_or_default();
+    let throttled = match entity.field("throttling", "value").as_f64() {
+        Some(percent) if percent >= THROTTLED_PERCENT_MIN => format!("throttled {percent:.0}%"),
+        _ => String::new(),
+    };
     let is_oom_killed = field("oom_killed") == 1;
     match (field("state").as_str(), field("health").as_str()) {
         (None, _) => (Off, "unknown", String::new()),
@@ -104,11 +100,8 @@ fn describe(entity: &MonitoredEntity, now_ms: u64) -> (StatusLevel, &str, String
         (Some("restarting"), _) => (Warning, "restarting", exit),
         (Some(state @ ("paused" | "created")), _) => (Off, state, String::new()),
         _ if is_oom_killed => (Critical, "OOM-killed", exit),
-        (Some(state), _) => (
-            if field("failed") == 1 { Critical } else { Off },
-            state,
-            exit,
-        ),
+        (Some(state), _) if field("failed") == 1 => (Critical, state, exit),
+        (Some(state), _) => (Off, state, exit),
     }
 }
 
