@@ -118,8 +118,8 @@ pub(crate) async fn handler(
                 |topic: &str| except.as_ref().is_none_or(|except| !except.matches(topic));
             latest.retain(|newest| newest.time_us >= from_us && is_included(&newest.topic));
 
-            // The records are sorted newest first. So if the response cannot hold them all, it omits the topics that have
-            // been idle for longest.
+            // The records are sorted newest first. So if the response cannot hold them all, it omits the topics that
+            // have been idle for longest.
             if search.is_none() {
                 latest.sort_unstable_by_key(|newest| Reverse(newest.time_us));
             }
