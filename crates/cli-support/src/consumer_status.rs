@@ -9,6 +9,7 @@ use aklight_app::format::format_time;
 use aklight_client::{Client, Message};
 use aklight_common::clock::{Clock as _, SystemClock};
 use aklight_common::{Offset, PartitionId, Pattern, boxed};
+use aklight_protocol::api::RecordView;
 use aklight_protocol::monitoring::{
     ALL_RULES, ConsumerLease, ConsumerStatus, LeaseState, MonitoringTopic, MuteStatus,
     Payload as _, STATUS_STALE_AFTER_MS, topics,
@@ -34,7 +35,8 @@ pub struct ConsumerInfo {
     pub lease: ConsumerLease,
     /// The status in that record.
     pub status: ConsumerStatus,
-    position: (PartitionId, Offset),
+    /// Where the record is stored, if that is known.
+    position: Option<(PartitionId, Offset)>,
 }
 
 impl ConsumerInfo {
@@ -57,15 +59,27 @@ impl ConsumerInfo {
             forgotten: lease.state == LeaseState::Forgotten,
             lease,
             status: ConsumerStatus::from_json(&message.payload).unwrap_or_default(),
-            position: (message.partition, message.offset),
+            position: Some((message.partition, message.offset)),
         })
     }
 
-    /// Recomputes `is_active`. `has_heartbeat` is whether a status record arrived recently, by the caller's clock. The
-    /// record's own timestamp is ignored.
-    pub fn with_liveness(self, has_heartbeat: bool) -> Self {
-        let is_active = has_heartbeat && self.lease.state == LeaseState::Working;
-        Self { is_active, ..self }
+    /// Like [`Self::from_message`], for a record of the HTTP API. Its time of arrival is known, so the consumer's clock
+    /// does not matter. `now_ms` is the broker's time.
+    pub fn from_record(record: &RecordView, now_ms: u64) -> Option<Self> {
+        let MonitoringTopic::ConsumerStatus { consumer } = MonitoringTopic::parse(&record.topic)?
+        else {
+            return None;
+        };
+        let lease = ConsumerLease::from_value(&record.payload).unwrap_or_default();
+        let is_recent = now_ms.saturating_sub(record.time) <= STATUS_STALE_AFTER_MS;
+        Some(Self {
+            id: consumer.to_owned(),
+            is_active: lease.state == LeaseState::Working && is_recent,
+            forgotten: lease.state == LeaseState::Forgotten,
+            lease,
+            status: ConsumerStatus::from_value(&record.payload).unwrap_or_default(),
+            position: None,
+        })
     }
 
     /// Describes what an active consumer monitors and its notification channels, or since when it has been inactive.

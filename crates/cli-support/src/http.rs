@@ -98,6 +98,11 @@ impl HttpSession {
         self.admin.address()
     }
 
+    /// Returns the client itself, which tasks can share. Its requests do not wait for a broker to start.
+    pub fn into_client(self) -> AdminClient {
+        self.admin
+    }
+
     /// Sends a query for which the [`AdminClient`] has no method, and returns the response.
     #[boxed]
     pub async fn get(&mut self, path: &str) -> anyhow::Result<Value> {

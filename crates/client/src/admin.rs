@@ -5,6 +5,7 @@
 //! it has checked. The same rules apply to a password in the body of a request.
 
 mod accounts;
+mod alerts;
 mod cluster;
 mod queries;
 mod queues;
@@ -31,6 +32,7 @@ use tokio::time::timeout;
 
 pub use self::accounts::AccountChange;
 pub use self::cluster::Fault;
+pub use self::queries::{HistoryOptions, OverviewOptions};
 pub use self::queues::QueueOptions;
 use super::config::{ClientConfig, default_http_address};
 use super::error::{ClientError, STARTING};

@@ -49,27 +49,6 @@ pub(super) struct Records {
     next: Option<String>,
 }
 
-/// Times are Unix milliseconds.
-#[derive(ToSchema)]
-pub(super) struct History {
-    now: u64,
-    from: u64,
-    to: u64,
-    /// The length of a step, in milliseconds.
-    step: u64,
-    series: Vec<Series>,
-}
-
-#[derive(ToSchema)]
-struct Series {
-    topic: String,
-    field: String,
-    #[schema(required)]
-    unit: Option<String>,
-    /// For each step: its start time, and the mean, minimum and maximum.
-    points: Vec<(u64, f64, f64, f64)>,
-}
-
 /// A number, or an object with a value. `ts` is its time in Unix milliseconds; the default is now.
 #[derive(Deserialize, ToSchema)]
 #[serde(untagged)]

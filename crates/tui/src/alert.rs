@@ -1,16 +1,17 @@
 //! An alert, read from the newest record of its topic, and the actions that users can take on it. Does no I/O.
 
 use aklight_app::format::compact::in_unit;
+use aklight_cli_support::output::printable;
+use aklight_protocol::api::{RecordView, Severity};
+use aklight_protocol::monitoring::{
+    ActionKind, ActionRecord, AlertRecord, AlertState, Payload as _,
+};
 use aklight_rules::subject::describe_subject;
-use serde_json::json;
 
-use super::record::{JsonPayload, unescape};
+use super::record::unescape;
 
 /// How long the `m` key mutes an alert.
 const MUTE_DURATION_MS: u64 = 3_600_000;
-
-/// How long a resolved alert stays in the list.
-const RESOLVED_RETENTION_MS: u64 = 86_400_000;
 
 #[derive(Debug, Clone)]
 pub struct Alert {
@@ -36,42 +37,38 @@ pub struct Alert {
 }
 
 impl Alert {
-    pub fn from_record(record_topic: &str, payload: &JsonPayload) -> Self {
-        let topic = match payload.text("topic") {
-            explicit if explicit.is_empty() => {
-                // The record's topic is `alerts/{rule}/{topic}`.
-                record_topic
-                    .splitn(3, '/')
-                    .nth(2)
-                    .unwrap_or_default()
-                    .to_owned()
-            }
-            explicit => explicit,
+    /// Reads a record. Returns `None` if its payload is not a JSON object.
+    pub fn from_record(record: &RecordView) -> Option<Self> {
+        let alert = AlertRecord::from_value(&record.payload)?;
+        let text = |text: &str| printable(text.as_bytes());
+        let topic = if alert.topic.is_empty() {
+            // The record's topic is `alerts/{rule}/{topic}`.
+            record.topic.splitn(3, '/').nth(2).unwrap_or_default()
+        } else {
+            alert.topic.as_str()
         };
 
-        let limit = payload.text("limit");
-        let value = payload
-            .number("value")
-            .map(|value| in_unit(value, &payload.text("unit")));
-        let value = match (value.unwrap_or_default(), limit.is_empty()) {
-            (value, true) => value,
-            (value, false) => format!("{value} / {limit}"),
-        };
-        Self {
-            ts_ms: payload.ts(),
-            state: payload.text("state"),
-            rule: payload.text("rule"),
-            topic,
-            severity: payload.text("severity"),
-            text: payload.text("text"),
-            value,
-            since_ms: match payload.count("since") {
-                0 => payload.ts(),
-                since => since,
-            },
-            acknowledged_by: payload.text("acknowledged_by"),
-            muted_until_ms: payload.count("muted_until"),
+        let mut value = alert
+            .value
+            .map(|value| in_unit(value, &alert.unit))
+            .unwrap_or_default();
+        if !alert.limit.is_empty() {
+            value = format!("{value} / {}", alert.limit);
         }
+
+        let ts_ms = alert.ts.unwrap_or(record.time);
+        Some(Self {
+            ts_ms,
+            state: alert.state.map_or("", AlertState::as_str).to_owned(),
+            rule: text(&alert.rule),
+            topic: text(topic),
+            severity: alert.severity.map_or("", Severity::as_str).to_owned(),
+            text: text(&alert.text),
+            value: text(&value),
+            since_ms: alert.since.filter(|since| *since > 0).unwrap_or(ts_ms),
+            acknowledged_by: text(alert.acknowledged_by.as_deref().unwrap_or_default()),
+            muted_until_ms: alert.muted_until.unwrap_or_default(),
+        })
     }
 
     pub fn is_firing(&self) -> bool {
@@ -85,11 +82,6 @@ impl Alert {
     /// Returns how long the alert stays muted, if it is muted.
     pub fn muted_ms(&self, now_ms: u64) -> Option<u64> {
         self.muted_until_ms.checked_sub(now_ms).filter(|ms| *ms > 0)
-    }
-
-    /// Whether the alert appears in the list. A resolved alert stays there for `RESOLVED_RETENTION_MS`.
-    pub fn is_shown(&self, now_ms: u64) -> bool {
-        !self.is_resolved() || now_ms.saturating_sub(self.ts_ms) < RESOLVED_RETENTION_MS
     }
 
     /// Returns the rank in the list: firing alerts come first, then pending ones, then resolved ones.
@@ -130,27 +122,22 @@ pub enum AlertAction {
     /// Send no notifications of the alert for an hour.
     Mute,
     Unmute,
-    /// Add an alert rule for a metric.
-    AddRule,
 }
 
 impl AlertAction {
     /// Returns the record that requests this action, for the topic `actions/alerts`. The record's field `match` takes a
     /// pattern. It is set to the alert's topic, which has no wildcards and so matches no other topic.
-    pub fn to_record(self, alert: &Alert, by: &str, now_ms: u64) -> String {
-        let action = match self {
-            Self::Acknowledge => "acknowledge",
-            Self::Mute => "mute",
-            Self::Unmute => "unmute",
-            Self::AddRule => "add_rule",
+    pub fn to_record(self, alert: &Alert, by: &str, now_ms: u64) -> ActionRecord {
+        let kind = match self {
+            Self::Acknowledge => ActionKind::Acknowledge,
+            Self::Mute => ActionKind::Mute,
+            Self::Unmute => ActionKind::Unmute,
         };
-        let mut record = json!({
-            "ts": now_ms, "action": action, "rule": alert.rule, "match": alert.topic, "by": by,
-        });
+        let mut record = ActionRecord::new(kind, &alert.rule, &alert.topic, by, now_ms);
         if self == Self::Mute {
-            record["until"] = json!(now_ms + MUTE_DURATION_MS);
+            record.until = Some(now_ms + MUTE_DURATION_MS);
         }
-        record.to_string()
+        record
     }
 
     /// Returns the words for the action in an error message.
@@ -159,7 +146,6 @@ impl AlertAction {
             Self::Acknowledge => "acknowledge",
             Self::Mute => "mute",
             Self::Unmute => "unmute",
-            Self::AddRule => "add the rule",
         }
     }
 
@@ -169,7 +155,6 @@ impl AlertAction {
             Self::Acknowledge => "acknowledged",
             Self::Mute => "muted for an hour:",
             Self::Unmute => "no longer muted:",
-            Self::AddRule => "added the rule",
         }
     }
 }

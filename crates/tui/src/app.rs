@@ -5,28 +5,43 @@
 //! again at any time.
 
 use aklight_app::settings::{EXIT_INTERRUPTED, EXIT_SUCCESS};
-use aklight_client::{ConsumerEvent, Message};
+use aklight_client::OverviewOptions;
 use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
 use ratatui::widgets::TableState;
 
 use super::alert::{Alert, AlertAction};
-use super::detail::{self, ContainerCharts, ContainerDetail, TimeRange};
+use super::detail::{ContainerCharts, ContainerDetail, TimeRange};
 use super::metrics::{MetricsEffect, MetricsPage};
-use super::model::{MonitoredState, RecordSource};
+use super::model::MonitoredState;
 use super::record::ContainerKey;
-use super::requests::{BrokerRequest, BrokerResponse};
+use super::requests::{BrokerRequest, BrokerResponse, CONTAINERS_MAX, RequestKind};
 use super::rows::{ContainerRow, RowFilter, SortColumn, SortOrder, rows};
+use super::schedule::{Poll, PollSchedule};
 use super::snapshots::{ClusterSnapshot, JobsSnapshot, QueuesSnapshot};
 
 /// How long a status message is shown.
 const STATUS_MESSAGE_MS: u64 = 6_000;
 
-/// How often the state of the cluster, the queues, the jobs or the metrics is requested while it is shown.
+/// How often the state of the containers is requested while it is shown. Producers measure every second.
+const CONTAINERS_REFRESH_MS: u64 = 1_000;
+
+/// How often the history of the sparklines is requested. It adds the samples that no overview has contained.
+const SPARKLINE_REFRESH_MS: u64 = 10_000;
+
+/// A long list costs the broker more, so both intervals are multiplied by one more for each this many containers.
+const CONTAINERS_PER_INTERVAL: usize = 250;
+
+/// How often the alerts, the cluster, the queues, the jobs or the metrics are requested while they are shown.
 const PAGE_REFRESH_MS: u64 = 2_000;
 
-/// The interval between requests for the broker's time. The requests are repeated because the difference between the
-/// broker's clock and the local clock can change: a clock may be set, or may stop while its host sleeps.
-const CLOCK_SYNC_MS: u64 = 10_000;
+/// How often the numbers in the top line are requested, if the page does not need them anyway.
+const HEADER_REFRESH_MS: u64 = 5_000;
+
+/// How often the overview is requested while no broker responds.
+const RETRY_MS: u64 = 2_000;
+
+/// The maximum number of hosts in a response.
+const HOSTS_MAX: usize = 256;
 
 /// The maximum length of a filter in characters, which is also the maximum length of a pattern.
 const FILTER_CHARS_MAX: usize = 255;
@@ -56,14 +71,14 @@ pub const PAGES: [(Page, &str); 6] = [
     (Page::Metrics, "Metrics"),
 ];
 
-/// The state of the connection to a broker.
+/// The result of the last request for an overview.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum ConnectionState {
     #[default]
     Connecting,
-    /// The connection is open. Holds the address of the broker.
+    /// A broker has responded. Holds its address.
     Connected(String),
-    /// The connection is lost. Holds the reason and the time of the next attempt to connect.
+    /// The request has failed. Holds the reason and the time of the next attempt.
     Lost(String, u64),
 }
 
@@ -90,9 +105,10 @@ pub struct StatusMessage {
 pub struct App {
     pub model: MonitoredState,
     pub connection: ConnectionState,
-    /// Whether the stored records have been read from the broker. While this is false, the container list may be empty
-    /// even though containers exist.
+    /// Whether the containers have been read from a broker. While this is false, their list is empty even if some exist.
     pub loaded: bool,
+    /// The same for the alerts.
+    pub alerts_loaded: bool,
     pub page: Page,
     /// Whether the help is shown over the page.
     pub shows_help: bool,
@@ -122,23 +138,16 @@ pub struct App {
     pub now_ms: u64,
     /// How far the broker's clock is ahead of this host's. Negative if the broker's clock is behind.
     clock_offset_ms: i64,
-    time_requested_ms: u64,
-    page_requested_ms: u64,
-    /// The request to send at the next tick. At the start, this is the request for the newest records. Later it is a
-    /// request that failed and must be retried.
-    pending_request: Option<BrokerRequest>,
+    pub schedule: PollSchedule,
 }
 
 impl App {
-    /// Creates the state before any record has been read.
+    /// Creates the state before any response has arrived.
     pub fn new(filter: RowFilter, user: String, now_ms: u64) -> Self {
-        let pending_request = Some(BrokerRequest::LatestRecords);
         Self {
             filter,
             user,
             now_ms,
-            time_requested_ms: now_ms,
-            pending_request,
             ..Self::default()
         }
     }
@@ -150,94 +159,104 @@ impl App {
 
     /// Returns the alerts in the order in which the screen lists them.
     pub fn alerts(&self) -> Vec<(&String, &Alert)> {
-        let is_shown = |(_, alert): &(&String, &Alert)| alert.is_shown(self.now_ms);
-        let mut alerts: Vec<_> = self.model.alerts.iter().filter(is_shown).collect();
+        let mut alerts: Vec<_> = self.model.alerts.iter().collect();
         alerts.sort_by_key(|(topic, alert)| (alert.rank(), u64::MAX - alert.ts_ms, *topic));
         alerts
     }
 
-    /// Applies an event of the subscription. Returns whether anything on the screen may have changed.
-    pub fn on_event(&mut self, event: ConsumerEvent) -> bool {
-        match event {
-            ConsumerEvent::Message(message) => return self.apply(&message, RecordSource::Live),
-            ConsumerEvent::Connected { broker, .. } => {
-                if matches!(self.connection, ConnectionState::Lost(..)) {
-                    self.show_message(format!("connected to {broker} again"), false);
-                }
-                self.connection = ConnectionState::Connected(broker);
-            }
-            ConsumerEvent::Disconnected { reason, retry_in } => {
-                let retry_ms = u64::try_from(retry_in.as_millis()).unwrap_or(u64::MAX);
-                self.connection =
-                    ConnectionState::Lost(reason.to_string(), self.now_ms.saturating_add(retry_ms));
-            }
-            ConsumerEvent::Stalled(Some(reason)) => {
-                self.show_message(format!("some samples are delayed: {reason}"), true)
-            }
-            ConsumerEvent::Stalled(None) => {}
-            ConsumerEvent::Rejected(error) => self.show_message(format!("refused: {error}"), true),
-        }
-        true
+    /// Whether there are more containers than a response can list.
+    pub fn has_too_many_containers(&self) -> bool {
+        self.model.container_count > CONTAINERS_MAX
     }
 
-    /// Applies a broker's reply. Returns the next request to send, if there is one.
-    pub fn on_response(&mut self, response: BrokerResponse) -> Option<BrokerRequest> {
+    /// Applies a broker's reply.
+    pub fn on_response(&mut self, response: BrokerResponse) {
         match response {
-            BrokerResponse::Stored(messages) => {
-                self.model.apply_stored(&messages, self.now_ms);
-                let first = !self.loaded;
-                self.loaded = true;
-                return first.then_some(BrokerRequest::RecentCpu);
+            BrokerResponse::Counts(broker, overview) => {
+                self.on_connected(broker, overview.now);
+                self.model.set_counts(&overview);
             }
-            BrokerResponse::ContainerHistory(key, stored) => {
-                for message in &stored {
-                    self.apply(message, RecordSource::Stored);
-                }
-                if let Some(detail) = self.detail.as_mut().filter(|detail| detail.key == key) {
-                    detail.loaded = true;
+            BrokerResponse::Overview(broker, overview) => {
+                self.on_connected(broker, overview.now);
+                self.model.set_overview(&overview);
+                self.loaded = true;
+            }
+            BrokerResponse::RecentCpu(history) => self.model.add_cpu_history(&history),
+            BrokerResponse::Container(key, overview) => self.model.set_container(key, &overview),
+            BrokerResponse::ContainerEvents(key, events) => {
+                if let Some(detail) = self.detail_of(&key) {
+                    detail.add_events(&events);
                 }
             }
             BrokerResponse::ContainerCharts(key, range, charts) => {
-                self.set_charts(&key, range, Ok(charts))
+                self.set_charts(&key, range, Ok(charts));
             }
-            BrokerResponse::Failed(BrokerRequest::ContainerCharts(key, range), error) => {
-                self.set_charts(&key, range, Err(error))
+            BrokerResponse::Alerts { alerts, consumers } => {
+                self.model.set_alerts(&alerts);
+                match consumers {
+                    Some(consumers) => self.model.set_consumers(&consumers.records, consumers.now),
+                    None => self.model.consumers = None,
+                }
+                self.alerts_loaded = true;
             }
             BrokerResponse::Cluster(cluster) => {
                 let before = self.cluster.take().map(|(cluster, _)| cluster);
                 self.cluster = Some((cluster, before));
             }
             BrokerResponse::Queues(queues) => self.queues = Some(Ok(queues)),
-            BrokerResponse::Failed(BrokerRequest::Queues, error) => self.queues = Some(Err(error)),
             BrokerResponse::Jobs(jobs) => self.jobs = Some(Ok(jobs)),
-            BrokerResponse::Failed(BrokerRequest::Jobs, error) => self.jobs = Some(Err(error)),
             // A late response to an earlier search is ignored.
             BrokerResponse::Metrics(search, _) if search != self.metrics.query.search => {}
             BrokerResponse::Metrics(_, listing) => self.metrics.listing = Some(Ok(listing)),
-            BrokerResponse::Failed(BrokerRequest::Metrics(_), error) => {
-                self.metrics.listing = Some(Err(error))
+            BrokerResponse::Stored(confirmation) => self.show_message(confirmation, false),
+            BrokerResponse::Failed(request, error) => self.on_failure(request, error),
+        }
+    }
+
+    fn on_connected(&mut self, broker: String, broker_ms: u64) {
+        self.sync_clock(broker_ms);
+        if self.is_connection_lost() {
+            self.show_message(format!("connected to {broker} again"), false);
+            self.schedule.reset_all();
+        }
+        self.connection = ConnectionState::Connected(broker);
+    }
+
+    fn is_connection_lost(&self) -> bool {
+        matches!(self.connection, ConnectionState::Lost(..))
+    }
+
+    fn on_failure(&mut self, request: BrokerRequest, error: String) {
+        match request {
+            BrokerRequest::Counts | BrokerRequest::Overview(_) => {
+                self.connection = ConnectionState::Lost(error, self.now_ms + RETRY_MS);
             }
-            BrokerResponse::Time(broker_ms) => self.sync_clock(broker_ms),
-            BrokerResponse::ActionStored(action, label) => {
-                self.show_message(format!("{} {label}", action.confirmation()), false)
+            BrokerRequest::ContainerCharts(key, range, _) => {
+                self.set_charts(&key, range, Err(error))
             }
-            BrokerResponse::Failed(BrokerRequest::AlertAction(action, label, _), error) => {
+            BrokerRequest::Queues => self.queues = Some(Err(error)),
+            BrokerRequest::Jobs => self.jobs = Some(Err(error)),
+            BrokerRequest::Metrics(_) => self.metrics.listing = Some(Err(error)),
+            BrokerRequest::AlertAction(action, label, _) => {
                 self.show_message(format!("cannot {} {label}: {error}", action.verb()), true);
             }
-            // The failure is not shown to the user, because the screen's header already shows that the connection is
-            // lost. No retry is needed either, because these requests are sent regularly anyway.
-            BrokerResponse::Failed(BrokerRequest::Cluster | BrokerRequest::Time, _) => {}
-            BrokerResponse::Failed(request, error) => {
-                self.show_message(error, true);
-                self.pending_request = Some(request);
+            BrokerRequest::AddRule(rule) => {
+                self.show_message(format!("cannot add the rule {}: {error}", rule.name), true);
             }
+            // Without their history, the sparklines still show the values of each overview.
+            BrokerRequest::RecentCpu => {}
+            // The top line already shows a lost connection.
+            _ if self.is_connection_lost() => {}
+            BrokerRequest::Container(_)
+            | BrokerRequest::ContainerEvents(..)
+            | BrokerRequest::Alerts { .. }
+            | BrokerRequest::Cluster => self.show_message(error, true),
         }
-        None
     }
 
     /// Sets the app's current time to `broker_ms`, and remembers the difference between the broker's clock and the
     /// local clock. All timestamps are compared with the app's current time.
-    pub fn sync_clock(&mut self, broker_ms: u64) {
+    fn sync_clock(&mut self, broker_ms: u64) {
         let signed = |ms: u64| i64::try_from(ms).unwrap_or(i64::MAX);
         self.clock_offset_ms = self
             .clock_offset_ms
@@ -251,42 +270,14 @@ impl App {
         self.now_ms = local_ms.saturating_add_signed(self.clock_offset_ms);
     }
 
-    /// Returns the current time to use for a request. A request about one container uses the clock of that container's
-    /// host, because the container's records are stamped by that clock.
-    pub fn time_for(&self, request: &BrokerRequest) -> u64 {
-        match request {
-            BrokerRequest::ContainerHistory(key) | BrokerRequest::ContainerCharts(key, _) => {
-                let lag_ms = self.model.clock_lag_ms(&key.producer);
-                self.now_ms.saturating_add_signed(lag_ms.saturating_neg())
-            }
-            _ => self.now_ms,
-        }
-    }
-
-    /// Advances the time. Returns the next periodic or retried request, if any.
-    pub fn tick(&mut self, local_ms: u64) -> Option<BrokerRequest> {
+    /// Advances the time. Returns the requests that are due, except those of the kinds that are `in_flight`.
+    pub fn tick(&mut self, local_ms: u64, in_flight: &[RequestKind]) -> Vec<BrokerRequest> {
         self.set_clock(local_ms);
         let now_ms = self.now_ms;
         self.status_message
             .take_if(|status_message| status_message.until_ms <= now_ms);
-        let refresh_ms = if self.page == Page::Containers {
-            detail::REFRESH_MS
-        } else {
-            PAGE_REFRESH_MS
-        };
-        let is_refresh_time = now_ms.saturating_sub(self.page_requested_ms) >= refresh_ms;
-        if is_refresh_time && let Some(request) = self.page_request() {
-            self.page_requested_ms = now_ms;
-            return Some(request);
-        }
-
-        if self.pending_request.is_none()
-            && now_ms.abs_diff(self.time_requested_ms) >= CLOCK_SYNC_MS
-        {
-            self.time_requested_ms = now_ms;
-            return Some(BrokerRequest::Time);
-        }
-        self.pending_request.take()
+        let polls = self.polls();
+        self.schedule.take_due(polls, in_flight, now_ms)
     }
 
     /// Shows a message for a while.
@@ -317,10 +308,10 @@ impl App {
             }
             KeyCode::Char('?' | 'h') => self.shows_help = true,
             KeyCode::Char(digit @ '1'..='6') => {
-                return self.switch_page(PAGES[digit as usize - '1' as usize].0);
+                self.switch_page(PAGES[digit as usize - '1' as usize].0);
             }
-            KeyCode::Tab => return self.cycle_page(1),
-            KeyCode::BackTab => return self.cycle_page(PAGES.len() - 1),
+            KeyCode::Tab => self.cycle_page(1),
+            KeyCode::BackTab => self.cycle_page(PAGES.len() - 1),
             code => return self.press_on_page(code),
         }
         None
@@ -334,26 +325,28 @@ impl App {
 
         match (self.page, &mut self.detail) {
             (Page::Containers, Some(detail)) => match code {
-                KeyCode::Esc | KeyCode::Backspace | KeyCode::Left => self.detail = None,
+                KeyCode::Esc | KeyCode::Backspace | KeyCode::Left => {
+                    self.detail = None;
+                    self.schedule.reset_all();
+                }
                 code => {
                     if detail.press(code) {
-                        self.page_requested_ms = self.now_ms;
-                        return self.page_request().map(KeyEffect::Request);
+                        self.schedule.reset_all();
                     }
                 }
             },
-            (Page::Containers, None) => return self.press_on_list(code),
+            (Page::Containers, None) => self.press_on_list(code),
             (Page::Alerts, _) => match code {
                 KeyCode::Char('a') => return self.act_on_alert(AlertAction::Acknowledge),
                 KeyCode::Char('m') => return self.act_on_alert(AlertAction::Mute),
                 KeyCode::Char('u') => return self.act_on_alert(AlertAction::Unmute),
-                KeyCode::Esc => return self.switch_page(Page::Containers),
+                KeyCode::Esc => self.switch_page(Page::Containers),
                 _ => {}
             },
             (Page::Metrics, _) => return self.press_on_metrics(code),
             (Page::Cluster | Page::Queues | Page::Jobs, _) => {
                 if code == KeyCode::Esc {
-                    return self.switch_page(Page::Containers);
+                    self.switch_page(Page::Containers);
                 }
             }
         }
@@ -362,22 +355,21 @@ impl App {
 
     fn press_on_metrics(&mut self, code: KeyCode) -> Option<KeyEffect> {
         match self.metrics.press(code)? {
-            MetricsEffect::Load => return self.page_request().map(KeyEffect::Request),
+            MetricsEffect::Load => self.reload_metrics(),
             MetricsEffect::ShowError(reason) => self.show_message(reason.to_owned(), true),
-            MetricsEffect::AddRule(label, mut record) => {
-                record["ts"] = self.now_ms.into();
-                record["by"] = self.user.as_str().into();
-                let action = AlertAction::AddRule;
-                let record = record.to_string();
-                return Some(KeyEffect::Request(BrokerRequest::AlertAction(
-                    action, label, record,
-                )));
+            MetricsEffect::AddRule(rule) => {
+                return Some(KeyEffect::Request(BrokerRequest::AddRule(rule)));
             }
         }
         None
     }
 
-    fn press_on_list(&mut self, code: KeyCode) -> Option<KeyEffect> {
+    fn reload_metrics(&mut self) {
+        let request = BrokerRequest::Metrics(self.metrics.query.clone());
+        self.schedule.reset(request.kind());
+    }
+
+    fn press_on_list(&mut self, code: KeyCode) {
         match code {
             KeyCode::Char('/') => self.typing = true,
             KeyCode::Char('s') => self.sort = self.sort.step(false),
@@ -389,14 +381,14 @@ impl App {
             KeyCode::Char('u') => self.sort = self.sort.by_column(SortColumn::Uptime),
             KeyCode::Esc => self.filter = RowFilter::default(),
             KeyCode::Enter | KeyCode::Right => {
-                let key = self.selected_row()?;
-                self.selected = Some(key.clone());
-                self.detail = Some(ContainerDetail::new(key.clone()));
-                return Some(KeyEffect::Request(BrokerRequest::ContainerHistory(key)));
+                if let Some(key) = self.selected_row() {
+                    self.selected = Some(key.clone());
+                    self.detail = Some(ContainerDetail::new(key));
+                    self.schedule.reset_all();
+                }
             }
             _ => {}
         }
-        None
     }
 
     fn type_filter(&mut self, code: KeyCode) {
@@ -416,43 +408,102 @@ impl App {
         self.filter = RowFilter::new(&text);
     }
 
-    fn cycle_page(&mut self, by: usize) -> Option<KeyEffect> {
+    fn cycle_page(&mut self, by: usize) {
         let index = PAGES
             .iter()
             .position(|(page, _)| *page == self.page)
             .unwrap_or(0);
-        self.switch_page(PAGES[(index + by) % PAGES.len()].0)
+        self.switch_page(PAGES[(index + by) % PAGES.len()].0);
     }
 
-    fn switch_page(&mut self, page: Page) -> Option<KeyEffect> {
+    fn switch_page(&mut self, page: Page) {
         if self.page == page {
             self.detail = None;
         }
         self.page = page;
         self.scroll = TableState::new();
-        self.page_requested_ms = self.now_ms;
-        self.page_request().map(KeyEffect::Request)
+        self.schedule.reset_all();
     }
 
-    /// Returns the request that is repeated while the current page is shown.
-    fn page_request(&self) -> Option<BrokerRequest> {
-        match self.page {
-            Page::Containers => {
-                let detail = self
-                    .detail
-                    .as_ref()
-                    .filter(|detail| !detail.range.is_live())?;
-                Some(BrokerRequest::ContainerCharts(
-                    detail.key.clone(),
-                    detail.range,
-                ))
+    /// Returns the requests for what the screen shows now.
+    fn polls(&self) -> Vec<Poll> {
+        let mut polls = match (self.page, &self.detail) {
+            (Page::Containers, None) => self.list_polls(),
+            (Page::Containers, Some(detail)) => self.detail_polls(detail),
+            (Page::Alerts, _) => Vec::new(),
+            (Page::Cluster, _) => vec![Poll::new(BrokerRequest::Cluster, PAGE_REFRESH_MS)],
+            (Page::Queues, _) => vec![Poll::new(BrokerRequest::Queues, PAGE_REFRESH_MS)],
+            (Page::Jobs, _) => vec![Poll::new(BrokerRequest::Jobs, PAGE_REFRESH_MS)],
+            (Page::Metrics, _) => {
+                let request = BrokerRequest::Metrics(self.metrics.query.clone());
+                vec![Poll::new(request, PAGE_REFRESH_MS)]
             }
-            Page::Alerts => None,
-            Page::Cluster => Some(BrokerRequest::Cluster),
-            Page::Queues => Some(BrokerRequest::Queues),
-            Page::Jobs => Some(BrokerRequest::Jobs),
-            Page::Metrics => Some(BrokerRequest::Metrics(self.metrics.query.clone())),
+        };
+
+        // The top line of every page shows numbers of containers and of alerts.
+        if self.page != Page::Containers || self.detail.is_some() {
+            polls.push(self.overview_poll(BrokerRequest::Counts, HEADER_REFRESH_MS));
         }
+        let with_resolved = self.page == Page::Alerts;
+        let alerts_ms = if with_resolved {
+            PAGE_REFRESH_MS
+        } else {
+            HEADER_REFRESH_MS
+        };
+        polls.push(Poll::new(
+            BrokerRequest::Alerts { with_resolved },
+            alerts_ms,
+        ));
+        polls
+    }
+
+    /// Returns the poll of a request whose result is the state of the connection.
+    fn overview_poll(&self, request: BrokerRequest, interval_ms: u64) -> Poll {
+        if self.is_connection_lost() {
+            Poll::new(request, RETRY_MS)
+        } else {
+            Poll::new(request, interval_ms)
+        }
+    }
+
+    fn list_polls(&self) -> Vec<Poll> {
+        let mut options = OverviewOptions {
+            hosts: HOSTS_MAX,
+            containers: CONTAINERS_MAX,
+            ..OverviewOptions::default()
+        };
+        // The list is sorted and filtered here. The broker does so too only if it must leave out containers.
+        if self.has_too_many_containers() {
+            let (sort, reverse) = self.sort.for_broker();
+            options.sort = sort;
+            options.reverse = reverse;
+            options.search = self.filter.for_broker();
+        }
+
+        let factor = 1 + (self.model.containers.len() / CONTAINERS_PER_INTERVAL) as u64;
+        let overview = BrokerRequest::Overview(options);
+        let mut polls = vec![self.overview_poll(overview, factor * CONTAINERS_REFRESH_MS)];
+        // The history is added to the listed containers, so these must be known first.
+        if self.loaded {
+            polls.push(Poll::new(
+                BrokerRequest::RecentCpu,
+                factor * SPARKLINE_REFRESH_MS,
+            ));
+        }
+        polls
+    }
+
+    fn detail_polls(&self, detail: &ContainerDetail) -> Vec<Poll> {
+        let key = &detail.key;
+        let container = self.model.containers.get(key);
+        let clock_lag_ms = container.map_or(0, |container| container.usage.clock_lag_ms);
+        let events = BrokerRequest::ContainerEvents(key.clone(), detail.events_from_ms);
+        let charts = BrokerRequest::ContainerCharts(key.clone(), detail.range, clock_lag_ms);
+        vec![
+            Poll::new(BrokerRequest::Container(key.clone()), CONTAINERS_REFRESH_MS),
+            Poll::new(events, PAGE_REFRESH_MS),
+            Poll::new(charts, detail.range.refresh_ms()),
+        ]
     }
 
     /// Returns the selected container. If the list does not contain it, returns the first container of the
@@ -468,10 +519,8 @@ impl App {
     fn move_selection(&mut self, steps: isize) {
         match (self.page, &mut self.detail) {
             (Page::Containers, Some(detail)) => {
-                let container = self.model.containers.get(&detail.key);
-                let events = container.map_or(&[][..], |container| &container.events);
-                let selected = detail.selected_event(events);
-                detail.event = move_index(Some(selected), events.len(), steps);
+                detail.event =
+                    move_index(Some(detail.selected_event()), detail.events.len(), steps);
             }
             (Page::Containers, None) => {
                 let rows = self.rows();
@@ -496,8 +545,8 @@ impl App {
             }
             (Page::Metrics, _) => {
                 self.metrics.move_selection(steps);
-                // Resets the refresh timer, so that the next tick loads the chart of the newly selected metric.
-                self.page_requested_ms = 0;
+                // The chart of the newly selected metric is needed.
+                self.reload_metrics();
             }
             (Page::Cluster, _) => {}
         }
@@ -516,7 +565,7 @@ impl App {
         };
 
         let label = format!("{} of {}", alert.rule, alert.subject_label());
-        let record = action.to_record(alert, &self.user, self.now_ms);
+        let record = Box::new(action.to_record(alert, &self.user, self.now_ms));
         self.selected_alert = Some((*topic).clone());
         Some(KeyEffect::Request(BrokerRequest::AlertAction(
             action, label, record,
@@ -530,17 +579,16 @@ impl App {
         range: TimeRange,
         charts: Result<ContainerCharts, String>,
     ) {
-        if let Some(detail) = self
-            .detail
-            .as_mut()
-            .filter(|detail| detail.key == *key && detail.range == range)
+        if let Some(detail) = self.detail_of(key)
+            && detail.range == range
         {
             detail.charts = Some(charts);
         }
     }
 
-    fn apply(&mut self, message: &Message, source: RecordSource) -> bool {
-        self.model.apply(message, source, self.now_ms)
+    /// Returns the details that are shown, if they are those of this container.
+    fn detail_of(&mut self, key: &ContainerKey) -> Option<&mut ContainerDetail> {
+        self.detail.as_mut().filter(|detail| detail.key == *key)
     }
 }
 

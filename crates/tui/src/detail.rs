@@ -1,21 +1,26 @@
-//! The details of one container: the time range of its charts, and their lines. Does no I/O.
+//! The details of one container: the time range of its charts, their lines, and its events. Does no I/O.
 //!
-//! The charts of the last five minutes use the samples that the model keeps anyway. Longer ranges are requested from a
-//! broker, and show the highest value of each step, so that no peak is hidden.
+//! The charts show the highest value of each step, so that no peak is hidden.
 
 use std::collections::BTreeMap;
 
-use aklight_common::metrics::charted_fields;
-use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use aklight_protocol::api::{History, LatestRecords};
 use ratatui::crossterm::event::KeyCode;
-use serde_json::Value;
 
 use super::container::ContainerEvent;
-use super::record::ContainerKey;
-use super::series::{SAMPLES_MAX, Series};
+use super::record::{ContainerKey, JsonPayload};
+use super::series::Series;
 
-/// How often the lines of a long range are requested again, in milliseconds.
-pub const REFRESH_MS: u64 = 15_000;
+/// How often the lines of the shortest range are requested again, and how often those of the others.
+const LIVE_REFRESH_MS: u64 = 2_000;
+const REFRESH_MS: u64 = 15_000;
+
+/// The maximum number of events that are kept.
+pub const EVENTS_MAX: usize = 50;
+
+/// A request for further events begins this long before the previous response, because an event gets its time before
+/// it can be read.
+const EVENTS_OVERLAP_MS: u64 = 10_000;
 
 const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;
@@ -67,25 +72,22 @@ impl Default for TimeRange {
 }
 
 impl TimeRange {
-    /// Whether the charts are drawn from the samples of the subscription.
+    /// Whether this is the shortest range, in which each step is one second.
     pub fn is_live(self) -> bool {
         self == TIME_RANGES[0]
     }
 
-    /// Returns the URL path that requests the lines of a container's charts, up to `now_ms`.
-    pub fn history_path(self, key: &ContainerKey, now_ms: u64) -> String {
-        let topic = |metric| format!("metrics/docker/{}/{}/{metric}", key.producer, key.container);
-        let topics = ["cpu", "memory", "network", "disk"].map(topic).join("|");
-        let topics = utf8_percent_encode(&topics, NON_ALPHANUMERIC);
-        let fields = charted_fields().collect::<Vec<_>>().join(",");
-        let from_ms = now_ms.saturating_sub(self.ms);
-        format!(
-            "/api/history?match={topics}&fields={fields}&from={from_ms}&to={now_ms}&points={SAMPLES_MAX}"
-        )
+    /// Returns how often the lines are requested again.
+    pub fn refresh_ms(self) -> u64 {
+        if self.is_live() {
+            LIVE_REFRESH_MS
+        } else {
+            REFRESH_MS
+        }
     }
 }
 
-/// The lines of a container's charts over a long range.
+/// The lines of a container's charts.
 #[derive(Debug, Default)]
 pub struct ContainerCharts {
     pub step_ms: u64,
@@ -94,35 +96,25 @@ pub struct ContainerCharts {
 }
 
 impl ContainerCharts {
-    /// Reads the response to the request that [`TimeRange::history_path`] describes. The range begins at `from_ms`.
-    pub fn new(response: &Value, from_ms: u64) -> Self {
-        let line = |line: &Value| {
+    /// Reads the history of a range that begins at `from_ms`.
+    pub fn new(history: &History, from_ms: u64) -> Self {
+        let mut lines = BTreeMap::new();
+        for series in &history.series {
             let mut peaks = Series::default();
-            let points = line["points"]
-                .as_array()?
-                .iter()
-                .filter_map(|point| point[0].as_u64().zip(point[3].as_f64()));
-
-            // The first step may begin before the range.
-            points.for_each(|(ts_ms, peak)| peaks.insert(ts_ms.max(from_ms + REFRESH_MS), peak));
-            Some((
-                format!(
-                    "{}/{}",
-                    line["topic"].as_str()?.rsplit('/').next()?,
-                    line["field"].as_str()?
-                ),
-                peaks,
-            ))
-        };
-
-        let lines = response["series"]
-            .as_array()
-            .into_iter()
-            .flatten()
-            .filter_map(line)
-            .collect();
+            for (ts_ms, peak) in series.peaks() {
+                // The first step may begin before the range. It must stay visible until the next response.
+                let ts_ms = if ts_ms < from_ms {
+                    from_ms + REFRESH_MS
+                } else {
+                    ts_ms
+                };
+                peaks.insert(ts_ms, peak);
+            }
+            let metric = series.topic.rsplit('/').next().unwrap_or_default();
+            lines.insert(format!("{metric}/{}", series.field), peaks);
+        }
         Self {
-            step_ms: response["step"].as_u64().unwrap_or_default(),
+            step_ms: history.step,
             lines,
         }
     }
@@ -135,9 +127,11 @@ pub struct ContainerDetail {
     pub range: TimeRange,
     /// The position of the selected event, counted from the newest; `None` until the user selects one.
     pub event: Option<usize>,
-    /// Whether the container's past records have been fetched from the broker.
-    pub loaded: bool,
-    /// The lines of a range that is not live, or why they cannot be read. `None` until a response has arrived.
+    /// The events of the container, the oldest first.
+    pub events: Vec<ContainerEvent>,
+    /// The time from which further events must be requested. `None` until a response has arrived.
+    pub events_from_ms: Option<u64>,
+    /// The lines of the charts, or why they cannot be read. `None` until a response has arrived.
     pub charts: Option<Result<ContainerCharts, String>>,
 }
 
@@ -150,9 +144,29 @@ impl ContainerDetail {
         }
     }
 
+    /// Whether the events of the last day have been read.
+    pub fn is_loaded(&self) -> bool {
+        self.events_from_ms.is_some()
+    }
+
+    /// Adds the events of a response, which lists the newest first. Known events are skipped.
+    pub fn add_events(&mut self, response: &LatestRecords) {
+        for record in response.records.iter().rev() {
+            let event = ContainerEvent::from_payload(JsonPayload::new(&record.payload));
+            if record.payload.is_object() && !self.events.contains(&event) {
+                self.events.push(event);
+            }
+        }
+        self.events.sort_by_key(|event| event.ts_ms);
+        let excess = self.events.len().saturating_sub(EVENTS_MAX);
+        self.events.drain(..excess);
+        self.events_from_ms = Some(response.now.saturating_sub(EVENTS_OVERLAP_MS));
+    }
+
     /// Returns the position of the selected event. If the user has selected no event, the default is the newest event
     /// that comes with CPU samples from the minute before it.
-    pub fn selected_event(&self, events: &[ContainerEvent]) -> usize {
+    pub fn selected_event(&self) -> usize {
+        let events = &self.events;
         let latest_with_samples = || {
             events
                 .iter()

@@ -1,15 +1,13 @@
-//! The event loop: waits for records, replies, keys, signals and time, passes them to the [`App`], and draws when
+//! The event loop: waits for replies, keys, signals and time, passes them to the [`App`], and draws when
 //! something has changed.
 //!
-//! Invariants: at most ten frames a second are drawn, and none if nothing has changed. At most [`IN_FLIGHT_MAX`]
-//! requests are in flight. Keys that have not been handled yet wait in a short queue.
+//! Invariants: at most ten frames a second are drawn. At most one request of each kind is in flight, apart from a few
+//! actions of the user. Keys that have not been handled yet wait in a short queue.
 
 use std::time::Duration;
 use std::{io, thread};
 
 use aklight_app::settings::{EXIT_INTERRUPTED, EXIT_SUCCESS};
-use aklight_client::{Consumer, ConsumerEvent};
-use aklight_common::Pattern;
 use aklight_common::clock::{Clock, SystemClock};
 use anyhow::{Context, bail};
 use ratatui::crossterm::event::{self, Event};
@@ -20,29 +18,18 @@ use tokio::time::{MissedTickBehavior, interval, sleep};
 
 use super::app::{App, KeyEffect};
 use super::draw::{Theme, draw};
-use super::requests::{BrokerRequest, BrokerResponse, RequestSender};
+use super::requests::{BrokerRequest, BrokerResponse, RequestKind, RequestSender};
 use super::screen::{Screen, SuspendSignal};
-
-/// The topics whose new records `aklight top` receives.
-const PATTERNS: [&str; 5] = [
-    "metrics/docker/#",
-    "info/docker/#",
-    "events/docker/#",
-    "alerts/#",
-    "consumers/+",
-];
 
 /// The minimum time between two frames. A higher frame rate would not be noticeable, and would
 /// overload a slow connection to the terminal.
 const FRAME_INTERVAL_MS: u64 = 100;
 
-/// The interval between screen updates when no event arrives. Updates are needed even then, because the shown durations
-/// grow and containers without new samples must be marked as stale.
-const TICK_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the loop looks for requests that are due. After a key has changed the page, its requests wait this long.
+const TICK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The maximum number of requests in flight. Each one has a connection. Above the limit, the user is asked to try
-/// again.
-const IN_FLIGHT_MAX: usize = 8;
+/// If this many requests are in flight, the user is asked to repeat an action later. Each request has a connection.
+const IN_FLIGHT_MAX: usize = 16;
 
 /// The maximum number of unhandled key presses.
 const KEY_QUEUE_CAPACITY: usize = 64;
@@ -55,14 +42,10 @@ pub async fn run(
     refresh_interval: Duration,
 ) -> anyhow::Result<u8> {
     let clock = SystemClock::new();
-    let patterns = PATTERNS
-        .iter()
-        .map(|text| Pattern::new(text))
-        .collect::<Result<_, _>>()?;
-    let mut live = Consumer::open(requester.config.clone(), false, patterns);
     let mut requests = PendingRequests {
         requester,
         in_flight: JoinSet::new(),
+        kinds: Vec::new(),
     };
     let suspend_signal = SuspendSignal::new()?;
     let mut signals = Signals::new()?;
@@ -77,6 +60,7 @@ pub async fn run(
         next_frame_ms: None,
     };
     frames.schedule(FRAME_INTERVAL_MS);
+    app.schedule.interval_min_ms = frames.interval_ms;
 
     loop {
         app.set_clock(clock.wall_ms());
@@ -89,21 +73,10 @@ pub async fn run(
                     return Ok(EXIT_SUCCESS);
                 }
             }
-            event = live.next() => {
-                let Some(event) = event else { bail!("the subscription ended unexpectedly") };
-                if let ConsumerEvent::Rejected(error) = &event
-                    && error.code.is_auth_error()
-                {
-                    bail!("refused: {error}");
-                }
-                if app.on_event(event) {
-                    frames.schedule(frames.interval_ms);
-                }
-            }
-            Some(response) = requests.in_flight.join_next(), if !requests.in_flight.is_empty() => {
-                if let Some(request) = app.on_response(response.context("a request to the broker failed")?) {
-                    requests.submit(request, &mut app);
-                }
+            Some(completed) = requests.in_flight.join_next(), if !requests.in_flight.is_empty() => {
+                let (kind, response) = completed.context("a request to the broker failed")?;
+                requests.complete(kind);
+                app.on_response(response?);
                 frames.schedule(FRAME_INTERVAL_MS);
             }
             event = keys.recv() => {
@@ -132,9 +105,10 @@ pub async fn run(
                 }
             },
             _ = ticks.tick() => {
-                if let Some(request) = app.tick(clock.wall_ms()) {
+                for request in app.tick(clock.wall_ms(), &requests.kinds) {
                     requests.submit(request, &mut app);
                 }
+                // The shown durations grow even if no response arrives.
                 frames.schedule(frames.interval_ms);
             }
         }
@@ -177,7 +151,9 @@ impl FrameScheduler {
 /// The requests in flight.
 struct PendingRequests {
     requester: RequestSender,
-    in_flight: JoinSet<BrokerResponse>,
+    in_flight: JoinSet<(RequestKind, anyhow::Result<BrokerResponse>)>,
+    /// The kind of each request in `in_flight`.
+    kinds: Vec<RequestKind>,
 }
 
 impl PendingRequests {
@@ -186,9 +162,17 @@ impl PendingRequests {
             let text = "the broker has not responded yet: try again shortly";
             return app.show_message(text.to_owned(), true);
         }
-        let now_ms = app.time_for(&request);
-        self.in_flight
-            .spawn(self.requester.clone().send(request, now_ms));
+
+        let kind = request.kind();
+        let response = self.requester.clone().send(request, app.now_ms);
+        self.kinds.push(kind);
+        self.in_flight.spawn(async move { (kind, response.await) });
+    }
+
+    fn complete(&mut self, kind: RequestKind) {
+        if let Some(index) = self.kinds.iter().position(|other| *other == kind) {
+            self.kinds.swap_remove(index);
+        }
     }
 }
 

@@ -1,20 +1,18 @@
 //! `aklight top`: shows every host and container live in a terminal.
 //!
 //! ```text
-//! new records (subscription) ─┐
-//! responses (`requests`) ─────┼─► event_loop ─► app: records, page, filter, order ─► draw
-//! keys, signals, time ────────┘
+//! responses (`requests`) ─┬─► event_loop ─► app: model, page, filter, order ─► draw
+//! keys, signals, time ────┘
 //! ```
 //!
-//! These modules do no I/O: `record` (parses topics and payloads), `series`, `container`, `alert`, `snapshots` and
-//! `model` (the monitored state), `rows` (which containers are listed, and in which order), `metrics`,
-//! `detail` and `app` (the selection, and what keys do), `draw` (at most ten frames a second). These modules do I/O:
-//! `requests`, `screen` (the terminal) and `event_loop`.
+//! These modules do no I/O: `record` (reads payloads), `series`, `container`, `alert`, `snapshots` and `model` (the
+//! monitored state), `rows` (which containers are listed, and in which order), `metrics`, `detail`, `schedule` and
+//! `app` (the selection, what keys do, and what is requested when), `draw` (at most ten frames a second). These modules
+//! do I/O: `requests`, `screen` (the terminal) and `event_loop`.
 //!
-//! Almost all data comes over the line protocol, from any broker. LAST returns the newest record of each topic, FETCH
-//! returns the records of the last minutes, and the subscription delivers all new records. HTTP is used only for
-//! queues, for application and custom metrics, and for details of the cluster, such as the lag of each replica. The
-//! mouse is not supported, and nothing is stored in files.
+//! The program polls the HTTP routes that the web UI uses, and only for what the current page shows. The broker derives
+//! the state of hosts and containers (`/api/overview`), so the two cannot disagree. The line protocol is used only for
+//! the pages of the cluster and of the jobs. The mouse is not supported, and nothing is stored in files.
 
 mod alert;
 mod app;
@@ -28,6 +26,7 @@ mod once;
 mod record;
 mod requests;
 mod rows;
+mod schedule;
 mod screen;
 mod series;
 mod snapshots;
@@ -43,13 +42,12 @@ use aklight_app::settings::{EXIT_SUCCESS, EXIT_USAGE, no_color};
 use aklight_cli_support::connect::block_on;
 use aklight_cli_support::http::HttpArgs;
 use aklight_cli_support::output::OutputArgs;
-use aklight_client::Client;
 use aklight_common::clock::{Clock, SystemClock};
 use app::App;
 use clap::Args;
 use draw::Theme;
 use nix::unistd::{Uid, User, gethostname};
-use requests::RequestSender;
+use requests::{BrokerResponse, RequestSender};
 use rows::RowFilter;
 
 /// The shortest and the longest update interval that the user can choose.
@@ -105,7 +103,7 @@ pub fn run(args: &TopArgs) -> anyhow::Result<ExitCode> {
         SystemClock::new().wall_ms(),
     );
     if args.once {
-        block_on(once::print(app, &args.http.brokers, &args.output))?;
+        block_on(once::print(app, &args.http, &args.output))?;
         return Ok(ExitCode::from(EXIT_SUCCESS));
     }
     if !stdout().is_terminal() || !stdin().is_terminal() {
@@ -118,16 +116,15 @@ pub fn run(args: &TopArgs) -> anyhow::Result<ExitCode> {
 
     screen::block_sigtstp()?;
     let exit_code = block_on(async {
-        // A plain connection is opened first, because it fails at once if the address is wrong. The subscription
-        // would keep trying to connect instead of reporting the error.
-        let config = args.http.brokers.config().await?;
-        let mut client = Client::connect(config.clone()).await?;
-        sync_clock(&mut client, &mut app).await;
-        client.quit().await?;
-        let requester = RequestSender {
-            config,
-            http: args.http.clone(),
-        };
+        // If the address or the key is wrong, this request reports it before the screen is taken over.
+        let admin = args.http.polling().into_client();
+        let counts = admin.overview(0, 0).await?;
+        app.on_response(BrokerResponse::Counts(
+            admin.address().to_owned(),
+            Box::new(counts),
+        ));
+
+        let requester = RequestSender::new(args.http.brokers.config().await?, admin);
         event_loop::run(app, Theme::new(!no_color()), requester, args.interval).await
     })?;
     Ok(ExitCode::from(exit_code))
@@ -140,12 +137,5 @@ fn current_user() -> String {
     match gethostname() {
         Ok(host) => format!("{user}@{}", host.to_string_lossy()),
         Err(_) => user,
-    }
-}
-
-/// Sets the app's clock to the broker's time. If the request fails, the app keeps using this host's clock.
-async fn sync_clock(client: &mut Client, app: &mut App) {
-    if let Ok(now_ms) = client.time_ms().await {
-        app.sync_clock(now_ms);
     }
 }

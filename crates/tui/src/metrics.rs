@@ -2,14 +2,14 @@
 //! the search, the selection and key presses. Does no I/O.
 
 use aklight_common::series;
-use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use aklight_protocol::api::{History, LatestRecords, RecordView};
 use ratatui::crossterm::event::KeyCode;
-use serde_json::{Value, json};
+use serde_json::Value;
 
-use super::series::{SAMPLES_MAX, Series};
+use super::series::Series;
 
 /// The maximum number of rows in the list. The user can find further metrics with a search.
-const ROWS_MAX: usize = 200;
+pub const ROWS_MAX: usize = 200;
 
 /// The time range of the chart.
 pub const CHART_RANGE_MS: u64 = 900_000;
@@ -77,29 +77,20 @@ pub struct MetricRow {
 pub enum MetricsEffect {
     /// Request the list of metrics from the broker again.
     Load,
-    /// Add an alert rule. Holds a description of the rule for the user, and the record to store in the broker.
-    AddRule(String, Value),
+    AddRule(NewRule),
     ShowError(&'static str),
 }
 
-impl MetricsQuery {
-    /// Returns the URL path that requests the list of matching metrics from a broker.
-    pub fn path(&self) -> String {
-        let search = utf8_percent_encode(&self.search, NON_ALPHANUMERIC);
-        format!(
-            "/api/series?match=metrics/%23&except=metrics/docker/%23&limit={ROWS_MAX}&search={search}"
-        )
-    }
+/// An alert rule that the user adds for a metric.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NewRule {
+    pub name: String,
+    pub topic: String,
+    /// The condition, as in `> 90`.
+    pub fire: String,
 }
 
 impl MetricRow {
-    /// Returns the URL path that requests this metric's recent values for the chart.
-    pub fn chart_path(&self, now_ms: u64) -> String {
-        let topic = utf8_percent_encode(&self.topic, NON_ALPHANUMERIC);
-        let from_ms = now_ms.saturating_sub(CHART_RANGE_MS);
-        format!("/api/history?match={topic}&from={from_ms}&to={now_ms}&points={SAMPLES_MAX}")
-    }
-
     /// Returns the prefix for the names of this metric's alert rules. The web UI uses the same prefix.
     fn rule_prefix(&self) -> String {
         let Some([.., hash]) = series::parts(&self.topic) else {
@@ -111,11 +102,11 @@ impl MetricRow {
 }
 
 impl MetricList {
-    /// Creates the list from the broker's response to the request that [`MetricsQuery::path`] describes.
-    pub fn new(response: &Value) -> Self {
-        let row = |record: &Value| {
-            let topic = record["topic"].as_str()?;
-            let payload = &record["payload"];
+    /// Creates the list from the last sample of each series.
+    pub fn new(response: &LatestRecords) -> Self {
+        let row = |record: &RecordView| {
+            let topic = record.topic.as_str();
+            let payload = &record.payload;
             let [metric, unit] =
                 ["metric", "unit"].map(|name| payload[name].as_str().unwrap_or_default());
             let label = |(name, value): (&String, &Value)| {
@@ -142,29 +133,21 @@ impl MetricList {
             })
         };
 
-        let rows = response["records"]
-            .as_array()
-            .into_iter()
-            .flatten()
-            .filter_map(row)
-            .collect();
-        let omitted = response["omitted"].as_u64();
         Self {
-            rows,
-            omitted: omitted.unwrap_or_default(),
+            rows: response.records.iter().filter_map(row).collect(),
+            omitted: response.omitted,
             chart: None,
         }
     }
 
-    /// Sets the chart from the broker's response to the request that [`MetricRow::chart_path`] describes.
-    pub fn set_chart(&mut self, topic: String, response: &Value) {
+    /// Sets the chart from the history of one topic.
+    pub fn set_chart(&mut self, topic: String, history: &History) {
         let mut values = Series::default();
-        let points = response["series"][0]["points"]
-            .as_array()
-            .into_iter()
-            .flatten();
-        let points = points.filter_map(|point| point[0].as_u64().zip(point[3].as_f64()));
-        points.for_each(|(ts_ms, peak)| values.insert(ts_ms, peak));
+        if let Some(series) = history.series.first() {
+            for (ts_ms, peak) in series.peaks() {
+                values.insert(ts_ms, peak);
+            }
+        }
         self.chart = Some((topic, values));
     }
 
@@ -247,10 +230,10 @@ impl MetricsPage {
             return MetricsEffect::ShowError("write a limit as in > 90 or < 0.5");
         };
 
-        let rule = format!("{}-{direction}", row.rule_prefix());
-        let fire = format!("{sign} {number}");
-        let record =
-            json!({ "action": "add_rule", "rule": rule, "match": row.topic, "fire": fire });
-        MetricsEffect::AddRule(format!("{rule}: {fire}"), record)
+        MetricsEffect::AddRule(NewRule {
+            name: format!("{}-{direction}", row.rule_prefix()),
+            topic: row.topic.clone(),
+            fire: format!("{sign} {number}"),
+        })
     }
 }

@@ -1,11 +1,10 @@
-//! Parses records: takes the host or container from the topic, and the measured values from the payload.
+//! Reads the names of containers, and the measured values in the payloads of a broker's response.
 //!
 //! docs/reference/monitoring.md describes the format. Unknown fields are ignored, because a producer of a later version
 //! may send more fields. Malformed fields are ignored too, because a faulty producer must not crash this
 //! program. Does no I/O.
 
 use aklight_cli_support::output::printable;
-use aklight_client::Message;
 use serde_json::Value;
 
 /// Identifies a container by the producer that measures it and by its name. Both are spelled as in topic names.
@@ -18,6 +17,13 @@ pub struct ContainerKey {
 }
 
 impl ContainerKey {
+    pub fn new(producer: &str, container: &str) -> Self {
+        Self {
+            producer: producer.to_owned(),
+            container: container.to_owned(),
+        }
+    }
+
     /// Returns the topic of one of the container's metrics.
     pub fn topic(&self, metric: &str) -> String {
         format!(
@@ -32,97 +38,15 @@ impl ContainerKey {
     }
 }
 
-/// What the records of a topic are about.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum TopicSubject<'a> {
-    /// A metric of the host or container in which a producer runs.
-    Host { producer: &'a str, metric: &'a str },
-    /// A metric of a container.
-    Container { key: ContainerKey, metric: &'a str },
-    /// The description of a container.
-    Info(ContainerKey),
-    /// An event of a container.
-    Event(ContainerKey),
-    /// A record that says whether a host is present or was removed with `aklight forget`.
-    HostInfo(&'a str),
-    /// An alert that a rule raised for a topic.
-    Alert,
+/// A record's payload.
+#[derive(Debug, Clone, Copy)]
+pub struct JsonPayload<'a> {
+    fields: &'a Value,
 }
 
-impl<'a> TopicSubject<'a> {
-    /// Returns the producer that sent the record, if the topic names one.
-    pub fn producer(&self) -> Option<&str> {
-        match self {
-            Self::Host { producer, .. } | Self::HostInfo(producer) => Some(producer),
-            Self::Container { key, .. } | Self::Info(key) | Self::Event(key) => Some(&key.producer),
-            Self::Alert => None,
-        }
-    }
-
-    /// Reads a topic. Returns `None` if `aklight top` does not show its records.
-    pub fn from_topic(topic: &'a str) -> Option<Self> {
-        if topic.starts_with("alerts/") {
-            return Some(Self::Alert);
-        }
-        let key = |producer: &str, container: &str| ContainerKey {
-            producer: producer.to_owned(),
-            container: container.to_owned(),
-        };
-        let levels: Vec<&str> = topic.split('/').collect();
-        match levels[..] {
-            ["metrics", "docker", producer, metric] => Some(Self::Host { producer, metric }),
-            ["metrics", "docker", producer, "disk", "fs", _] => Some(Self::Host {
-                producer,
-                metric: topic.splitn(4, '/').nth(3)?,
-            }),
-            ["metrics", "docker", producer, container, metric] => Some(Self::Container {
-                key: key(producer, container),
-                metric,
-            }),
-            ["info", "docker", producer] => Some(Self::HostInfo(producer)),
-            ["info", "docker", producer, container] => Some(Self::Info(key(producer, container))),
-            ["events", "docker", producer, container] => {
-                Some(Self::Event(key(producer, container)))
-            }
-            _ => None,
-        }
-    }
-}
-
-/// A record's payload, and when it was measured.
-#[derive(Debug)]
-pub struct JsonPayload {
-    fields: Value,
-    ts_ms: u64,
-}
-
-impl JsonPayload {
-    /// Reads a payload. Returns `None` if it is not a JSON object with a time.
-    pub fn from_message(message: &Message) -> Option<Self> {
-        let fields: Value = serde_json::from_slice(&message.payload).ok()?;
-        let ts_ms = fields.get("ts")?.as_u64()?;
-        Some(Self { fields, ts_ms })
-    }
-
-    /// Returns the time of the measurement, in Unix milliseconds.
-    pub fn ts(&self) -> u64 {
-        self.ts_ms
-    }
-
-    /// Replaces the time of the measurement with `ts_ms`, which is corrected for the host's clock skew.
-    pub fn set_ts(&mut self, ts_ms: u64) {
-        self.ts_ms = ts_ms;
-    }
-
-    /// Returns the timestamp in a field other than `ts`, such as `started`. Like `ts`, it is corrected for
-    /// the host's clock skew. Returns 0 if the field is missing.
-    pub fn timestamp(&self, field: &str) -> u64 {
-        match self.count(field) {
-            0 => 0,
-            ms => ms
-                .saturating_add(self.ts_ms)
-                .saturating_sub(self.count("ts")),
-        }
+impl<'a> JsonPayload<'a> {
+    pub fn new(fields: &'a Value) -> Self {
+        Self { fields }
     }
 
     /// Returns a field as a finite number. A bool counts as 0 or 1.
@@ -180,52 +104,6 @@ pub fn unescape(level: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn topics_are_parsed_into_subjects() {
-        let key = ContainerKey {
-            producer: "web".into(),
-            container: "db".into(),
-        };
-        let expect = [
-            (
-                "metrics/docker/web/cpu",
-                Some(TopicSubject::Host {
-                    producer: "web",
-                    metric: "cpu",
-                }),
-            ),
-            (
-                "metrics/docker/web/db/cpu",
-                Some(TopicSubject::Container {
-                    key: key.clone(),
-                    metric: "cpu",
-                }),
-            ),
-            (
-                "metrics/docker/web/disk/fs/%2Fdata",
-                Some(TopicSubject::Host {
-                    producer: "web",
-                    metric: "disk/fs/%2Fdata",
-                }),
-            ),
-            ("info/docker/web/db", Some(TopicSubject::Info(key.clone()))),
-            (
-                "events/docker/web/db",
-                Some(TopicSubject::Event(key.clone())),
-            ),
-            (
-                "alerts/cpu-high/metrics/docker/web/db/cpu",
-                Some(TopicSubject::Alert),
-            ),
-            ("metrics/docker/web", None),
-            ("other/docker/web/db", None),
-        ];
-        for (topic, subject) in expect {
-            assert_eq!(TopicSubject::from_topic(topic), subject, "{topic}");
-        }
-        assert_eq!(key.topic("cpu"), "metrics/docker/web/db/cpu");
-    }
 
     #[test]
     fn names_are_unescaped_with_control_characters_made_visible() {

@@ -1,93 +1,142 @@
-//! The requests that `aklight top` sends to a broker in addition to its subscription. They fetch stored
-//! records, read the state of the cluster, the queues or the jobs, or store a user's action on an alert.
+//! The requests that `aklight top` sends to a broker.
 //!
-//! Each request has its own connection, so that a slow one does not delay the others. If the broker
-//! cannot be reached, the request fails, and the caller retries it if it still needs the reply.
+//! Each request has its own connection, so that a slow one does not delay the others. It begins with the broker that
+//! responded last, and continues with the others. A request that fails is not retried here, because most are repeated
+//! anyway.
 
-use aklight_cli_support::http::HttpArgs;
-use aklight_client::{Client, ClientConfig, ClientError, ClusterInfo, Message};
+use std::collections::BTreeSet;
+use std::mem::{Discriminant, discriminant};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use aklight_client::{
+    AdminClient, Client, ClientConfig, ClientError, ClusterInfo, HistoryOptions, OverviewOptions,
+};
 use aklight_common::Pattern;
-use aklight_common::limits::FETCH_RECORDS_DEFAULT;
-use aklight_protocol::api::{BrokerView, ClusterView};
+use aklight_common::metrics::charted_fields;
+use aklight_protocol::api::{
+    BrokerView, ClusterView, History, LatestRecords, Overview, RecordView, SettingKind,
+};
 use aklight_protocol::jobs::{SERVER, STATUS};
+use aklight_protocol::monitoring::{ActionRecord, topics};
 use aklight_protocol::worker_report::{REPORT_TTL_MS, REPORTS_PATTERN};
-use aklight_rules::removed_hosts::RemovedHosts;
+use serde_json::{Value, json};
 
 use super::alert::AlertAction;
-use super::detail::{ContainerCharts, TimeRange};
-use super::metrics::{MetricList, MetricsQuery};
-use super::record::{ContainerKey, JsonPayload, TopicSubject};
+use super::detail::{ContainerCharts, EVENTS_MAX, TimeRange};
+use super::metrics::{CHART_RANGE_MS, MetricList, MetricsQuery, NewRule, ROWS_MAX};
+use super::record::ContainerKey;
+use super::series::SAMPLES_MAX;
 use super::snapshots::{ClusterSnapshot, JobsSnapshot, QueuesSnapshot};
 
-/// The maximum number of records that are fetched from a partition for one pattern. If there are more, the newest ones
-/// are not fetched, and a chart has a gap before the live records.
-const RECORDS_MAX: usize = 20_000;
+/// The maximum number of containers in a response, which is the limit of a broker.
+pub const CONTAINERS_MAX: usize = 1000;
 
-/// The time range of history that is fetched for the sparklines in the list of containers.
-const SPARKLINE_RANGE_MS: u64 = 120_000;
+/// The maximum number of alerts that have not ended, and of those that have.
+const ALERTS_MAX: usize = 1000;
 
-/// The time ranges of the samples and of the events that are fetched for a container.
-const SAMPLE_RANGE_MS: u64 = 300_000;
-const EVENT_RANGE_MS: u64 = 86_400_000;
+/// How long a resolved alert stays in the list.
+const RESOLVED_RETENTION_MS: u64 = 86_400_000;
+
+/// The history of the sparklines has this many steps of this length. The widest sparkline has a character for each.
+const SPARKLINE_STEPS: u64 = 30;
+const SPARKLINE_STEP_MS: u64 = 2_000;
 
 /// A request to a broker.
 #[derive(Debug, Clone)]
 pub enum BrokerRequest {
-    /// Requests the newest record of every topic that `aklight top` displays.
-    LatestRecords,
-    /// The CPU samples of the last minutes, of all hosts and containers.
+    /// The numbers of containers, for the top line.
+    Counts,
+    /// The hosts and the containers of the list.
+    Overview(OverviewOptions),
+    /// The CPU use of the last minute, of all hosts and containers.
     RecentCpu,
-    /// The samples and events of a container.
-    ContainerHistory(ContainerKey),
-    /// The lines of a container's charts over a long range.
-    ContainerCharts(ContainerKey, TimeRange),
+    /// The state of one container.
+    Container(ContainerKey),
+    /// The events of a container since a time, or those of the last day.
+    ContainerEvents(ContainerKey, Option<u64>),
+    /// The lines of a container's charts. The number says how far the clock of its host is behind the broker's.
+    ContainerCharts(ContainerKey, TimeRange, i64),
+    /// The consumers, and the alerts that have not ended.
+    Alerts {
+        /// Whether the alerts that ended in the last day are needed too.
+        with_resolved: bool,
+    },
     /// The brokers of the cluster, and the leader of each partition.
     Cluster,
     Queues,
     Jobs,
     /// The list of application and custom metrics, and the chart of the selected metric.
     Metrics(MetricsQuery),
-    Time,
-    /// Stores a user's action on an alert. The fields are the action, a text that names the alert or rule for the user,
-    /// and the record to store.
-    AlertAction(AlertAction, String, String),
+    /// Stores a user's action on an alert. The text names the alert for the user.
+    AlertAction(AlertAction, String, Box<ActionRecord>),
+    /// Stores a rule.
+    AddRule(NewRule),
+}
+
+/// The variant of a [`BrokerRequest`].
+pub type RequestKind = Discriminant<BrokerRequest>;
+
+impl BrokerRequest {
+    pub fn kind(&self) -> RequestKind {
+        discriminant(self)
+    }
 }
 
 /// A broker's reply, or the reason why there is none.
 #[derive(Debug)]
 pub enum BrokerResponse {
-    /// The stored records that `BrokerRequest::LatestRecords` or `BrokerRequest::RecentCpu` requested.
-    Stored(Vec<Message>),
-    /// A container, and its samples and events.
-    ContainerHistory(ContainerKey, Vec<Message>),
+    /// The address of the broker, and an overview that lists nothing.
+    Counts(String, Box<Overview>),
+    /// The address of the broker, and its overview.
+    Overview(String, Box<Overview>),
+    RecentCpu(History),
+    /// A container, and an overview that lists at most that container.
+    Container(ContainerKey, Box<Overview>),
+    ContainerEvents(ContainerKey, LatestRecords),
     ContainerCharts(ContainerKey, TimeRange, ContainerCharts),
+    Alerts {
+        alerts: Vec<RecordView>,
+        /// `None` if the user may not read the consumers.
+        consumers: Option<LatestRecords>,
+    },
     Cluster(Box<ClusterSnapshot>),
     Queues(QueuesSnapshot),
     Jobs(JobsSnapshot),
     /// The search text, and the application and custom metrics that match it.
     Metrics(String, MetricList),
-    /// The broker's time, in Unix milliseconds.
-    Time(u64),
-    /// The broker has stored the user's action. The text names the alert or rule for the user.
-    ActionStored(AlertAction, String),
+    /// The broker has stored the user's action or rule. Holds the confirmation for the user.
+    Stored(String),
     /// The request failed, for this reason.
     Failed(BrokerRequest, String),
 }
 
-/// Sends requests to the brokers, over the line protocol or HTTP.
+/// Sends requests to the brokers, over HTTP or the line protocol.
 #[derive(Debug, Clone)]
 pub struct RequestSender {
-    /// The settings of the connections, with the addresses of the brokers.
-    pub config: ClientConfig,
-    /// The addresses at which the brokers serve HTTP.
-    pub http: HttpArgs,
+    /// The settings of the connections over the line protocol.
+    config: ClientConfig,
+    admin: Arc<AdminClient>,
+    /// The patterns that the user may not read.
+    forbidden: Arc<Mutex<BTreeSet<String>>>,
 }
 
 impl RequestSender {
-    pub async fn send(self, request: BrokerRequest, now_ms: u64) -> BrokerResponse {
+    pub fn new(config: ClientConfig, admin: AdminClient) -> Self {
+        Self {
+            config,
+            admin: Arc::new(admin),
+            forbidden: Arc::default(),
+        }
+    }
+
+    /// Sends a request. `now_ms` is the broker's time. Fails only if the login is refused, as for a revoked key.
+    pub async fn send(self, request: BrokerRequest, now_ms: u64) -> anyhow::Result<BrokerResponse> {
         match self.try_send(&request, now_ms).await {
-            Ok(response) => response,
-            Err(error) => BrokerResponse::Failed(request, error.to_string()),
+            Ok(response) => Ok(response),
+            Err(error) if matches!(error.downcast_ref(), Some(ClientError::Login { .. })) => {
+                Err(error)
+            }
+            Err(error) => Ok(BrokerResponse::Failed(request, error.to_string())),
         }
     }
 
@@ -96,91 +145,196 @@ impl RequestSender {
         request: &BrokerRequest,
         now_ms: u64,
     ) -> anyhow::Result<BrokerResponse> {
-        let mut client = Client::connect(self.config.clone()).await?;
+        let admin = &self.admin;
         let response = match request {
-            BrokerRequest::LatestRecords => {
-                BrokerResponse::Stored(latest_records(&mut client).await?)
+            BrokerRequest::Counts => {
+                let overview = admin.overview(0, 0).await?;
+                BrokerResponse::Counts(admin.address().to_owned(), Box::new(overview))
+            }
+            BrokerRequest::Overview(options) => {
+                let overview = admin.overview_with(options).await?;
+                BrokerResponse::Overview(admin.address().to_owned(), Box::new(overview))
             }
             BrokerRequest::RecentCpu => {
-                let mut records = Vec::new();
-                for pattern in ["metrics/docker/+/cpu", "metrics/docker/+/+/cpu"] {
-                    let from_ms = now_ms.saturating_sub(SPARKLINE_RANGE_MS);
-                    records.extend(fetch_since(&mut client, pattern, from_ms).await?);
-                }
-                BrokerResponse::Stored(records)
+                let options = recent_cpu_options(now_ms);
+                BrokerResponse::RecentCpu(admin.history(&options).await?)
             }
-            BrokerRequest::ContainerHistory(key) => {
-                fetch_container_history(&mut client, key, now_ms).await?
+            BrokerRequest::Container(key) => {
+                let options = OverviewOptions {
+                    host: Some(key.producer.clone()),
+                    container: Some(key.container.clone()),
+                    containers: 1,
+                    ..OverviewOptions::default()
+                };
+                let overview = admin.overview_with(&options).await?;
+                BrokerResponse::Container(key.clone(), Box::new(overview))
             }
-            BrokerRequest::ContainerCharts(key, range) => {
-                let response = self
-                    .http
-                    .polling()
-                    .get(&range.history_path(key, now_ms))
+            BrokerRequest::ContainerEvents(key, from_ms) => {
+                let events = self.fetch_events(key, *from_ms, now_ms).await?;
+                BrokerResponse::ContainerEvents(key.clone(), events)
+            }
+            BrokerRequest::ContainerCharts(key, range, clock_lag_ms) => {
+                let options = chart_options(key, *range, *clock_lag_ms, now_ms);
+                let history = admin.history(&options).await?;
+                let charts = ContainerCharts::new(&history, options.from_ms);
+                BrokerResponse::ContainerCharts(key.clone(), *range, charts)
+            }
+            BrokerRequest::Alerts { with_resolved } => {
+                let alerts = self.fetch_alerts(*with_resolved, now_ms).await?;
+                let request = admin.latest_records(topics::CONSUMER_STATUSES);
+                let consumers = self
+                    .if_permitted(topics::CONSUMER_STATUSES, request)
                     .await?;
-                BrokerResponse::ContainerCharts(
-                    key.clone(),
-                    *range,
-                    ContainerCharts::new(&response, now_ms.saturating_sub(range.ms)),
-                )
+                BrokerResponse::Alerts { alerts, consumers }
             }
             BrokerRequest::Cluster => {
-                let info = client.cluster().await?;
-                let view = self.fetch_cluster_view(&info).await;
-                BrokerResponse::Cluster(Box::new(ClusterSnapshot {
-                    info,
-                    view,
-                    at_ms: now_ms,
-                }))
+                BrokerResponse::Cluster(Box::new(self.fetch_cluster(now_ms).await?))
             }
             BrokerRequest::Queues => BrokerResponse::Queues(self.fetch_queues(now_ms).await?),
-            BrokerRequest::Jobs => BrokerResponse::Jobs(fetch_jobs(&mut client).await?),
-            BrokerRequest::Metrics(query) => BrokerResponse::Metrics(
-                query.search.clone(),
-                self.fetch_metrics(query, now_ms).await?,
-            ),
-            BrokerRequest::Time => BrokerResponse::Time(client.time_ms().await?),
+            BrokerRequest::Jobs => BrokerResponse::Jobs(self.fetch_jobs().await?),
+            BrokerRequest::Metrics(query) => {
+                let listing = self.fetch_metrics(query, now_ms).await?;
+                BrokerResponse::Metrics(query.search.clone(), listing)
+            }
             BrokerRequest::AlertAction(action, label, record) => {
-                client
-                    .produce("actions/alerts", b"alerts", record.as_bytes())
+                admin.submit_action(record).await?;
+                BrokerResponse::Stored(format!("{} {label}", action.confirmation()))
+            }
+            BrokerRequest::AddRule(rule) => {
+                let fields = json!({ "match": rule.topic, "fire": rule.fire });
+                admin
+                    .put_setting(SettingKind::Rules, &rule.name, &fields, None)
                     .await?;
-                BrokerResponse::ActionStored(*action, label.clone())
+                BrokerResponse::Stored(format!("added the rule {}: {}", rule.name, rule.fire))
             }
         };
-
-        // The reply has arrived, so an error while closing the connection does not matter.
-        let _ = client.quit().await;
         Ok(response)
+    }
+
+    /// Awaits a request for the records of `pattern`. Returns `None` if the user may not read them, because the rest of
+    /// the screen is still useful then. A refused request is not sent again, since a broker audits each refusal.
+    async fn if_permitted(
+        &self,
+        pattern: &str,
+        request: impl Future<Output = Result<LatestRecords, ClientError>>,
+    ) -> Result<Option<LatestRecords>, ClientError> {
+        if self.forbidden().contains(pattern) {
+            return Ok(None);
+        }
+        match request.await {
+            Ok(records) => Ok(Some(records)),
+            Err(ClientError::Http { status: 403, .. }) => {
+                self.forbidden().insert(pattern.to_owned());
+                Ok(None)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    fn forbidden(&self) -> MutexGuard<'_, BTreeSet<String>> {
+        self.forbidden
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+    }
+
+    async fn fetch_events(
+        &self,
+        key: &ContainerKey,
+        from_ms: Option<u64>,
+        now_ms: u64,
+    ) -> Result<LatestRecords, ClientError> {
+        let topic = format!(
+            "{}{}/{}",
+            topics::EVENTS_PREFIX,
+            key.producer,
+            key.container
+        );
+        let request = self.admin.recent_records(&topic, from_ms, EVENTS_MAX);
+        let events = self.if_permitted(&topic, request).await?;
+        Ok(events.unwrap_or(LatestRecords {
+            now: now_ms,
+            omitted: 0,
+            records: Vec::new(),
+        }))
+    }
+
+    /// Requests the resolved alerts and the others separately, so that many resolved ones cannot displace a firing one.
+    async fn fetch_alerts(
+        &self,
+        with_resolved: bool,
+        now_ms: u64,
+    ) -> Result<Vec<RecordView>, ClientError> {
+        let mut selections = Vec::new();
+        if with_resolved {
+            selections.push(("state=ok", now_ms.saturating_sub(RESOLVED_RETENTION_MS)));
+        }
+        selections.push(("state!=ok", 0));
+
+        let mut alerts = Vec::new();
+        for (condition, from_ms) in selections {
+            let request = self.admin.latest_records_matching(
+                topics::ALL_ALERTS,
+                condition,
+                from_ms,
+                ALERTS_MAX,
+            );
+            if let Some(response) = self.if_permitted(topics::ALL_ALERTS, request).await? {
+                alerts.extend(response.records);
+            }
+        }
+        Ok(alerts)
     }
 
     /// Requests the queues, and the recent reports of their workers.
     async fn fetch_queues(&self, now_ms: u64) -> anyhow::Result<QueuesSnapshot> {
-        let mut http = self.http.polling();
-        let queues = http.get("/messages/queues").await?;
+        let queues: Value = self.admin.get("/messages/queues").await?;
         let pattern = REPORTS_PATTERN.replace('+', "%2B");
         let from = now_ms.saturating_sub(REPORT_TTL_MS);
+        let path = format!("/api/last?match={pattern}&from={from}");
         // A failure of this request is tolerated, because an account may see queues without permission to read the
         // reports.
-        let reports = http
-            .get(&format!("/api/last?match={pattern}&from={from}"))
-            .await;
-        Ok(QueuesSnapshot::new(&queues, reports.as_ref().ok())?)
+        let reports = self.admin.get::<Value>(&path).await.ok();
+        Ok(QueuesSnapshot::new(&queues, reports.as_ref())?)
     }
 
     async fn fetch_metrics(&self, query: &MetricsQuery, now_ms: u64) -> anyhow::Result<MetricList> {
-        let mut http = self.http.polling();
-        let mut listing = MetricList::new(&http.get(&query.path()).await?);
+        let samples = self
+            .admin
+            .last_samples("metrics/#", topics::ALL_SAMPLES, &query.search, ROWS_MAX)
+            .await?;
+        let mut listing = MetricList::new(&samples);
         if let Some(row) = listing.rows.get(listing.selected_index(query)) {
-            listing.set_chart(row.topic.clone(), &http.get(&row.chart_path(now_ms)).await?);
+            let topic = row.topic.clone();
+            let options = HistoryOptions {
+                patterns: vec![topic.clone()],
+                from_ms: now_ms.saturating_sub(CHART_RANGE_MS),
+                to_ms: now_ms,
+                points: SAMPLES_MAX as u64,
+                ..HistoryOptions::default()
+            };
+            let history = self.admin.history(&options).await?;
+            listing.set_chart(topic, &history);
         }
         Ok(listing)
+    }
+
+    async fn fetch_cluster(&self, now_ms: u64) -> anyhow::Result<ClusterSnapshot> {
+        let mut client = Client::connect(self.config.clone()).await?;
+        let info = client.cluster().await?;
+        // The reply has arrived, so an error while closing the connection does not matter.
+        let _ = client.quit().await;
+        let view = self.fetch_cluster_view(&info).await;
+        Ok(ClusterSnapshot {
+            info,
+            view,
+            at_ms: now_ms,
+        })
     }
 
     /// Returns the cluster state that a broker reports over HTTP. Returns `None` if the state is about
     /// another cluster than `info`, which happens if the user gave the wrong HTTP addresses.
     async fn fetch_cluster_view(&self, info: &ClusterInfo) -> Option<ClusterView> {
-        let view: ClusterView =
-            serde_json::from_value(self.http.polling().get("/cluster").await.ok()?).ok()?;
+        let view = self.admin.cluster().await.ok()?;
         let is_member = |BrokerView { id, address, .. }: &BrokerView| {
             info.brokers
                 .iter()
@@ -189,91 +343,50 @@ impl RequestSender {
         let is_same_cluster = view.brokers.iter().all(is_member);
         is_same_cluster.then_some(view)
     }
-}
 
-/// Returns the newest record of each topic that `aklight top` shows. If a user has removed a host
-/// with `aklight forget`, its records are left out, except for its tombstone.
-pub async fn latest_records(client: &mut Client) -> Result<Vec<Message>, ClientError> {
-    let mut records = Vec::new();
-    for pattern in [
-        "info/docker/#",
-        "metrics/docker/#",
-        "alerts/#",
-        "consumers/+",
-    ] {
-        if let Ok(pattern) = Pattern::new(pattern) {
-            records.extend(client.last(&pattern).await?);
-        }
+    async fn fetch_jobs(&self) -> anyhow::Result<JobsSnapshot> {
+        let mut client = Client::connect(self.config.clone()).await?;
+        let now_ms = client.time_ms().await?;
+        let statuses = client.last(&Pattern::new(&format!("{STATUS}/+"))?).await?;
+        let leases = match client.last(&Pattern::new(SERVER)?).await {
+            // An account that may see jobs may still lack permission to read the jobs server's lease.
+            Err(ClientError::Rejected(error)) if error.code.is_auth_error() => None,
+            leases => Some(leases?),
+        };
+        // The replies have arrived, so an error while closing the connection does not matter.
+        let _ = client.quit().await;
+        Ok(JobsSnapshot::new(&statuses, leases.as_deref(), now_ms))
     }
-
-    let forgotten = RemovedHosts::from_records(records.iter());
-    records.retain(|message| {
-        let topic = message.topic.as_str();
-        let is_tombstone = matches!(
-            TopicSubject::from_topic(topic),
-            Some(TopicSubject::HostInfo(_))
-        );
-        is_tombstone == forgotten.covers(topic)
-    });
-    Ok(records)
 }
 
-async fn fetch_jobs(client: &mut Client) -> anyhow::Result<JobsSnapshot> {
-    let now_ms = client.time_ms().await?;
-    let statuses = client.last(&Pattern::new(&format!("{STATUS}/+"))?).await?;
-    let leases = match client.last(&Pattern::new(SERVER)?).await {
-        // An account that may see jobs may still lack permission to read the jobs server's lease.
-        Err(ClientError::Rejected(error)) if error.code.is_auth_error() => None,
-        leases => Some(leases?),
-    };
-    Ok(JobsSnapshot::new(&statuses, leases.as_deref(), now_ms))
+fn recent_cpu_options(now_ms: u64) -> HistoryOptions {
+    // The steps of all responses begin at the same times, so a later response replaces the values of an earlier one.
+    let to_ms = now_ms.next_multiple_of(SPARKLINE_STEP_MS);
+    HistoryOptions {
+        patterns: vec![
+            "metrics/docker/+/cpu".to_owned(),
+            "metrics/docker/+/+/cpu".to_owned(),
+        ],
+        from_ms: to_ms.saturating_sub(SPARKLINE_STEPS * SPARKLINE_STEP_MS),
+        to_ms,
+        points: SPARKLINE_STEPS,
+        ..HistoryOptions::default()
+    }
 }
 
-async fn fetch_container_history(
-    client: &mut Client,
+fn chart_options(
     key: &ContainerKey,
+    range: TimeRange,
+    clock_lag_ms: i64,
     now_ms: u64,
-) -> Result<BrokerResponse, ClientError> {
-    let ContainerKey {
-        producer,
-        container,
-    } = key;
-    let samples_from_ms = now_ms.saturating_sub(SAMPLE_RANGE_MS);
-    let day_ago_ms = now_ms.saturating_sub(EVENT_RANGE_MS);
-    let samples = format!("metrics/docker/{producer}/{container}/#");
-    let mut stored = fetch_since(client, &samples, samples_from_ms).await?;
-    let events = format!("events/docker/{producer}/{container}");
-    stored.extend(fetch_since(client, &events, day_ago_ms).await?);
-    Ok(BrokerResponse::ContainerHistory(key.clone(), stored))
-}
-
-/// Returns the matching records that were measured since `from_ms`. Returns an empty list if the pattern
-/// exceeds the maximum length of a topic.
-async fn fetch_since(
-    client: &mut Client,
-    pattern: &str,
-    from_ms: u64,
-) -> Result<Vec<Message>, ClientError> {
-    let mut records = Vec::new();
-    let Ok(pattern) = Pattern::new(pattern) else {
-        return Ok(records);
-    };
-    for partition in client.partitions_for(&pattern).await? {
-        let ts = |message: &Message| JsonPayload::from_message(message).map(|payload| payload.ts());
-        let mut offset = client
-            .offset_for_time(&pattern, &partition, from_ms, ts)
-            .await?;
-        let len_max = records.len() + RECORDS_MAX;
-        while offset < partition.end && records.len() < len_max {
-            let (page, next) = client
-                .fetch_page(&pattern, partition.id, offset, FETCH_RECORDS_DEFAULT)
-                .await?;
-            records.extend(page);
-            if next <= offset {
-                break;
-            }
-            offset = next;
-        }
+) -> HistoryOptions {
+    let metrics = ["cpu", "memory", "network", "disk"];
+    HistoryOptions {
+        patterns: metrics.iter().map(|metric| key.topic(metric)).collect(),
+        fields: charted_fields().map(str::to_owned).collect(),
+        from_ms: now_ms.saturating_sub(range.ms),
+        to_ms: now_ms,
+        points: SAMPLES_MAX as u64,
+        clock_lag_ms,
     }
-    Ok(records)
 }

@@ -6,10 +6,15 @@ use std::cmp::Ordering;
 use aklight_app::format::compact;
 use aklight_common::Pattern;
 use aklight_common::metrics::Metric;
+use aklight_protocol::api::{self, ContainerOrder};
+use aklight_protocol::monitoring::topics::{METRICS_PREFIX, SAMPLES_PREFIX};
 
 use super::container::Container;
 use super::model::MonitoredState;
 use super::record::ContainerKey;
+
+/// The maximum number of words that a broker accepts in a search.
+const SEARCH_WORDS_MAX: usize = 16;
 
 /// The severity of a displayed status, such as a container's state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -18,6 +23,17 @@ pub enum StatusLevel {
     Warn,
     Good,
     Neutral,
+}
+
+impl From<api::StatusLevel> for StatusLevel {
+    fn from(level: api::StatusLevel) -> Self {
+        match level {
+            api::StatusLevel::Critical => Self::Bad,
+            api::StatusLevel::Warning | api::StatusLevel::Info => Self::Warn,
+            api::StatusLevel::Ok => Self::Good,
+            api::StatusLevel::Off => Self::Neutral,
+        }
+    }
 }
 
 /// A container in the list.
@@ -37,22 +53,15 @@ pub struct ContainerRow<'a> {
 }
 
 impl<'a> ContainerRow<'a> {
-    /// Creates the row of a container that has `alerts` firing alerts.
-    pub fn new(
-        key: &'a ContainerKey,
-        container: &'a Container,
-        alerts: usize,
-        now_ms: u64,
-    ) -> Self {
-        let (status, level) = status(container, now_ms);
+    pub fn new(key: &'a ContainerKey, container: &'a Container, now_ms: u64) -> Self {
         Self {
             key,
             container,
             name: key.name(),
-            status,
-            level,
-            stale: container.usage.stale_ms(now_ms).is_some(),
-            alerts,
+            status: status(container, now_ms),
+            level: StatusLevel::from(container.level),
+            stale: container.usage.is_stale,
+            alerts: container.alerts,
             uptime_ms: container.uptime_ms(now_ms),
         }
     }
@@ -73,42 +82,20 @@ impl<'a> ContainerRow<'a> {
     }
 
     pub fn image(&self) -> &str {
-        self.container.info().map_or("", |info| &info.image)
+        self.container.info.as_ref().map_or("", |info| &info.image)
     }
 }
 
-/// Returns the status of a container in one or two words, and its level.
-pub fn status(container: &Container, now_ms: u64) -> (String, StatusLevel) {
-    if let Some(ms) = container.usage.stale_ms(now_ms) {
-        return (
-            format!("stale {}", compact::duration(ms)),
-            StatusLevel::Neutral,
-        );
-    }
-    let Some(state) = container.state.get() else {
-        return ("?".to_owned(), StatusLevel::Neutral);
-    };
-
-    let (label, level) = match (state.name.as_str(), state.health.as_str()) {
-        ("running", "unhealthy") => ("unhealthy", StatusLevel::Bad),
-        ("running", "healthy") => ("healthy", StatusLevel::Good),
-        ("running", "starting") => ("starting", StatusLevel::Warn),
-        ("running", _) => ("running", StatusLevel::Good),
-        ("restarting", _) => ("restarting", StatusLevel::Bad),
-        ("paused", _) => ("paused", StatusLevel::Warn),
-        ("dead", _) => ("dead", StatusLevel::Bad),
-        (_, _) if state.oom_killed => ("oom-killed", StatusLevel::Bad),
-        ("exited", _) => {
-            let level = if state.failed {
-                StatusLevel::Bad
-            } else {
-                StatusLevel::Neutral
-            };
-            return (format!("exited {}", state.exit_code), level);
+/// Returns the broker's word for the state of a container, with the number that belongs to it.
+fn status(container: &Container, now_ms: u64) -> String {
+    match (container.status.as_str(), &container.state) {
+        ("stale", _) => {
+            let stale_ms = now_ms.saturating_sub(container.last_seen_ms);
+            format!("stale {}", compact::duration(stale_ms))
         }
-        (other, _) => (other, StatusLevel::Neutral),
-    };
-    (label.to_owned(), level)
+        ("exited", Some(state)) => format!("exited {}", state.exit_code),
+        (status, _) => status.to_owned(),
+    }
 }
 
 /// The column by which the list is sorted.
@@ -180,20 +167,36 @@ impl SortOrder {
         matches!(self.column, SortColumn::Name | SortColumn::State) != self.reversed
     }
 
+    /// Returns the same order in the terms of a broker, and whether that must be reversed. Without an order, a broker
+    /// lists the containers with problems first.
+    pub fn for_broker(self) -> (Option<ContainerOrder>, bool) {
+        let order = match self.column {
+            SortColumn::State => return (None, false),
+            // A broker lists the newest start first.
+            SortColumn::Uptime => return (Some(ContainerOrder::Uptime), !self.reversed),
+            SortColumn::Name => ContainerOrder::Name,
+            SortColumn::Cpu => ContainerOrder::Cpu,
+            SortColumn::Memory => ContainerOrder::Memory,
+            SortColumn::Network => ContainerOrder::Network,
+            SortColumn::Disk => ContainerOrder::Disk,
+            SortColumn::Pids => ContainerOrder::Pids,
+            SortColumn::Restarts => ContainerOrder::Restarts,
+        };
+        (Some(order), self.reversed)
+    }
+
     fn compare(self, a: &ContainerRow<'_>, b: &ContainerRow<'_>) -> Ordering {
         let by = |value: fn(&ContainerRow<'_>) -> f64| value(b).total_cmp(&value(a));
         let order = match self.column {
             SortColumn::Name => Ordering::Equal,
             SortColumn::State => (a.level, &a.status).cmp(&(b.level, &b.status)),
-            SortColumn::Cpu => by(|row| current(row, |c| c.usage.cpu.get().map(|cpu| cpu.percent))),
-            SortColumn::Memory => by(|row| current(row, |c| c.usage.memory.get().map(|m| m.bytes))),
-            SortColumn::Network => {
-                by(|row| current(row, |c| c.usage.network.get().map(|f| f.total())))
-            }
-            SortColumn::Disk => by(|row| current(row, |c| c.usage.disk.get().map(|f| f.total()))),
+            SortColumn::Cpu => by(|row| current(row, |c| c.usage.cpu.map(|cpu| cpu.percent))),
+            SortColumn::Memory => by(|row| current(row, |c| c.usage.memory.map(|m| m.bytes))),
+            SortColumn::Network => by(|row| current(row, |c| c.usage.network.map(|f| f.total()))),
+            SortColumn::Disk => by(|row| current(row, |c| c.usage.disk.map(|f| f.total()))),
             SortColumn::Pids => by(|row| current(row, |c| c.number(Metric::Pids))),
             SortColumn::Restarts => {
-                by(|row| row.container.restarts.get().map_or(0.0, |n| *n as f64))
+                by(|row| row.container.restarts.map_or(0.0, |count| count as f64))
             }
             SortColumn::Uptime => by(|row| row.uptime_ms.map_or(-1.0, |ms| ms as f64)),
         };
@@ -267,6 +270,27 @@ impl RowFilter {
         }
     }
 
+    /// Returns a search for which a broker lists at least the containers that this filter selects.
+    pub fn for_broker(&self) -> Option<String> {
+        match &self.kind {
+            FilterKind::All | FilterKind::Invalid(_) => None,
+            FilterKind::Text(part) => {
+                let words: Vec<&str> = part.split(['/', ' ']).take(SEARCH_WORDS_MAX).collect();
+                Some(words.join(" "))
+            }
+            FilterKind::Topics(pattern) => {
+                let pattern = pattern.as_str();
+                if pattern.starts_with(METRICS_PREFIX) {
+                    Some(pattern.to_owned())
+                } else if pattern.split('/').count() == 2 {
+                    Some(format!("{SAMPLES_PREFIX}{pattern}"))
+                } else {
+                    None
+                }
+            }
+        }
+    }
+
     fn matches(&self, row: &ContainerRow<'_>) -> bool {
         match &self.kind {
             FilterKind::All | FilterKind::Invalid(_) => true,
@@ -292,11 +316,11 @@ pub fn rows<'a>(
     sort: SortOrder,
     now_ms: u64,
 ) -> Vec<ContainerRow<'a>> {
-    let firing = model.firing_counts();
-    let alerts = |key| firing.get(key).copied().unwrap_or_default();
     let mut rows: Vec<ContainerRow<'a>> = model
-        .visible_containers(now_ms)
-        .map(|(key, container)| ContainerRow::new(key, container, alerts(key), now_ms))
+        .containers
+        .iter()
+        .filter(|(_, container)| !container.is_removed)
+        .map(|(key, container)| ContainerRow::new(key, container, now_ms))
         .filter(|row| filter.matches(row))
         .collect();
     rows.sort_by(|a, b| sort.compare(a, b));

@@ -1,8 +1,7 @@
 //! The samples of one measured quantity, such as CPU use, in the order of their time. Keeps as many as a chart can use.
 //!
-//! Samples come from three sources: the newest record of each topic, older stored records, and the live subscription.
-//! They may arrive twice, late or out of order. If there are several values for one time, the last one to arrive is
-//! kept. Does no I/O.
+//! Samples come from two sources: the history, and the newest sample in each overview. They may arrive twice, late or
+//! out of order. If there are several values for one time, the last one to arrive is kept. Does no I/O.
 
 use std::collections::VecDeque;
 

@@ -1,12 +1,11 @@
-//! Tests of `aklight top`. The input is records as docs/reference/monitoring.md describes them. The output is the
-//! text on a terminal of 80 columns.
+//! Tests of `aklight top`. The input is the responses of a broker. The output is the text on a terminal of 80 columns.
 
-use std::time::Duration;
-
-use aklight_client::{
-    BrokerInfo, ClusterInfo, ConsumerEvent, DisconnectReason, Message, PartitionInfo,
-};
+use aklight_client::{BrokerInfo, ClusterInfo, Message, PartitionInfo};
 use aklight_common::{BrokerId, Offset, PartitionId, Topic};
+use aklight_protocol::api::{
+    ContainerOrder, EntityList, History, LatestRecords, MonitoredEntity, Overview, RecordView,
+    StatusLevel,
+};
 use bytes::Bytes;
 use ratatui::Terminal;
 use ratatui::backend::TestBackend;
@@ -14,10 +13,12 @@ use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
 use serde_json::{Value, json};
 
 use super::app::{App, KeyEffect};
+use super::detail::ContainerCharts;
 use super::draw::{Theme, draw};
-use super::metrics::MetricList;
+use super::metrics::{MetricList, NewRule};
+use super::record::ContainerKey;
 use super::requests::{BrokerRequest, BrokerResponse};
-use super::rows::RowFilter;
+use super::rows::{self, RowFilter};
 use super::snapshots::{ClusterSnapshot, JobsSnapshot, QueuesSnapshot};
 
 /// The current time in these tests: 2026-11-26, 00:00 UTC.
@@ -35,10 +36,23 @@ fn message(topic: &str, payload: &Value) -> Message {
     }
 }
 
-/// Returns a record that was measured `seconds_ago` seconds before `NOW_MS`.
-fn record(topic: &str, seconds_ago: u64, fields: &Value) -> Message {
-    let defaults = json!({ "ts": NOW_MS - seconds_ago * 1000, "value": 1, "unit": "x" });
-    message(topic, &with_fields(defaults, fields))
+/// Returns a record that was measured and received `seconds_ago` seconds before `NOW_MS`.
+fn record(topic: &str, seconds_ago: u64, fields: &Value) -> RecordView {
+    let time = NOW_MS - seconds_ago * 1000;
+    RecordView {
+        topic: topic.to_owned(),
+        time,
+        payload: with_fields(json!({ "ts": time, "value": 1, "unit": "x" }), fields),
+        other: serde_json::Map::new(),
+    }
+}
+
+fn records(records: Vec<RecordView>) -> LatestRecords {
+    LatestRecords {
+        now: NOW_MS,
+        omitted: 0,
+        records,
+    }
 }
 
 fn with_fields(mut object: Value, fields: &Value) -> Value {
@@ -49,98 +63,126 @@ fn with_fields(mut object: Value, fields: &Value) -> Value {
 }
 
 fn app() -> App {
-    let mut app = App::new(RowFilter::default(), "ada@laptop".to_owned(), NOW_MS);
-    app.on_event(ConsumerEvent::Connected {
-        broker: "b1:7000".to_owned(),
-        positions: Vec::new(),
+    App::new(RowFilter::default(), "ada@laptop".to_owned(), NOW_MS)
+}
+
+/// Returns a host or a container whose samples are one second old.
+fn entity(host: &str, container: &str, state: &str, metrics: &Value) -> MonitoredEntity {
+    let last_seen = NOW_MS - 1000;
+    let mut entity = MonitoredEntity {
+        host: host.to_owned(),
+        container: container.to_owned(),
+        state: state.to_owned(),
+        last_seen,
+        ..MonitoredEntity::default()
+    };
+    for (metric, fields) in metrics.as_object().expect("metrics") {
+        let defaults = json!({ "ts": last_seen, "time": last_seen, "value": 1 });
+        entity
+            .metrics
+            .insert(metric.clone(), with_fields(defaults, fields));
+    }
+    entity
+}
+
+fn overview(entities: Vec<MonitoredEntity>) -> Box<Overview> {
+    let list = |items: Vec<MonitoredEntity>| EntityList {
+        total: items.len(),
+        levels: Default::default(),
+        items,
+    };
+    let (hosts, containers): (Vec<_>, Vec<_>) = entities
+        .into_iter()
+        .partition(|entity| entity.container.is_empty());
+    let count = |level: StatusLevel| {
+        containers
+            .iter()
+            .filter(|container| container.state_level == level)
+            .count()
+    };
+    let running = count(StatusLevel::Ok);
+    let unhealthy = count(StatusLevel::Critical);
+    Box::new(Overview {
+        now: NOW_MS,
+        running,
+        unhealthy,
+        hosts: list(hosts),
+        containers: list(containers),
+    })
+}
+
+fn show_overview(app: &mut App, overview: Box<Overview>) {
+    app.on_response(BrokerResponse::Overview("b1:7000".to_owned(), overview));
+}
+
+fn show(app: &mut App, entities: Vec<MonitoredEntity>) {
+    show_overview(app, overview(entities));
+}
+
+fn show_alerts(app: &mut App, alerts: Vec<RecordView>, consumer: RecordView) {
+    let consumers = Some(records(vec![consumer]));
+    app.on_response(BrokerResponse::Alerts { alerts, consumers });
+}
+
+/// Returns the history of one field of a topic. Each point has its age in seconds and its peak.
+fn line(topic: &str, field: &str, points: &[(u64, f64)]) -> Value {
+    let points: Vec<Value> = points
+        .iter()
+        .map(|(seconds_ago, peak)| json!([NOW_MS - seconds_ago * 1000, 0, 0, peak]))
+        .collect();
+    json!({ "topic": topic, "field": field, "unit": null, "points": points })
+}
+
+fn history(step_ms: u64, lines: &[Value]) -> History {
+    let history =
+        json!({ "now": NOW_MS, "from": 0, "to": NOW_MS, "step": step_ms, "series": lines });
+    serde_json::from_value(history).expect("a history")
+}
+
+/// Returns the requests that are due `after_ms` after `NOW_MS`.
+fn due(app: &mut App, after_ms: u64) -> Vec<BrokerRequest> {
+    app.tick(NOW_MS + after_ms, &[])
+}
+
+fn running(name: &str, cpu: f64, bytes: u64) -> MonitoredEntity {
+    let metrics = json!({
+        "info": { "id": "0123456789ab", "image": format!("{name}:1"), "source": "cgroup v2",
+                  "started": NOW_MS - 11_100_000, "limit_cpus": 0.5, "limit_bytes": 268_435_456 },
+        "cpu": { "value": cpu, "cpus": 4, "limit_cpus": 0.5 },
+        "memory": { "value": bytes as f64 / 2_684_354.56, "bytes": bytes, "limit_bytes": 268_435_456 },
+        "network": { "rx_bytes_s": 2048, "tx_bytes_s": 1e6 },
+        "disk": { "read_bytes_s": 0, "written_bytes_s": 512 },
+        "pids": { "value": 7, "limit": 100 },
+        "restarts": { "value": 0 },
+        "state": { "state": "running", "health": "healthy" },
     });
-    app
+    entity("web", name, "healthy", &metrics)
 }
 
-fn store(app: &mut App, messages: Vec<Message>) {
-    app.on_response(BrokerResponse::Stored(messages));
+/// Returns a container that does not run. `state` and `state_level` are what the broker has derived.
+fn stopped(name: &str, state: &str, state_level: StatusLevel) -> MonitoredEntity {
+    let metrics = json!({
+        "state": { "value": 0, "state": "exited", "health": "none", "exit_code": 137 },
+        "restarts": { "value": 3 },
+    });
+    MonitoredEntity {
+        state_level,
+        ..entity("web", name, state, &metrics)
+    }
 }
 
-/// Returns the records of a running container.
-fn running(name: &str, cpu: f64, bytes: u64) -> Vec<Message> {
-    let topic = |metric: &str| format!("metrics/docker/web/{name}/{metric}");
-    vec![
-        record(
-            &format!("info/docker/web/{name}"),
-            50,
-            &json!({ "id": "0123456789ab", "image": format!("{name}:1"), "source": "cgroup v2",
-                     "started": NOW_MS - 11_100_000, "limit_cpus": 0.5, "limit_bytes": 268_435_456 }),
-        ),
-        record(
-            &topic("cpu"),
-            2,
-            &json!({ "value": cpu / 2.0, "cpus": 4, "limit_cpus": 0.5 }),
-        ),
-        record(
-            &topic("cpu"),
-            1,
-            &json!({ "value": cpu, "cpus": 4, "limit_cpus": 0.5 }),
-        ),
-        record(
-            &topic("memory"),
-            1,
-            &json!({ "value": bytes as f64 / 2_684_354.56, "bytes": bytes, "limit_bytes": 268_435_456 }),
-        ),
-        record(
-            &topic("network"),
-            1,
-            &json!({ "rx_bytes_s": 2048, "tx_bytes_s": 1e6 }),
-        ),
-        record(
-            &topic("disk"),
-            1,
-            &json!({ "read_bytes_s": 0, "written_bytes_s": 512 }),
-        ),
-        record(&topic("pids"), 1, &json!({ "value": 7, "limit": 100 })),
-        record(&topic("restarts"), 1, &json!({ "value": 0 })),
-        record(
-            &topic("state"),
-            1,
-            &json!({ "state": "running", "health": "healthy" }),
-        ),
-    ]
+fn host() -> MonitoredEntity {
+    let metrics = json!({
+        "cpu": { "value": 130, "cpus": 4 },
+        "memory": { "value": 25, "bytes": 4_294_967_296_u64, "limit_bytes": 17_179_869_184_u64 },
+        "network": { "rx_bytes_s": 5e6, "tx_bytes_s": 1e3 },
+        "disk": { "fs_used_percent": 61.5 },
+        "cost": { "value": 0.4, "bytes": 14_680_064 },
+    });
+    entity("web", "", "up", &metrics)
 }
 
-/// Returns the records of a container that has exited.
-fn exited(name: &str, exit_code: i64, oom_killed: bool) -> Vec<Message> {
-    let topic = |metric: &str| format!("metrics/docker/web/{name}/{metric}");
-    let state = json!({ "value": 0, "state": "exited", "health": "none", "exit_code": exit_code,
-                        "oom_killed": oom_killed, "failed": i32::from(exit_code != 0) });
-    vec![
-        record(&topic("state"), 1, &state),
-        record(&topic("restarts"), 1, &json!({ "value": 3 })),
-    ]
-}
-
-fn host() -> Vec<Message> {
-    let topic = |metric: &str| format!("metrics/docker/web/{metric}");
-    vec![
-        record(&topic("cpu"), 1, &json!({ "value": 130, "cpus": 4 })),
-        record(
-            &topic("memory"),
-            1,
-            &json!({ "value": 25, "bytes": 4_294_967_296_u64, "limit_bytes": 17_179_869_184_u64 }),
-        ),
-        record(
-            &topic("network"),
-            1,
-            &json!({ "rx_bytes_s": 5e6, "tx_bytes_s": 1e3 }),
-        ),
-        record(&topic("disk"), 1, &json!({ "fs_used_percent": 61.5 })),
-        record(
-            &topic("cost"),
-            1,
-            &json!({ "value": 0.4, "bytes": 14_680_064 }),
-        ),
-    ]
-}
-
-fn alert(state: &str, fields: &Value) -> Message {
+fn alert(state: &str, fields: &Value) -> RecordView {
     let defaults = json!({
         "state": state, "rule": "memory-high", "topic": "metrics/docker/web/db/memory",
         "severity": "critical", "value": 97.3, "unit": "percent", "limit": "> 90",
@@ -156,21 +198,18 @@ fn alert(state: &str, fields: &Value) -> Message {
 /// Returns an app that shows a host with three containers.
 fn sample_app() -> App {
     let mut app = app();
-    let mut messages = [
-        host(),
-        running("db", 12.5, 255 << 20),
-        running("api", 49.9, 100 << 20),
-        exited("batch", 137, true),
-    ]
-    .concat();
-    messages.push(alert("firing", &json!({})));
-    messages.push(consumer("working", &[]));
-    store(&mut app, messages);
+    let firing = alert("firing", &json!({}));
+    let mut db = running("db", 12.5, 255 << 20);
+    db.alerts.push(firing.payload.clone());
+    let api = running("api", 49.9, 100 << 20);
+    let batch = stopped("batch", "OOM-killed", StatusLevel::Critical);
+    show(&mut app, vec![host(), db, api, batch]);
+    show_alerts(&mut app, vec![firing], consumer("working", &[]));
     app
 }
 
 /// Returns the record in which a consumer describes itself.
-fn consumer(state: &str, mutes: &[Value]) -> Message {
+fn consumer(state: &str, mutes: &[Value]) -> RecordView {
     let status = json!({ "state": state, "hosts": 1, "containers": 3, "rules": 12,
                        "channels": ["console", "webhook"], "mutes": mutes });
     record("consumers/c", 2, &status)
@@ -246,122 +285,162 @@ fn the_list_shows_the_state_of_each_container() {
 }
 
 #[test]
-fn a_host_with_clock_skew_is_not_stale() {
+fn the_state_and_its_level_are_those_of_the_broker() {
     let mut app = app();
-    for (host, ts_ms) in [
-        ("slow", NOW_MS - 180_400),
-        ("fast", NOW_MS + 7_199_600),
-        ("odd", u64::MAX),
-    ] {
-        let cpu = json!({ "ts": ts_ms, "value": 42, "cpus": 4 });
-        // The app detects a wrong clock by comparing a sample's timestamp with its time of arrival. That time is
-        // unknown for a stored record, so the test also sends live records.
-        store(
-            &mut app,
-            vec![message(&format!("metrics/docker/{host}/cpu"), &cpu)],
-        );
-        for topic in [
-            format!("metrics/docker/{host}/cpu"),
-            format!("metrics/docker/{host}/db/cpu"),
-        ] {
-            app.on_event(ConsumerEvent::Message(message(&topic, &cpu)));
-        }
-    }
-
-    let shown = screen(&mut app, 140, 24).join("\n");
-    assert!(
-        shown.contains("clock 3m slow") && shown.contains("clock 2h00m fast"),
-        "{shown}"
+    let containers = vec![
+        stopped("a", "restarting", StatusLevel::Warning),
+        stopped("b", "exited", StatusLevel::Critical),
+        stopped("c", "odd\u{1b}", StatusLevel::Off),
+    ];
+    show(&mut app, containers);
+    let listed = app.rows();
+    let states: Vec<_> = listed
+        .iter()
+        .map(|row| (row.status.as_str(), row.level))
+        .collect();
+    assert_eq!(
+        states,
+        [
+            ("restarting", rows::StatusLevel::Warn),
+            ("exited 137", rows::StatusLevel::Bad),
+            ("odd\\u{1b}", rows::StatusLevel::Neutral),
+        ]
     );
-    assert!(!shown.contains("stale"), "{shown}");
+}
 
-    // A sample that is marked as `late` has an old timestamp. The app must not conclude that the producer's
-    // clock is wrong.
-    let late = json!({ "ts": NOW_MS - 600_000, "value": 42, "cpus": 4, "late": true });
-    app.on_event(ConsumerEvent::Message(message(
-        "metrics/docker/web/cpu",
-        &late,
-    )));
-    assert_eq!(app.model.clock_lag_ms("web"), 0);
+#[test]
+fn the_clock_skew_of_a_host_is_shown() {
+    let mut app = app();
+    let with_cpu = |name: &str, ts_ms: u64, late: bool| {
+        let cpu = json!({ "ts": ts_ms, "time": NOW_MS, "value": 42, "cpus": 4, "late": late });
+        entity(name, "", "up", &json!({ "cpu": cpu }))
+    };
+    let hosts = vec![
+        with_cpu("slow", NOW_MS - 180_400, false),
+        with_cpu("fast", NOW_MS + 7_199_600, false),
+        with_cpu("odd", u64::MAX, false),
+        // A late sample has an old timestamp although the clock of its host is right.
+        with_cpu("web", NOW_MS - 600_000, true),
+    ];
+    show(&mut app, hosts);
+
+    assert_shows(&mut app, 140, &["clock 3m slow", "clock 2h00m fast"]);
+    let usage = &app.model.hosts["web"].usage;
+    assert_eq!(usage.clock_lag_ms, 0);
+    assert_eq!(
+        usage.cpu_series.iter().next(),
+        Some((NOW_MS - 600_000, 42.0))
+    );
 }
 
 #[test]
 fn the_local_clock_may_be_skewed() {
-    let mut app = app();
-    // The local clock is an hour ahead of the broker's. A sample that is new by the broker's clock must not be shown as
-    // stale.
-    app.sync_clock(NOW_MS - 3_600_000);
-    let cpu = json!({ "ts": NOW_MS - 3_601_000, "value": 42, "cpus": 4 });
-    store(&mut app, vec![message("metrics/docker/web/db/cpu", &cpu)]);
-    app.tick(NOW_MS + 2_000);
-    let row = &app.rows()[0];
-    assert!(!row.stale, "{}", row.status);
-    assert_eq!(app.model.clock_lag_ms("web"), 0);
+    let local_ms = NOW_MS + 3_600_000;
+    let mut app = App::new(RowFilter::default(), String::new(), local_ms);
+    show(&mut app, vec![running("db", 1.0, 1)]);
+    app.tick(local_ms + 2_000, &[]);
+    assert_eq!(app.rows()[0].uptime_ms, Some(11_102_000));
 }
 
 #[test]
 fn a_host_shows_the_fullest_of_its_disks() {
     let mut app = sample_app();
-    assert!(screen(&mut app, 140, 24).join("\n").contains("DISK 62%"));
-    let full = json!({ "value": 99, "fs_used_percent": 99, "mount": "/data" });
-    store(
-        &mut app,
-        vec![record("metrics/docker/web/disk/fs/%2Fdata", 1, &full)],
-    );
-    assert!(screen(&mut app, 140, 24).join("\n").contains("/data 99%"));
+    assert_shows(&mut app, 140, &["DISK 62%"]);
     assert_shows(&mut app, 160, &["agent usage 0.4%"]);
+
+    // A file system without recent samples is no longer mounted.
+    for (age_ms, expected) in [(1_000, "/data 99%"), (600_000, "DISK 62%")] {
+        let mut host = host();
+        let full = json!({ "time": NOW_MS - age_ms, "fs_used_percent": 99, "mount": "/data" });
+        host.metrics.insert("disk/fs/%2Fdata".to_owned(), full);
+        show(&mut app, vec![host]);
+        assert_shows(&mut app, 140, &[expected]);
+    }
+}
+
+#[test]
+fn a_sparkline_combines_the_history_with_each_overview() {
+    let mut app = sample_app();
+    let cpu = line("metrics/docker/web/db/cpu", "value", &[(30, 400.0)]);
+    app.on_response(BrokerResponse::RecentCpu(history(2_000, &[cpu])));
+    let mut db = running("db", 20.0, 1);
+    db.metrics["cpu"]["time"] = json!(NOW_MS);
+    show(&mut app, vec![db]);
+
+    let usage = &app.model.containers[&ContainerKey::new("web", "db")].usage;
+    assert_eq!(usage.cpu.map(|cpu| cpu.percent), Some(20.0));
+    assert_eq!(
+        usage.cpu_series.iter().collect::<Vec<_>>(),
+        [
+            (NOW_MS - 30_000, 400.0),
+            (NOW_MS - 1_000, 12.5),
+            (NOW_MS, 20.0)
+        ]
+    );
+}
+
+/// Responds to the request for charts that is due.
+fn show_charts(app: &mut App, history: &History) {
+    for request in due(app, 0) {
+        if let BrokerRequest::ContainerCharts(key, range, _) = request {
+            let charts = ContainerCharts::new(history, NOW_MS - range.ms);
+            return app.on_response(BrokerResponse::ContainerCharts(key, range, charts));
+        }
+    }
+    panic!("no request");
 }
 
 #[test]
 fn a_container_is_shown_with_its_charts_and_its_last_minute() {
     let mut app = sample_app();
-    let effect = press(&mut app, "n↓↓⏎");
-    assert!(matches!(
-        effect,
-        Some(KeyEffect::Request(BrokerRequest::ContainerHistory(_)))
-    ));
+    press(&mut app, "n↓↓⏎");
+    let key = ContainerKey::new("web", "db");
+    let mut cpu = vec![(1, 12.5), (2, 6.25)];
+    cpu.extend((1..=60_u64).map(|step| (step * 4, if step > 30 { 40.0 } else { 10.0 })));
+    let memory_percent = f64::from(255_u32 << 20) / 2_684_354.56;
+    let lines = [
+        line(&key.topic("cpu"), "value", &cpu),
+        line(&key.topic("memory"), "value", &[(1, memory_percent)]),
+        line(&key.topic("network"), "rx_bytes_s", &[(1, 2048.0)]),
+        line(&key.topic("network"), "tx_bytes_s", &[(1, 1e6)]),
+        line(&key.topic("disk"), "read_bytes_s", &[(1, 0.0)]),
+        line(&key.topic("disk"), "written_bytes_s", &[(1, 512.0)]),
+    ];
+    show_charts(&mut app, &history(1_000, &lines));
 
-    let key = app.detail.as_ref().expect("open").key.clone();
-    let samples = (1..=60_u64).map(|second| {
-        let percent = if second > 30 { 40 } else { 10 };
-        record(
-            "metrics/docker/web/db/cpu",
-            second * 4,
-            &json!({ "value": percent, "cpus": 4 }),
-        )
-    });
     let ramp: Vec<u64> = (0..60).map(|n| n * 100 / 60).collect();
     let die_event = json!({ "event": "die", "exit_code": 137, "oom_killed": true, "failed": 1,
                        "last_cpu": vec![10; 60], "last_memory": ramp });
-    let mut stored: Vec<Message> = samples.collect();
-    stored.push(record("events/docker/web/db", 200, &die_event));
-    stored.push(record(
-        "events/docker/web/db",
-        190,
-        &json!({ "event": "start" }),
-    ));
-    app.on_response(BrokerResponse::ContainerHistory(key, stored));
+    let events = records(vec![
+        record("events/docker/web/db", 190, &json!({ "event": "start" })),
+        record("events/docker/web/db", 200, &die_event),
+    ]);
+    // Consecutive responses overlap.
+    for _ in 0..2 {
+        app.on_response(BrokerResponse::ContainerEvents(key.clone(), events.clone()));
+    }
     assert_screen(&mut app, include_str!("tests/container.txt"));
+
+    // Only the first request reads the events of a whole day.
+    assert!(matches!(
+        due(&mut app, 2_000)[..],
+        [
+            BrokerRequest::Container(_),
+            BrokerRequest::ContainerEvents(_, Some(_)),
+            BrokerRequest::ContainerCharts(..)
+        ]
+    ));
 }
 
 #[test]
 fn longer_charts_show_the_peak_of_each_step() {
     let mut app = sample_app();
-    press(&mut app, "n↓↓⏎");
-    let Some(KeyEffect::Request(BrokerRequest::ContainerCharts(key, range))) = press(&mut app, "t")
-    else {
-        panic!("no request")
-    };
-
+    press(&mut app, "n↓↓⏎t");
     let points: Vec<_> = (1..60_u64)
-        .map(|minute| json!([NOW_MS - minute * 60_000, 1, 0, minute]))
+        .map(|minute| (minute * 60, minute as f64))
         .collect();
-    let response = json!({ "step": 60_000, "series": [{ "topic": "metrics/docker/web/db/cpu", "field": "value", "points": points }] });
-    app.on_response(BrokerResponse::ContainerCharts(
-        key,
-        range,
-        crate::detail::ContainerCharts::new(&response, NOW_MS - range.ms),
-    ));
+    let cpu = line("metrics/docker/web/db/cpu", "value", &points);
+    show_charts(&mut app, &history(60_000, &[cpu]));
     assert_shows(&mut app, 80, &["-1h", "60%"]);
 
     press(&mut app, "T");
@@ -373,30 +452,22 @@ fn longer_charts_show_the_peak_of_each_step() {
 fn alerts_show_acknowledgements_and_mutes() {
     let mut app = sample_app();
     let resolved = json!({ "state": "ok", "rule": "stopped", "severity": "warning", "text": "it is running again" });
-    store(
-        &mut app,
-        vec![record(
-            "alerts/stopped/metrics/docker/web/batch/state",
-            600,
-            &resolved,
-        )],
+    let resolved = record(
+        "alerts/stopped/metrics/docker/web/batch/state",
+        600,
+        &resolved,
     );
+    let alerts = vec![resolved, alert("firing", &json!({}))];
+    show_alerts(&mut app, alerts, consumer("working", &[]));
     press(&mut app, "2");
     assert_screen(&mut app, include_str!("tests/alerts.txt"));
 
-    store(
-        &mut app,
-        vec![alert("firing", &json!({ "acknowledged_by": "bob@laptop" }))],
-    );
+    let acknowledged = alert("firing", &json!({ "acknowledged_by": "bob@laptop" }));
+    show_alerts(&mut app, vec![acknowledged], consumer("working", &[]));
     assert_shows(&mut app, 80, &["● acked", "acknowledged by bob@laptop"]);
 
-    store(
-        &mut app,
-        vec![alert(
-            "firing",
-            &json!({ "muted_until": NOW_MS + 1_800_000 }),
-        )],
-    );
+    let muted = alert("firing", &json!({ "muted_until": NOW_MS + 1_800_000 }));
+    show_alerts(&mut app, vec![muted], consumer("working", &[]));
     assert_shows(&mut app, 80, &["● muted", "muted for 30m"]);
 }
 
@@ -405,7 +476,11 @@ fn inactive_alerting_and_mutes_are_shown() {
     let mut app = sample_app();
     let mute = json!({ "rule": "+", "match": "metrics/#", "by": "ada", "until": NOW_MS + 60_000,
                        "reason": "deploy" });
-    app.on_event(ConsumerEvent::Message(consumer("working", &[mute])));
+    show_alerts(
+        &mut app,
+        vec![alert("firing", &json!({}))],
+        consumer("working", &[mute]),
+    );
     press(&mut app, "2");
 
     let shown = screen(&mut app, 140, 24).join("\n");
@@ -418,18 +493,36 @@ fn inactive_alerting_and_mutes_are_shown() {
         "{shown}"
     );
 
-    app.on_event(ConsumerEvent::Message(consumer("ended", &[])));
+    show_alerts(
+        &mut app,
+        vec![alert("firing", &json!({}))],
+        consumer("ended", &[]),
+    );
     assert_shows(&mut app, 140, &["No consumer is running", "c has not run"]);
     press(&mut app, "1");
     assert!(screen(&mut app, 140, 24)[0].contains("alerting is down"));
     assert!(screen(&mut app, 80, 24)[0].contains("alerting is down"));
 
-    app.on_event(ConsumerEvent::Message(consumer("forgotten", &[])));
+    show_alerts(
+        &mut app,
+        vec![alert("firing", &json!({}))],
+        consumer("forgotten", &[]),
+    );
     assert!(
         !screen(&mut app, 140, 24)
             .join("\n")
             .contains("c has not run")
     );
+}
+
+#[test]
+fn alerting_is_not_called_down_if_the_consumers_may_not_be_read() {
+    let mut app = sample_app();
+    app.on_response(BrokerResponse::Alerts {
+        alerts: Vec::new(),
+        consumers: None,
+    });
+    assert!(!screen(&mut app, 140, 24)[0].contains("alerting is down"));
 }
 
 #[test]
@@ -451,12 +544,10 @@ fn an_alert_action_produces_a_record() {
         else {
             panic!("{keys} does nothing");
         };
-        assert_eq!(
-            serde_json::from_str::<Value>(&record).expect("json"),
-            expected
-        );
+        assert_eq!(json!(record), expected);
 
-        app.on_response(BrokerResponse::ActionStored(action, label));
+        let confirmation = format!("{} {label}", action.confirmation());
+        app.on_response(BrokerResponse::Stored(confirmation));
         let shown = screen(&mut app, 80, 24);
         assert!(
             shown[23].contains("memory-high of web/db memory"),
@@ -466,7 +557,7 @@ fn an_alert_action_produces_a_record() {
 }
 
 #[test]
-fn the_cluster_page_works_without_http() {
+fn the_cluster_page_works_without_the_lag_of_replicas() {
     let members = |end: u64, at_ms: u64| {
         let brokers = [(1, "alive"), (2, "dead")].map(|(id, state)| BrokerInfo {
             id: BrokerId(id),
@@ -491,10 +582,8 @@ fn the_cluster_page_works_without_http() {
     };
 
     let mut app = sample_app();
-    assert!(matches!(
-        press(&mut app, "3"),
-        Some(KeyEffect::Request(BrokerRequest::Cluster))
-    ));
+    press(&mut app, "3");
+    assert!(matches!(due(&mut app, 0)[0], BrokerRequest::Cluster));
 
     app.on_response(members(1_000, NOW_MS));
     app.on_response(members(1_900, NOW_MS + 2_000));
@@ -525,10 +614,8 @@ fn queues_are_shown_with_their_workers() {
         json!({ "topic": format!("workers/{names}"), "payload": payload })
     };
     let mut app = sample_app();
-    assert!(matches!(
-        press(&mut app, "4"),
-        Some(KeyEffect::Request(BrokerRequest::Queues))
-    ));
+    press(&mut app, "4");
+    assert!(matches!(due(&mut app, 0)[0], BrokerRequest::Queues));
 
     show_queues(&mut app, &[], &[]);
     assert!(
@@ -550,28 +637,28 @@ fn queues_are_shown_with_their_workers() {
     ];
     show_queues(&mut app, &queues, &reports);
     assert_screen(&mut app, include_str!("tests/queues.txt"));
-    assert!(matches!(
-        app.tick(NOW_MS + 2_000),
-        Some(BrokerRequest::Queues)
-    ));
+    assert!(matches!(due(&mut app, 2_000)[..], [BrokerRequest::Queues]));
 }
 
 #[test]
 fn a_metric_is_searched_and_gets_a_rule() {
     let mut app = sample_app();
-    press(&mut app, "6/town q");
-    let Some(KeyEffect::Request(BrokerRequest::Metrics(query))) = press(&mut app, "⏎") else {
+    press(&mut app, "6/town q⏎");
+    let BrokerRequest::Metrics(query) = due(&mut app, 0).remove(0) else {
         panic!("no request")
     };
-    assert!(query.path().ends_with("&search=town%20q"));
+    assert_eq!(query.search, "town q");
 
     let series = json!({ "metric": "wait_seconds", "value": 0.0123, "labels": { "town": "Ipoh" } });
-    let records = json!([{ "topic": "metrics/shop/orders", "payload": 12345 },
-                         { "topic": "metrics/series/a/b/wait_seconds/0123456789abcdef", "payload": series }]);
-    let listing = MetricList::new(&json!({ "records": records, "omitted": 3 }));
+    let topic = "metrics/series/a/b/wait_seconds/0123456789abcdef";
+    let samples = json!([{ "topic": "metrics/shop/orders", "time": 0, "payload": 12345 },
+                         { "topic": topic, "time": 0, "payload": series }]);
+    let response = json!({ "now": NOW_MS, "records": samples, "omitted": 3 });
+    let response: LatestRecords = serde_json::from_value(response).expect("samples");
+    let listing = MetricList::new(&response);
     app.on_response(BrokerResponse::Metrics(query.search, listing));
 
-    let late = MetricList::new(&json!({}));
+    let late = MetricList::new(&records(Vec::new()));
     app.on_response(BrokerResponse::Metrics(
         "an earlier search".to_owned(),
         late,
@@ -585,27 +672,15 @@ fn a_metric_is_searched_and_gets_a_rule() {
     assert_shows(&mut app, 80, &parts);
     assert!(press(&mut app, "↓ax⏎").is_none() && app.status_message.is_some());
 
-    let Some(KeyEffect::Request(BrokerRequest::AlertAction(_, _, record))) =
-        press(&mut app, "a.5⏎")
-    else {
+    let Some(KeyEffect::Request(BrokerRequest::AddRule(rule))) = press(&mut app, "a.5⏎") else {
         panic!("no rule")
     };
-    let record: Value = serde_json::from_str(&record).expect("JSON");
-    let rule = json!([
-        record["action"],
-        record["rule"],
-        record["match"],
-        record["fire"]
-    ]);
-    assert_eq!(
-        rule,
-        json!([
-            "add_rule",
-            "wait_seconds-012345-above",
-            records[1]["topic"],
-            "> 0.5"
-        ])
-    );
+    let expected = NewRule {
+        name: "wait_seconds-012345-above".to_owned(),
+        topic: topic.to_owned(),
+        fire: "> 0.5".to_owned(),
+    };
+    assert_eq!(rule, expected);
 }
 
 #[test]
@@ -626,10 +701,8 @@ fn jobs_are_shown_with_their_server_or_without_one() {
                         "workers": [worker] });
     let leases = [message("jobs/server", &lease)];
     let mut app = sample_app();
-    assert!(matches!(
-        press(&mut app, "5"),
-        Some(KeyEffect::Request(BrokerRequest::Jobs))
-    ));
+    press(&mut app, "5");
+    assert!(matches!(due(&mut app, 0)[0], BrokerRequest::Jobs));
 
     let mut shows = |jobs, texts: &[&str]| {
         app.on_response(BrokerResponse::Jobs(jobs));
@@ -744,61 +817,29 @@ fn the_selection_survives_resorting() {
 }
 
 #[test]
-fn a_late_sample_does_not_change_the_current_value() {
+fn a_removed_container_leaves_the_list_but_its_details_stay_open() {
     let mut app = sample_app();
-    let late = json!({ "value": 400, "cpus": 4, "late": true });
-    app.on_event(ConsumerEvent::Message(record(
-        "metrics/docker/web/db/cpu",
-        90,
-        &late,
-    )));
-
-    let rows = app.rows();
-    let db = rows.iter().find(|row| row.name == "db").expect("there");
-    assert_eq!(
-        db.container.usage.cpu.get().map(|cpu| cpu.percent),
-        Some(12.5)
-    );
-    assert_eq!(
-        db.container.usage.cpu_series.iter().next(),
-        Some((NOW_MS - 90_000, 400.0))
-    );
-}
-
-#[test]
-fn late_samples_do_not_resurrect_a_removed_container() {
-    let mut app = sample_app();
-    let tombstone = record("info/docker/web/db", 0, &json!({ "value": 0 }));
-    app.on_event(ConsumerEvent::Message(tombstone));
+    press(&mut app, "↓⏎");
+    let key = ContainerKey::new("web", "db");
+    app.on_response(BrokerResponse::Container(key, overview(Vec::new())));
+    assert_shows(&mut app, 80, &["web/db", "removed"]);
     assert_eq!(names(&app), ["api", "batch"]);
 
-    let late_sample = record("metrics/docker/web/db/cpu", 1, &json!({ "value": 5 }));
-    app.on_event(ConsumerEvent::Message(late_sample));
-    assert_eq!(names(&app), ["api", "batch"]);
-    app.now_ms += 5_000;
-    let again = json!({ "ts": NOW_MS + 5_000, "value": 1, "image": "db:2" });
-    app.on_event(ConsumerEvent::Message(message(
-        "info/docker/web/db",
-        &again,
-    )));
-    assert_eq!(names(&app), ["api", "db", "batch"]);
-}
-
-#[test]
-fn stale_containers_turn_grey_and_are_later_hidden() {
-    let mut app = sample_app();
-    app.tick(NOW_MS + 20_000);
-    assert_shows(&mut app, 80, &["○ stale 21s"]);
-    let sample = json!({ "ts": NOW_MS - 7_200_000, "value": 1, "state": "running" });
-    // This sample's timestamp is two hours old, because the clock of its host is behind. The app must
-    // still treat the sample as current, because it arrives now.
-    app.on_event(ConsumerEvent::Message(message(
-        "metrics/docker/web/db/state",
-        &sample,
-    )));
-    assert_shows(&mut app, 80, &["● running"]);
-    app.tick(NOW_MS + 3_610_000);
+    show(&mut app, vec![running("db", 1.0, 1)]);
     assert_eq!(names(&app), ["db"]);
+}
+
+#[test]
+fn a_stale_container_shows_the_age_of_its_last_sample() {
+    let mut app = app();
+    let db = MonitoredEntity {
+        state: "stale".to_owned(),
+        state_level: StatusLevel::Off,
+        last_seen: NOW_MS - 21_000,
+        ..running("db", 1.0, 1)
+    };
+    show(&mut app, vec![db]);
+    assert_shows(&mut app, 80, &["○ stale 21s"]);
 }
 
 #[test]
@@ -809,11 +850,8 @@ fn names_cannot_break_the_layout_or_inject_escapes() {
         "数据库数据库数据库数据库数据库".to_owned(),
         "x%1B[2J%2Fy".to_owned(),
     ];
-    let messages = names
-        .iter()
-        .flat_map(|name| running(name, 10.0, 1 << 20))
-        .collect();
-    store(&mut app, messages);
+    let containers = names.iter().map(|name| running(name, 10.0, 1 << 20));
+    show(&mut app, containers.collect());
 
     let shown = screen(&mut app, 80, 24);
     for (line, name) in shown[3..].iter().zip(["aaaaa", "x\\u{1b}[2J/y", "数据库"]) {
@@ -830,8 +868,7 @@ fn names_cannot_break_the_layout_or_inject_escapes() {
 fn an_empty_list_shows_how_to_get_started() {
     let mut app = app();
     assert_shows(&mut app, 80, &["Reading stored records"]);
-    let next = app.on_response(BrokerResponse::Stored(Vec::new()));
-    assert!(matches!(next, Some(BrokerRequest::RecentCpu)));
+    show(&mut app, Vec::new());
     assert_shows(&mut app, 80, &["aklight producer", "aklight up"]);
     let mut app = sample_app();
     press(&mut app, "/nobody");
@@ -839,16 +876,49 @@ fn an_empty_list_shows_how_to_get_started() {
 }
 
 #[test]
-fn a_failed_request_is_retried() {
-    let mut app = app();
-    for _ in 0..2 {
-        assert!(matches!(
-            app.tick(NOW_MS),
-            Some(BrokerRequest::LatestRecords)
+fn only_what_the_page_shows_is_requested() {
+    let mut app = sample_app();
+    assert!(matches!(
+        due(&mut app, 0)[..],
+        [
+            BrokerRequest::Overview(_),
+            BrokerRequest::RecentCpu,
+            BrokerRequest::Alerts {
+                with_resolved: false
+            }
+        ]
+    ));
+    assert!(due(&mut app, 900).is_empty());
+    let requests = due(&mut app, 1_000);
+    assert!(matches!(requests[..], [BrokerRequest::Overview(_)]));
+    assert!(
+        app.tick(NOW_MS + 2_000, &[requests[0].kind()]).is_empty(),
+        "one is in flight"
+    );
+
+    press(&mut app, "2");
+    assert!(matches!(
+        due(&mut app, 2_000)[..],
+        [
+            BrokerRequest::Counts,
+            BrokerRequest::Alerts {
+                with_resolved: true
+            }
+        ]
+    ));
+}
+
+#[test]
+fn a_failed_request_is_shown_and_retried() {
+    let mut app = sample_app();
+    for after_ms in [0, 5_000] {
+        let request = due(&mut app, after_ms).pop().expect("a request");
+        assert!(matches!(request, BrokerRequest::Alerts { .. }));
+        assert!(due(&mut app, after_ms).is_empty(), "requested only once");
+        app.on_response(BrokerResponse::Failed(
+            request,
+            "no broker responds".to_owned(),
         ));
-        assert!(app.tick(NOW_MS).is_none(), "requested only once");
-        let error = "no broker responds".to_owned();
-        app.on_response(BrokerResponse::Failed(BrokerRequest::LatestRecords, error));
     }
     let shown = screen(&mut app, 80, 24);
     assert!(shown[23].contains("no broker responds"), "{shown:?}");
@@ -857,27 +927,29 @@ fn a_failed_request_is_retried() {
 #[test]
 fn disconnects_and_reconnects_are_shown() {
     let mut app = sample_app();
-    app.on_event(ConsumerEvent::Disconnected {
-        reason: DisconnectReason::Other("connection refused".to_owned()),
-        retry_in: Duration::from_millis(2_300),
-    });
-
-    let shown = screen(&mut app, 100, 24);
-    assert!(
-        shown[0].contains("○ lost, trying again in 3s: connection refused"),
-        "{}",
-        shown[0]
+    let request = due(&mut app, 0).remove(0);
+    app.on_response(BrokerResponse::Failed(
+        request,
+        "connection refused".to_owned(),
+    ));
+    assert_shows(
+        &mut app,
+        100,
+        &["○ lost, trying again in 2s: connection refused", "12.5"],
     );
+    assert!(due(&mut app, 1_000).is_empty());
+    assert!(matches!(
+        due(&mut app, 2_000)[..],
+        [BrokerRequest::Overview(_)]
+    ));
 
-    let connected = ConsumerEvent::Connected {
-        broker: "b2:7000".to_owned(),
-        positions: Vec::new(),
-    };
-    app.on_event(connected);
-
+    app.on_response(BrokerResponse::Overview(
+        "b2:7000".to_owned(),
+        overview(Vec::new()),
+    ));
     let shown = screen(&mut app, 100, 24);
     assert!(shown[0].contains("● b2:7000") && shown[23].contains("connected to b2:7000 again"));
-    app.tick(NOW_MS + 7_000);
+    due(&mut app, 9_000);
     let shown = screen(&mut app, 100, 24);
     assert!(shown[23].contains("q quit"), "{}", shown[23]);
 }
@@ -927,114 +999,41 @@ fn ctrl_c_exits_with_130_and_q_with_0_except_while_typing() {
 }
 
 #[test]
-fn the_model_size_is_bounded() {
+fn the_broker_sorts_and_searches_if_it_cannot_list_all_containers() {
     let mut app = app();
-    for n in 0..5_000 {
-        let sample = record(&format!("metrics/docker/web/c{n}/cpu"), 1, &json!({}));
-        app.on_event(ConsumerEvent::Message(sample));
+    let mut partial = overview(vec![running("db", 1.0, 1)]);
+    partial.containers.total = 5_000;
+    show_overview(&mut app, partial);
+    assert_shows(&mut app, 120, &["1 of 5000", "some are omitted"]);
+
+    for (after_ms, keys, search) in [
+        (0, "/web/d⏎", "web d"),
+        (1_000, "⎋/+/db⏎", "metrics/docker/+/db"),
+    ] {
+        press(&mut app, keys);
+        let BrokerRequest::Overview(options) = due(&mut app, after_ms).remove(0) else {
+            panic!("no request")
+        };
+        assert_eq!(options.sort, Some(ContainerOrder::Cpu));
+        assert_eq!(options.search.as_deref(), Some(search));
     }
-
-    for n in 0..1_100 {
-        let topic = format!("alerts/r{n}/metrics/docker/web/db/cpu");
-        app.on_event(ConsumerEvent::Message(record(
-            &topic,
-            1,
-            &json!({ "state": "firing" }),
-        )));
-    }
-
-    for n in 0..600 {
-        let sample = record(&format!("metrics/docker/h{n}/cpu"), 1, &json!({}));
-        app.on_event(ConsumerEvent::Message(sample));
-    }
-    let model = &app.model;
-    let retained = [
-        model.containers.len(),
-        model.alerts.len(),
-        model.hosts.len(),
-    ];
-    assert!(
-        retained[0] <= 4000 && retained[1] <= 1000 && retained[2] <= 512,
-        "{retained:?}"
-    );
-    assert_shows(&mut app, 120, &["some are omitted"]);
-}
-
-#[test]
-fn running_containers_are_listed_despite_churn() {
-    let mut app = app();
-    let state = |name: &str, seconds_ago| {
-        record(
-            &format!("metrics/docker/web/{name}/cpu"),
-            seconds_ago,
-            &json!({ "cpus": 4 }),
-        )
-    };
-    let removed = |name: &str| {
-        record(
-            &format!("info/docker/web/{name}"),
-            90,
-            &json!({ "value": 0 }),
-        )
-    };
-
-    // The test stores the records in the order in which `requests::latest_records` returns them: first the `info`
-    // records, sorted by name, and then the samples, sorted by name.
-    let jobs: Vec<String> = (0..9000).map(|n| format!("job-{n}")).collect();
-    let mut stored: Vec<Message> = jobs.iter().map(|name| removed(name)).collect();
-    stored.extend(jobs.iter().map(|name| state(name, 100)));
-
-    // The `lost-` containers have old samples but were never reported as removed, as happens when a producer stops
-    // while they run. They must not crowd the running container `web` out of the list.
-    stored.extend((0..9000).map(|n| state(&format!("lost-{n}"), 600)));
-    stored.extend(running("web", 1.0, 1));
-    store(&mut app, stored);
-    assert!(
-        names(&app).contains(&"web".to_owned()),
-        "{} others",
-        names(&app).len()
-    );
-    assert!(!names(&app).iter().any(|name| name.starts_with("job-")));
-    assert!(app.model.omitted > 0, "omitted containers are counted");
-    assert!(
-        app.model
-            .containers
-            .values()
-            .any(|container| container.info().is_some())
-    );
-}
-
-#[test]
-fn exited_containers_do_not_evict_running_ones() {
-    let mut app = app();
-    store(&mut app, running("web", 1.0, 2));
-    let exited = json!({ "value": 0, "state": "exited" });
-    let records =
-        (0..9000).map(|n| record(&format!("metrics/docker/web/job-{n}/state"), 1, &exited));
-    store(&mut app, records.collect());
-    assert!(
-        names(&app).contains(&"web".to_owned()),
-        "{} others",
-        names(&app).len()
-    );
 }
 
 #[test]
 fn long_names_stay_distinguishable_at_any_width() {
     let mut app = app();
     let name = |n| format!("a-project-with-a-long-name-and-a-service-with-a-longer-one-{n}");
-    store(
-        &mut app,
-        [running(&name(1), 1.0, 1), running(&name(2), 2.0, 1)].concat(),
-    );
-
-    let host = |n| format!("metrics/docker/a-machine-in-a-rack-of-a-data-center-{n}/cpu");
-    store(
-        &mut app,
-        [1, 2]
-            .map(|n| record(&host(n), 1, &json!({ "cpus": 4 })))
-            .to_vec(),
-    );
+    let host = |n| {
+        let name = format!("a-machine-in-a-rack-of-a-data-center-{n}");
+        entity(&name, "", "up", &json!({ "cpu": { "cpus": 4 } }))
+    };
+    let entities = vec![
+        running(&name(1), 1.0, 1),
+        running(&name(2), 2.0, 1),
+        host(1),
+        host(2),
+    ];
+    show(&mut app, entities);
 
     for columns in [80, 100, 120, 200] {
         let lines = screen(&mut app, columns, 24);

@@ -192,7 +192,7 @@ fn an_unreachable_broker_is_reported_with_a_hint() {
     std::thread::scope(|scope| {
         for (command, (flag, hint)) in [
             (&["topics"][..], &line),
-            (&["top", "--once"], &line),
+            (&["top", "--once"], &http),
             (&["tail", "a"], &line),
             (&["fetch", "a"], &line),
             (&["produce", "a", "", "x"], &line),

@@ -196,7 +196,7 @@ fn it_survives_a_broker_that_is_killed_and_started_again() {
     broker.process.signal(Signal::SIGKILL);
     terminal.wait_for(&["○ lost, trying again", "12.5"]);
     broker.restart();
-    terminal.wait_for(&[&format!("● 127.0.0.1:{}", broker.port)]);
+    terminal.wait_for(&[&format!("● 127.0.0.1:{}", broker.port + 70)]);
     broker.store(&container("db", 77.7, 1));
 
     let text = terminal.wait_for(&["77.7"]);

@@ -5,15 +5,14 @@
 //! milliseconds by which that clock lags the broker's clock.
 
 use aklight_common::Pattern;
+use aklight_protocol::api::{History, HistorySeries};
 use aklight_store::history::{Chart, ChartRequest};
 use axum::extract::Query;
 use axum::response::Response;
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 
 use super::{Patterns, ReadContext, UnixMillis};
 use crate::problem::Problem;
-#[cfg(test)]
-use crate::schemas::History;
 
 /// The length of the time range if `from` is omitted.
 const DEFAULT_RANGE_MS: u64 = 5 * 60_000;
@@ -24,13 +23,6 @@ const POINTS_DEFAULT: u64 = 289;
 const POINTS_MAX: u64 = 1000;
 
 const FIELDS_MAX: usize = 16;
-
-#[derive(Serialize)]
-struct HistoryResponse {
-    now: u64,
-    #[serde(flatten)]
-    chart: Chart,
-}
 
 #[derive(Debug, Deserialize)]
 #[cfg_attr(test, derive(utoipa::IntoParams))]
@@ -116,11 +108,33 @@ pub(crate) async fn handler(
     };
     context
         .query(move |reader| {
-            let response = HistoryResponse {
-                now: now_ms,
-                chart: reader.chart(&request)?,
-            };
+            let response = to_history(reader.chart(&request)?, now_ms);
             serde_json::to_vec(&response).map_err(Problem::internal)
         })
         .await
+}
+
+/// Converts a chart. Its times are not negative, because those of a request are not.
+fn to_history(chart: Chart, now_ms: u64) -> History {
+    let mut series = Vec::new();
+    for line in chart.series {
+        let points = line
+            .points
+            .into_iter()
+            .map(|(start_ms, mean, min, max)| (start_ms.cast_unsigned(), mean, min, max));
+        series.push(HistorySeries {
+            topic: line.topic,
+            field: line.field,
+            unit: line.unit,
+            points: points.collect(),
+        });
+    }
+
+    History {
+        now: now_ms,
+        from: chart.from.cast_unsigned(),
+        to: chart.to.cast_unsigned(),
+        step: chart.step.cast_unsigned(),
+        series,
+    }
 }

@@ -8,6 +8,7 @@ mod cluster;
 mod consumer;
 mod diagnostics;
 mod done;
+mod history;
 mod join_token;
 mod overview;
 mod query;
@@ -28,8 +29,9 @@ pub use consumer::{
 };
 pub use diagnostics::{DiagnosticsView, EventResponse, Finding, FindingLevel};
 pub use done::DoneResponse;
+pub use history::{History, HistorySeries};
 pub use join_token::JoinToken;
-pub use overview::{EntityList, MonitoredEntity, Overview, StatusLevel};
+pub use overview::{ContainerOrder, EntityList, MonitoredEntity, Overview, StatusLevel};
 pub use query::{LatestRecords, QueryPoint, QueryResponse, QueryResult, QuerySeries, RecordView};
 pub use queue::{
     Encoding, PeekedMessage, PeekedMessages, PurgeResponse, Queues, ReceiveResponse,

@@ -34,6 +34,39 @@ impl StatusLevel {
     }
 }
 
+/// The value of the parameter `sort`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "lowercase")]
+#[expect(missing_docs, reason = "the comments are those of `/openapi.json`")]
+pub enum ContainerOrder {
+    Name,
+    Cpu,
+    Memory,
+    Network,
+    Disk,
+    Pids,
+    Restarts,
+    Uptime,
+}
+
+impl ContainerOrder {
+    /// Returns the order as it is written in a request.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Name => "name",
+            Self::Cpu => "cpu",
+            Self::Memory => "memory",
+            Self::Network => "network",
+            Self::Disk => "disk",
+            Self::Pids => "pids",
+            Self::Restarts => "restarts",
+            Self::Uptime => "uptime",
+        }
+    }
+}
+
 /// A host or a container.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -92,6 +125,10 @@ pub struct EntityList {
 pub struct Overview {
     /// The broker's time, in Unix milliseconds.
     pub now: u64,
+    /// The number of containers that run, before the search.
+    pub running: usize,
+    /// The number of containers whose `state_level` is critical or warning, before the search.
+    pub unhealthy: usize,
     pub hosts: EntityList,
     pub containers: EntityList,
 }

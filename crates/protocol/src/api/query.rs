@@ -6,12 +6,15 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Number, Value};
 
-/// The response of `/api/last`.
+/// The response of `/api/last`, `/api/series` and `/api/records`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LatestRecords {
     /// The broker's time, in Unix milliseconds.
     pub now: u64,
-    /// The newest record of each topic.
+    /// The number of records that did not fit into the response.
+    #[serde(default, skip_serializing)]
+    pub omitted: u64,
+    /// The records, in the order that the route defines.
     pub records: Vec<RecordView>,
 }
 

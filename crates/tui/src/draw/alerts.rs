@@ -59,7 +59,7 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     frame.render_widget(section_title(theme, title, area.width), line);
 
     if alerts.is_empty() {
-        let lines = if app.loaded {
+        let lines = if app.alerts_loaded {
             [
                 "No alert in the last day.",
                 "",
@@ -153,16 +153,16 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
 
 /// Returns the lines that say which consumers are active and what is muted.
 fn consumer_lines(app: &App, theme: Theme) -> Vec<Line<'static>> {
-    let consumers: Vec<_> = app.model.consumer_statuses(app.now_ms).collect();
+    let consumers = app.model.consumers.as_deref().unwrap_or_default();
     let mut lines = Vec::new();
-    if app.loaded && !consumers.iter().any(|consumer| consumer.is_active) {
+    if app.model.is_alerting_down() {
         lines.push(Line::styled(
             NO_CONSUMER_MESSAGE,
             theme.level(StatusLevel::Bad),
         ));
     }
 
-    for consumer in &consumers {
+    for consumer in consumers {
         let level = if consumer.is_active {
             StatusLevel::Neutral
         } else {

@@ -16,7 +16,6 @@ use crate::app::App;
 use crate::container::{Container, ContainerEvent, ContainerInfo, Throughput};
 use crate::detail::{ContainerDetail, TIME_RANGES};
 use crate::rows::{ContainerRow, StatusLevel};
-use crate::series::Series;
 
 /// The number of screen lines for the container's description (`SUMMARY_LINES`) and for its events (`EVENT_LINES`).
 const SUMMARY_LINES: u16 = 3;
@@ -72,15 +71,9 @@ fn summary(
     container: &Container,
     width: u16,
 ) -> Text<'static> {
-    let alerts = app
-        .model
-        .firing_counts()
-        .get(&detail.key)
-        .copied()
-        .unwrap_or_default();
-    let row = ContainerRow::new(&detail.key, container, alerts, app.now_ms);
+    let row = ContainerRow::new(&detail.key, container, app.now_ms);
     let no_info = ContainerInfo::default();
-    let info = container.info().unwrap_or(&no_info);
+    let info = container.info.as_ref().unwrap_or(&no_info);
     let dim = theme.dim();
     let mut first = vec![
         Span::styled(format!(" {}/", detail.key.producer), dim),
@@ -99,7 +92,7 @@ fn summary(
     if let Some(ms) = row.uptime_ms {
         add_field("up", duration(ms));
     }
-    if let Some(restarts) = container.restarts.get() {
+    if let Some(restarts) = container.restarts {
         add_field("restarts", restarts.to_string());
     }
 
@@ -110,7 +103,7 @@ fn summary(
         ));
     }
 
-    if container.is_removed() {
+    if container.is_removed {
         first.push(Span::styled("   removed", theme.level(StatusLevel::Warn)));
     }
     let mut second = vec![Span::raw(" ")];
@@ -125,15 +118,16 @@ fn summary(
     add_field("service", info.service.clone());
 
     if row.is_running() {
-        for (metric, value, limit) in container.numbers() {
-            let suffix = if limit > 0.0 {
-                format!(" of {}", in_unit(limit, metric.unit))
+        for number in &container.numbers {
+            let metric = number.descriptor;
+            let suffix = if number.limit > 0.0 {
+                format!(" of {}", in_unit(number.limit, metric.unit))
             } else {
                 String::new()
             };
             add_field(
                 &metric.short.to_lowercase(),
-                in_unit(value, metric.unit) + &suffix,
+                in_unit(number.value, metric.unit) + &suffix,
             );
         }
     }
@@ -151,16 +145,20 @@ fn summary(
         spans.push(Span::styled(format!(" {} ", range.name), style));
     }
 
-    if !detail.loaded {
-        spans.push(Span::styled(" reading stored records…", dim));
-    } else if !detail.range.is_live() {
-        spans.push(match &detail.charts {
-            None => Span::styled(" reading the history…", dim),
-            Some(Ok(charts)) => {
-                Span::styled(format!(" peaks of {} ", duration(charts.step_ms)), dim)
-            }
-            Some(Err(error)) => Span::styled(format!(" {error} "), theme.level(StatusLevel::Bad)),
-        });
+    match &detail.charts {
+        _ if !detail.is_loaded() => spans.push(Span::styled(" reading stored records…", dim)),
+        None => spans.push(Span::styled(" reading the history…", dim)),
+        Some(Ok(_)) if detail.range.is_live() => {}
+        Some(Ok(charts)) => {
+            let text = format!(" peaks of {} ", duration(charts.step_ms));
+            spans.push(Span::styled(text, dim));
+        }
+        Some(Err(error)) => {
+            spans.push(Span::styled(
+                format!(" {error} "),
+                theme.level(StatusLevel::Bad),
+            ));
+        }
     }
 
     Text::from(vec![
@@ -183,24 +181,25 @@ fn chart_specs<'a>(
         .charts
         .as_ref()
         .and_then(|charts| charts.as_ref().ok());
+    let step_ms = charts
+        .map_or(0, |charts| charts.step_ms)
+        .max(usage.interval_ms);
     let spec = |title, series, scale, max| ChartSpec {
         title,
         series,
         scale,
         max,
         span_ms: detail.range.ms,
-        gap_ms: usage.staleness_timeout_ms(
-            charts.map_or(SAMPLE_GAP_MS, |charts| charts.step_ms * GAP_STEPS),
-        ),
+        gap_ms: step_ms.saturating_mul(GAP_STEPS).max(SAMPLE_GAP_MS),
         start_label: format!("-{}", detail.range.name),
     };
 
     let title_span = |name: &'static str| Span::styled(format!("─ {name} "), theme.accent());
-    let info = container.info();
+    let info = container.info.as_ref();
 
     let mut cpu = vec![title_span("CPU")];
     if container.is_running()
-        && let Some(sample) = usage.cpu.get()
+        && let Some(sample) = usage.cpu
     {
         let utilization = sample.utilization();
         cpu.push(Span::styled(
@@ -217,7 +216,7 @@ fn chart_specs<'a>(
 
     let mut memory = vec![title_span("Memory")];
     if container.is_running()
-        && let Some(sample) = usage.memory.get()
+        && let Some(sample) = usage.memory
     {
         let utilization = sample.percent / 100.0;
         memory.push(Span::styled(
@@ -247,55 +246,36 @@ fn chart_specs<'a>(
         }
         title
     };
-    let network = throughput_title("Network", usage.network.get(), ["received", "sent"]);
-    let disk = throughput_title("Disk", usage.disk.get(), ["read", "written"]);
-    if detail.range.is_live() {
-        let pair = |(into, out): &'a (Series, Series)| vec![(into, primary), (out, second)];
-        [
-            spec(
-                cpu,
-                vec![(&usage.cpu_series, primary)],
-                AxisUnit::Percent,
-                None,
-            ),
-            spec(
-                memory,
-                vec![(&usage.memory_series, primary)],
-                AxisUnit::Percent,
-                Some(100.0),
-            ),
-            spec(network, pair(&usage.network_series), AxisUnit::Bytes, None),
-            spec(disk, pair(&usage.disk_series), AxisUnit::Bytes, None),
-        ]
-    } else {
-        let lines = |names: &[&str]| {
-            let styled = names.iter().zip([primary, second]);
-            styled
-                .filter_map(|(name, style)| Some((charts?.lines.get(*name)?, style)))
-                .collect()
-        };
-        [
-            spec(cpu, lines(&["cpu/value"]), AxisUnit::Percent, None),
-            spec(
-                memory,
-                lines(&["memory/value"]),
-                AxisUnit::Percent,
-                Some(100.0),
-            ),
-            spec(
-                network,
-                lines(&["network/rx_bytes_s", "network/tx_bytes_s"]),
-                AxisUnit::Bytes,
-                None,
-            ),
-            spec(
-                disk,
-                lines(&["disk/read_bytes_s", "disk/written_bytes_s"]),
-                AxisUnit::Bytes,
-                None,
-            ),
-        ]
-    }
+    let network = throughput_title("Network", usage.network.as_ref(), ["received", "sent"]);
+    let disk = throughput_title("Disk", usage.disk.as_ref(), ["read", "written"]);
+
+    let lines = |names: &[&str]| {
+        let styled = names.iter().zip([primary, second]);
+        styled
+            .filter_map(|(name, style)| Some((charts?.lines.get(*name)?, style)))
+            .collect()
+    };
+    [
+        spec(cpu, lines(&["cpu/value"]), AxisUnit::Percent, None),
+        spec(
+            memory,
+            lines(&["memory/value"]),
+            AxisUnit::Percent,
+            Some(100.0),
+        ),
+        spec(
+            network,
+            lines(&["network/rx_bytes_s", "network/tx_bytes_s"]),
+            AxisUnit::Bytes,
+            None,
+        ),
+        spec(
+            disk,
+            lines(&["disk/read_bytes_s", "disk/written_bytes_s"]),
+            AxisUnit::Bytes,
+            None,
+        ),
+    ]
 }
 
 fn draw_events(
@@ -309,12 +289,12 @@ fn draw_events(
     let [line, below] = Layout::vertical([Constraint::Length(1), Constraint::Min(1)]).areas(area);
     let title = vec![
         Span::styled("Events ", theme.accent()),
-        Span::styled(container.events.len().to_string(), theme.dim()),
+        Span::styled(detail.events.len().to_string(), theme.dim()),
     ];
     frame.render_widget(section_title(theme, title, area.width), line);
 
-    if container.events.is_empty() {
-        let text = if detail.loaded {
+    if detail.events.is_empty() {
+        let text = if detail.is_loaded() {
             " No event was recorded in the last day."
         } else {
             ""
@@ -326,16 +306,19 @@ fn draw_events(
     let width = u16::try_from(glyphs + LABELS_WIDTH).unwrap_or(u16::MAX);
     let halves = [Constraint::Fill(1), Constraint::Length(width)];
     let [list, last] = Layout::horizontal(halves).spacing(1).areas(below);
-    let newest_first: Vec<&ContainerEvent> = container.events.iter().rev().collect();
-    let selected_index = detail.selected_event(&container.events);
+    let newest_first: Vec<&ContainerEvent> = detail.events.iter().rev().collect();
+    let selected_index = detail.selected_event();
     let rows = newest_first.iter().enumerate().map(|(index, event)| {
         let level = if event.is_problem {
             StatusLevel::Bad
         } else {
             StatusLevel::Neutral
         };
+        let ts_ms = event
+            .ts_ms
+            .saturating_add_signed(container.usage.clock_lag_ms);
         let row = Row::new([
-            Line::styled(format_ago(app.now_ms, event.ts_ms), theme.dim()).right_aligned(),
+            Line::styled(format_ago(app.now_ms, ts_ms), theme.dim()).right_aligned(),
             Line::styled(event.kind.clone(), theme.level(level)),
             Line::raw(event.details.clone()),
         ]);

@@ -74,7 +74,7 @@ pub fn draw(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     let mut hosts: Vec<_> = app.model.hosts.iter().collect();
     // Hosts that have stopped sending samples are sorted last, so that they are the first to be left out if there is no
     // space for all.
-    hosts.sort_by_key(|(_, host)| host.usage.stale_ms(app.now_ms).is_some());
+    hosts.sort_by_key(|(_, host)| host.usage.is_stale);
     let shown = if hosts.len() > LINES_MAX {
         LINES_MAX - 1
     } else {
@@ -91,14 +91,12 @@ pub fn draw(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     let mut rows: Vec<Row<'_>> = hosts[..shown]
         .iter()
         .zip(fit_names(&names, name_width))
-        .map(|((host_name, host), name)| {
-            let skew_warning = clock_skew(app.model.clock_lag_ms(host_name));
-            row(app, theme, name, skew_warning, host, layout)
-        })
+        .map(|((_, host), name)| row(app, theme, name, host, layout))
         .collect();
 
     if shown < hosts.len() {
-        let omitted_note = format!("… and {} more", hosts.len() - shown);
+        let omitted = app.model.host_count.saturating_sub(shown);
+        let omitted_note = format!("… and {omitted} more");
         rows.push(Row::new([
             Span::raw(""),
             Span::styled(omitted_note, theme.dim()),
@@ -148,14 +146,12 @@ fn row<'a>(
     app: &App,
     theme: Theme,
     name: String,
-    skew_warning: String,
     host: &MonitoredHost,
     layout: HostLayout,
 ) -> Row<'a> {
     let usage = &host.usage;
-    let stale = usage.stale_ms(app.now_ms);
     let dim = theme.dim();
-    let mark = if stale.is_some() {
+    let mark = if usage.is_stale {
         ("○", StatusLevel::Neutral)
     } else {
         ("●", StatusLevel::Good)
@@ -164,7 +160,7 @@ fn row<'a>(
         Cell::from(Span::styled(mark.0, theme.level(mark.1))),
         Cell::from(Span::styled(name, theme.accent())),
     ];
-    match usage.cpu.get() {
+    match usage.cpu {
         Some(cpu) => {
             let used = percent(100.0 * cpu.utilization());
             let cpus = cpu.available();
@@ -183,7 +179,7 @@ fn row<'a>(
         None => cells.extend([const { "" }; 4].map(Cell::from)),
     }
 
-    match usage.memory.get() {
+    match usage.memory {
         Some(memory) => cells.extend([
             Cell::from(Span::styled("MEM", dim)),
             Line::from(bar(theme, memory.percent / 100.0, layout.bar)).into(),
@@ -196,39 +192,43 @@ fn row<'a>(
         None => cells.extend([const { "" }; 3].map(Cell::from)),
     }
 
+    let skew_warning = clock_skew(usage.clock_lag_ms);
     // `skew_warning` is empty unless the host's clock is wrong. The warning replaces the network use
     // in this cell, because there is no space for both.
     cells.push(match skew_warning.is_empty() {
-        true => throughput_cell(theme, "NET", usage.network.get(), ["↓", "↑"]),
+        true => throughput_cell(theme, "NET", usage.network.as_ref(), ["↓", "↑"]),
         false => Line::styled(skew_warning, theme.level(StatusLevel::Warn))
             .right_aligned()
             .into(),
     });
 
     if layout.disk > 0 {
-        let full = host.fullest_disk().map(|(mount, full)| match mount {
-            "/" => format!("DISK {full:.0}%"),
-            mount => format!("{} {full:.0}%", fit_name(mount, 8)),
-        });
+        let full = host
+            .fullest_disk
+            .as_ref()
+            .map(|(mount, full)| match mount.as_str() {
+                "/" => format!("DISK {full:.0}%"),
+                mount => format!("{} {full:.0}%", fit_name(mount, 8)),
+            });
         cells.push(throughput_cell(
             theme,
             &full.unwrap_or_default(),
-            usage.disk.get(),
+            usage.disk.as_ref(),
             ["r", "w"],
         ));
     }
 
     if layout.agent_usage > 0 {
-        let agent_usage = host.agent_usage.get().map(|(cpu, memory)| {
+        let agent_usage = host.agent_usage.map(|(cpu, memory)| {
             Line::from(vec![
                 Span::styled("agent usage ", dim),
-                Span::raw(format!("{}% {}", percent(*cpu), bytes(*memory))),
+                Span::raw(format!("{}% {}", percent(cpu), bytes(memory))),
             ])
         });
         cells.push(agent_usage.unwrap_or_default().right_aligned().into());
     }
     let row = Row::new(cells);
-    if stale.is_some() { row.style(dim) } else { row }
+    if usage.is_stale { row.style(dim) } else { row }
 }
 
 fn throughput_cell<'a>(

@@ -168,7 +168,7 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
 }
 
 fn title(app: &App, theme: Theme, listed: usize) -> Vec<Span<'static>> {
-    let total = app.model.visible_containers(app.now_ms).count();
+    let total = app.model.container_count;
     let count = if listed == total {
         total.to_string()
     } else {
@@ -186,7 +186,7 @@ fn title(app: &App, theme: Theme, listed: usize) -> Vec<Span<'static>> {
         ));
     }
 
-    if app.model.omitted > 0 {
+    if app.has_too_many_containers() {
         let text = " · too many containers: some are omitted";
         title.push(Span::styled(text, theme.level(StatusLevel::Warn)));
     }
@@ -195,7 +195,7 @@ fn title(app: &App, theme: Theme, listed: usize) -> Vec<Span<'static>> {
 
 /// Returns the text that is shown if the list is empty.
 fn empty_text(app: &App) -> &'static [&'static str] {
-    let has_containers = app.model.visible_containers(app.now_ms).next().is_some();
+    let has_containers = app.model.container_count > 0;
     match (app.loaded, has_containers) {
         (false, _) => &["Reading stored records…"],
         (true, true) => &[
@@ -331,7 +331,7 @@ fn cell<'a>(
             let text = fit(&format!("{}{}", row.glyph(), row.status), cell_width);
             Span::styled(text, theme.level(row.level)).into()
         }
-        ColumnKind::Restarts => match row.container.restarts.get() {
+        ColumnKind::Restarts => match row.container.restarts {
             Some(0) | None => number("0".to_owned(), dim),
             Some(count) => number(count.to_string(), theme.level(StatusLevel::Warn)),
         },
@@ -349,7 +349,7 @@ fn cell<'a>(
             };
             sparkline(&peaks, PERCENT_AXIS_MIN, style).into()
         }
-        ColumnKind::Cpu => usage.cpu.get().map_or_else(blank, |cpu| {
+        ColumnKind::Cpu => usage.cpu.map_or_else(blank, |cpu| {
             let idle = row.stale || cpu.percent < 0.05;
             let style = if idle {
                 dim
@@ -359,18 +359,22 @@ fn cell<'a>(
             number(percent(cpu.percent), style)
         }),
         ColumnKind::CpuBar | ColumnKind::MemoryBar if !live => blank(),
-        ColumnKind::CpuBar => usage.cpu.get().map_or_else(blank, |cpu| {
+        ColumnKind::CpuBar => usage.cpu.map_or_else(blank, |cpu| {
             Line::from(bar(theme, cpu.utilization(), width)).into()
         }),
-        ColumnKind::Memory => usage.memory.get().map_or_else(blank, |memory| {
+        ColumnKind::Memory => usage.memory.map_or_else(blank, |memory| {
             let style = if row.stale { dim } else { Style::new() };
             number(bytes(memory.bytes), style)
         }),
-        ColumnKind::MemoryBar => usage.memory.get().map_or_else(blank, |memory| {
+        ColumnKind::MemoryBar => usage.memory.map_or_else(blank, |memory| {
             Line::from(bar(theme, memory.percent / 100.0, width)).into()
         }),
         ColumnKind::Limit => {
-            let limit = row.container.info().map_or(0.0, |info| info.limit_bytes);
+            let limit = row
+                .container
+                .info
+                .as_ref()
+                .map_or(0.0, |info| info.limit_bytes);
             let text = if limit > 0.0 {
                 bytes(limit)
             } else {
@@ -378,10 +382,10 @@ fn cell<'a>(
             };
             number(text, dim)
         }
-        ColumnKind::Received => rate(usage.network.get().map(|network| network.inbound)),
-        ColumnKind::Sent => rate(usage.network.get().map(|network| network.outbound)),
-        ColumnKind::Read => rate(usage.disk.get().map(|disk| disk.inbound)),
-        ColumnKind::Written => rate(usage.disk.get().map(|disk| disk.outbound)),
+        ColumnKind::Received => rate(usage.network.map(|network| network.inbound)),
+        ColumnKind::Sent => rate(usage.network.map(|network| network.outbound)),
+        ColumnKind::Read => rate(usage.disk.map(|disk| disk.inbound)),
+        ColumnKind::Written => rate(usage.disk.map(|disk| disk.outbound)),
         ColumnKind::Pids => row
             .container
             .number(Metric::Pids)

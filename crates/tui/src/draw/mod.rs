@@ -27,7 +27,7 @@ pub use theme::Theme;
 
 use super::app::{App, ConnectionState, PAGES, Page};
 use super::metrics::InputMode;
-use super::rows::{self, StatusLevel};
+use super::rows::StatusLevel;
 
 /// The program's name and the number of running containers are shown only if the screen is at least this wide.
 const WIDE_SCREEN_WIDTH: u16 = 108;
@@ -113,21 +113,11 @@ fn tabs(app: &App, theme: Theme, width: u16, named_tabs: usize) -> Line<'static>
 
 /// Returns how many containers have a problem and, if there is space, how many run.
 fn counts(app: &App, theme: Theme, width: u16) -> Vec<Span<'static>> {
-    let mut running = 0;
-    let mut unhealthy = 0;
-    for (_, container) in app.model.visible_containers(app.now_ms) {
-        let stale = container.usage.stale_ms(app.now_ms).is_some();
-        running += usize::from(container.is_running() && !stale);
-        unhealthy += usize::from(rows::status(container, app.now_ms).1 == StatusLevel::Bad);
-    }
+    let running = app.model.running_count;
+    let unhealthy = app.model.unhealthy_count;
 
     let mut spans = Vec::new();
-    if app.loaded
-        && !app
-            .model
-            .consumer_statuses(app.now_ms)
-            .any(|consumer| consumer.is_active)
-    {
+    if app.model.is_alerting_down() {
         spans.push(Span::styled(
             "  alerting is down",
             theme.level(StatusLevel::Bad),

@@ -5,12 +5,12 @@
 
 mod status;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use aklight_common::Pattern;
 use aklight_common::budget::Budget;
 use aklight_common::topic::unescape;
-use aklight_protocol::api::{EntityList, MonitoredEntity, Overview, StatusLevel};
+use aklight_protocol::api::{ContainerOrder, EntityList, MonitoredEntity, Overview, StatusLevel};
 use aklight_protocol::monitoring::{AlertRecord, MonitoringTopic, Payload as _, topics};
 use aklight_store::StoreHandle;
 use aklight_store::reading::LatestRecord;
@@ -39,31 +39,17 @@ const ALERTS_MAX: usize = 50;
 /// The label that names a container's project in Docker Compose.
 const PROJECT: &str = "com.docker.compose.project";
 
-#[derive(Debug, Clone, Copy, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-#[serde(rename_all = "lowercase")]
-enum ContainerOrder {
-    Name,
-    Cpu,
-    Memory,
-    Network,
-    Disk,
-    Restarts,
-    Uptime,
-}
-
-impl ContainerOrder {
-    /// Returns the metric and the field of the number to sort by.
-    const fn source(self) -> (&'static str, &'static str) {
-        match self {
-            Self::Name => ("", ""),
-            Self::Cpu => ("cpu", "value"),
-            Self::Memory => ("memory", "bytes"),
-            Self::Network => ("network", "value"),
-            Self::Disk => ("disk", "value"),
-            Self::Restarts => ("restarts", "value"),
-            Self::Uptime => ("info", "started"),
-        }
+/// Returns the metric and the field of the number to sort by.
+const fn sort_source(order: ContainerOrder) -> (&'static str, &'static str) {
+    match order {
+        ContainerOrder::Name => ("", ""),
+        ContainerOrder::Cpu => ("cpu", "value"),
+        ContainerOrder::Memory => ("memory", "bytes"),
+        ContainerOrder::Network => ("network", "value"),
+        ContainerOrder::Disk => ("disk", "value"),
+        ContainerOrder::Pids => ("pids", "value"),
+        ContainerOrder::Restarts => ("restarts", "value"),
+        ContainerOrder::Uptime => ("info", "started"),
     }
 }
 
@@ -91,6 +77,9 @@ pub(crate) struct OverviewQuery {
     /// The maximum number of containers.
     #[cfg_attr(test, param(maximum = 1000, default = 100))]
     containers: Option<usize>,
+    /// The number of containers to leave out at the beginning of the list.
+    #[cfg_attr(test, param(default = 0))]
+    skip: Option<usize>,
 }
 
 /// Returns the hosts and the containers with their status and their newest samples, those with problems first.
@@ -196,7 +185,7 @@ fn build(
     latest.retain(|record| is_listed(record, query, now));
     let mut entities = empty_entities(&latest);
 
-    let sorted_metric = query.sort.map(|order| order.source().0);
+    let sorted_metric = query.sort.map(|order| sort_source(order).0);
     let (first, mut others): (Vec<_>, Vec<_>) = latest.into_iter().partition(|record| {
         split_topic(&record.topic).is_some_and(|parts| {
             matches!(parts.metric, "info" | "state")
@@ -216,15 +205,24 @@ fn build(
 
     let search = query.search.as_deref().unwrap_or_default().trim();
     let is_reversed = query.reverse == Some(true);
-    let (hosts, containers) = entities
+    let (hosts, containers): (Vec<_>, Vec<_>) = entities
         .into_values()
         .partition(|entity| entity.container.is_empty());
-    let mut hosts = select(hosts, search, None, false, query.hosts);
+    let running = containers
+        .iter()
+        .filter(|container| is_running(container))
+        .count();
+    let unhealthy = containers
+        .iter()
+        .filter(|container| container.state_level <= StatusLevel::Warning)
+        .count();
+    let mut hosts = select(hosts, search, None, false, 0, query.hosts);
     let mut containers = select(
         containers,
         search,
         query.sort,
         is_reversed,
+        query.skip.unwrap_or_default(),
         query.containers,
     );
 
@@ -236,12 +234,14 @@ fn build(
         keys.push(key.clone());
         selected.insert(key, entity);
     }
+    let names: BTreeSet<(&str, &str)> = keys
+        .iter()
+        .map(|(host, container)| (host.as_str(), container.as_str()))
+        .collect();
     others.retain(|record| {
         split_topic(&record.topic).is_some_and(|parts| {
             (parts.metric != "processes" || query.host.is_some())
-                && keys
-                    .iter()
-                    .any(|(host, container)| host == parts.host && container == parts.container)
+                && names.contains(&(parts.host, parts.container))
         })
     });
     load(store, &others, &mut selected, &budget)?;
@@ -257,6 +257,8 @@ fn build(
 
     Ok(Overview {
         now,
+        running,
+        unhealthy,
         hosts,
         containers,
     })
@@ -393,6 +395,7 @@ fn select(
     search: &str,
     sort: Option<ContainerOrder>,
     is_reversed: bool,
+    skip: usize,
     limit: Option<usize>,
 ) -> EntityList {
     let total = items.len();
@@ -422,7 +425,7 @@ fn select(
         }
         Some(order) => {
             // The last samples of a stopped container are not its present use. Containers without a number come last.
-            let (metric, field) = order.source();
+            let (metric, field) = sort_source(order);
             let sign = if is_reversed { 1.0 } else { -1.0 };
             let key = |entity: &MonitoredEntity| -> f64 {
                 match entity.field(metric, field).as_f64() {
@@ -434,6 +437,7 @@ fn select(
         }
     }
 
+    items.drain(..skip.min(items.len()));
     items.truncate(limit.unwrap_or(LIMIT_DEFAULT));
     EntityList {
         items,
@@ -482,4 +486,62 @@ fn matches(entity: &MonitoredEntity, search: &str) -> bool {
         .to_lowercase()
         .split_whitespace()
         .all(|word| text.contains(word))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    /// Returns an entity of the host `web` whose last sample arrived at the time 10.
+    fn entity(container: &str, metrics: Value) -> MonitoredEntity {
+        MonitoredEntity {
+            host: "web".to_owned(),
+            container: container.to_owned(),
+            last_seen: 10,
+            metrics: serde_json::from_value(metrics).expect("an object"),
+            ..MonitoredEntity::default()
+        }
+    }
+
+    #[test]
+    fn late_samples_do_not_bring_back_a_removed_container() {
+        for (value, is_kept) in [(0, false), (1, true)] {
+            let db = entity("db", json!({ "info": { "value": value, "time": 5 } }));
+            let mut entities = Entities::from([(("web".to_owned(), "db".to_owned()), db)]);
+            remove_deleted(&mut entities);
+            assert_eq!(!entities.is_empty(), is_kept);
+        }
+    }
+
+    #[test]
+    fn exited_containers_do_not_displace_running_ones() {
+        let container = |name: &str, running: u8, cpu: u8| {
+            entity(
+                name,
+                json!({ "state": { "value": running }, "cpu": { "value": cpu } }),
+            )
+        };
+        let all = vec![
+            container("job", 0, 99),
+            container("idle", 1, 1),
+            container("busy", 1, 50),
+        ];
+        let names = |skip: usize| -> Vec<String> {
+            let list = select(
+                all.clone(),
+                "",
+                Some(ContainerOrder::Cpu),
+                false,
+                skip,
+                Some(2),
+            );
+            assert_eq!(list.total, 3);
+            list.items.into_iter().map(|item| item.container).collect()
+        };
+        assert_eq!(names(0), ["busy", "idle"]);
+        assert_eq!(names(2), ["job"]);
+        assert!(names(9).is_empty());
+    }
 }

@@ -112,6 +112,21 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_state_depends_on_the_arrival_of_the_last_sample_and_not_on_its_timestamp() {
+        for (last_seen, expected) in [(94_000, "restarting"), (93_999, "stale")] {
+            let state = json!({"state": "restarting", "ts": 1});
+            let mut container = MonitoredEntity {
+                container: "web".to_owned(),
+                metrics: [("state".to_owned(), state)].into_iter().collect(),
+                last_seen,
+                ..MonitoredEntity::default()
+            };
+            evaluate(&mut container, 100_000);
+            assert_eq!(container.state, expected);
+        }
+    }
+
+    #[test]
     fn the_level_is_the_worst_of_the_state_and_the_alerts_that_are_not_muted() {
         use StatusLevel::{Critical, Off, Ok, Warning};
 
