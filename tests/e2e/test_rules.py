@@ -176,7 +176,7 @@ def test_an_alert_survives_failed_queries_a_reload_and_a_takeover_and_can_be_mut
     assert [installation.rule(name)["state"] for name in names] == ["firing", "firing"]
     assert len(installation.notified()) == 2
 
-    installation.command("alerts", "mute", "RecordedHot", "--for=1h")
+    installation.cluster.admin("alerts", "mute", "RecordedHot", "--for=1h")
     wait_for(lambda: "RecordedHot" in str(installation.broker.listing("LAST|consumers/+")).split("mutes")[1])
     write("sensor_info", "stale", model="old")
     write("temperature", 20)

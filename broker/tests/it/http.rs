@@ -680,7 +680,7 @@ fn a_forgotten_host_has_no_containers_until_it_reports_again() {
 
     let (status, text) = post(broker.http, "/api/forget", r#"{"producer":"old"}"#);
     assert_eq!(
-        (status, text.contains("forgotten: old")),
+        (status, text.contains("The host old is forgotten")),
         (200, true),
         "{text}"
     );

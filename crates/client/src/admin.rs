@@ -5,7 +5,9 @@
 //! it has checked. The same rules apply to a password in the body of a request.
 
 mod accounts;
+mod alerts;
 mod cluster;
+mod forget;
 mod queries;
 mod queues;
 mod settings;

@@ -9,9 +9,10 @@ use aklight_protocol::api::{DoneResponse, Severity};
 use aklight_protocol::monitoring::{ALL_RULES, ActionKind, ActionRecord, Payload as _, topics};
 use aklight_store::StoreHandle;
 use axum::Json;
+use axum::extract::{Query, State};
 use serde::{Deserialize, Serialize};
 
-use super::{AuthenticatedStore, UnixMillis};
+use super::{AuthenticatedStore, SharedState, UnixMillis, strict_actions};
 use crate::body::{JsonBody, done_response};
 use crate::problem::Problem;
 
@@ -181,6 +182,16 @@ impl From<Action> for ActionRecord {
     }
 }
 
+#[derive(Debug, Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(test, into_params(parameter_in = Query))]
+pub(crate) struct ActionQuery {
+    /// With `true`, an action that would have no effect is refused. The check needs the permission to read the topics,
+    /// the alerts and the consumers.
+    strict: Option<bool>,
+}
+
 /// Stores an action that applies to all topics. `channel` is the only channel to test.
 pub(crate) async fn write(
     store: &StoreHandle,
@@ -205,17 +216,26 @@ pub(crate) async fn write(
 /// Acknowledges, mutes or unmutes alerts, adds or removes a rule, or sends a test notification.
 ///
 /// The action is stored as a record of `actions/alerts`.
-#[cfg_attr(test, utoipa::path(post, path = "/api/alerts/actions", request_body = Action,
-    responses((status = 200, description = "Done", body = DoneResponse))))]
+#[cfg_attr(test, utoipa::path(post, path = "/api/alerts/actions", params(ActionQuery), request_body = Action,
+    responses((status = 200, description = "Done", body = DoneResponse),
+        (status = 404, description = "With `strict`: there is no such rule, topic, firing alert or mute"))))]
 pub(crate) async fn handler(
+    State(state): State<SharedState>,
     AuthenticatedStore(store): AuthenticatedStore,
+    Query(query): Query<ActionQuery>,
     JsonBody(mut action): JsonBody<Action>,
 ) -> Result<Json<DoneResponse>, Problem> {
     action.ts = store.now_us() / 1000;
     action.check().map_err(Problem::bad_request)?;
 
     let summary = action.summary();
-    let payload = serde_json::to_vec(&ActionRecord::from(action)).map_err(Problem::bad_request)?;
+    let record = ActionRecord::from(action);
+    if query.strict == Some(true) {
+        let _permit = state.api.acquire_read(&store).await;
+        strict_actions::check(&store, &record).await?;
+    }
+
+    let payload = serde_json::to_vec(&record).map_err(Problem::bad_request)?;
     store
         .write(topics::ACTIONS, topics::ACTIONS_KEY, &payload)
         .await?;

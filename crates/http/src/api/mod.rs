@@ -7,8 +7,8 @@
 //! - `GET /api/series`, `POST /api/series/flush`: the last sample of each series, and a flush on request (`series`)
 //! - `GET /api/records`: records of a time range, the newest first (`records`)
 //! - `GET /api/live`: records as they are committed, as server-sent events (`live`)
-//! - `POST /api/alerts/actions`: acknowledge, mute and unmute alerts (`actions`)
-//! - `POST /api/forget`: hide a host that was permanently removed (`forget`)
+//! - `POST /api/alerts/actions`: acknowledge, mute and unmute alerts (`actions`, `strict_actions`)
+//! - `POST /api/forget`: hide a host or a consumer that was permanently removed (`forget`)
 //! - `POST /metrics/TOPIC`: store a value of a custom metric (`custom_metrics`)
 //!
 //! `match` takes one or more patterns, separated by `|`. A pattern cannot contain this character.
@@ -23,11 +23,13 @@ pub(super) mod history;
 pub(super) mod last;
 pub(super) mod latest;
 pub(super) mod live;
+mod lookup;
 pub(super) mod overview;
 mod record_json;
 pub(super) mod records;
 pub(super) mod series;
 pub(super) mod server;
+mod strict_actions;
 
 use std::sync::Arc;
 use std::time::Duration;

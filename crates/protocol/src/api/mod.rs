@@ -8,6 +8,7 @@ mod cluster;
 mod consumer;
 mod diagnostics;
 mod done;
+mod forget;
 mod join_token;
 mod overview;
 mod query;
@@ -28,6 +29,7 @@ pub use consumer::{
 };
 pub use diagnostics::{DiagnosticsView, EventResponse, Finding, FindingLevel};
 pub use done::DoneResponse;
+pub use forget::ForgetRequest;
 pub use join_token::JoinToken;
 pub use overview::{EntityList, MonitoredEntity, Overview, StatusLevel};
 pub use query::{LatestRecords, QueryPoint, QueryResponse, QueryResult, QuerySeries, RecordView};

@@ -1,0 +1,43 @@
+//! The actions of users on alerts.
+
+use aklight_protocol::api::DoneResponse;
+use aklight_protocol::monitoring::ActionRecord;
+use serde_json::json;
+
+use super::AdminClient;
+use crate::error::ClientError;
+
+impl AdminClient {
+    /// Stores an action on alerts, such as a mute. The broker sets its time.
+    ///
+    /// # Errors
+    /// Fails in the same cases as [`Self::mutate`].
+    pub async fn submit_action(&self, action: &ActionRecord) -> Result<DoneResponse, ClientError> {
+        self.post_action("/api/alerts/actions", action).await
+    }
+
+    /// Like [`Self::submit_action`], but the broker refuses an action that would have no effect.
+    ///
+    /// # Errors
+    /// Fails in the same cases as [`Self::mutate`]. The status is 404 if there is no such rule, topic, firing alert or
+    /// mute.
+    pub async fn submit_strict_action(
+        &self,
+        action: &ActionRecord,
+    ) -> Result<DoneResponse, ClientError> {
+        self.post_action("/api/alerts/actions?strict=true", action)
+            .await
+    }
+
+    async fn post_action(
+        &self,
+        path: &str,
+        action: &ActionRecord,
+    ) -> Result<DoneResponse, ClientError> {
+        let action = ActionRecord {
+            ts: None,
+            ..action.clone()
+        };
+        self.post(path, &json!(action)).await
+    }
+}
