@@ -88,7 +88,7 @@ class Attacks:
         with connect(broker.port) as subscriber, connect(broker.http_port) as event_stream:
             subscriber.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
             subscriber.sendall(b"SUBSCRIBE|#\nFETCH|#|0|*|100000|0\n" * 3)
-            event_stream.sendall(b"GET /api/live HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n")
+            event_stream.sendall(b"GET /messages/messages/topic/%23 HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n")
             self.stop.wait(45)
 
     def expensive_patterns(self, broker):

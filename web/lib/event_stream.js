@@ -4,11 +4,14 @@
 import { sessionHeaders, sleep, urlOf } from './api.js';
 
 const CONTENT_TYPE = 'text/event-stream';
-// The broker sends something at least every five seconds.
-const IDLE_TIMEOUT_MS = 12000;
+// The broker sends something at least every 15 seconds.
+const IDLE_TIMEOUT_MS = 22000;
 const RETRY_DELAY_MS = 2000;
+// The broker ends a stream that is more records behind than this. The next one begins at the end of
+// the log, so a slow browser does not fall behind forever.
+const MAX_LAG = 50000;
 const IDLE_TEXT =
-  'the live stream sends no data; if there is a proxy between your browser and the broker, it must not buffer api/live';
+  'the live stream sends no data; if there is a proxy between your browser and the broker, it must not buffer messages/';
 
 /**
  * Returns the value of a field of an event. The broker sends the name and the JSON on one line
@@ -20,13 +23,44 @@ function fieldOf(event, name) {
   return line?.slice(prefix.length).trim();
 }
 
+function subscriptionUrl(match) {
+  const levels = match.split('/').map(encodeURIComponent);
+  // A browser would remove the levels . and .. from the path.
+  const separator = levels.includes('.') || levels.includes('..') ? '%2F' : '/';
+  return urlOf(`messages/messages/topic/${levels.join(separator)}?max_lag=${MAX_LAG}`);
+}
+
+function decodeBase64(base64) {
+  const bytes = Uint8Array.from(atob(base64), (character) => character.charCodeAt(0));
+  return new TextDecoder().decode(bytes);
+}
+
+/** Converts the record of an event to the form in which `api/records` returns it. */
+function recordOf({ topic, partition, offset, time, key, data, headers = [], encoding }) {
+  const record = { topic, partition, offset, time, key, payload: data, headers };
+  if (encoding !== 'base64') {
+    return record;
+  }
+
+  // All parts are in Base64 if any of them is not UTF-8.
+  const payload = data && decodeBase64(data);
+  return {
+    ...record,
+    key: key && decodeBase64(key),
+    payload,
+    payload_base64: payload?.includes('\uFFFD') ? data : undefined,
+    headers: headers.map(([name, value]) => [name, decodeBase64(value)]),
+  };
+}
+
 export class EventStream {
   /**
-   * `onEvent` is called with the name and the data of each event. When the stream has ended, it is
-   * called with 'down' and the reason, and the stream is opened again.
+   * `onEvent` is called with the name and the data of each event. The name of a record is 'record'.
+   * When the stream has ended, it is called with 'down' and the reason, and the stream is opened
+   * again.
    */
   constructor(match, onEvent) {
-    this.url = urlOf(`api/live?payload=text&match=${encodeURIComponent(match)}`);
+    this.url = subscriptionUrl(match);
     this.onEvent = onEvent;
     this.run();
   }
@@ -77,6 +111,8 @@ export class EventStream {
         }
         if (name) {
           this.onEvent(name, JSON.parse(data));
+        } else if (data) {
+          this.onEvent('record', recordOf(JSON.parse(data)));
         }
       }
     }

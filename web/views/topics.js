@@ -34,6 +34,8 @@ import {
 const TREE_INTERVAL_MS = 5000;
 const PAGE_RECORDS = 50;
 const MAX_LIVE_RECORDS = 100;
+// Live records that arrive within this time are drawn together.
+const LIVE_REDRAW_DELAY_MS = 250;
 const MAX_PREVIEW_CHARS = 300;
 // The topics that AKLight writes itself. They would hide those of applications.
 const INTERNAL =
@@ -229,6 +231,7 @@ class LiveRecords {
   error = '';
   isOpen = false;
   hasGap = false;
+  isRedrawScheduled = false;
 
   constructor(match) {
     this.stream = new EventStream(match, (name, data) => this.onEvent(name, data));
@@ -240,11 +243,23 @@ class LiveRecords {
     if (name === 'down' || name === 'gap') {
       this.hasGap = true;
     }
-    if (name === 'records') {
-      const newest = data.slice(-MAX_LIVE_RECORDS).reverse();
-      this.records = [...newest, ...this.records].slice(0, MAX_LIVE_RECORDS);
+    if (name === 'record') {
+      this.records = [data, ...this.records.slice(0, MAX_LIVE_RECORDS - 1)];
+      this.scheduleRedraw();
+    } else {
+      redraw();
     }
-    redraw();
+  }
+
+  scheduleRedraw() {
+    if (this.isRedrawScheduled) {
+      return;
+    }
+    this.isRedrawScheduled = true;
+    setTimeout(() => {
+      this.isRedrawScheduled = false;
+      redraw();
+    }, LIVE_REDRAW_DELAY_MS);
   }
 
   dispose() {

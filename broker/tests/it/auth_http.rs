@@ -709,27 +709,11 @@ fn read_until(reader: &mut BufReader<TcpStream>, text: &str) -> String {
 }
 
 #[test]
-fn one_account_cannot_take_all_event_streams() {
-    let fixture = TestBroker::with_auth();
-    let [hog, shop] = ["hog", "shop"].map(|name| bearer(&fixture.create_key(name, &["read a"])));
-    let open = |key: &str, expected| {
-        let mut stream = fixture.send(&format!(
-            "GET /api/live?match=a HTTP/1.1\r\nHost: x\r\n{key}\r\n"
-        ));
-        assert!(read_until(&mut stream, "HTTP/1.1").contains(expected));
-        stream
-    };
-    let _streams: Vec<_> = (0..22).map(|_| open(&hog, "200")).collect();
-    open(&hog, "429");
-    open(&shop, "200");
-}
-
-#[test]
 fn a_stream_shows_what_may_be_read_and_ends_when_its_key_is_deleted() {
     let fixture = TestBroker::with_auth();
     let key = bearer(&fixture.create_key("shop", &["read metrics/shop/#"]));
     let mut stream = fixture.send(&format!(
-        "GET /api/live?match=%23 HTTP/1.1\r\nHost: x\r\n{key}\r\n"
+        "GET /messages/messages/topic/%23 HTTP/1.1\r\nHost: x\r\n{key}\r\n"
     ));
     read_until(&mut stream, "event: hello");
     fixture.post_metric("hidden/a");
@@ -1057,10 +1041,7 @@ fn a_secret_appears_in_no_response_log_line_or_file() {
         .request_json("POST /auth/link", "", json!({ "token": link }))
         .expect_status(200);
     fixture.wait_for_audit("ada", "log in with a link", true);
-    for route in routes()
-        .iter()
-        .filter(|route| route.method == "GET" && route.path != "/api/live")
-    {
+    for route in routes().iter().filter(|route| route.method == "GET") {
         let request = format!(
             "{}?match=%23|$SYS/%23",
             route_name(route).replace(['{', '}'], "")

@@ -219,17 +219,16 @@ fn records_come_newest_first_from_every_partition() {
 fn a_stream_delivers_committed_records_and_ends_with_the_broker() {
     let (_dir, broker) = start_broker(&[]);
     let mut client = broker.connect();
-    produce(&mut client, "a", &json!({"value": "before"}));
-    let mut events = SseClient::open(broker.http, "/api/live?match=a|b/%23");
+    produce(&mut client, "b/x", &json!({"value": "before"}));
+    let mut events = SseClient::open(broker.http, "/messages/messages/topic/b/%23");
     assert_eq!(events.next().expect("begins").0, "hello");
 
     produce(&mut client, "c", &json!({"value": "not subscribed"}));
     produce(&mut client, "b/x", &json!({"value": 1}));
-    let (name, records) = events.next().expect("goes on");
-    assert_eq!(name, "records", "they arrive before the first keepalive");
-    assert_eq!(records[0]["topic"], "b/x");
-    assert_eq!(records[0]["payload"], json!({"value": 1}));
-    assert_eq!(records.as_array().expect("a list").len(), 1);
+    let (name, record) = events.next().expect("goes on");
+    assert_eq!(name, "", "it arrives before the first keepalive");
+    assert_eq!(record["topic"], "b/x");
+    assert_eq!(record["data"], r#"{"value":1}"#);
     assert_eq!(events.next().expect("a keepalive").0, "alive");
 
     let shutdown = std::thread::spawn(move || broker.terminate());
@@ -246,7 +245,7 @@ fn a_stream_delivers_committed_records_and_ends_with_the_broker() {
 #[test]
 fn a_slow_stream_client_is_notified_and_disconnected() {
     let (_dir, broker) = start_broker(&[]);
-    let mut events = SseClient::open(broker.http, "/api/live?match=t");
+    let mut events = SseClient::open(broker.http, "/messages/messages/topic/t?max_lag=50000");
     assert_eq!(events.next().expect("begins").0, "hello");
     let mut client = broker.connect();
     assert_eq!(client.request("REGISTER_PRODUCER|p|cumulative"), "OK");
@@ -264,7 +263,7 @@ fn a_slow_stream_client_is_notified_and_disconnected() {
     // stayed open, that event would be `alive`.
     let mut rest = std::iter::from_fn(|| events.next());
     let last = rest
-        .find(|(name, _)| name != "records")
+        .find(|(name, _)| !name.is_empty())
         .expect("a last event");
     assert_eq!(last.0, "cut");
     assert!(
@@ -303,14 +302,10 @@ fn a_query_over_the_read_budget_is_marked_partial() {
 #[test]
 fn streams_never_take_every_connection() {
     let (_dir, broker) = start_broker(&[]);
-    let streams: Vec<_> = (0..32)
-        .map(|_| SseClient::open(broker.http, "/api/live?match=a"))
+    // These are more than the connections that a broker allows for other requests.
+    let streams: Vec<_> = (0..100)
+        .map(|_| SseClient::open(broker.http, "/messages/messages/topic/a"))
         .collect();
-    let one_more = send_raw(
-        broker.http,
-        "GET /api/live?match=a HTTP/1.1\r\nHost: x\r\n\r\n",
-    );
-    assert_eq!(read_status(&one_more), 503);
     assert_eq!(get(broker.http, "/livez").0, 200);
     drop(streams);
 }
@@ -372,7 +367,7 @@ fn invalid_requests_get_a_reason() {
         ("/api/last?match=a&limit=18446744073709551616", "limit"),
         ("/api/records?match=a&to=253402300800000", "the year 9999"),
         ("/api/records?match=a&limit=1001", "from 1 to 1000"),
-        ("/api/live?match=", "not a pattern"),
+        ("/api/last?match=", "not a pattern"),
     ] {
         let (status, body) = get(broker.http, path);
         assert_eq!(status, 400, "{path}: {body}");
@@ -501,7 +496,7 @@ fn cross_site_requests_are_rejected() {
     ];
     for path in [
         "/api/last?match=a",
-        "/api/live?match=a",
+        "/messages/messages/topic/a",
         "/cluster",
         "/debug/events",
         "/metrics",

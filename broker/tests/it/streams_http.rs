@@ -485,20 +485,13 @@ fn an_event_id_names_no_partition_that_the_account_may_not_read() {
 #[test]
 fn the_api_of_the_web_ui_reads_across_streams() {
     let (_dir, _broker, client) = start(&[]);
-    let mut live = client.begin("/api/live?match=logs/%23");
-    assert_eq!(live.next().expect("a first event").0, "hello");
+    let mut live = client.subscribe("logs/%23");
     publish(&client, "logs/a", 0..2);
     create(&client, "logs", "logs/#", 2);
     publish(&client, "logs/a", 2..4);
 
-    let mut payloads = Vec::new();
-    while payloads.len() < 4 {
-        let (_, records) = live.next().expect("an event");
-        let records = records.as_array().expect("records");
-        payloads.extend(records.iter().map(|record| record["payload"].clone()));
-    }
-
-    assert_eq!(payloads, [0, 1, 2, 3]);
+    let payloads: Vec<_> = (0..4).map(|_| live.record()["data"].clone()).collect();
+    assert_eq!(payloads, ["0", "1", "2", "3"]);
     assert_eq!(
         column(
             &client.get("/api/last?match=logs/%23")["records"],

@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 use crate::account::{ANONYMOUS, Account, AccountLimits};
 use crate::acl::{Acl, Permission};
 use crate::error::AuthError;
-use crate::rate_limit::{AccountLimiter, ConnectionGuard, EVENT_STREAMS};
+use crate::rate_limit::{AccountLimiter, ConnectionGuard};
 use crate::state::{AuthState, Identity};
 
 /// How often [`Principal::revoked`] checks whether a token has expired. It polls because the system clock may be set.
@@ -254,23 +254,6 @@ impl Principal {
             }
             self.check_quota(crate::SharedResource::Connections, usage, 1).map_err(refuse)
         })
-    }
-
-    /// Counts an event stream towards the account's quota of the `limit` streams. Its connection is already counted.
-    ///
-    /// # Errors
-    /// When the account has used its quota.
-    pub fn open_event_stream(&self, limit: usize) -> Result<ConnectionGuard, AuthError> {
-        self.state
-            .limiters
-            .connect(self.name(), EVENT_STREAMS, limit, |_, usage| {
-                // An account's first stream may replace one of another address.
-                self.check_quota(crate::SharedResource::EventStreams, usage, usage.own.min(1))
-                    .map_err(|text| AuthError::RateLimited {
-                        text,
-                        retry_after: Duration::from_secs(1),
-                    })
-            })
     }
 
     /// Counts one request of `bytes` bytes, for a protocol that has a retryable error.

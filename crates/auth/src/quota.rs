@@ -48,8 +48,6 @@ pub enum SharedResource {
     Connections,
     /// The memory for the subscriptions of the clients that are connected to a broker.
     Subscriptions,
-    /// The event streams of the web UI at a broker.
-    EventStreams,
 }
 
 /// The texts with which messages refer to a [`SharedResource`].
@@ -130,11 +128,6 @@ impl SharedResource {
                 name: "subscriptions",
                 unit: "bytes of subscriptions",
                 remedy: "use wildcards, or another broker",
-            },
-            Self::EventStreams => ResourceDescription {
-                name: "event_streams",
-                unit: "event streams",
-                remedy: "close a page of the web UI",
             },
         }
     }

@@ -169,11 +169,7 @@ impl AccountLimiters {
         let used = counts.values().filter_map(|ports| ports.get(port)).sum();
         let ports = counts.entry(name.to_owned()).or_default();
         let own = ports.get(port).copied().unwrap_or(0);
-        let connections = ports
-            .iter()
-            .filter(|(port, _)| **port != EVENT_STREAMS)
-            .map(|(_, count)| count)
-            .sum();
+        let connections = ports.values().sum();
         let usage = QuotaUsage {
             own,
             used,
@@ -189,9 +185,6 @@ impl AccountLimiters {
         })
     }
 }
-
-/// The name under which event streams are counted like the connections of a port.
-pub(crate) const EVENT_STREAMS: &str = "event streams";
 
 /// A connection that counts towards the limit of its account until this value is dropped.
 pub struct ConnectionGuard {

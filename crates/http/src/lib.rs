@@ -183,7 +183,7 @@ impl HttpServer {
         let state = Arc::new(AppState {
             origin_policy: OriginPolicy::new(store.clone(), &config, is_auth_disabled),
             limits: ConcurrencyLimits::new(&clock),
-            api: ApiLimits::new(clock.clone()),
+            api: ApiLimits::new(),
             clock,
             streams: SseState::default(),
             response_budget: Arc::default(),

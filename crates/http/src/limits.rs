@@ -5,7 +5,6 @@
 //!
 //! - A new connection takes one of [`UNAUTHENTICATED_MAX`] permits. With authentication off, it stays in that pool.
 //! - An authenticated connection moves to a pool of [`AUTHENTICATED_MAX`] permits.
-//! - An event stream of the web UI moves to a pool of [`STREAMS_MAX`] permits.
 //! - A connection that sends, receives or subscribes to messages ([`RequestClass::Messages`]) moves to a pool of
 //!   [`MESSAGING_MAX`] permits, and stays there.
 //!
@@ -51,9 +50,6 @@ pub(super) const UNAUTHENTICATED_MAX: usize = 64;
 /// The maximum number of authenticated connections, not counting event streams. A browser opens up to six.
 const AUTHENTICATED_MAX: usize = 256;
 
-/// The maximum number of event streams (`/api/live`) at once.
-pub(super) const STREAMS_MAX: usize = 32;
-
 /// The maximum number of connections that send, receive or subscribe to messages. It is enough for 10,000 event streams
 /// and a few thousand long-polling workers.
 pub const MESSAGING_MAX: usize = 16_384;
@@ -62,8 +58,7 @@ pub const MESSAGING_MAX: usize = 16_384;
 const MESSAGING_MIN: usize = 32;
 
 /// The number of file descriptors that the HTTP server needs. Messaging clients can use up to [`MESSAGING_MAX`] more.
-pub const CONNECTIONS_MAX: usize =
-    UNAUTHENTICATED_MAX + AUTHENTICATED_MAX + STREAMS_MAX + MESSAGING_MIN;
+pub const CONNECTIONS_MAX: usize = UNAUTHENTICATED_MAX + AUTHENTICATED_MAX + MESSAGING_MIN;
 
 /// A request body of up to this many bytes is read without waiting for a permit (see `LONG_BODIES_MAX`). This is enough
 /// for ten messages of the usual size.
@@ -178,12 +173,6 @@ impl ConnectionContext {
     /// unless its client stops reading.
     pub(super) fn begin_stream(&self) {
         self.permits.is_stream.store(true, Ordering::Relaxed);
-    }
-
-    /// Turns the connection into an event stream, and releases its permit, because streams have their own pool.
-    pub(super) fn move_to_stream_pool(&self) {
-        self.begin_stream();
-        self.permit().release();
     }
 
     /// Releases the permit of the request's long body. Called when the request is served or rejected.
@@ -381,7 +370,7 @@ impl ConcurrencyLimits {
 }
 
 /// The maximum lifetime of a connection. The limit does not harm Prometheus and other scrapers, because a scrape takes
-/// only milliseconds and they can reconnect. Event streams (`/api/live`) are an exception: a stream is closed only if
+/// only milliseconds and they can reconnect. Event streams are an exception: a stream is closed only if
 /// its client reads nothing for this long.
 pub(super) const MAX_LIFETIME: Duration = Duration::from_secs(60);
 

@@ -20,7 +20,7 @@ use axum::middleware::from_fn_with_state;
 use axum::routing::{self, MethodRouter};
 
 use super::api::{
-    actions, custom_metrics, forget, history, last, live, overview, records, series, server,
+    actions, custom_metrics, forget, history, last, overview, records, series, server,
 };
 use super::auth::{accounts, join, login, oauth, sessions};
 use super::auth_layer::{self, AuthLayer, RoutePolicy};
@@ -305,7 +305,6 @@ fn broker_routes() -> Vec<Route> {
         get!("/api/series", AnyTopic(Read), series::list).with_class(Interactive),
         post!("/api/series/flush", admin, series::flush).with_class(ClusterChanges),
         get!("/api/records", AnyTopic(Read), records::handler).with_class(Interactive),
-        get!("/api/live", AnyTopic(Read), live::handler).with_class(Interactive),
         post!(
             "/api/alerts/actions",
             AllTopics(Write, ACTIONS),

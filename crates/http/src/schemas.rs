@@ -23,7 +23,7 @@ struct Record {
     /// Pairs of a name and a value. Omitted if the list is empty.
     #[schema(nullable = false)]
     headers: Option<Vec<Vec<String>>>,
-    /// Only from `/api/records` and `/api/live`, like the following fields.
+    /// Only from `/api/records`, like the following fields.
     #[schema(nullable = false)]
     partition: Option<u32>,
     #[schema(nullable = false)]

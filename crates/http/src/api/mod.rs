@@ -6,7 +6,6 @@
 //! - `GET /api/history`: values over a time range, reduced to a given number of time steps (`history`)
 //! - `GET /api/series`, `POST /api/series/flush`: the last sample of each series, and a flush on request (`series`)
 //! - `GET /api/records`: records of a time range, the newest first (`records`)
-//! - `GET /api/live`: records as they are committed, as server-sent events (`live`)
 //! - `POST /api/alerts/actions`: acknowledge, mute and unmute alerts (`actions`, `strict_actions`)
 //! - `POST /api/forget`: hide a host or a consumer that was permanently removed (`forget`)
 //! - `POST /metrics/TOPIC`: store a value of a custom metric (`custom_metrics`)
@@ -22,7 +21,6 @@ pub(super) mod forget;
 pub(super) mod history;
 pub(super) mod last;
 pub(super) mod latest;
-pub(super) mod live;
 mod lookup;
 pub(super) mod overview;
 mod record_json;
@@ -32,12 +30,9 @@ pub(super) mod server;
 mod strict_actions;
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use aklight_auth::Acl;
 use aklight_common::Pattern;
-use aklight_common::clock::SharedClock;
-use aklight_net::connection_limit::ConnectionLimiter;
 use aklight_net::response_budget::ResponseBudget;
 use aklight_store::StoreHandle;
 use aklight_store::account_semaphore::{AccountPermit, AccountSemaphore};
@@ -50,7 +45,7 @@ use axum::response::{IntoResponse, Response};
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
-use super::limits::{ConnectionContext, STREAMS_MAX};
+use super::limits::ConnectionContext;
 use super::problem::Problem;
 use super::{AuthenticatedStore, SharedState};
 
@@ -68,22 +63,19 @@ const PATTERNS_MAX: usize = 16;
 /// the usual size.
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
-/// The limits that all API requests share: on concurrent reads of the log, on responses that clients have not read
-/// yet, and on open event streams.
+/// The limits that all API requests share: on concurrent reads of the log, and on responses that clients have not read
+/// yet.
 pub(crate) struct ApiLimits {
     reads: AccountSemaphore,
     pub(super) response_budget: Arc<ResponseBudget>,
-    streams: Arc<ConnectionLimiter>,
 }
 
 impl ApiLimits {
-    pub(super) fn new(clock: SharedClock) -> Self {
-        let streams = ConnectionLimiter::new(STREAMS_MAX, Duration::ZERO, clock);
+    pub(super) fn new() -> Self {
         let reads = AccountSemaphore::new(CONCURRENT_READS_MAX, ACCOUNT_READS_MAX);
         Self {
             reads,
             response_budget: Arc::default(),
-            streams,
         }
     }
 

@@ -70,12 +70,8 @@ impl RecordList {
         put(&mut self.bytes);
     }
 
-    pub(super) fn is_empty(&self) -> bool {
-        self.bytes.is_empty()
-    }
-
     /// Returns the records as a JSON array.
-    pub(super) fn into_list(self) -> Vec<u8> {
+    fn into_list(self) -> Vec<u8> {
         [b"[".as_slice(), &self.bytes, b"]"].concat()
     }
 
@@ -230,8 +226,8 @@ fn put_record(
 fn put_payload(out: &mut Vec<u8>, payload: &[u8]) {
     let is_embeddable = payload.trim_ascii() != b"null"
         && aklight_common::json::depth(payload).is_some_and(|depth| depth <= DEPTH_MAX);
-    // The text is copied, so that numbers keep their digits. In valid JSON a line break is only white space, but it
-    // would end a server-sent event.
+    // The text is copied, so that numbers keep their digits. In valid JSON a line break is only white space, so it is
+    // left out, and the response is one line.
     if !is_embeddable {
         put_json(out, &Value::from(String::from_utf8_lossy(payload)));
     } else if memchr::memchr2(b'\n', b'\r', payload).is_none() {

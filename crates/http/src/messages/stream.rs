@@ -12,8 +12,8 @@
 //! partitions that were created in the meantime.
 //!
 //! A stream is a position in the log, like a subscription of the line protocol. It reads only when its earlier events
-//! were sent, so a slow client lags and delays nobody. The stream of the web UI (`api/live`) differs: it sends lists
-//! of records, has no ids, and ends when it lags.
+//! were sent, so a slow client lags and delays nobody. A client that wants only recent records, such as the web UI,
+//! sets `max_lag`. Its stream then ends when it lags, and it can begin a new one at the end of the log.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -76,6 +76,8 @@ pub(crate) struct StreamQuery {
     /// Begins at this offset in every partition, or at those of a list such as `0:46,1:49`. A partition that the list
     /// does not name begins at its end if it belongs to the stream `default`, and otherwise at offset 0.
     offset: Option<String>,
+    /// Ends the stream if it is more than this many records behind the end of the log, counting those of all topics.
+    max_lag: Option<u64>,
 }
 
 /// Reads a list of positions, as in the id of an event.
@@ -170,6 +172,7 @@ pub(crate) async fn subscribe(
         events: SseBuffer::new(positions, hidden),
         _subscriber: state.streams.fanout.register(),
         state,
+        max_lag: params.max_lag,
         has_more: true,
         has_ended: false,
     });
@@ -196,6 +199,7 @@ struct SseSession {
     events: SseBuffer,
     state: SharedState,
     _subscriber: SubscriberGuard,
+    max_lag: Option<u64>,
     /// Whether the log has more records that can be read without waiting.
     has_more: bool,
     has_ended: bool,
@@ -259,11 +263,26 @@ impl SseSession {
                     events.push_status("gap", &json!({ "error": gap.text }));
                 }
                 self.has_more = pushed.has_more;
+                self.close_if_lagging();
             }
             // The principal's credential was revoked. The next call of `SseWaiter::wait` notices that, ends the stream,
             // and writes an audit log entry.
             Err(StoreError::Denied(_)) => {}
             Err(error) => self.close(&error.to_string()),
+        }
+    }
+
+    /// Must be called after a read. Before it, the lag includes the records of other topics that the read skips.
+    fn close_if_lagging(&mut self) {
+        if self.has_more
+            && let Some(max_lag) = self.max_lag
+        {
+            let lag = self.waiter.store.lag(&self.waiter.subscriptions);
+            if lag > max_lag {
+                self.close(&format!(
+                    "the stream is {lag} records behind: the client reads too slowly"
+                ));
+            }
         }
     }
 
