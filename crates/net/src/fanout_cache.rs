@@ -547,7 +547,12 @@ mod tests {
         for round in 0..3_u64 {
             let names = (0..TOPIC_IDS_MAX as u64).map(|n| format!("t/{round}/{n}"));
             let records: Vec<_> = names.map(|name| (name, Vec::new(), Vec::new())).collect();
-            let cache_key = (PartitionId(0), RaftIndex(round), Term(1), false);
+            let cache_key = CacheKey {
+                partition: PartitionId(0),
+                index: RaftIndex(round),
+                term: Term(1),
+                shows_headers: false,
+            };
             let lines = topic_ids
                 .encode(cache_key, &batch(round, 1, 0, &records))
                 .expect("decodes");
