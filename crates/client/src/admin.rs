@@ -7,6 +7,7 @@
 mod accounts;
 mod alerts;
 mod cluster;
+mod forget;
 mod queries;
 mod queues;
 mod settings;

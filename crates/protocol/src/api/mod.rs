@@ -8,6 +8,7 @@ mod cluster;
 mod consumer;
 mod diagnostics;
 mod done;
+mod forget;
 mod history;
 mod join_token;
 mod overview;
@@ -29,6 +30,7 @@ pub use consumer::{
 };
 pub use diagnostics::{DiagnosticsView, EventResponse, Finding, FindingLevel};
 pub use done::DoneResponse;
+pub use forget::ForgetRequest;
 pub use history::{History, HistorySeries};
 pub use join_token::JoinToken;
 pub use overview::{ContainerOrder, EntityList, MonitoredEntity, Overview, StatusLevel};
