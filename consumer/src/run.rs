@@ -351,9 +351,6 @@ impl MainLoop {
                 let now_ms = self.now_ms();
                 self.engine.on_message(&message, now_ms);
                 self.activity.has_evaluated = true;
-                if self.engine.take_rules_changed() {
-                    self.resubscribe().await;
-                }
             }
             ConsumerEvent::Connected { broker, positions } => {
                 debug!(%broker, "connected");

@@ -1,11 +1,11 @@
 //! The status that a consumer reports in its records under `consumers/{id}`: the numbers of hosts, containers and
 //! rules, the channels that it notifies, and the mutes. The web UI, `aklight top` and `aklight alerts list` use this
-//! status to show whether a consumer is active. A consumer that takes over restores the added rules and the mutes from
-//! it, because retention deletes the actions that created them.
+//! status to show whether a consumer is active. A consumer that takes over restores the mutes from it, because
+//! retention deletes the actions that created them.
 
 use aklight_common::Pattern;
 use aklight_common::text::shorten;
-use aklight_protocol::monitoring::{MuteStatus, NotificationIds, RuntimeRule};
+use aklight_protocol::monitoring::{MuteStatus, NotificationIds};
 use serde::Deserialize;
 
 use crate::alerts::actions::Mute;
@@ -20,14 +20,12 @@ const TEXT_CHARS_MAX: usize = 300;
 pub(crate) const NAMES_MAX: usize = 100;
 
 /// The fields of a status record that [`InheritedStatus`] reads.
-pub(crate) const INHERITED_FIELDS: [&str; 3] = ["runtime_rules", "mutes", "notifications"];
+pub(crate) const INHERITED_FIELDS: [&str; 2] = ["mutes", "notifications"];
 
 /// The part of a consumer's status that its successor restores.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct InheritedStatus {
-    /// `None` if the record is not a status, as after `aklight forget`.
-    pub runtime_rules: Option<Vec<RuntimeRule>>,
     pub mutes: Vec<MuteStatus>,
     pub notifications: NotificationIds,
 }

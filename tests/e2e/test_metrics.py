@@ -216,9 +216,9 @@ def test_a_rule_fires_on_a_metric_of_opentelemetry(broker, application, processe
 
     wait_for(rules, what="the consumer reports its rules")
     wait_for(lambda: values(broker.url, "exports_total > 2"), what="the application exports")
-    rule = {"action": "add_rule", "rule": "busy", "match": "metrics/series/shop/+/exports_total/+", "fire": "> 2"}
+    rule = {"match": "metrics/series/shop/+/exports_total/+", "fire": "> 2"}
     started = time.monotonic()
-    assert broker.http("/api/alerts/actions", json=rule).status == 200
+    assert broker.http("/settings/rules/busy", json=rule, method="PUT").status == 200
     wait_for(lambda: rules().get("busy", {}).get("state") == "firing", what="the rule fires")
     summary = rules()["busy"]["alerts"][0]["annotations"]["summary"]
     print(f"{time.monotonic() - started:.1f} s after it was added: {summary}")

@@ -127,7 +127,7 @@ function ruleButtons(rule) {
   const { name, source, replaces } = rule;
   const { enabled: _enabled, ...fields } = rule.value;
   // No copy of a built-in rule is stored, because a later release could then not change it.
-  const hasOwnFields = ['stored', 'action'].includes(source) && Object.keys(fields).length > 0;
+  const hasOwnFields = source === 'stored' && Object.keys(fields).length > 0;
   const ownFields = hasOwnFields ? fields : undefined;
 
   const toggled = isEnabled(rule) ? { ...ownFields, enabled: false } : ownFields;

@@ -1,5 +1,5 @@
-//! The actions of users on alerts: acknowledge, mute, unmute, test, add and remove rules. Each action is a record in
-//! the topic `actions/alerts`.
+//! The actions of users on alerts: acknowledge, mute, unmute and test. Each action is a record in the topic
+//! `actions/alerts`.
 //!
 //! An acknowledged alert sends no notifications until it resolves. A muted alert sends none until the mute expires,
 //! when the changes that still apply are reported. Every consumer keeps the acknowledgements and mutes in its state.
@@ -8,7 +8,9 @@
 
 use aklight_common::limits::ACTION_BYTES_MAX;
 use aklight_common::{Pattern, Topic};
-use aklight_protocol::monitoring::{ALL_RULES, ActionKind, ActionRecord, RuntimeRule};
+use aklight_protocol::monitoring::{
+    ALL_RULES, ActionKind, ActionRecord, RULE_ACTION_MESSAGE, is_rule_action,
+};
 use serde::{Deserialize, Serialize};
 
 /// The maximum number of active mutes.
@@ -45,7 +47,7 @@ pub(crate) struct AlertAcknowledgement {
     pub by: String,
 }
 
-/// An action of a user on alerts or rules.
+/// An action of a user on alerts.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum AlertAction {
     /// Acknowledges the alerts that are firing.
@@ -59,14 +61,7 @@ pub(crate) enum AlertAction {
     Mute(Mute),
     /// Removes the mute that has exactly this `rule` and `pattern`. If `pattern` names a single topic, also removes
     /// every broader mute that covers the alert of `rule` for that topic.
-    Unmute {
-        rule: String,
-        pattern: Pattern,
-    },
-    AddRule(RuntimeRule),
-    RemoveRule {
-        rule: String,
-    },
+    Unmute { rule: String, pattern: Pattern },
     /// Sends a test notification through every channel that is configured.
     Test {
         by: String,
@@ -89,11 +84,9 @@ pub(crate) enum ActionError {
     Pattern(String),
     #[error("a mute needs 'until', Unix time in milliseconds")]
     MissingUntil,
-    #[error("a rule needs 'fire', as in \"> 80\"")]
-    MissingFire,
-    #[error(
-        "there is no action '{0}': write acknowledge, mute, unmute, test, add_rule or remove_rule"
-    )]
+    #[error("{RULE_ACTION_MESSAGE}")]
+    RuleAction,
+    #[error("there is no action '{0}': write acknowledge, mute, unmute or test")]
     Unknown(String),
 }
 
@@ -118,9 +111,6 @@ impl AlertAction {
             ts,
             until,
             reason,
-            fire,
-            r#for,
-            severity,
             channel,
         } = record;
 
@@ -144,19 +134,7 @@ impl AlertAction {
             }
             ActionKind::Unmute => Ok(Self::Unmute { rule, pattern }),
             ActionKind::Test => Ok(Self::Test { by, channel }),
-            ActionKind::AddRule => {
-                let fire = fire.ok_or(ActionError::MissingFire)?;
-                let r#match = pattern.to_string();
-                Ok(Self::AddRule(RuntimeRule {
-                    rule,
-                    r#match,
-                    fire,
-                    r#for,
-                    severity,
-                    by,
-                }))
-            }
-            ActionKind::RemoveRule => Ok(Self::RemoveRule { rule }),
+            ActionKind::Unknown(name) if is_rule_action(&name) => Err(ActionError::RuleAction),
             ActionKind::Unknown(name) => Err(ActionError::Unknown(name)),
         }
     }
@@ -240,13 +218,7 @@ mod tests {
             })
         );
 
-        let rule =
-            parse(r#"{"action":"add_rule","rule":"r","match":"a/b","fire":"> 2","by":"me"}"#);
-        let Ok(AlertAction::AddRule(rule)) = rule else {
-            panic!("{rule:?}")
-        };
-        assert_eq!((rule.r#match.as_str(), rule.fire.as_str()), ("a/b", "> 2"));
-        assert_eq!(bare("add_rule", "a/b"), Err(ActionError::MissingFire));
+        assert_eq!(bare("add_rule", "a/b"), Err(ActionError::RuleAction));
         assert_eq!(bare("mute", "a"), Err(ActionError::MissingUntil));
         assert!(matches!(bare("mute", "a#"), Err(ActionError::Pattern(_))));
         assert!(matches!(bare("kill", "a"), Err(ActionError::Unknown(_))));

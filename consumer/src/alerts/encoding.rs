@@ -4,7 +4,7 @@
 //! In some lines, a JSON object takes the whole rest of the line.
 //!
 //! ```text
-//! AKLIGHT-CONSUMER|3
+//! AKLIGHT-CONSUMER|4
 //! # …what the lines mean, for humans…
 //! consumer|consumer1
 //! producer|consumer1.alerts.1795229527000|next sequence number|next notification id
@@ -13,7 +13,6 @@
 //! labels|{JSON}         the labels of a container that define rules
 //! name|{JSON}           the last known name of a container
 //! state|{JSON}          the state of a topic under a rule
-//! rule|{JSON}           a rule that a user added
 //! mute|{JSON}           a mute that a user set
 //! acknowledged|{JSON}   an alert that a user acknowledged
 //! fallback|{JSON}       a fallback channel that reported an alert
@@ -35,7 +34,7 @@ use serde_json::{Value, json};
 use super::ConsumerState;
 
 /// The format version of a consumer's files. Files of any other version are refused, and left unchanged.
-const VERSION: u32 = 3;
+const VERSION: u32 = 4;
 /// The first line of the state file, without the version.
 const HEADER: &str = "AKLIGHT-CONSUMER|";
 const COMMENT: &str = "\
@@ -84,7 +83,6 @@ pub(super) fn encode(state: &ConsumerState) -> Vec<u8> {
     write_json_lines(&mut text, "labels", &state.labels);
     write_json_lines(&mut text, "name", &state.names);
     write_json_lines(&mut text, "state", &state.alert_states);
-    write_json_lines(&mut text, "rule", &state.runtime_rules);
     write_json_lines(&mut text, "mute", &state.mutes);
     write_json_lines(&mut text, "acknowledged", &state.acknowledged);
     write_json_lines(&mut text, "fallback", &state.fallbacks);
@@ -164,7 +162,6 @@ fn parse_line(state: &mut ConsumerState, line: &str) -> Option<()> {
         }
         "labels" => state.labels.push(serde_json::from_str(rest).ok()?),
         "name" => state.names.push(serde_json::from_str(rest).ok()?),
-        "rule" => state.runtime_rules.push(serde_json::from_str(rest).ok()?),
         "mute" => state.mutes.push(serde_json::from_str(rest).ok()?),
         "acknowledged" => state.acknowledged.push(serde_json::from_str(rest).ok()?),
         "fallback" => state.fallbacks.push_back(serde_json::from_str(rest).ok()?),
@@ -194,7 +191,6 @@ pub(crate) fn has_other_version(content: &[u8]) -> bool {
 pub(super) mod tests {
     use aklight_common::Pattern;
     use aklight_notify::{Destination, PendingNotification};
-    use aklight_protocol::monitoring::RuntimeRule;
     use aklight_rules::alert::{Alert, ValueKind};
     use aklight_rules::container_names::ContainerNames;
     use aklight_rules::evaluator::ContainerLabels;
@@ -295,14 +291,6 @@ pub(super) mod tests {
             &Sample::parse(br#"{"value":1,"id":"a"}"#).expect("a sample"),
         );
         state.names = names.iter().collect();
-        state.runtime_rules.push(RuntimeRule {
-            rule: "shop-orders".to_owned(),
-            r#match: "metrics/shop/orders".to_owned(),
-            fire: "> 100".to_owned(),
-            r#for: Some("5m".to_owned()),
-            severity: None,
-            by: "anna | \n".to_owned(),
-        });
         state.mutes.push(Mute {
             rule: "+".to_owned(),
             pattern: Pattern::new("metrics/#").expect("a pattern"),

@@ -8,7 +8,6 @@ use std::collections::{BTreeMap, VecDeque};
 
 use aklight_common::{Offset, PartitionId, Topic};
 use aklight_notify::PendingNotification;
-use aklight_protocol::monitoring::RuntimeRule;
 use aklight_rules::Channel;
 use aklight_rules::alert::Alert;
 use aklight_rules::container_names::NamedContainer;
@@ -95,8 +94,6 @@ pub struct ConsumerState {
     pub(crate) names: Vec<NamedContainer>,
     /// The state of each alert instance.
     pub(crate) alert_states: Vec<AlertState>,
-    /// The rules that users added.
-    pub(crate) runtime_rules: Vec<RuntimeRule>,
     pub(crate) mutes: Vec<Mute>,
     pub(crate) acknowledged: Vec<AlertAcknowledgement>,
     /// The channels that notified users of alerts because another channel had failed.
@@ -125,7 +122,6 @@ impl ConsumerState {
             labels: Vec::new(),
             names: Vec::new(),
             alert_states: Vec::new(),
-            runtime_rules: Vec::new(),
             mutes: Vec::new(),
             acknowledged: Vec::new(),
             fallbacks: VecDeque::new(),

@@ -254,7 +254,7 @@ mod tests {
 
     #[test]
     fn a_file_of_another_version_is_refused_and_left_unchanged() {
-        for version in [2, 99] {
+        for version in [3, 99] {
             let dir = tempfile::tempdir().expect("a directory");
             let path = dir.path().join("c.offsets");
             let content = format!("AKLIGHT-CONSUMER|{version}\nconsumer|c\nend|edited\n");

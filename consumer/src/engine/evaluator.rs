@@ -1,14 +1,14 @@
 //! Turns samples into alert transitions, and transitions into alerts. Does no I/O.
 //!
-//! The rules in effect are those of the rules file, the built-in ones, those that users added in the web UI, and those
-//! in the labels of containers.
+//! The rules in effect are those of the rules file, the built-in ones, the stored ones, and those in the labels of
+//! containers.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::mem::take;
 use std::sync::Arc;
 
 use aklight_common::{Pattern, Topic};
-use aklight_protocol::monitoring::{ALL_RULES, RuleWarning, RuntimeRule, topics};
+use aklight_protocol::monitoring::{ALL_RULES, RULE_ACTION_MESSAGE, RuleWarning, topics};
 use aklight_rules::alert::Alert;
 use aklight_rules::alert_context::AlertContext;
 use aklight_rules::container::{host_of, with_prefix};
@@ -16,7 +16,6 @@ use aklight_rules::container_names::ContainerNames;
 use aklight_rules::evaluator::warnings::WARNINGS_MAX;
 use aklight_rules::evaluator::{CONTAINERS_MAX, ContainerLabels, EvalResult};
 use aklight_rules::query::RuleEvaluation;
-use aklight_rules::runtime_rules::{self, RUNTIME_RULES_MAX};
 use aklight_rules::sample::{Sample, SampleError};
 use aklight_rules::series::{SeriesExpander, source_patterns};
 use aklight_rules::state_machine::AlertInstanceState;
@@ -46,16 +45,10 @@ pub(super) struct AlertEvaluator {
     /// The time at which the consumer became able to receive samples; `None` while no broker is connected.
     /// Samples that were missing before that time cause no alert.
     pub(super) receiving_since_ms: Option<u64>,
-    /// Whether a user has added or removed a rule since the consumer subscribed.
-    pub(super) rules_changed: bool,
-    /// The built-in rules and the rules from the rules file.
-    file_rules: Vec<Rule>,
-    /// The rules that users added.
-    runtime_rules: Vec<RuntimeRule>,
     /// The patterns of rules that the consumer's key may not read.
     forbidden: Vec<Pattern>,
-    /// Why the rule that a user added last is not in effect, if it is not.
-    rejection: Option<String>,
+    /// Whether an action has tried to add or remove a rule since the rules were loaded.
+    pub(super) has_refused_rule_action: bool,
     /// Why a result of a PromQL rule was not applied, if that has happened since the rules were loaded.
     overflow: Option<String>,
     /// The hosts that users have removed from monitoring and that have sent no samples since.
@@ -78,23 +71,20 @@ impl AlertEvaluator {
     /// Creates an evaluator with the rules of the file, and takes its part of the state of the last run.
     pub(super) fn new(rules: RuleEvaluator, state: &mut ConsumerState, now_ms: u64) -> Self {
         let mut evaluator = Self {
-            file_rules: rules.rules().iter().map(|rule| Rule::clone(rule)).collect(),
             rules,
             context: AlertContext::default(),
             names: ContainerNames::from_saved(take(&mut state.names)),
             series: SeriesExpander::default(),
             receiving_since_ms: None,
-            rules_changed: false,
-            runtime_rules: take(&mut state.runtime_rules),
             forbidden: Vec::new(),
-            rejection: None,
+            has_refused_rule_action: false,
             overflow: None,
             removed_hosts: HashSet::new(),
             units: BTreeMap::new(),
             invalid_payloads: HashMap::new(),
         };
 
-        evaluator.apply_rules();
+        evaluator.series.set_rules(evaluator.rules.rules());
         for labels in take(&mut state.labels) {
             // Errors in the labels are ignored, because they were reported when the labels first arrived.
             evaluator.rules.set_labels(labels, now_ms);
@@ -118,7 +108,6 @@ impl AlertEvaluator {
         state.alert_states = states.collect();
         state.labels = self.rules.labels().collect();
         state.names = self.names.iter().collect();
-        state.runtime_rules.clone_from(&self.runtime_rules);
     }
 
     /// Updates the context of the sample's host or container. Returns false if the sample must not be evaluated.
@@ -392,9 +381,12 @@ impl AlertEvaluator {
                     rule.name
                 )
             });
+        let refusal = self
+            .has_refused_rule_action
+            .then(|| RULE_ACTION_MESSAGE.to_owned());
         let errors = forbidden
             .chain(without_channel)
-            .chain(self.rejection.clone())
+            .chain(refusal)
             .chain(self.overflow.clone())
             .map(|text| RuleWarning::new(&text, true));
         errors
@@ -403,75 +395,11 @@ impl AlertEvaluator {
             .collect()
     }
 
-    pub(super) fn runtime_rules(&self) -> &[RuntimeRule] {
-        &self.runtime_rules
-    }
-
-    pub(super) fn replace_file_rules(&mut self, rules: Vec<Rule>) {
-        self.file_rules = rules;
-        self.apply_rules();
-    }
-
-    /// Replaces the rules that users added.
-    pub(super) fn replace_runtime_rules(&mut self, mut rules: Vec<RuntimeRule>) {
-        rules.truncate(RUNTIME_RULES_MAX);
-        self.runtime_rules = rules;
-        self.apply_rules();
-    }
-
-    /// Adds a user's rule. If it is invalid or there are too many, the reason becomes one of the rule warnings.
-    pub(super) fn add_rule(&mut self, added: RuntimeRule) {
-        let others = self
-            .runtime_rules
-            .iter()
-            .filter(|other| other.rule != added.rule)
-            .count();
-        let limit_error = (others >= RUNTIME_RULES_MAX).then(|| {
-            format!("there are already {RUNTIME_RULES_MAX} added rules: write it in a rules file")
-        });
-        let reason = runtime_rules::parse(&added).err().or(limit_error);
-        self.rejection =
-            reason.map(|reason| format!("rule {} was not added: {reason}", added.rule));
-        if let Some(text) = &self.rejection {
-            warn!(by = added.by, "{text}");
-            return;
-        }
-
-        self.runtime_rules.retain(|other| other.rule != added.rule);
-        info!(
-            rule = added.rule,
-            fire = added.fire,
-            by = added.by,
-            "rule added"
-        );
-        self.runtime_rules.push(added);
-        self.rules_changed = true;
-        self.apply_rules();
-    }
-
-    /// Removes a rule that a user added.
-    pub(super) fn remove_rule(&mut self, rule: &str) {
-        self.rejection = None;
-        self.runtime_rules.retain(|other| other.rule != rule);
-        info!(rule, "rule removed");
-        self.rules_changed = true;
-        self.apply_rules();
-    }
-
-    /// Puts the rules of the file and the added rules into effect. An added rule replaces a rule of the same name, just
-    /// as a rule in the file replaces a built-in rule of the same name.
-    fn apply_rules(&mut self) {
-        let added: Vec<_> = self
-            .runtime_rules
-            .iter()
-            .filter_map(|added| runtime_rules::parse(added).ok())
-            .collect();
-        let is_kept = |rule: &&Rule| added.iter().all(|added| added.name != rule.name);
-        let mut rules: Vec<_> = self.file_rules.iter().filter(is_kept).cloned().collect();
-        rules.extend(added);
+    pub(super) fn replace_rules(&mut self, rules: Vec<Rule>) {
         self.rules.replace(rules);
         self.series.set_rules(self.rules.rules());
         self.forbidden.clear();
+        self.has_refused_rule_action = false;
         self.overflow = None;
     }
 }

@@ -1,8 +1,8 @@
 //! Reads the state of another consumer with the same id from the records that it stored at the broker. This is needed
 //! for a takeover, because its state file is on another host or lost.
 //!
-//! **Added rules and mutes** come from the newest status record, which outlives retention. The stored actions are then
-//! applied again, because the status may not show the last ones yet.
+//! **Mutes** come from the newest status record, which outlives retention. The stored actions are then applied again,
+//! because the status may not show the last ones yet.
 //!
 //! **Alerts.** The records of alerts do not say which topics were receiving samples. So a rule that fires on missing
 //! samples watches every matching topic that has a stored sample. The time without samples is counted from the

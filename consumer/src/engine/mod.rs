@@ -49,6 +49,7 @@ use serde_json::json;
 use tokio::sync::mpsc;
 use tracing::{info, warn};
 
+use crate::alerts::actions::ActionError;
 use crate::alerts::{AlertAction, AlertEvent, ConsumerState, DeadLetterFile, StateFile};
 use crate::status::{InheritedStatus, NAMES_MAX, inherited_mute, mute_statuses};
 
@@ -153,7 +154,6 @@ impl Engine {
     /// Takes over from another consumer with the same id: see module [`failover`].
     pub fn take_over(&mut self, predecessor: &PredecessorState, now_ms: u64) {
         let InheritedStatus {
-            runtime_rules,
             mutes,
             notifications,
         } = predecessor.inherited_status();
@@ -163,9 +163,6 @@ impl Engine {
         self.evaluator.rules.clear_states();
         self.dispatcher.drop_outdated(predecessor, &deliveries);
         self.checkpointer.clear_offsets();
-        if let Some(rules) = runtime_rules {
-            self.evaluator.replace_runtime_rules(rules);
-        }
 
         // Mutes are applied before the descriptions of containers, so that a rename extends them to the new name.
         for mute in mutes.into_iter().filter_map(inherited_mute) {
@@ -456,19 +453,13 @@ impl Engine {
     /// Replaces the rules and the quiet hours that came from the rules file.
     pub fn replace_rules(&mut self, rules: RuleSet) {
         self.dispatcher.suppressions.quiet_hours = rules.quiet_hours;
-        self.evaluator.replace_file_rules(rules.list);
+        self.evaluator.replace_rules(rules.list);
         self.checkpointer.mark_dirty();
     }
 
     /// Replaces the channels. The sender task of a channel that is no longer among them must have ended.
     pub fn replace_notifiers(&mut self, notifiers: Vec<NotifierHandle>) {
         self.dispatcher.replace_notifiers(notifiers);
-    }
-
-    /// Returns whether users have changed the rules since the last call. The changed rules may match topics to which
-    /// the consumer has not subscribed yet.
-    pub(crate) fn take_rules_changed(&mut self) -> bool {
-        std::mem::take(&mut self.evaluator.rules_changed)
     }
 
     /// Returns the status that this consumer reports about itself.
@@ -491,7 +482,6 @@ impl Engine {
                 .iter()
                 .map(|channel| channel.as_str().to_owned())
                 .collect(),
-            runtime_rules: self.evaluator.runtime_rules().to_vec(),
             mutes: mute_statuses(self.dispatcher.suppressions.mutes()),
             notifications: self.dispatcher.notification_ids(),
             rules_version: 0,
@@ -555,7 +545,13 @@ impl Engine {
     /// Handles the record of a user's action. `delayed` is true if it was stored while no consumer was running.
     fn on_action(&mut self, payload: &[u8], delayed: bool, now_ms: u64) {
         match AlertAction::parse(payload, (!delayed).then_some(now_ms)) {
-            Err(error) => warn!(%error, "a record of {ACTIONS} is ignored"),
+            Err(error) => {
+                warn!(%error, "a record of {ACTIONS} is ignored");
+                // The user expects the rule to alert, so the status must say that it does not.
+                if error == ActionError::RuleAction {
+                    self.evaluator.has_refused_rule_action = true;
+                }
+            }
             // The user is no longer waiting for the test notification.
             Ok(AlertAction::Test { .. }) if delayed => {}
             Ok(AlertAction::Test { by, channel }) => {
@@ -580,20 +576,17 @@ impl Engine {
         }
     }
 
-    /// Applies an action that changes the rules or the mutes. Returns the rule name and the topic pattern of the alerts
-    /// whose mutes have changed.
+    /// Applies an action that changes the mutes. Returns the rule name and the topic pattern of the alerts whose mutes
+    /// have changed.
     fn apply_action(&mut self, action: AlertAction, now_ms: u64) -> Option<(String, Pattern)> {
         match action {
-            AlertAction::AddRule(rule) => self.evaluator.add_rule(rule),
-            AlertAction::RemoveRule { rule } => self.evaluator.remove_rule(&rule),
-            AlertAction::Mute(mute) => return self.dispatcher.suppressions.mute(mute, now_ms),
+            AlertAction::Mute(mute) => self.dispatcher.suppressions.mute(mute, now_ms),
             AlertAction::Unmute { rule, pattern } => {
                 self.dispatcher.suppressions.unmute(&rule, &pattern);
-                return Some((rule, pattern));
+                Some((rule, pattern))
             }
-            AlertAction::Acknowledge { .. } | AlertAction::Test { .. } => {}
+            AlertAction::Acknowledge { .. } | AlertAction::Test { .. } => None,
         }
-        None
     }
 
     /// Evaluates the rules for each series of a record of the topic `source`.

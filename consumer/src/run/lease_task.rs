@@ -59,7 +59,7 @@ impl MainLoop {
     }
 
     /// Updates the consumer's status, and logs a summary. The status is sent to the topic `consumers/{id}` at regular
-    /// intervals, and at once if the mutes or the runtime rules have changed.
+    /// intervals, and at once if the mutes have changed.
     pub(super) fn report_status(&mut self) {
         let mut status = ConsumerStatus {
             takeovers: self.takeovers,
@@ -90,9 +90,7 @@ impl MainLoop {
 
         let Some(task) = &self.lease_task else { return };
         task.status_tx.send_if_modified(|before| {
-            let has_changed = before.mutes != status.mutes
-                || before.runtime_rules != status.runtime_rules
-                || before.takeovers != status.takeovers;
+            let has_changed = before.mutes != status.mutes || before.takeovers != status.takeovers;
             *before = status;
             has_changed
         });

@@ -49,7 +49,7 @@ async fn the_lease_survives_the_move_to_another_partition() {
     assert_eq!(attempt(&mut first).await, HeldByOther);
 }
 
-/// The newest lease record may be the only copy of the added rules and the mutes.
+/// The newest lease record may be the only copy of the mutes.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_successor_repeats_the_status_of_its_predecessor_until_it_has_restored_it() {
     let broker = FakeBroker::start_ordered();

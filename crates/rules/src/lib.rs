@@ -36,7 +36,6 @@ pub mod prometheus_file;
 pub mod query;
 mod quiet_hours;
 pub mod removed_hosts;
-pub mod runtime_rules;
 pub mod sample;
 pub mod series;
 mod sparkline;

@@ -420,17 +420,15 @@ fn a_successor_applies_mutes_to_a_renamed_container() {
 
 /// Retention has deleted all actions and deliveries. Only the newest record of each alert and of the consumer is left.
 #[test]
-fn a_successor_restores_rules_and_mutes_from_the_status_and_repeats_no_notification() {
+fn a_successor_restores_mutes_from_the_status_and_repeats_no_notification() {
     let mut first = TestEngine::new(RULES);
-    let rule = r#"{"action":"add_rule","rule":"orders","match":"shop/orders","fire":"> 2"}"#;
-    first.payload("actions/alerts", rule);
     first.send_action("mute", "+", "shop/#", NOW_MS + HOUR_MS);
     first.feed(CPU, 90.0);
     assert_eq!(first.deliver(NOW_MS), 2);
 
     first.feed("metrics/docker/db/cpu", 90.0);
     let before = first.engine.status();
-    assert_eq!((before.runtime_rules.len(), before.mutes.len()), (1, 1));
+    assert_eq!(before.mutes.len(), 1);
     let status = Some(message(
         "consumers/c1",
         &serde_json::to_string(&before).expect("JSON"),
@@ -442,14 +440,9 @@ fn a_successor_restores_rules_and_mutes_from_the_status_and_repeats_no_notificat
     };
 
     let mut second = TestEngine::new(RULES);
-    let removed = r#"{"action":"add_rule","rule":"removed","match":"a","fire":"> 2"}"#;
-    second.payload("actions/alerts", removed);
     second.take_over(&predecessor, NOW_MS);
     let after = second.engine.status();
-    assert_eq!(
-        (&after.runtime_rules, &after.mutes),
-        (&before.runtime_rules, &before.mutes)
-    );
+    assert_eq!(after.mutes, before.mutes);
     assert_eq!(
         second.take_alerts(|alert| alert.topic),
         ["metrics/docker/db/cpu"; 2],

@@ -1,23 +1,24 @@
-//! `POST /api/alerts/actions`: stores users' actions on alerts and rules, such as acknowledging or muting an alert.
+//! `POST /api/alerts/actions`: stores users' actions on alerts, such as acknowledging or muting an alert.
 //!
 //! Each action becomes a record of the topic `actions/alerts`, which consumers read. As for every record, the response
 //! is sent when a majority of the brokers has the record on disk.
 
 use aklight_common::Pattern;
 use aklight_common::topic::check_topic;
-use aklight_protocol::api::{DoneResponse, Severity};
-use aklight_protocol::monitoring::{ALL_RULES, ActionKind, ActionRecord, Payload as _, topics};
+use aklight_protocol::api::DoneResponse;
+use aklight_protocol::monitoring::{
+    ALL_RULES, ActionKind, ActionRecord, Payload as _, RULE_ACTION_MESSAGE, is_rule_action, topics,
+};
 use aklight_store::StoreHandle;
 use axum::Json;
 use axum::extract::{Query, State};
-use serde::{Deserialize, Serialize};
+use serde::de::Error as _;
+use serde::de::value::StringDeserializer;
+use serde::{Deserialize, Deserializer, Serialize};
 
 use super::{AuthenticatedStore, SharedState, UnixMillis, strict_actions};
 use crate::body::{JsonBody, done_response};
 use crate::problem::Problem;
-
-/// The maximum length of an alert rule's name that consumers accept, in bytes.
-const RULE_BYTES_MAX: usize = 64;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
@@ -27,8 +28,14 @@ enum AlertAction {
     Mute,
     Unmute,
     Test,
-    AddRule,
-    RemoveRule,
+}
+
+fn deserialize_action<'de, D: Deserializer<'de>>(deserializer: D) -> Result<AlertAction, D::Error> {
+    let name = String::deserialize(deserializer)?;
+    if is_rule_action(&name) {
+        return Err(D::Error::custom(RULE_ACTION_MESSAGE));
+    }
+    AlertAction::deserialize(StringDeserializer::<D::Error>::new(name))
 }
 
 /// An action on alerts. With the field `ts` added, it is also the payload of the record.
@@ -38,6 +45,7 @@ enum AlertAction {
 pub(crate) struct Action {
     #[serde(skip_deserializing)]
     ts: u64,
+    #[serde(deserialize_with = "deserialize_action")]
     #[cfg_attr(test, schema(inline))]
     action: AlertAction,
     /// The name of a rule, or `+` for all rules.
@@ -55,14 +63,6 @@ pub(crate) struct Action {
     until: Option<UnixMillis>,
     #[serde(skip_serializing_if = "Option::is_none")]
     reason: Option<String>,
-    /// The condition of the new rule, as in `> 80`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    fire: Option<String>,
-    /// How long the condition must hold, as in `5m`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    r#for: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    severity: Option<Severity>,
 }
 
 /// The user name stored with an action when authentication is off and the request names no user.
@@ -72,7 +72,6 @@ fn default_user() -> String {
 
 impl Action {
     fn check(&self) -> Result<(), String> {
-        self.check_rule()?;
         if self.rule != ALL_RULES
             && (self.rule.contains('/') || check_topic(self.rule.as_bytes()).is_err())
         {
@@ -89,61 +88,12 @@ impl Action {
         Err(reason.into())
     }
 
-    /// Validates the fields of an alert rule from a form. Otherwise the user would not see the errors, because
-    /// consumers only log them.
-    fn check_rule(&self) -> Result<(), String> {
-        let Self {
-            action,
-            rule,
-            fire,
-            r#for,
-            severity,
-            ..
-        } = self;
-        let Some(fire) = fire else {
-            return match (action, r#for, severity) {
-                (AlertAction::AddRule, ..) => {
-                    Err("a rule needs a condition: set fire, as in > 80".into())
-                }
-                (_, None, None) => Ok(()),
-                _ => Err("for and severity are only for rules that are added".into()),
-            };
-        };
-
-        if *action != AlertAction::AddRule {
-            return Err("fire is only for rules that are added".into());
-        }
-        if rule.len() > RULE_BYTES_MAX {
-            return Err(format!(
-                "a rule's name must have at most {RULE_BYTES_MAX} bytes: write this rule into a rules file, with a shorter name"
-            ));
-        }
-        if rule == ALL_RULES {
-            return Err("a rule that is added needs a name, not +".into());
-        }
-
-        let mut operators = [">=", "<=", "==", "!=", ">", "<"].into_iter();
-        let number = operators.find_map(|operator| fire.trim_start().strip_prefix(operator));
-        if !number.is_some_and(|number| number.trim().parse().is_ok_and(f64::is_finite)) {
-            return Err("fire must be a comparison with a number, as in > 80".into());
-        }
-
-        let is_duration =
-            |text| humantime::parse_duration(text).is_ok_and(|duration| duration.as_millis() > 0);
-        if !r#for.as_deref().is_none_or(is_duration) {
-            return Err("for must be a duration above 0, as in 5m".into());
-        }
-        Ok(())
-    }
-
     fn summary(&self) -> String {
         let verb = match self.action {
             AlertAction::Acknowledge => "acknowledged",
             AlertAction::Mute => "muted",
             AlertAction::Unmute => "unmuted",
             AlertAction::Test => "requested a test notification",
-            AlertAction::AddRule => "added",
-            AlertAction::RemoveRule => "removed",
         };
         let rule = if self.rule == ALL_RULES {
             "every rule"
@@ -161,8 +111,6 @@ impl From<Action> for ActionRecord {
             AlertAction::Mute => ActionKind::Mute,
             AlertAction::Unmute => ActionKind::Unmute,
             AlertAction::Test => ActionKind::Test,
-            AlertAction::AddRule => ActionKind::AddRule,
-            AlertAction::RemoveRule => ActionKind::RemoveRule,
         };
         Self {
             ts: Some(request.ts),
@@ -172,11 +120,6 @@ impl From<Action> for ActionRecord {
             by: request.by,
             until: request.until.map(|until| until.0),
             reason: request.reason,
-            fire: request.fire,
-            r#for: request.r#for,
-            severity: request
-                .severity
-                .map(|severity| severity.as_str().to_owned()),
             channel: None,
         }
     }
@@ -213,7 +156,7 @@ pub(crate) async fn write(
     Ok(())
 }
 
-/// Acknowledges, mutes or unmutes alerts, adds or removes a rule, or sends a test notification.
+/// Acknowledges, mutes or unmutes alerts, or sends a test notification.
 ///
 /// The action is stored as a record of `actions/alerts`.
 #[cfg_attr(test, utoipa::path(post, path = "/api/alerts/actions", params(ActionQuery), request_body = Action,
@@ -257,51 +200,17 @@ mod tests {
         for valid in [
             r#"{"action":"acknowledge","rule":"cpu-high","match":"metrics/#"}"#,
             r#"{"action":"mute","rule":"+","match":"a/b","until":1001}"#,
-            r#"{"action":"add_rule","rule":"a","match":"a/b","fire":"> 1.5","for":"5m"}"#,
-            r#"{"action":"remove_rule","rule":"a","match":"a/b"}"#,
         ] {
             assert_eq!(check(valid), Ok(()), "{valid}");
         }
         for (invalid, expected) in [
             (
-                r#"{"action":"add_rule","rule":"a","match":"a"}"#,
-                "set fire",
+                r#"{"action":"add_rule","rule":"a","match":"a","fire":"> 1"}"#,
+                "aklight rules add",
             ),
             (
-                r#"{"action":"add_rule","rule":"+","match":"a","fire":"> 1"}"#,
-                "needs a name",
-            ),
-            (
-                r#"{"action":"add_rule","rule":"a","match":"a","fire":"80"}"#,
-                "comparison",
-            ),
-            (
-                r#"{"action":"add_rule","rule":"a","match":"a","fire":"> many"}"#,
-                "comparison",
-            ),
-            (
-                r#"{"action":"add_rule","rule":"a","match":"a","fire":"> 1","for":"x"}"#,
-                "duration",
-            ),
-            (
-                r#"{"action":"mute","rule":"a","match":"a","until":2000,"fire":"> 1"}"#,
-                "only for",
-            ),
-            (
-                r#"{"action":"unmute","rule":"a","match":"a","for":"5m"}"#,
-                "only for",
-            ),
-            (
-                r#"{"action":"add_rule","rule":"a","match":"a","fire":"=> 1"}"#,
-                "comparison",
-            ),
-            (
-                r#"{"action":"add_rule","rule":"a","match":"a","fire":"> 1","for":"0s"}"#,
-                "above 0",
-            ),
-            (
-                r#"{"action":"add_rule","rule":"a","match":"a","fire":"> 1","severity":"x"}"#,
-                "info",
+                r#"{"action":"remove_rule","rule":"a","match":"a"}"#,
+                "aklight rules remove",
             ),
             (
                 r#"{"action":"shout","rule":"a","match":"a"}"#,

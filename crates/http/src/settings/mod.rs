@@ -13,9 +13,7 @@ use aklight_protocol::api::{
     AppliedSettings, ChannelSetting, ChartSetting, DoneResponse, FieldError, RetentionSetting,
     SettingKind, SettingView, Settings, TargetSetting,
 };
-use aklight_protocol::monitoring::{
-    ActionKind, ConsumerStatus, MonitoringTopic, Payload as _, RuntimeRule, topics,
-};
+use aklight_protocol::monitoring::{MonitoringTopic, topics};
 use aklight_store::StoreHandle;
 use axum::Json;
 use axum::body::Bytes;
@@ -24,14 +22,10 @@ use axum::http::{HeaderMap, StatusCode};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use crate::api::actions;
 use crate::api::latest::latest_json;
 use crate::body::{done_response, read_secret_json};
 use crate::problem::Problem;
 use crate::{AuthenticatedStore, SharedState};
-
-/// The `source` of a rule that was added with the action `add_rule`.
-const ACTION_SOURCE: &str = "action";
 
 #[derive(Deserialize)]
 #[cfg_attr(test, derive(utoipa::IntoParams))]
@@ -108,34 +102,8 @@ async fn reported(
                 views.push((id.to_owned(), view));
             }
         }
-
-        if kind == SettingKind::Rules
-            && let Some(status) = ConsumerStatus::from_value(&record.payload)
-        {
-            for rule in status.runtime_rules {
-                views.push((id.to_owned(), runtime_rule_view(rule)));
-            }
-        }
     }
     Ok(views)
-}
-
-fn runtime_rule_view(rule: RuntimeRule) -> SettingView {
-    let fields = [
-        ("match", Some(rule.r#match)),
-        ("fire", Some(rule.fire)),
-        ("for", rule.r#for),
-        ("severity", rule.severity),
-    ];
-    SettingView {
-        name: rule.rule,
-        source: ACTION_SOURCE.to_owned(),
-        value: fields
-            .into_iter()
-            .filter_map(|(name, value)| Some((name, value?)))
-            .collect(),
-        ..SettingView::default()
-    }
 }
 
 /// Returns the stored settings of a kind, and those that consumers have from elsewhere, ordered by name.
@@ -157,10 +125,8 @@ async fn all_of_kind(store: &StoreHandle, kind: SettingKind) -> Result<Vec<Setti
             }
             (_, SettingView::STORED) => {}
             (Some(view), source) if source == view.source => view.applied_by.push(consumer),
-            (Some(view), source) if source != ACTION_SOURCE => {
-                view.replaces = Some(reported.source)
-            }
-            _ => {
+            (Some(view), _) => view.replaces = Some(reported.source),
+            (None, _) => {
                 let view = SettingView {
                     applied_by: vec![consumer],
                     ..reported
@@ -211,23 +177,6 @@ fn check_revision(
             format!("the {noun} {name} was changed meanwhile: load it again"),
         )),
     }
-}
-
-/// Removes a rule that the action `add_rule` has added, because it would replace a stored one. Returns whether there
-/// was one.
-async fn remove_added_rule(
-    store: &StoreHandle,
-    kind: SettingKind,
-    name: &str,
-) -> Result<bool, Problem> {
-    let is_added = reported(store, kind)
-        .await?
-        .iter()
-        .any(|(_, view)| view.name == name && view.source == ACTION_SOURCE);
-    if is_added {
-        actions::write(store, ActionKind::RemoveRule, name, None).await?;
-    }
-    Ok(is_added)
 }
 
 /// Fails unless a host of this name has reported a sample.
@@ -297,7 +246,6 @@ pub(crate) async fn put(
         .settings()
         .change((kind, &name), replaces, Some(fields))
         .await?;
-    remove_added_rule(&store, kind, &name).await?;
     Ok(done_response(format!(
         "the {} {name} is saved",
         kind.noun()
@@ -313,23 +261,18 @@ pub(crate) async fn delete(
     Path(SettingPath { kind, name }): Path<SettingPath>,
     Query(ChangeQuery { revision }): Query<ChangeQuery>,
 ) -> Result<Json<DoneResponse>, Problem> {
-    let old = store.settings().get_to_change(kind, &name).await?;
-    if old.is_some() {
-        let replaces = check_revision(kind, &name, old.as_ref(), revision)?;
-        store
-            .settings()
-            .change((kind, &name), replaces, None)
-            .await?;
-    }
-
-    let was_added = remove_added_rule(&store, kind, &name).await?;
-    if !was_added && old.is_none() {
+    let Some(old) = store.settings().get_to_change(kind, &name).await? else {
         return Err(Problem::new(
             StatusCode::NOT_FOUND,
             format!("there is no stored {} {name}", kind.noun()),
         ));
-    }
+    };
 
+    let replaces = check_revision(kind, &name, Some(&old), revision)?;
+    store
+        .settings()
+        .change((kind, &name), replaces, None)
+        .await?;
     Ok(done_response(format!(
         "the {} {name} is deleted",
         kind.noun()

@@ -167,7 +167,7 @@ impl RetentionSetting {
 pub struct SettingView {
     /// The name.
     pub name: String,
-    /// `stored`; or, for a setting that this API cannot change, `built in`, `environment`, `action` or a file.
+    /// `stored`; or, for a setting that this API cannot change, `built in`, `environment` or a file.
     pub source: String,
     /// The fields.
     #[cfg_attr(feature = "openapi", schema(value_type = Object))]

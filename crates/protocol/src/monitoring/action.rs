@@ -1,4 +1,4 @@
-//! The actions of users on alerts and rules.
+//! The actions of users on alerts.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,6 +6,15 @@ use super::Payload;
 
 /// The name that stands for every rule.
 pub const ALL_RULES: &str = "+";
+
+/// The error for the actions `add_rule` and `remove_rule`, which scripts for earlier builds may still write.
+pub const RULE_ACTION_MESSAGE: &str = "actions cannot add or remove rules: use `aklight rules add` and `aklight rules remove`, or PUT and DELETE /settings/rules/NAME";
+
+/// Whether an action of this name must be refused with [`RULE_ACTION_MESSAGE`].
+#[must_use]
+pub fn is_rule_action(name: &str) -> bool {
+    matches!(name, "add_rule" | "remove_rule")
+}
 
 /// What a user asks the consumers to do.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -19,10 +28,6 @@ pub enum ActionKind {
     Unmute,
     /// Send a test notification.
     Test,
-    /// Add a rule.
-    AddRule,
-    /// Remove a rule that was added.
-    RemoveRule,
     /// Any other name, which a consumer reports as an error.
     Unknown(String),
 }
@@ -34,8 +39,6 @@ impl From<String> for ActionKind {
             "mute" => Self::Mute,
             "unmute" => Self::Unmute,
             "test" => Self::Test,
-            "add_rule" => Self::AddRule,
-            "remove_rule" => Self::RemoveRule,
             _ => Self::Unknown(name),
         }
     }
@@ -48,8 +51,6 @@ impl From<ActionKind> for String {
             ActionKind::Mute => "mute",
             ActionKind::Unmute => "unmute",
             ActionKind::Test => "test",
-            ActionKind::AddRule => "add_rule",
-            ActionKind::RemoveRule => "remove_rule",
             ActionKind::Unknown(name) => return name,
         };
         name.to_owned()
@@ -78,15 +79,6 @@ pub struct ActionRecord {
     /// The reason for a mute.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
-    /// The condition of a new rule, as in `> 80`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub fire: Option<String>,
-    /// How long that condition must hold, as in `5m`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub r#for: Option<String>,
-    /// The severity of a new rule.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub severity: Option<String>,
     /// The name of the only channel to test.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub channel: Option<String>,
@@ -106,9 +98,6 @@ impl ActionRecord {
             by: by.to_owned(),
             until: None,
             reason: None,
-            fire: None,
-            r#for: None,
-            severity: None,
             channel: None,
         }
     }

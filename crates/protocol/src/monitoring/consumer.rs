@@ -123,9 +123,6 @@ pub struct ConsumerStatus {
     /// The rules that cannot fire, and why.
     #[serde(deserialize_with = "or_default")]
     pub rule_warnings: Vec<RuleWarning>,
-    /// The rules that users added with actions.
-    #[serde(deserialize_with = "or_default")]
-    pub runtime_rules: Vec<RuntimeRule>,
     /// The kinds of the channels that are configured, such as `email`.
     #[serde(deserialize_with = "or_default")]
     pub channels: Vec<String>,
@@ -221,23 +218,4 @@ impl RuleWarning {
             is_error,
         }
     }
-}
-
-/// A rule that was added with an action. The fields are named as in [`ActionRecord`](super::ActionRecord).
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RuntimeRule {
-    /// The name of the rule.
-    pub rule: String,
-    /// The pattern of the topics that the rule applies to.
-    pub r#match: String,
-    /// The condition under which the rule fires, as in `> 80`.
-    pub fire: String,
-    /// How long the condition must hold, as in `5m`. Without it, the rule fires at once.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub r#for: Option<String>,
-    /// The severity. The default is a warning.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub severity: Option<String>,
-    /// The user's name.
-    pub by: String,
 }

@@ -460,7 +460,7 @@ fn the_consumer_reports_a_rule_that_it_does_not_add() {
     consumer.record(0, "actions/alerts", action.to_string().as_bytes());
     let warnings = consumer.engine.status().rule_warnings;
     assert!(
-        matches!(&warnings[..], [warning] if warning.is_error && warning.text.contains("rule r was not added"))
+        matches!(&warnings[..], [warning] if warning.is_error && warning.text.contains("aklight rules add"))
     );
 
     let consumer = TestConsumer::new(&rule("a", "fire = '> 1'\nnotify = ['webhook']"), 0);

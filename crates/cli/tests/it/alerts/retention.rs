@@ -1,4 +1,4 @@
-//! Tests of the alerts, added rules and mutes whose records are older than the retention.
+//! Tests of the alerts, stored rules and mutes whose records are older than the retention.
 
 use serde_json::json;
 
@@ -6,7 +6,7 @@ use super::*;
 use crate::support::{BrokerProcess, free_port, temp_dir};
 
 #[test]
-fn alerts_added_rules_and_mutes_outlive_retention_and_the_state_file() {
+fn alerts_stored_rules_and_mutes_outlive_retention_and_the_state_file() {
     let dir = temp_dir();
     let port = free_port();
     let process = BrokerProcess::start_on(port, &dir.path().join("data"), &["--retention=5s"]);
@@ -24,17 +24,24 @@ fn alerts_added_rules_and_mutes_outlive_retention_and_the_state_file() {
         serde_json::from_str::<Value>(payload).expect("JSON")
     };
     let has_settings = |status: &Value| {
-        status["runtime_rules"][0]["rule"] == "orders" && status["mutes"][0]["by"] == "anna"
+        let has_rule = status["rule_names"]
+            .as_array()
+            .is_some_and(|names| names.contains(&json!("orders")));
+        has_rule && status["mutes"][0]["by"] == "anna"
     };
     let mut consumer = RunningProcess::start(broker.consumer());
     broker.wait_until_registered(&mut consumer);
     broker.produce_sample("web", now_ms(), 90.0);
 
-    let rule = json!({ "action": "add_rule", "rule": "orders", "match": "metrics/docker/p/orders", "fire": "> 2" });
+    broker.cli(&[
+        "rules",
+        "add",
+        "orders",
+        "--match=metrics/docker/p/orders",
+        "--fire=> 2",
+    ]);
     let mute = json!({ "action": "mute", "rule": "+", "match": "a/#", "by": "anna", "until": now_ms() + 3_600_000 });
-    for action in [rule, mute] {
-        broker.cli(&["produce", "actions/alerts", "alerts", &action.to_string()]);
-    }
+    broker.cli(&["produce", "actions/alerts", "alerts", &mute.to_string()]);
 
     wait_until("all is recorded", || {
         has_settings(&status()) && broker.list().len() == 1
@@ -54,7 +61,8 @@ fn alerts_added_rules_and_mutes_outlive_retention_and_the_state_file() {
         Some(status())
             .filter(|record| record["state"] == "working" && record["restoring"].is_null())
     });
-    assert!(has_settings(&restored), "{restored}");
+    assert_eq!(restored["mutes"][0]["by"], "anna", "{restored}");
+    wait_until("the stored rule is in effect", || has_settings(&status()));
 
     broker.cli(&["alerts", "ack", "hot", "--container=web", "--by=ben"]);
     wait_until("it is acknowledged", || {
