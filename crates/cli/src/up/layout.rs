@@ -177,6 +177,18 @@ impl ClusterLayout {
         join(self.brokers.iter().map(|broker| broker.line.to_string()))
     }
 
+    /// Returns the flag `--http` with a blank before it, or nothing if clients can derive it from `--brokers`.
+    pub fn http_flag(&self) -> String {
+        let is_default = self.brokers.iter().all(|broker| {
+            broker.line.port().checked_add(HTTP_PORT_OFFSET) == Some(broker.http.port())
+        });
+        if is_default {
+            return String::new();
+        }
+        let addresses = join(self.brokers.iter().map(|broker| broker.http.to_string()));
+        format!(" --http {addresses}")
+    }
+
     /// Returns the address of the first broker's web UI.
     pub fn web_url(&self) -> String {
         let first = || {

@@ -421,12 +421,13 @@ impl Supervisor {
             let dir = std::mem::take(&mut self.dir);
             self.log(&format!("ready. Web UI: {web_url}   Data: {dir}"));
             let brokers = self.layout.client_addresses();
+            let http = self.layout.http_flag();
             let secret = match &self.keys {
                 Some(keys) => format!(" {}", keys.secret_flag()),
                 None => String::new(),
             };
             self.log(&format!(
-                "in another terminal: aklight top --brokers {brokers}{secret}"
+                "in another terminal: aklight top --brokers {brokers}{http}{secret}"
             ));
             for note in std::mem::take(&mut self.layout.listener_notes) {
                 self.log(&note);
