@@ -222,7 +222,7 @@ impl JobJournal {
         let payloads = [&payload[..]];
         let stored = self
             .pool
-            .produce_once(&producer, commit.run, (&topic, KEY), &payloads)
+            .produce_once(&producer, commit.run, &topic, KEY, &payloads)
             .await?;
         let stored = stored.ok_or_else(|| JournalError::Deleted(topic.clone()))?;
 

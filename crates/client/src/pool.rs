@@ -252,7 +252,8 @@ impl ConnectionPool {
         &self,
         producer: &str,
         first: u64,
-        (topic, key): (&str, &[u8]),
+        topic: &str,
+        key: &[u8],
         payloads: &[&[u8]],
     ) -> Result<Option<RecordMetadata>, ClientError> {
         if first == 0 {

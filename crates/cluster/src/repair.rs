@@ -221,7 +221,7 @@ impl ReplicaRepair<'_> {
                 GroupId::Metadata => Vec::new(),
                 GroupId::Partition(_) => snapshot_files(state_of_checkpoint(&state)?)?,
             };
-            fetch_snapshot_files(self.peers, (peer, id), self.log, &files).await
+            fetch_snapshot_files(self.peers, peer, id, self.log, &files).await
         };
         if let Err(error) = fetched.await {
             tracing::warn!(group = %id, %peer, %error, "the files of a snapshot are not complete yet");

@@ -78,12 +78,14 @@ async fn find_job(store: &StoreHandle, name: &str) -> Result<JobStatus, Problem>
 fn read_at(
     store: &StoreHandle,
     topic: &str,
-    (partition, offset): (u32, u64),
+    partition: u32,
+    offset: u64,
 ) -> Result<Vec<u8>, Problem> {
     let mut payload = None;
     store.read_forward(
         &parse_patterns(&[topic])?,
-        (PartitionId(partition), Offset(offset)),
+        PartitionId(partition),
+        Offset(offset),
         1,
         &mut |found, record| {
             payload = (found.0 == offset).then(|| record.payload.to_vec());
@@ -102,7 +104,7 @@ fn read_staged(store: &StoreHandle, job: &Job, chunks: &[(u32, u64)]) -> Result<
     let chunks = chunks
         .iter()
         .take(CHUNKS_MAX)
-        .map(|position| read_at(store, &job.staged_topic(), *position))
+        .map(|&(partition, offset)| read_at(store, &job.staged_topic(), partition, offset))
         .collect::<Result<Vec<_>, _>>()?;
     Ok(String::from_utf8_lossy(&chunks.concat()).into_owned())
 }
@@ -261,10 +263,12 @@ fn find_query(store: &StoreHandle, id: &str) -> Result<(Job, (u32, u64)), Proble
     let position = id
         .split_once('-')
         .and_then(|(partition, offset)| partition.parse().ok().zip(offset.parse().ok()));
-    let position = position.ok_or_else(missing)?;
-    let command = serde_json::from_slice::<JobCommand>(&read_at(store, COMMANDS, position)?).ok();
+    let (partition, offset) = position.ok_or_else(missing)?;
+
+    let payload = read_at(store, COMMANDS, partition, offset)?;
+    let command = serde_json::from_slice::<JobCommand>(&payload).ok();
     match command {
-        Some(command) if command.job.name.is_none() => Ok((command.job, position)),
+        Some(command) if command.job.name.is_none() => Ok((command.job, (partition, offset))),
         _ => Err(missing()),
     }
 }
@@ -288,7 +292,8 @@ pub(crate) async fn query_status(
         let mut last = None;
         let next = store.read_forward(
             &parse_patterns(&[STATUS])?,
-            (partition, Offset(offset)),
+            partition,
+            Offset(offset),
             READ_BYTES_MAX,
             &mut |_, record| {
                 let status = serde_json::from_slice::<JobStatus>(record.payload).ok();

@@ -333,7 +333,7 @@ impl FetchScanState {
             let limit = out.len() + remaining;
             let filter = handle.filter(pattern)?.with_isolation(isolation);
             let initial_len = out.len();
-            let reading = handle.read_from((id, from), &filter, |offset, record| {
+            let reading = handle.read_from(id, from, &filter, |offset, record| {
                 // The first record is sent whatever its size, so that the client makes progress.
                 is_truncated = out.len() > initial_len && out.len() + record.payload.len() >= limit;
                 if !is_truncated {

@@ -135,7 +135,7 @@ impl TimeIndexes {
             }
 
             let from = end.max(start);
-            let range = handle.create_time_range((id, from), READ_BYTES)?;
+            let range = handle.create_time_range(id, from, READ_BYTES)?;
             if range.end == from {
                 // The high watermark has not reached these records yet.
                 break;
@@ -196,7 +196,7 @@ pub(super) async fn offset_for_timestamp(
         let Some(Range { start, end }) = candidates else {
             break;
         };
-        let reading = handle.read_from((partition, start), &filter, |offset, record| {
+        let reading = handle.read_from(partition, start, &filter, |offset, record| {
             let record_ms = record.create_time_ms();
             found = (record_ms >= time_ms).then_some((record_ms, offset.0.cast_signed()));
             found.is_none() && offset < end

@@ -34,8 +34,13 @@ impl PushEncoder {
         out: &mut WriteBuffer,
     ) -> Result<PushResult, StoreError> {
         store.push_batches(subscription_set, &mut |pending, batch| {
-            let key = (pending.partition, out.shows_headers());
-            let lines = cache.message_lines(key, batch, pending.end, &mut self.topic_ids)?;
+            let lines = cache.message_lines(
+                pending.partition,
+                out.shows_headers(),
+                batch,
+                pending.end,
+                &mut self.topic_ids,
+            )?;
             Ok(self.write_matching(pending, &lines, out))
         })
     }
@@ -186,7 +191,7 @@ mod tests {
                 let expected_count = pending(from).deliver_to(&batch, &mut encode).expect("decodes");
                 // The first call encodes the batch as protocol lines. The second one finds these lines in the cache.
                 let [_, lines] = [(); 2].map(|()| {
-                    cache.message_lines((partition, false), &batch, end, &mut encoder.topic_ids).expect("decodes")
+                    cache.message_lines(partition, false, &batch, end, &mut encoder.topic_ids).expect("decodes")
                 });
                 let (mut sent, mut from) = (0, from);
                 while from < end {

@@ -105,7 +105,8 @@ impl WriteBuffer {
             &mut self.bytes,
             queue,
             task.receipt,
-            (task.group, task.payload),
+            task.group,
+            task.payload,
             attributes,
         );
     }
@@ -313,7 +314,8 @@ impl<'a> FilteredRecords<'a> {
                     out,
                     topic,
                     offset,
-                    (record.key, record.payload),
+                    record.key,
+                    record.payload,
                     record.attributes,
                 );
                 *remaining -= 1;

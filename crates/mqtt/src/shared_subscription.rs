@@ -331,7 +331,7 @@ impl GroupMembership {
 
             let mut is_found = false;
             let mut has_capacity = true;
-            let reading = handle.read_from((id, from), &filter, |offset, _| {
+            let reading = handle.read_from(id, from, &filter, |offset, _| {
                 is_found = true;
                 has_capacity = group.assign((id.0, offset.0));
                 has_capacity

@@ -228,7 +228,8 @@ impl FanoutCache {
     /// When the stored data cannot be decoded.
     pub fn message_lines(
         &self,
-        (partition, shows_headers): (PartitionId, bool),
+        partition: PartitionId,
+        shows_headers: bool,
         batch: &Batch,
         end: Offset,
         own_ids: &mut TopicIds,
@@ -339,7 +340,8 @@ impl TopicIds {
                 text,
                 topic,
                 offset,
-                (record.key, record.payload),
+                record.key,
+                record.payload,
                 record.attributes,
             );
         })
@@ -424,7 +426,7 @@ mod tests {
                 // The test covers both cached and uncached lines. So for every second batch, it claims that the end of
                 // the log is far ahead, which keeps the batch out of the cache.
                 let end = Offset(batch.header.end_offset().0 + index % 2 * CACHE_LAG_MAX);
-                let lines = cache.message_lines((partition, false), &batch, end, &mut own_ids).expect("decodes");
+                let lines = cache.message_lines(partition, false, &batch, end, &mut own_ids).expect("decodes");
                 prop_assert_eq!(lines.topics().len(), records.len());
                 for (line, topic_id) in lines.topics().enumerate() {
                     let (topic, key, payload) = &records[line];
@@ -472,7 +474,7 @@ mod tests {
         let lookup = |partition, batch: &Batch| {
             let own_ids = &mut TopicIds::default();
             cache
-                .message_lines((PartitionId(partition), false), batch, Offset(8), own_ids)
+                .message_lines(PartitionId(partition), false, batch, Offset(8), own_ids)
                 .expect("decodes")
         };
         let first = lookup(0, &single_record_batch(4, 1, "old"));
@@ -510,7 +512,7 @@ mod tests {
             let batch = single_record_batch(index, 1, &"x".repeat(bytes));
             let own_ids = &mut TopicIds::default();
             cache
-                .message_lines((PartitionId(0), false), &batch, end, own_ids)
+                .message_lines(PartitionId(0), false, &batch, end, own_ids)
                 .expect("decodes")
         };
 

@@ -441,8 +441,8 @@ proptest! {
             if attributes.get().has_null_payload() {
                 payload = &[];
             }
-            let (name, content) = (topic.as_bytes(), (key, payload));
-            let line = encoded(|out| messages.put(out, name, offset, content, attributes.get()));
+            let name = topic.as_bytes();
+            let line = encoded(|out| messages.put(out, name, offset, key, payload, attributes.get()));
             let (key, payload) = (key.into(), payload.into());
             let attributes = if include_headers { attributes.clone() } else { RecordAttributesBuf::default() };
             let reply = Reply::Message { topic, offset, partition, key, payload, attributes };

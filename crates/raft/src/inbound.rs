@@ -222,8 +222,10 @@ impl RaftGroup {
             .files_of(&snapshot.snapshot)
             .map_err(PeerError::refused)?;
         let guard = self.lock_files().await;
-        let sender = (BrokerId(vote.leader_id.voted_for), self.id);
-        if let Err(error) = fetch_snapshot_files(&self.peers, sender, &self.log, &files).await {
+        let sender = BrokerId(vote.leader_id.voted_for);
+        if let Err(error) =
+            fetch_snapshot_files(&self.peers, sender, self.id, &self.log, &files).await
+        {
             tracing::warn!(group = %self.id, %error, "the files of a snapshot are not complete yet");
             return Err(PeerError::refused(error));
         }

@@ -215,7 +215,8 @@ impl RaftGroup {
 #[boxed]
 pub async fn fetch_snapshot_files(
     peers: &Peers,
-    (from, group): (BrokerId, GroupId),
+    from: BrokerId,
+    group: GroupId,
     log: &Log,
     files: &[SnapshotFile],
 ) -> io::Result<()> {

@@ -155,6 +155,6 @@ async fn fetch_day(
 
     flush_before(partition, Offset(next_offset)).await?;
     let files: Vec<_> = blocks.iter().filter_map(local_block_file).collect();
-    fetch_snapshot_files(&partition.peers, (peer, group), &partition.log, &files).await?;
+    fetch_snapshot_files(&partition.peers, peer, group, &partition.log, &files).await?;
     Ok(blocks)
 }

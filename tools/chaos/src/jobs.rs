@@ -140,7 +140,7 @@ impl JobsTest<'_> {
         let payloads = self.sales.payloads();
         let payloads: Vec<_> = payloads.iter().map(String::as_bytes).collect();
         self.pool
-            .produce_once("chaos", 1, (sales::TOPIC, b""), &payloads)
+            .produce_once("chaos", 1, sales::TOPIC, b"", &payloads)
             .await?;
         self.command("table", &["sql", &Sales::definition()])
             .await?;

@@ -561,7 +561,7 @@ fn a_server_of_another_protocol_is_recognized() {
 async fn the_pool_rejects_the_sequence_number_zero() {
     let broker = FakeBroker::start(vec![]);
     let pool = aklight_client::ConnectionPool::new(config(&[broker.name()]));
-    let result = pool.produce_once("p", 0, ("a/b", b""), &[b"1"]).await;
+    let result = pool.produce_once("p", 0, "a/b", b"", &[b"1"]).await;
     assert!(
         matches!(result, Err(aklight_client::ClientError::InvalidInput(_))),
         "{result:?}"

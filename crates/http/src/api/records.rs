@@ -152,7 +152,8 @@ fn read_from(
     let mut bytes: usize = 0;
     let next = store.read_forward(
         &query.r#match.0,
-        (partition, first_offset),
+        partition,
+        first_offset,
         READ_BYTES_MAX,
         &mut |offset, record| {
             list.push(Some((partition, offset)), record, query.payload);

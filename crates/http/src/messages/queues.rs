@@ -229,7 +229,8 @@ pub(crate) async fn peek(
 
     // One more message is read, to learn whether there is a next page.
     let peek = queue.peek(
-        (from.unwrap_or_default(), limit + 1),
+        from.unwrap_or_default(),
+        limit + 1,
         |receipt, in_flight, record| {
             if page.messages.len() == limit || bytes > PEEK_BYTES_MAX {
                 page.next.get_or_insert(receipt.id);

@@ -295,7 +295,7 @@ pub(crate) async fn put(
 
     store
         .settings()
-        .change((kind, &name), replaces, Some(fields))
+        .change(kind, &name, replaces, Some(fields))
         .await?;
     remove_added_rule(&store, kind, &name).await?;
     Ok(done_response(format!(
@@ -316,10 +316,7 @@ pub(crate) async fn delete(
     let old = store.settings().get_to_change(kind, &name).await?;
     if old.is_some() {
         let replaces = check_revision(kind, &name, old.as_ref(), revision)?;
-        store
-            .settings()
-            .change((kind, &name), replaces, None)
-            .await?;
+        store.settings().change(kind, &name, replaces, None).await?;
     }
 
     let was_added = remove_added_rule(&store, kind, &name).await?;

@@ -492,12 +492,12 @@ impl JobRunner {
                 };
                 let producer = format!("{}.rows", self.job.producer_id());
                 let first = commit.rows_before + 1;
-                let destination = (topic.as_str(), key.unwrap_or_default().as_bytes());
+                let key = key.unwrap_or_default().as_bytes();
                 let records = self.split_records(&bytes);
                 self.engine
                     .journal
                     .pool
-                    .produce_once(&producer, first, destination, &records)
+                    .produce_once(&producer, first, topic.as_str(), key, &records)
                     .await?;
             }
             OutputTarget::File(location) => {

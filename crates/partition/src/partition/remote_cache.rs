@@ -196,8 +196,7 @@ impl PartitionProxy {
 
     /// Whether [`Self::sequence_status`] has a result.
     #[inline]
-    pub fn knows_sequences(self: &Arc<Self>, covered: (u64, u64)) -> bool {
-        let (end, version) = covered;
+    pub fn knows_sequences(self: &Arc<Self>, end: u64, version: u64) -> bool {
         self.read_sequences(end, version, |_| ()).is_some()
     }
 
@@ -205,11 +204,11 @@ impl PartitionProxy {
     #[inline]
     pub fn sequence_status(
         self: &Arc<Self>,
-        covered: (u64, u64),
+        end: u64,
+        version: u64,
         producer: &str,
         sequence: u64,
     ) -> Option<SequenceStatus> {
-        let (end, version) = covered;
         self.read_sequences(end, version, |sequences| {
             sequences.read(|table| table.lookup(producer, sequence))
         })

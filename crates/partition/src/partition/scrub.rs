@@ -232,7 +232,8 @@ mod tests {
                 stop,
             },
             metadata,
-            (defaults, watch::Sender::default().subscribe()),
+            defaults,
+            watch::Sender::default().subscribe(),
             Arc::default(),
         ));
 

@@ -71,10 +71,8 @@ impl Partitions {
         replicas: Vec<(PartitionId, RaftGroup, Arc<PartitionStateMachine>)>,
         context: ProxyContext,
         metadata_group: RaftGroup,
-        (configured_defaults, stored_retention): (
-            StreamDefaults,
-            watch::Receiver<RetentionSetting>,
-        ),
+        configured_defaults: StreamDefaults,
+        stored_retention: watch::Receiver<RetentionSetting>,
         shared_quota_bytes: Arc<AtomicI64>,
     ) -> Self {
         let table = context.streams.borrow().clone();

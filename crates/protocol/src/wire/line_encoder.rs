@@ -48,7 +48,8 @@ impl MessageLineEncoder {
         out: &mut Vec<u8>,
         topic: &[u8],
         offset: Offset,
-        (key, payload): (&[u8], &[u8]),
+        key: &[u8],
+        payload: &[u8],
         attributes: RecordAttributes<'_>,
     ) {
         let position = self.position.format(offset);
@@ -209,7 +210,8 @@ mod tests {
                         &mut line,
                         topic.as_bytes(),
                         offset,
-                        (key, payload),
+                        key,
+                        payload,
                         RecordAttributes::NONE,
                     );
 

@@ -157,7 +157,7 @@ impl<'a> Reply<'a> {
                 payload,
                 attributes,
             } => {
-                return put_task(out, queue, *receipt, (group, payload), attributes.get());
+                return put_task(out, queue, *receipt, group, payload, attributes.get());
             }
             Self::End { count, next } => {
                 out.extend_from_slice(b"END");
@@ -331,7 +331,8 @@ pub fn put_task(
     out: &mut Vec<u8>,
     queue: &str,
     receipt: Receipt,
-    (group, payload): (&[u8], &[u8]),
+    group: &[u8],
+    payload: &[u8],
     attributes: RecordAttributes<'_>,
 ) {
     out.extend_from_slice(b"TASK|");

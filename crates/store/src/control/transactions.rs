@@ -61,7 +61,8 @@ pub async fn change_transactions(
 #[boxed]
 pub async fn replace_producer(
     store: &Store,
-    (key, replaces): (&str, u64),
+    key: &str,
+    replaces: u64,
     new: TransactionalProducer,
     offsets: Vec<ClientStateChange>,
 ) -> Result<Option<Arc<TransactionalProducer>>, StoreError> {
@@ -267,8 +268,7 @@ async fn finish_overdue(
         return write_markers(store, &producer.transaction).await;
     }
     let fenced = producer.fenced(Some(producer.current));
-    let Some(aborted) =
-        replace_producer(store, (key, producer.revision), fenced, Vec::new()).await?
+    let Some(aborted) = replace_producer(store, key, producer.revision, fenced, Vec::new()).await?
     else {
         return Ok(());
     };

@@ -147,7 +147,8 @@ impl StoreHandle {
     /// When this broker has no replica of the partition, or it cannot be read.
     pub fn create_time_range(
         &self,
-        (partition, from): (PartitionId, Offset),
+        partition: PartitionId,
+        from: Offset,
         bytes_max: usize,
     ) -> Result<CreateTimeRange, StoreError> {
         let moved =
@@ -195,7 +196,8 @@ impl StoreHandle {
     /// When there is no such partition, or it cannot be read.
     pub async fn read_from(
         &self,
-        (partition, mut from): (PartitionId, Offset),
+        partition: PartitionId,
+        mut from: Offset,
         filter: &TopicFilter,
         mut visit: impl FnMut(Offset, &RawRecord<'_, &[u8]>) -> bool,
     ) -> Result<Offset, StoreError> {

@@ -319,7 +319,8 @@ impl QueueHandle {
     /// When the principal lacks the permission, there is no such queue, or the log cannot be read.
     pub async fn peek(
         &self,
-        (from, count): (u64, usize),
+        from: u64,
+        count: usize,
         mut sink: impl FnMut(Receipt, bool, &Record<'_>) + Send,
     ) -> Result<(), StoreError> {
         self.authorize("peek at", |acl, name| {

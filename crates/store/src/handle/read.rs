@@ -353,7 +353,8 @@ impl StoreHandle {
     pub fn read_forward(
         &self,
         patterns: &[Pattern],
-        (partition, from): (PartitionId, Offset),
+        partition: PartitionId,
+        from: Offset,
         mut budget: usize,
         sink: &mut dyn FnMut(Offset, &Record<'_>) -> bool,
     ) -> Result<Offset, StoreError> {

@@ -243,7 +243,8 @@ impl SettingsHandle<'_> {
     #[boxed]
     pub async fn change(
         &self,
-        (kind, name): (SettingKind, &str),
+        kind: SettingKind,
+        name: &str,
         replaces: u64,
         fields: Option<Map<String, Value>>,
     ) -> Result<(), StoreError> {

@@ -189,7 +189,8 @@ impl TransactionsHandle<'_> {
                 let change = self.offset_change(group, offsets)?;
                 control::replace_producer(
                     &self.handle.store,
-                    (&key, new.revision),
+                    &key,
+                    new.revision,
                     new,
                     vec![change],
                 )
@@ -719,12 +720,15 @@ impl TransactionHandle<'_> {
                             .map_err(|_| TransactionError::Concurrent)?;
                     }
 
-                    let replaced = (
+                    let old_revision = stored.map_or(0, |stored| stored.revision);
+                    if let Some(new) = control::replace_producer(
+                        store,
                         self.key.as_str(),
-                        stored.map_or(0, |stored| stored.revision),
-                    );
-                    if let Some(new) =
-                        control::replace_producer(store, replaced, new, offsets).await?
+                        old_revision,
+                        new,
+                        offsets,
+                    )
+                    .await?
                     {
                         return Ok(new);
                     }

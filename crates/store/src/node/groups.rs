@@ -153,7 +153,8 @@ impl NodeContext {
                 stop: self.stop_actors.clone(),
             },
             metadata.group().clone(),
-            (self.stream_defaults(), metadata.state().watch_retention()),
+            self.stream_defaults(),
+            metadata.state().watch_retention(),
             self.shared_quota_bytes.clone(),
         );
 

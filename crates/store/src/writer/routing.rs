@@ -73,7 +73,7 @@ impl RecordRouter {
                 ) {
                     (Some(proxy), Some(version)) => Some(
                         proxy
-                            .sequence_status((0, version), producer, sequence)
+                            .sequence_status(0, version, producer, sequence)
                             .ok_or_else(|| moving_error(stream))?,
                     ),
                     (proxy, _) => proxy
@@ -181,22 +181,20 @@ impl RecordRouter {
             return false;
         }
 
-        let is_known = |id, covered| {
+        let is_known = |id, end, version| {
             partitions
                 .get(id)
-                .is_some_and(|proxy| proxy.knows_sequences(covered))
+                .is_some_and(|proxy| proxy.knows_sequences(end, version))
         };
         // All partitions are visited, because each starts its request for the sequence numbers then.
         let fences = stream.ranges.iter().flat_map(|range| &range.fences);
         let mut unknown = fences
-            .filter(|(id, fence)| {
-                fence.is_none_or(|fence| !is_known(PartitionId(**id), (fence, 0)))
-            })
+            .filter(|(id, fence)| fence.is_none_or(|fence| !is_known(PartitionId(**id), fence, 0)))
             .count();
         if let Some(version) = self.streams.compaction_change(stream) {
             unknown += stream
                 .partitions()
-                .filter(|id| !is_known(*id, (0, version)))
+                .filter(|id| !is_known(*id, 0, version))
                 .count();
         }
         unknown > 0
@@ -252,7 +250,7 @@ fn original_partition(
             return Err(moving_error(stream));
         };
         match older
-            .sequence_status((fence, 0), producer, sequence)
+            .sequence_status(fence, 0, producer, sequence)
             .ok_or_else(|| moving_error(stream))?
         {
             SequenceStatus::Stored(offset) if offset.0 < fence => return Ok(Some(older.id)),

@@ -321,7 +321,7 @@ pub async fn read_numbers(store: StoreHandle, topic: &str) -> Result<Vec<usize>,
 
     let mut numbers = Vec::new();
     for id in store.topics().layout(&pattern).partitions {
-        let reading = store.read_from((id, Offset(0)), &filter, |_, record| {
+        let reading = store.read_from(id, Offset(0), &filter, |_, record| {
             numbers.push(parse_number(record.payload, "", usize::MAX));
             true
         });

@@ -151,7 +151,7 @@ async fn read_partitions(store: StoreHandle) -> Result<Vec<StoredRecord>, StoreE
     let filter = store.filter(&Pattern::all())?;
     let mut records = Vec::new();
     for id in store.covering_partitions(&[Pattern::all()]) {
-        let reading = store.read_from((id, Offset(0)), &filter, |offset, record| {
+        let reading = store.read_from(id, Offset(0), &filter, |offset, record| {
             let topic = record.topic;
             let key = record.key;
             let payload = record.payload;

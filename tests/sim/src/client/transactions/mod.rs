@@ -140,7 +140,7 @@ async fn read(ctx: &ClientContext, broker: u64) -> Result<TopicContents, String>
             for (number, id) in (0..).zip(partitions) {
                 let records = contents.entry((topic, number)).or_default();
                 let filter = store.filter(&pattern)?;
-                let reading = store.read_from((id, Offset(0)), &filter, |offset, record| {
+                let reading = store.read_from(id, Offset(0), &filter, |offset, record| {
                     records.push((offset, WorkloadRecord::decode(record.payload)));
                     true
                 });
