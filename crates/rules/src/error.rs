@@ -9,8 +9,14 @@ const LISTED_ERRORS_MAX: usize = 100;
 
 /// The errors of a rules file, one `file:line:column: text` per line, in the order of the file. There is at least one.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct RuleErrors(String);
+#[error("{text}")]
+pub struct RuleErrors {
+    text: String,
+    /// The line number of the first error, from 1.
+    pub(crate) first_line: usize,
+    /// The text of the first error, without its position.
+    pub(crate) first_reason: String,
+}
 
 /// Collects errors while a file is read.
 #[derive(Debug)]
@@ -78,7 +84,13 @@ impl<'a> ErrorCollector<'a> {
                 self.errors.len() - lines.len()
             ));
         }
-        Err(RuleErrors(lines.join("\n")))
+
+        let (first_position, first_reason) = &self.errors[0];
+        Err(RuleErrors {
+            text: lines.join("\n"),
+            first_line: self.line(*first_position),
+            first_reason: first_reason.clone(),
+        })
     }
 
     fn before(&self, position: usize) -> &'a str {

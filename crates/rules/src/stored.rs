@@ -69,22 +69,17 @@ fn parse_keys(keys: &[(&str, Value)]) -> Result<RuleSet, FieldError> {
         .map(|(key, value)| format!("{} = {value}\n", Value::from(*key)));
     let text = format!("[[rule]]\n{}", lines.collect::<String>());
     file::parse(Path::new(FILE), &text).map_err(|errors| {
-        let errors = errors.to_string();
-        let mut parts = errors
+        let reason = errors
+            .first_reason
             .lines()
             .next()
             .unwrap_or_default()
-            .splitn(4, ':')
-            .skip(1);
-        let line = parts
-            .next()
-            .and_then(|line| line.parse::<usize>().ok())
-            .unwrap_or_default();
-        let reason = parts.nth(1).unwrap_or_default().trim();
+            .trim();
 
         // The error for a missing key is on the first line, and quotes the key.
         let quoted = || reason.split('\'').find(|word| file::KEYS.contains(word));
-        let key = line
+        let key = errors
+            .first_line
             .checked_sub(2)
             .and_then(|index| keys.get(index))
             .map(|(key, _)| *key);
