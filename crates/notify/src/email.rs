@@ -77,6 +77,9 @@ pub struct EmailArgs {
     pub smtp_hello: Option<String>,
 }
 
+/// The variable that holds the sender's address.
+pub(crate) const SMTP_FROM_VARIABLE: &str = "AKLIGHT_SMTP_FROM";
+
 /// Why e-mail cannot be used as it is configured.
 #[derive(Debug, thiserror::Error)]
 pub enum EmailError {
@@ -116,14 +119,14 @@ impl EmailArgs {
         )?;
         let required = [
             ("AKLIGHT_SMTP_URL", url.map(|url| url.expose().to_owned())),
-            ("AKLIGHT_SMTP_FROM", non_empty(&self.smtp_from)),
+            (SMTP_FROM_VARIABLE, non_empty(&self.smtp_from)),
             ("AKLIGHT_SMTP_TO", non_empty(&self.smtp_to)),
         ];
         let Some([url, from, to]) = all_or_none(required).map_err(EmailError::Missing)? else {
             return Ok(None);
         };
 
-        let from = parse_mailbox("AKLIGHT_SMTP_FROM", &from)?;
+        let from = parse_mailbox(SMTP_FROM_VARIABLE, &from)?;
         let url = Url::parse(&url).map_err(|_| EmailError::Url)?;
         let (tls_mode, default_port) = tls_mode_and_port(&url)?;
         if tls_mode != TlsMode::None {

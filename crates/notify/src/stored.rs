@@ -6,11 +6,11 @@ use aklight_common::clock::SharedClock;
 use aklight_common::text::with_causes;
 use aklight_protocol::api::{ChannelSetting, FieldError};
 
-use crate::email::{EmailArgs, EmailError};
+use crate::email::{EmailArgs, EmailError, SMTP_FROM_VARIABLE};
 use crate::http::parse_url;
 use crate::retry_policy::RetryPolicy;
 use crate::secret::RedactedString;
-use crate::whatsapp::{TwilioArgs, TwilioSettingsError};
+use crate::whatsapp::{TWILIO_FROM_VARIABLE, TwilioArgs, TwilioSettingsError};
 use crate::{ChannelArgs, Notifier, webhook};
 
 /// The fields of each type of channel, besides `type` and `link_url`.
@@ -116,7 +116,7 @@ fn email(setting: &ChannelSetting, policy: &RetryPolicy) -> Result<Notifier, Fie
     };
     let client = args.resolve(policy).map_err(|error| match error {
         EmailError::Address { variable, value } => {
-            let field = if variable.ends_with("FROM") {
+            let field = if variable == SMTP_FROM_VARIABLE {
                 "from"
             } else {
                 "to"
@@ -158,7 +158,7 @@ fn whatsapp(
     };
     let client = args.resolve_client(policy, clock).map_err(|error| match error {
         TwilioSettingsError::Number { variable, .. } => {
-            let field = if variable.contains("FROM") {
+            let field = if variable == TWILIO_FROM_VARIABLE {
                 "from"
             } else {
                 "to"

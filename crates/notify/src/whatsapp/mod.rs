@@ -20,6 +20,7 @@ use aklight_common::clock::SharedClock;
 use reqwest::{Client, Response, StatusCode, Url};
 use serde::Deserialize;
 
+pub(crate) use self::settings::TWILIO_FROM_VARIABLE;
 use self::settings::TwilioSettings;
 pub use self::settings::{TwilioArgs, TwilioSettingsError};
 use crate::delivery::{DeliveryError, DeliveryReceipt};

@@ -4,6 +4,9 @@ use crate::http::{HttpClientError, parse_url};
 use crate::notification::mask_number;
 use crate::secret::{RedactedString, SecretFileError, all_or_none, non_empty, read_secret};
 
+/// The variable that holds the sender's number.
+pub(crate) const TWILIO_FROM_VARIABLE: &str = "TWILIO_FROM_NUMBER";
+
 /// The Twilio settings, as given on the command line or in the environment. Empty values count as absent, because
 /// Docker Compose files pass on variables that are not set.
 #[derive(Debug, Clone, Default, clap::Args)]
@@ -125,7 +128,7 @@ impl TwilioArgs {
                 "TWILIO_AUTH_TOKEN",
                 token.map(|secret| secret.expose().to_owned()),
             ),
-            ("TWILIO_FROM_NUMBER", non_empty(&self.twilio_from_number)),
+            (TWILIO_FROM_VARIABLE, non_empty(&self.twilio_from_number)),
             ("TWILIO_TO_NUMBER", non_empty(&self.twilio_to_number)),
         ];
         let required = all_or_none(required).map_err(TwilioSettingsError::Missing)?;
@@ -139,7 +142,7 @@ impl TwilioArgs {
         Ok(Some(TwilioSettings {
             account_sid,
             auth_token: RedactedString::new(token),
-            from: parse_number("TWILIO_FROM_NUMBER", &from)?,
+            from: parse_number(TWILIO_FROM_VARIABLE, &from)?,
             to: to
                 .split(',')
                 .map(|number| parse_number("TWILIO_TO_NUMBER", number))
