@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use aklight_common::clock::SharedClock;
+use aklight_protocol::wire::BROKER_STARTING;
 use tokio::sync::watch;
 
 use crate::account::{Account, ROOT};
@@ -69,9 +70,9 @@ pub(crate) struct TokenInfo {
 impl AuthSnapshot {
     pub(crate) fn directory(&self) -> Result<&Arc<AccountDirectory>, AuthError> {
         self.directory.as_ref().ok_or_else(|| {
-            AuthError::Unavailable(
-                "this broker is starting and has not loaded its accounts yet: try again".to_owned(),
-            )
+            AuthError::Unavailable(format!(
+                "{BROKER_STARTING} and has not loaded its accounts yet: try again"
+            ))
         })
     }
 

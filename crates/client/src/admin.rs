@@ -21,6 +21,7 @@ use aklight_protocol::api::{
     ConsumerReset, ConsumerSelector, ConsumerView, NewStream, StreamView, TransactionSelector,
     TransactionView,
 };
+use aklight_protocol::wire::BROKER_STARTING;
 use reqwest::header::HOST;
 use reqwest::redirect::Policy;
 use reqwest::{Client, Method, RequestBuilder, Response, StatusCode};
@@ -33,7 +34,7 @@ pub use self::accounts::AccountChange;
 pub use self::cluster::Fault;
 pub use self::queues::QueueOptions;
 use super::config::{ClientConfig, default_http_address};
-use super::error::{ClientError, STARTING};
+use super::error::ClientError;
 use super::login::{Login, LoginError};
 use super::socket::error_text;
 
@@ -604,7 +605,7 @@ async fn error_from_response(address: &str, path: &str, response: Response) -> R
                 LoginError(format!("the broker responds with: {text}")),
             );
         }
-        (Some(text), StatusCode::SERVICE_UNAVAILABLE) if text.starts_with(STARTING) => {
+        (Some(text), StatusCode::SERVICE_UNAVAILABLE) if text.starts_with(BROKER_STARTING) => {
             return RequestError::NotSent(text.to_owned());
         }
         (Some(text), _) => format!("{url} refuses: {text}"),

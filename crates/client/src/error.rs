@@ -4,12 +4,9 @@ use std::io;
 use std::time::Duration;
 
 use aklight_common::PatternError;
-use aklight_protocol::wire::{ErrorCode, WireError};
+use aklight_protocol::wire::{BROKER_STARTING, ErrorCode, WireError};
 
 use super::login::LoginError;
-
-/// The error text with which a broker rejects requests during startup, in both protocols.
-pub(crate) const STARTING: &str = "this broker is starting";
 
 /// The reason why an operation of any client failed.
 ///
@@ -140,7 +137,7 @@ impl ClientError {
     /// Whether no broker has accepted the request, and at least one reported that it is starting.
     #[must_use]
     pub fn is_broker_starting(&self) -> bool {
-        matches!(self, Self::NoBroker { tried } | Self::NoHttpBroker { tried } if tried.contains(STARTING))
+        matches!(self, Self::NoBroker { tried } | Self::NoHttpBroker { tried } if tried.contains(BROKER_STARTING))
     }
 
     pub(crate) fn unexpected(broker: &str, detail: impl Into<String>) -> Self {

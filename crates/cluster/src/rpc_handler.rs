@@ -18,6 +18,7 @@ use aklight_common::{BrokerId, RaftIndex};
 use aklight_log::Log;
 use aklight_partition::partition::{Partition, Partitions};
 use aklight_partition::queues;
+use aklight_protocol::wire::BROKER_STARTING;
 use aklight_raft::blocking::spawn_blocking_io;
 use aklight_raft::peer_message::{put_bytes, seal, with_checksum};
 use aklight_raft::{
@@ -302,7 +303,7 @@ impl PeerRpcHandler {
 
     async fn dispatch(self: Arc<Self>, message: Envelope) -> Result<Bytes, PeerError> {
         let (id, kind) = self.validate(&message)?;
-        let starting = || PeerError::refused("this broker is starting");
+        let starting = || PeerError::refused(BROKER_STARTING);
         match kind {
             RpcKind::Handshake | RpcKind::Bootstrap => {
                 let handshake = self
@@ -443,8 +444,7 @@ impl PeerRpcHandler {
             (RpcKind::Produce, GroupId::Partition(partition)) => {
                 let partitions = self.components.read().partitions.clone();
                 let replica = find_partition(partitions.as_deref(), id)?;
-                let partitions =
-                    partitions.ok_or_else(|| PeerError::refused("this broker is starting"))?;
+                let partitions = partitions.ok_or_else(|| PeerError::refused(BROKER_STARTING))?;
                 let has_replica = partitions.streams().is_replica(partition, from);
                 let check = forward_check(partitions, partition, has_replica);
                 Ok(replica.serve_forwarded(from, bodies, check))

@@ -1,6 +1,7 @@
 //! Serves health checks and recent events.
 
 use aklight_protocol::api::EventResponse;
+use aklight_protocol::wire::BROKER_STARTING;
 use aklight_store::events::BrokerEvent;
 use aklight_store::{AlertingCheck, ReadinessFailure};
 use axum::Json;
@@ -95,7 +96,7 @@ pub(super) async fn readyz(
             .into_iter()
             .map(describe)
             .collect(),
-        None => vec!["this broker is starting: see /debug/events for progress".to_owned()],
+        None => vec![format!("{BROKER_STARTING}: see /debug/events for progress")],
     };
     reasons.dedup();
 

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use aklight_auth::AuthError;
 use aklight_protocol::api::FieldError;
+use aklight_protocol::wire::BROKER_STARTING;
 use aklight_store::StoreError;
 use axum::Json;
 use axum::body::to_bytes;
@@ -109,9 +110,9 @@ impl Problem {
     }
 
     pub(super) fn starting() -> Self {
-        Self::unavailable(
-            "this broker is starting and does not belong to a cluster yet: see /debug/events for progress",
-        )
+        Self::unavailable(format!(
+            "{BROKER_STARTING} and does not belong to a cluster yet: see /debug/events for progress"
+        ))
     }
 }
 

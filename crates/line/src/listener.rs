@@ -21,7 +21,7 @@ use aklight_net::client_listener::{ClientListener, EvictionTimeouts, open_stream
 use aklight_net::connection_limit::{ActivityTracker, ConnectionPermit};
 use aklight_net::socket_writer;
 use aklight_net::tls::{MaybeTlsAcceptor, MaybeTlsStream};
-use aklight_protocol::wire::{ErrorCode, Reply, WireError};
+use aklight_protocol::wire::{BROKER_STARTING, ErrorCode, Reply, WireError};
 use aklight_store::InjectedFault;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -63,7 +63,7 @@ const STARTUP_GRACE: Duration = Duration::from_secs(3);
 pub async fn reject_while_starting(listener: Arc<TcpListener>) -> Infallible {
     tokio::time::sleep(STARTUP_GRACE).await;
     let error = ErrorCode::Unavailable.with_message(
-        "this broker is starting, or waits for the others of its cluster: try another broker, or this one later (/debug/events on its HTTP port shows what it waits for)",
+        &format!("{BROKER_STARTING}, or waits for the others of its cluster: try another broker, or this one later (/debug/events on its HTTP port shows what it waits for)"),
     );
     let listeners = [listener];
     loop {

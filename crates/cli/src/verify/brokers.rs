@@ -23,7 +23,7 @@ use aklight_client::{
 use aklight_common::limits::FETCH_RECORDS_DEFAULT;
 use aklight_common::{Offset, PartitionId, Pattern};
 use aklight_protocol::api::ClusterView;
-use aklight_protocol::wire::ErrorCode;
+use aklight_protocol::wire::{ErrorCode, parse_resume_offset};
 use aklight_verify::findings::Findings;
 use anyhow::Context;
 
@@ -419,12 +419,8 @@ impl<'a> PartitionReader<'a> {
             self.partition
         ));
 
-        let last = text
-            .rsplit(|c: char| !c.is_ascii_digit())
-            .next()
-            .unwrap_or_default();
-        let resume = match last.parse().map(Offset) {
-            Ok(resume) if resume > self.fetch_offset => resume,
+        let resume = match parse_resume_offset(text) {
+            Some(resume) if resume > self.fetch_offset => resume,
             _ => until,
         };
         self.corrupt_range = Some(self.fetch_offset..resume);

@@ -7,6 +7,7 @@ use std::ops::Range;
 use aklight_common::record::{Record, RecordBatchBuilder};
 use aklight_common::{Offset, PartitionId};
 use aklight_log::{Batch, ReadError};
+use aklight_protocol::wire::format_resume_offset;
 
 use crate::base::{BaseReadError, PartitionBase, batch_of_run};
 use crate::error::{LogGap, StoreError};
@@ -160,8 +161,9 @@ fn read_committed(
     {
         let resume = in_doubt.next_absent(offset);
         let text = format!(
-            "partition {}: the outcome of a transaction was corrupt on disk, so its records from offset {offset} on are lost: the next offset that can be read is {resume}",
-            partition.id
+            "partition {}: the outcome of a transaction was corrupt on disk, so its records from offset {offset} on are lost: {}",
+            partition.id,
+            format_resume_offset(resume)
         );
         return Err(StoreError::Gap(LogGap { resume, text }));
     }
@@ -265,8 +267,9 @@ fn read_base_or_log(
         }) => Err(StoreError::Gap(LogGap {
             resume,
             text: format!(
-                "the records from offset {from} on in partition {id} are corrupt on disk (quarantined in {}): the next offset that can be read is {resume}",
-                file.display()
+                "the records from offset {from} on in partition {id} are corrupt on disk (quarantined in {}): {}",
+                file.display(),
+                format_resume_offset(resume)
             ),
         })),
         Err(error) => {
@@ -284,7 +287,8 @@ pub fn base_error(partition: &Partition, error: &BaseReadError) -> StoreError {
     let resume = error.resume;
     if error.is_recorded_loss {
         let text = format!(
-            "records of partition {id} were corrupt or missing on disk, and had no other replica: the next offset that can be read is {resume}"
+            "records of partition {id} were corrupt or missing on disk, and had no other replica: {}",
+            format_resume_offset(resume)
         );
         return StoreError::Gap(LogGap { resume, text });
     }
@@ -301,7 +305,7 @@ pub fn base_error(partition: &Partition, error: &BaseReadError) -> StoreError {
             "partition {id}: {error}; its records are being fetched from another broker: try again, or use another broker"
         ));
     }
-    let text = format!("partition {id}: {error}; the next offset that can be read is {resume}");
+    let text = format!("partition {id}: {error}; {}", format_resume_offset(resume));
     StoreError::Gap(LogGap { resume, text })
 }
 

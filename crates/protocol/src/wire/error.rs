@@ -2,6 +2,26 @@
 
 use std::fmt;
 
+use aklight_common::Offset;
+
+/// The beginning of the error text with which a broker rejects requests during startup, in the line protocol and in
+/// HTTP. Clients recognize it, because no error code distinguishes this case.
+pub const BROKER_STARTING: &str = "this broker is starting";
+
+/// Returns the end of the text of an error about corrupt records. `resume` is the first offset after these records.
+/// Nothing may follow it in the text, because [`parse_resume_offset`] reads it from there.
+#[must_use]
+pub fn format_resume_offset(resume: Offset) -> String {
+    format!("the next offset that can be read is {resume}")
+}
+
+/// Returns the offset at the end of an error text, where [`format_resume_offset`] puts it.
+#[must_use]
+pub fn parse_resume_offset(text: &str) -> Option<Offset> {
+    let digits = text.rsplit(|c: char| !c.is_ascii_digit()).next()?;
+    digits.parse().ok().map(Offset)
+}
+
 /// The codes of `ERR` lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[allow(
