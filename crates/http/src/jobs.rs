@@ -43,7 +43,7 @@ async fn submit(
     action: JobAction,
     job: Job,
 ) -> Result<(PartitionId, Offset), Problem> {
-    let ts = store.now_us() / 1000;
+    let ts = store.now_ms();
     let lease = latest_json(store, &[SERVER], &store.request_budget())
         .await?
         .pop();

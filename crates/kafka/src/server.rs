@@ -163,6 +163,6 @@ impl KafkaClient {
 
     /// Returns the time in Unix milliseconds.
     pub(super) fn now_ms(&self) -> i64 {
-        (self.handle.now_us() / 1000).cast_signed()
+        self.handle.now_ms().cast_signed()
     }
 }

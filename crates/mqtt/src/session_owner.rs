@@ -75,7 +75,7 @@ impl OwnedSession {
         for _ in 0..ATTEMPTS_MAX {
             handle.client_states().refresh().await?;
             let old = stored.get();
-            let now_ms = handle.now_us() / 1000;
+            let now_ms = handle.now_ms();
 
             // The store may be publishing this will. It must not arrive after the messages of the new connection.
             let is_will_due = old

@@ -62,7 +62,7 @@ pub(super) enum MemberStatus {
 impl SharedGroup {
     /// Reclaims the records of members whose connection has ended. Removes the members whose session has ended too.
     fn check_members(&mut self, handle: &StoreHandle) {
-        let now_ms = handle.now_us() / 1000;
+        let now_ms = handle.now_ms();
         self.members.retain_mut(|member| {
             let state = handle
                 .client_states()
@@ -160,9 +160,8 @@ impl GroupMembership {
                 .as_ref()
                 .map_or(TTL_MS_MIN, |old| old.keep_ms)
                 .max(ttl_ms);
-            let needs_renewal = |old: &ClientState| {
-                old.has_expired((handle.now_us() / 1000).saturating_add(keep_ms / 2))
-            };
+            let needs_renewal =
+                |old: &ClientState| old.has_expired(handle.now_ms().saturating_add(keep_ms / 2));
             let is_same = group.members == before.members && group.returned == before.returned;
             if !is_same || old.as_deref().is_some_and(needs_renewal) {
                 let value = if group.members.is_empty() {

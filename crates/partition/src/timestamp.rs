@@ -104,6 +104,11 @@ impl TimestampGenerator {
         now_us
     }
 
+    /// Returns [`Self::now_us`] in milliseconds.
+    pub fn now_ms(&self) -> u64 {
+        self.now_us() / 1000
+    }
+
     /// Whether the time has not jumped for an hour. Until then, it is no reason to delete what seems to have expired.
     pub fn is_steady(&self) -> bool {
         let mut since = self.steady_since.lock();

@@ -161,9 +161,7 @@ impl SeriesTasks {
             return Ok(());
         };
 
-        let today = (partitions[0].now_us() / 1000)
-            .cast_signed()
-            .div_euclid(DAY_MS);
+        let today = partitions[0].now_ms().cast_signed().div_euclid(DAY_MS);
         let mut writers = self.authenticator.topic_writers();
         let measured = partitions.clone();
         let (plan, mut writers) = spawn_blocking_io(move || {

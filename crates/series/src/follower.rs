@@ -163,7 +163,7 @@ pub(crate) fn log_time_ms(partition: &Partition) -> i64 {
     if series.has_samples_from(series.tsdb.next_offset()) {
         series.appended_ms.load(Ordering::Relaxed)
     } else {
-        (partition.now_us() / 1000).cast_signed()
+        partition.now_ms().cast_signed()
     }
 }
 

@@ -429,7 +429,7 @@ impl SeriesTasks {
         let config = self.effective_config();
         self.update_gauges(partitions, &days, &config);
 
-        let now_ms = (partitions.first()?.now_us() / 1000).cast_signed();
+        let now_ms = partitions.first()?.now_ms().cast_signed();
         let retention_ms = config
             .retention
             .and_then(|retention| i64::try_from(retention.as_millis()).ok());

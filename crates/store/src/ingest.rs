@@ -199,7 +199,7 @@ impl SampleBatch {
         remote: RemoteSeries,
         budget: &Budget,
     ) -> Self {
-        let now_ms = (store.timestamps.now_us() / 1000).cast_signed();
+        let now_ms = store.timestamps.now_ms().cast_signed();
         let limiter = store.series_limiter.clone();
         let retention_ms = limiter.retention_ms(&store.partitions);
         // A day is left before the limit of all records, because the samples arrive in the log later.

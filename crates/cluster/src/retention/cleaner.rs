@@ -621,7 +621,7 @@ impl Cleaner {
             .tombstone_horizon
             .is_some_and(|(end, _)| has_tombstone(end))
         {
-            let horizon = (bounds.compacted_end, self.partition.now_us() / 1000);
+            let horizon = (bounds.compacted_end, self.partition.now_ms());
             bounds.tombstone_horizon = has_tombstone(bounds.compacted_end).then_some(horizon);
         }
 

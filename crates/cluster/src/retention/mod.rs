@@ -306,7 +306,7 @@ impl PartitionSchedule {
         // Replacing files would make a transfer start again, so compaction waits for it.
         if policy.cleanup.compacts() && !partition.group().is_sending_files() {
             plan.compaction_end = self.compaction_end(partition, policy, now);
-            let now_ms = partition.now_us() / 1000;
+            let now_ms = partition.now_ms();
             let (end, since_ms) = base.bounds.tombstone_horizon.unwrap_or_default();
             let has_expired = now_ms.saturating_sub(since_ms) >= policy.tombstone_retention_ms;
             let end = Offset(if has_expired { end } else { 0 });

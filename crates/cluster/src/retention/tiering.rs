@@ -437,7 +437,8 @@ impl TieringTask {
                 .try_into()
                 .unwrap_or(i64::MAX)
         };
-        let end_day = (partition.now_us() / 1000)
+        let end_day = partition
+            .now_ms()
             .cast_signed()
             .saturating_sub(kept_ms)
             .div_euclid(DAY_MS);

@@ -36,7 +36,7 @@ pub(crate) async fn handler(
     check_topic(topic.as_bytes()).map_err(Problem::bad_request)?;
     store.authorize_write(&topic)?;
 
-    let now_ms = (store.now_us() / 1000).cast_signed();
+    let now_ms = store.now_ms().cast_signed();
     let Some(ParsedSample {
         payload,
         value,

@@ -153,7 +153,7 @@ async fn forget_host(store: &StoreHandle, host: &str) -> Result<(), Problem> {
     // `write_after` puts it in the partition of that sample.
     let samples = MonitoringTopic::HostSample { host, metric: "+" };
     let samples = samples.pattern().map_err(Problem::bad_request)?;
-    let tombstone = Tombstone::host(store.now_us() / 1000).to_json();
+    let tombstone = Tombstone::host(store.now_ms()).to_json();
     store
         .write_after(&samples, &topic, host.as_bytes(), tombstone.as_bytes())
         .await?;
@@ -166,7 +166,7 @@ async fn forget_consumer(store: &StoreHandle, consumer: &str) -> Result<(), Prob
     store.authorize_write(&topic)?;
 
     let statuses = consumer_statuses(store).await?;
-    let now_ms = store.now_us() / 1000;
+    let now_ms = store.now_ms();
     let is_running = statuses
         .iter()
         .any(|status| status.active_consumer(now_ms) == Some(consumer));

@@ -164,7 +164,7 @@ pub(crate) async fn handler(
             for (_, json) in records {
                 list.push_json(&json);
             }
-            Ok(list.into_response_body(store.now_us() / 1000))
+            Ok(list.into_response_body(store.now_ms()))
         })
         .await
 }

@@ -169,7 +169,7 @@ fn read_from(
         .get(partition)
         .is_some_and(|log| next < log.end);
     let next = serde_json::json!(has_more.then(|| next.to_string()));
-    let mut response = list.into_response_body(store.now_us() / 1000);
+    let mut response = list.into_response_body(store.now_ms());
     response.pop();
     response.extend_from_slice(format!(",\"next\":{next}}}").as_bytes());
     Ok(response)

@@ -60,7 +60,7 @@ pub(crate) async fn list(
         .map_err(|error| Problem::bad_request(format!("'{match}' is not a pattern: {error}")))?;
     context.authorize_series(std::slice::from_ref(&pattern))?;
 
-    let now_ms = context.store.now_us() / 1000;
+    let now_ms = context.store.now_ms();
     let words = super::search_words(search.as_deref())?;
     let from_ms = from.map_or(now_ms.saturating_sub(DEFAULT_RANGE_MS), |UnixMillis(ms)| ms);
     let is_listed = move |topic: &str, labels: Option<&Labels>| {

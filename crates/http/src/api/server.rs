@@ -36,7 +36,7 @@ pub(crate) async fn info(
 ) -> Json<ServerInfo> {
     let config = &state.config;
     Json(ServerInfo {
-        now: store.now_us() / 1000,
+        now: store.now_ms(),
         version: env!("CARGO_PKG_VERSION"),
         page: assets::version(),
         line: config.line_address.clone(),

@@ -187,7 +187,7 @@ async fn may_have_stored_mute(store: &StoreHandle, action: &ActionRecord) -> Res
     store.read_barrier(ReadScope::Patterns(&patterns)).await?;
 
     let read = aklight_store::spawn_blocking(move || -> Result<bool, Problem> {
-        let now_ms = store.now_us() / 1000;
+        let now_ms = store.now_ms();
         let mut is_muted = false;
         let mut reader = store.time_range_reader(&patterns, 0, READ_BYTES_MAX)?;
         let is_complete = reader.read(&(0..u64::MAX), &mut |_, _, record| {

@@ -49,7 +49,7 @@ pub(crate) async fn handler(
     AuthenticatedStore(store): AuthenticatedStore,
     Query(query): Query<DiagnosticsQuery>,
 ) -> Result<Json<DiagnosticsView>, Problem> {
-    let now = store.now_us() / 1000;
+    let now = store.now_ms();
     let cluster = store.cluster().view();
     let version = query
         .client_version

@@ -289,7 +289,7 @@ impl SseSession {
     fn push_time_event(&mut self, name: &str) {
         if !self.has_ended {
             self.events
-                .push_status(name, &json!({ "now": self.waiter.store.now_us() / 1000 }));
+                .push_status(name, &json!({ "now": self.waiter.store.now_ms() }));
         }
     }
 

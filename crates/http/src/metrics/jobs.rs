@@ -92,7 +92,7 @@ pub(super) fn collect(
         if has_jobs || lease.is_some() {
             add_server(
                 snapshot,
-                lease.filter(|lease| lease.is_live(store.now_us() / 1000)),
+                lease.filter(|lease| lease.is_live(store.now_ms())),
             );
         }
     }

@@ -64,7 +64,7 @@ pub(super) fn collect(
     queues: &[QueueView],
     snapshot: &mut ScrapeSnapshot,
 ) -> Result<(), StoreError> {
-    let now_ms = store.now_us() / 1000;
+    let now_ms = store.now_ms();
     for queue in queues {
         add_queue(snapshot, queue, now_ms);
     }

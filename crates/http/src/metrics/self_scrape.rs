@@ -134,7 +134,7 @@ impl HttpServer {
         let mut broker = ScrapeState::default();
         let mut cluster = ScrapeState::default();
         loop {
-            let now_ms = handle.now_us() / 1000;
+            let now_ms = handle.now_ms();
             let ms = (now_ms + 1).next_multiple_of(interval_ms);
             tokio::time::sleep(Duration::from_millis(ms - now_ms)).await;
 

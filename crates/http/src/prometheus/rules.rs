@@ -213,7 +213,7 @@ fn put_rules(store: &StoreHandle, params: &QueryParams, out: &mut Vec<u8>) -> Re
     }
 
     let mut groups = promql_groups(store, &consumers)?;
-    let thresholds = threshold_group(&consumers, &groups, &by_rule, store.now_us() / 1000);
+    let thresholds = threshold_group(&consumers, &groups, &by_rule, store.now_ms());
     groups.insert(0, thresholds);
 
     let groups: Value = groups

@@ -89,7 +89,7 @@ async fn reported(
     let settings = MonitoringTopic::ConsumerSettings { consumer: "+" }.to_string();
     let patterns = [topics::CONSUMER_STATUSES, &settings];
     let records = latest_json(store, &patterns, &store.request_budget()).await?;
-    let now_ms = store.now_us() / 1000;
+    let now_ms = store.now_ms();
 
     let mut views = Vec::new();
     for record in &records {

@@ -80,7 +80,7 @@ pub(crate) async fn handler(
     headers: HeaderMap,
     body: Bytes,
 ) -> Result<Json<PreviewResponse>, Problem> {
-    let to = store.now_us() / 1000;
+    let to = store.now_ms();
     let handle = store.clone();
     let preview = store
         .series()

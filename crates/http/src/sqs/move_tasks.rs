@@ -50,7 +50,7 @@ pub(super) async fn start(request: &SqsRequest<'_>) -> SqsResult {
         Some(arn) => Some(find_queue(request, "DestinationArn", &arn).await?.name),
         None => None,
     };
-    let started_ms = request.store.now_us() / 1000;
+    let started_ms = request.store.now_ms();
     let task = MoveTask {
         started_ms,
         messages: source.redrive(to.clone(), None).await?,

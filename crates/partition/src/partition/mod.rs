@@ -410,6 +410,12 @@ impl Partition {
         self.applied_state.timestamps.now_us()
     }
 
+    /// Returns [`Self::now_us`] in milliseconds.
+    #[inline]
+    pub fn now_ms(&self) -> u64 {
+        self.now_us() / 1000
+    }
+
     /// Whether [`Self::now_us`] has not jumped for an hour.
     pub fn has_steady_clock(&self) -> bool {
         self.applied_state.timestamps.is_steady()

@@ -143,7 +143,7 @@ impl PartitionQueues {
     #[inline]
     pub fn now(&self) -> ClockReading {
         ClockReading {
-            log_ms: self.timestamps.now_us() / 1000,
+            log_ms: self.timestamps.now_ms(),
             monotonic_ms: self.timestamps.monotonic_ms(),
         }
     }

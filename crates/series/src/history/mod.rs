@@ -240,7 +240,7 @@ impl HistoryReader {
     /// Returns the broker's time in Unix milliseconds.
     #[must_use]
     pub fn now_ms(&self) -> i64 {
-        (self.timestamps.now_us() / 1000).cast_signed()
+        self.timestamps.now_ms().cast_signed()
     }
 
     /// Adds to the memory of the query, in bytes. Fails if it has used up its memory or its time.

@@ -126,7 +126,7 @@ async fn take_steps(store: Arc<Store>, steps: Vec<PendingStep>) -> Result<(), St
         };
         let state = match step {
             CleanupStep::Release => Some(ClientState {
-                since_ms: store.timestamps.now_us() / 1000,
+                since_ms: store.timestamps.now_ms(),
                 ..new
             }),
             CleanupStep::StoreWill => Some(ClientState { will: None, ..new }),
@@ -222,7 +222,7 @@ impl ClientStateReaper<'_> {
     }
 
     fn now_ms(&self) -> u64 {
-        self.store.timestamps.now_us() / 1000
+        self.store.timestamps.now_ms()
     }
 
     /// Returns the states for which this broker must take the next step now, each with its key and that step.

@@ -74,7 +74,7 @@ async fn store_sample(store: &Arc<Store>, error: Option<&str>) {
 
 async fn try_store_sample(store: &Arc<Store>, error: Option<&str>) -> Result<(), StoreError> {
     let topic = format!("brokers/{}/disk", store.broker);
-    let ts = store.timestamps.now_us() / 1000;
+    let ts = store.timestamps.now_ms();
     let value = u8::from(error.is_some());
     let payload = json!({ "ts": ts, "value": value, "error": error }).to_string();
     let mut writer = BatchWriter::new(store.clone(), None);

@@ -67,7 +67,7 @@ pub async fn replace_producer(
     offsets: Vec<ClientStateChange>,
 ) -> Result<Option<Arc<TransactionalProducer>>, StoreError> {
     let revision = rand::random::<u64>().max(1);
-    let updated_ms = store.timestamps.now_us() / 1000;
+    let updated_ms = store.timestamps.now_ms();
     let producer = Box::new(TransactionalProducer {
         revision,
         updated_ms,
@@ -320,7 +320,7 @@ async fn abort_unknown_branches(
 }
 
 async fn expire_ids(store: &Store) -> Result<(), StoreError> {
-    let before_ms = (store.timestamps.now_us() / 1000).saturating_sub(ID_TTL_MS);
+    let before_ms = store.timestamps.now_ms().saturating_sub(ID_TTL_MS);
     if store.metadata.group().is_leader()
         && store
             .metadata

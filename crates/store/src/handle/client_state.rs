@@ -297,7 +297,7 @@ impl ClientStateHandle {
             .unwrap_or_default()
             .to_owned();
         ClientState {
-            since_ms: self.handle.now_us() / 1000,
+            since_ms: self.handle.now_ms(),
             account,
             ..state
         }

@@ -167,7 +167,7 @@ impl ConsumersHandle<'_> {
 
     fn stored_consumers(&self, acl: &Acl) -> Vec<StoredConsumer> {
         let metadata = self.handle.store.metadata.state();
-        let now_ms = self.handle.now_us() / 1000;
+        let now_ms = self.handle.now_ms();
         let mut all = Vec::new();
         for id in metadata.consumer_ids() {
             let account = metadata.patterns(&id).unwrap_or_default().account;
@@ -239,7 +239,7 @@ impl ConsumersHandle<'_> {
             (state.id == member.session).then_some(state)
         });
         sessions
-            .filter(|state| !state.has_expired(self.handle.now_us() / 1000))
+            .filter(|state| !state.has_expired(self.handle.now_ms()))
             .collect()
     }
 
@@ -258,7 +258,7 @@ impl ConsumersHandle<'_> {
                         .saved_state(KAFKA_MEMBERS, "", &consumer.id);
                 match members {
                     None => Some(false),
-                    Some(members) => has_kafka_members(&members, self.handle.now_us() / 1000).ok(),
+                    Some(members) => has_kafka_members(&members, self.handle.now_ms()).ok(),
                 }
             }
             ConsumerKind::Mqtt => Some(state?.owner.is_some()),

@@ -151,6 +151,12 @@ impl StoreHandle {
         self.store.timestamps.now_us()
     }
 
+    /// Returns [`Self::now_us`] in milliseconds.
+    #[must_use]
+    pub fn now_ms(&self) -> u64 {
+        self.now_us() / 1000
+    }
+
     /// Returns a writer, which collects records and stores them together.
     #[must_use]
     pub fn writer(&self) -> BatchWriter {

@@ -687,7 +687,7 @@ impl TransactionHandle<'_> {
                 new.transaction = TransactionMetadata {
                     state: TransactionState::Ongoing,
                     number: UNASSIGNED,
-                    started_ms: self.handle.now_us() / 1000,
+                    started_ms: self.handle.now_ms(),
                     ..TransactionMetadata::default()
                 };
             }
@@ -776,7 +776,7 @@ impl TransactionHandle<'_> {
         }
 
         let prefix = producer_key(account, "");
-        let before_ms = (self.handle.now_us() / 1000).saturating_sub(EVICTION_IDLE_MS);
+        let before_ms = self.handle.now_ms().saturating_sub(EVICTION_IDLE_MS);
         let has_idle_ids = store
             .metadata
             .state()
