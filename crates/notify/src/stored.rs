@@ -13,15 +13,47 @@ use crate::secret::RedactedString;
 use crate::whatsapp::{TWILIO_FROM_VARIABLE, TwilioArgs, TwilioSettingsError};
 use crate::{ChannelArgs, Notifier, webhook};
 
-/// The fields of each type of channel, besides `type` and `link_url`.
-const FIELDS: [(&str, &[&str]); 3] = [
-    ("webhook", &["url", "service"]),
-    ("email", &["server", "username", "password", "from", "to"]),
-    (
-        "whatsapp",
-        &["account_sid", "auth_token", "content_sid", "from", "to"],
-    ),
-];
+/// The field `type` of a channel.
+#[derive(Clone, Copy)]
+enum ChannelType {
+    Webhook,
+    Email,
+    WhatsApp,
+}
+
+impl ChannelType {
+    fn parse(name: &str) -> Option<Self> {
+        match name {
+            "webhook" => Some(Self::Webhook),
+            "email" => Some(Self::Email),
+            "whatsapp" => Some(Self::WhatsApp),
+            _ => None,
+        }
+    }
+
+    /// Returns the first field that `setting` has although it belongs only to other types.
+    fn unexpected_field(self, setting: &ChannelSetting) -> Option<&'static str> {
+        let is_webhook = matches!(self, Self::Webhook);
+        let is_email = matches!(self, Self::Email);
+        let is_whatsapp = matches!(self, Self::WhatsApp);
+        let fields = [
+            ("url", &setting.url, is_webhook),
+            ("service", &setting.service, is_webhook),
+            ("server", &setting.server, is_email),
+            ("username", &setting.username, is_email),
+            ("password", &setting.password, is_email),
+            ("from", &setting.from, is_email || is_whatsapp),
+            ("to", &setting.to, is_email || is_whatsapp),
+            ("account_sid", &setting.account_sid, is_whatsapp),
+            ("auth_token", &setting.auth_token, is_whatsapp),
+            ("content_sid", &setting.content_sid, is_whatsapp),
+        ];
+        fields
+            .into_iter()
+            .find(|(_, value, is_allowed)| value.is_some() && !is_allowed)
+            .map(|(name, _, _)| name)
+    }
+}
 
 fn required<'a>(field: &str, value: &'a Option<String>) -> Result<&'a str, FieldError> {
     value
@@ -43,19 +75,12 @@ impl ChannelArgs {
         policy: &RetryPolicy,
         clock: &SharedClock,
     ) -> Result<Notifier, FieldError> {
-        let (kind, allowed) = FIELDS
-            .into_iter()
-            .find(|(kind, _)| *kind == setting.r#type)
+        let channel_type = ChannelType::parse(&setting.r#type)
             .ok_or_else(|| FieldError::new("type", "write webhook, email or whatsapp"))?;
-
-        let given = serde_json::json!(setting);
-        let mut fields = FIELDS.iter().flat_map(|(_, fields)| *fields);
-        if let Some(field) =
-            fields.find(|field| !allowed.contains(field) && !given[**field].is_null())
-        {
+        if let Some(field) = channel_type.unexpected_field(setting) {
             return Err(FieldError::new(
                 field,
-                format!("a channel of the type {kind} has no such field"),
+                format!("a channel of the type {} has no such field", setting.r#type),
             ));
         }
 
@@ -68,19 +93,23 @@ impl ChannelArgs {
             ));
         }
 
-        match kind {
-            "webhook" => {
+        match channel_type {
+            ChannelType::Webhook => {
                 let url = required("url", &setting.url)?;
                 let service = setting.service.as_deref();
-                webhook::stored(name, url, service, policy, clock).map(Notifier::Webhook)
+                webhook::build_stored_client(name, url, service, policy, clock)
+                    .map(Notifier::Webhook)
             }
-            "email" => email(setting, policy),
-            _ => whatsapp(&self.twilio, setting, policy, clock),
+            ChannelType::Email => build_email_notifier(setting, policy),
+            ChannelType::WhatsApp => build_whatsapp_notifier(&self.twilio, setting, policy, clock),
         }
     }
 }
 
-fn email(setting: &ChannelSetting, policy: &RetryPolicy) -> Result<Notifier, FieldError> {
+fn build_email_notifier(
+    setting: &ChannelSetting,
+    policy: &RetryPolicy,
+) -> Result<Notifier, FieldError> {
     let bad_server = || {
         FieldError::new(
             "server",
@@ -132,7 +161,7 @@ fn email(setting: &ChannelSetting, policy: &RetryPolicy) -> Result<Notifier, Fie
     client.map(Notifier::Email).ok_or_else(bad_server)
 }
 
-fn whatsapp(
+fn build_whatsapp_notifier(
     own: &TwilioArgs,
     setting: &ChannelSetting,
     policy: &RetryPolicy,

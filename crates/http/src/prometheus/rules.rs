@@ -15,9 +15,9 @@ use aklight_protocol::rule_groups::{
 };
 use aklight_store::{StoreError, StoreHandle};
 use jiff::Timestamp;
-use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use serde_json::{Value, json};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
 
 use super::params::QueryParams;
 #[cfg(test)]
@@ -88,6 +88,94 @@ impl From<AlertRecord> for ListedAlert {
     }
 }
 
+#[derive(Serialize)]
+struct AlertsResponse<'a> {
+    alerts: Vec<AlertView<'a>>,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct AlertView<'a> {
+    active_at: String,
+    annotations: AlertAnnotations<'a>,
+    labels: AlertLabels<'a>,
+    state: Option<AlertState>,
+    value: String,
+}
+
+#[derive(Serialize)]
+#[serde(untagged)]
+enum AlertAnnotations<'a> {
+    Promql(&'a Labels),
+    Threshold { summary: &'a str },
+}
+
+#[derive(Serialize)]
+#[serde(untagged)]
+enum AlertLabels<'a> {
+    Promql(&'a Labels),
+    Threshold {
+        alertname: &'a str,
+        severity: &'a str,
+        topic: &'a str,
+    },
+}
+
+#[derive(Serialize)]
+struct RulesResponse<'a> {
+    groups: Vec<GroupView<'a>>,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct GroupView<'a> {
+    evaluation_time: f64,
+    file: &'a str,
+    interval: f64,
+    last_evaluation: String,
+    limit: usize,
+    name: &'a str,
+    rules: Vec<RuleView<'a>>,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct RuleView<'a> {
+    evaluation_time: f64,
+    health: RuleHealth,
+    labels: &'a Labels,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    last_error: Option<&'a str>,
+    last_evaluation: String,
+    name: &'a str,
+    query: &'a str,
+    #[serde(flatten)]
+    details: RuleDetails<'a>,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "lowercase")]
+enum RuleHealth {
+    Ok,
+    Err,
+    Unknown,
+}
+
+/// The type of a rule, with the fields that only this type has.
+#[derive(Serialize)]
+#[serde(tag = "type", rename_all = "lowercase")]
+enum RuleDetails<'a> {
+    Recording,
+    Alerting {
+        alerts: Vec<AlertView<'a>>,
+        annotations: &'a Labels,
+        duration: f64,
+        #[serde(rename = "keepFiringFor")]
+        keep_firing_for: f64,
+        state: &'a str,
+    },
+}
+
 /// Returns the newest payload of each readable topic of a pattern, if it was stored since `from_us` and passes
 /// `filter`.
 fn latest<T: DeserializeOwned>(
@@ -141,60 +229,94 @@ impl ListedAlert {
             .next()
     }
 
-    fn to_json(&self) -> Value {
+    fn view(&self) -> AlertView<'_> {
         let (labels, annotations) = match self.rule_id() {
-            Some(_) => (json!(self.labels), json!(self.annotations)),
+            Some(_) => (
+                AlertLabels::Promql(&self.labels),
+                AlertAnnotations::Promql(&self.annotations),
+            ),
             None => (
-                json!({
-                    "alertname": self.rule,
-                    "severity": self.severity.map_or("", Severity::as_str),
-                    "topic": self.topic,
-                }),
-                json!({ "summary": self.text }),
+                AlertLabels::Threshold {
+                    alertname: &self.rule,
+                    severity: self.severity.map_or("", Severity::as_str),
+                    topic: &self.topic,
+                },
+                AlertAnnotations::Threshold {
+                    summary: &self.text,
+                },
             ),
         };
-        let since = format_time(self.since.unwrap_or_default().cast_signed());
+        let active_at = format_time(self.since.unwrap_or_default().cast_signed());
         let value = self
             .non_finite_value
             .clone()
             .unwrap_or_else(|| format_float(self.value.unwrap_or(f64::NAN)));
-        json!({
-            "labels": labels,
-            "annotations": annotations,
-            "state": self.state,
-            "activeAt": since,
-            "value": value,
-        })
+        AlertView {
+            active_at,
+            annotations,
+            labels,
+            state: self.state,
+            value,
+        }
     }
 }
 
 fn put_alerts(store: &StoreHandle, _: &QueryParams, out: &mut Vec<u8>) -> Result<(), Error> {
-    let alerts: Value = active_alerts(store)?
-        .iter()
-        .map(ListedAlert::to_json)
-        .collect();
-    put(out, &json!({ "alerts": alerts }));
+    let active = active_alerts(store)?;
+    let alerts = active.iter().map(ListedAlert::view).collect();
+    put(out, &AlertsResponse { alerts });
     Ok(())
 }
 
-/// The alerts by the id of a PromQL rule and its consumer, or else by the name of their rule and an empty string.
-type AlertsByRule<'a> = BTreeMap<(&'a str, &'a str), Vec<&'a ListedAlert>>;
+/// Identifies the rule of an alert.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum RuleKey<'a> {
+    Promql { id: &'a str, consumer: &'a str },
+    Threshold { name: &'a str },
+}
+
+type AlertsByRule<'a> = BTreeMap<RuleKey<'a>, Vec<&'a ListedAlert>>;
+
+/// The parameter `type`.
+#[derive(Clone, Copy)]
+enum RuleType {
+    Alert,
+    Record,
+}
+
+impl RuleType {
+    fn parse(name: &str) -> Result<Self, Error> {
+        match name {
+            "alert" => Ok(Self::Alert),
+            "record" => Ok(Self::Record),
+            _ => Err(Error::Invalid(
+                "the parameter type must be alert or record".to_owned(),
+            )),
+        }
+    }
+
+    fn matches(self, rule: &RuleDefinition) -> bool {
+        match self {
+            Self::Alert => rule.alert_id.is_some(),
+            Self::Record => rule.alert_id.is_none(),
+        }
+    }
+}
 
 /// A group of rules with the result of its last evaluation.
 struct ListedGroup {
-    /// Empty for the group of the threshold rules.
-    consumer: String,
+    /// `None` for the group of the threshold rules.
+    consumer: Option<String>,
     definition: GroupDefinition,
     status: GroupStatus,
 }
 
 fn put_rules(store: &StoreHandle, params: &QueryParams, out: &mut Vec<u8>) -> Result<(), Error> {
-    let kind = params.get_all("type").next();
-    if kind.is_some_and(|kind| kind != "alert" && kind != "record") {
-        return Err(Error::Invalid(
-            "the parameter type must be alert or record".to_owned(),
-        ));
-    }
+    let rule_type = params
+        .get_all("type")
+        .next()
+        .map(RuleType::parse)
+        .transpose()?;
 
     let consumers = latest(
         store,
@@ -206,8 +328,11 @@ fn put_rules(store: &StoreHandle, params: &QueryParams, out: &mut Vec<u8>) -> Re
     let mut by_rule = AlertsByRule::new();
     for alert in &alerts {
         let key = match alert.rule_id() {
-            Some(id) => (id, alert.consumer.as_str()),
-            None => (alert.rule.as_str(), ""),
+            Some(id) => RuleKey::Promql {
+                id,
+                consumer: &alert.consumer,
+            },
+            None => RuleKey::Threshold { name: &alert.rule },
         };
         by_rule.entry(key).or_default().push(alert);
     }
@@ -216,11 +341,11 @@ fn put_rules(store: &StoreHandle, params: &QueryParams, out: &mut Vec<u8>) -> Re
     let thresholds = threshold_group(&consumers, &groups, &by_rule, store.now_ms());
     groups.insert(0, thresholds);
 
-    let groups: Value = groups
+    let groups = groups
         .iter()
-        .filter_map(|group| group_json(group, &by_rule, params, kind))
+        .filter_map(|group| group_view(group, &by_rule, params, rule_type))
         .collect();
-    put(out, &json!({ "groups": groups }));
+    put(out, &RulesResponse { groups });
     Ok(())
 }
 
@@ -260,7 +385,7 @@ fn promql_groups(
             .filter(|status| status.version == definition.version)
             .unwrap_or_default();
         groups.push(ListedGroup {
-            consumer: consumer.to_owned(),
+            consumer: Some(consumer.to_owned()),
             definition,
             status,
         });
@@ -286,8 +411,8 @@ fn threshold_group(
         .filter(|name| !promql_names.contains(name))
         .map(String::as_str)
         .collect();
-    for &(name, consumer) in by_rule.keys() {
-        if consumer.is_empty() {
+    for key in by_rule.keys() {
+        if let RuleKey::Threshold { name } = *key {
             names.insert(name);
         }
     }
@@ -299,7 +424,7 @@ fn threshold_group(
         ..RuleDefinition::default()
     });
     ListedGroup {
-        consumer: String::new(),
+        consumer: None,
         definition: GroupDefinition {
             name: "AKLight".to_owned(),
             file: "AKLight".to_owned(),
@@ -314,13 +439,13 @@ fn threshold_group(
     }
 }
 
-/// Returns a group with the rules that the parameters select, unless there are none. `kind` is the parameter `type`.
-fn group_json(
-    group: &ListedGroup,
-    by_rule: &AlertsByRule<'_>,
+/// Returns a group with the rules that the parameters select, unless there are none.
+fn group_view<'a>(
+    group: &'a ListedGroup,
+    by_rule: &'a AlertsByRule<'a>,
     params: &QueryParams,
-    kind: Option<&str>,
-) -> Option<Value> {
+    rule_type: Option<RuleType>,
+) -> Option<GroupView<'a>> {
     let ListedGroup {
         consumer,
         definition,
@@ -335,13 +460,16 @@ fn group_json(
 
     let mut rules = Vec::new();
     for (index, rule) in definition.rules.iter().enumerate() {
-        let is_of_kind = kind.is_none_or(|kind| (kind == "alert") == rule.alert_id.is_some());
-        if is_of_kind && is_selected("rule_name[]", &rule.name) {
-            let alerts = rule
-                .alert_id
-                .as_ref()
-                .and_then(|id| by_rule.get(&(id.as_str(), consumer.as_str())));
-            rules.push(rule_json(
+        let is_of_type = rule_type.is_none_or(|rule_type| rule_type.matches(rule));
+        if is_of_type && is_selected("rule_name[]", &rule.name) {
+            let alerts = rule.alert_id.as_deref().and_then(|id| {
+                let key = match consumer.as_deref() {
+                    Some(consumer) => RuleKey::Promql { id, consumer },
+                    None => RuleKey::Threshold { name: id },
+                };
+                by_rule.get(&key)
+            });
+            rules.push(rule_view(
                 rule,
                 status,
                 index,
@@ -358,57 +486,58 @@ fn group_json(
         .seconds
         .iter()
         .fold(0.0, |sum, seconds| sum + seconds);
-    Some(json!({
-        "name": definition.name,
-        "file": definition.file,
-        "rules": rules,
-        "interval": definition.interval_ms as f64 / 1000.0,
-        "limit": definition.limit,
-        "evaluationTime": evaluation_seconds,
-        "lastEvaluation": format_time(status.ts.cast_signed()),
-    }))
+    Some(GroupView {
+        evaluation_time: evaluation_seconds,
+        file: &definition.file,
+        interval: definition.interval_ms as f64 / 1000.0,
+        last_evaluation: format_time(status.ts.cast_signed()),
+        limit: definition.limit,
+        name: &definition.name,
+        rules,
+    })
 }
 
 /// Returns the rule at `index` in the group that has this status.
-fn rule_json(
-    rule: &RuleDefinition,
-    status: &GroupStatus,
+fn rule_view<'a>(
+    rule: &'a RuleDefinition,
+    status: &'a GroupStatus,
     index: usize,
-    alerts: &[&ListedAlert],
-) -> Value {
-    let error = status.errors.get(&index);
-    let health = if error.is_some() {
-        "err"
+    alerts: &[&'a ListedAlert],
+) -> RuleView<'a> {
+    let last_error = status.errors.get(&index).map(String::as_str);
+    let health = if last_error.is_some() {
+        RuleHealth::Err
     } else if status.ts == 0 {
-        "unknown"
+        RuleHealth::Unknown
     } else {
-        "ok"
+        RuleHealth::Ok
     };
-    let mut json = json!({
-        "type": "recording",
-        "name": rule.name,
-        "query": rule.expr,
-        "labels": rule.labels,
-        "health": health,
-        "evaluationTime": status.seconds.get(index).unwrap_or(&0.0),
-        "lastEvaluation": format_time(status.ts.cast_signed()),
-    });
-    if let Some(error) = error {
-        json["lastError"] = json!(error);
-    }
 
-    if rule.alert_id.is_some() {
+    let details = if rule.alert_id.is_some() {
         let state = [AlertState::Firing, AlertState::Pending]
             .into_iter()
             .find(|state| alerts.iter().any(|alert| alert.state == Some(*state)));
-        json["type"] = json!("alerting");
-        json["state"] = json!(state.map_or("inactive", AlertState::as_str));
-        json["annotations"] = json!(rule.annotations);
-        json["duration"] = json!(rule.for_ms as f64 / 1000.0);
-        json["keepFiringFor"] = json!(rule.keep_firing_for_ms as f64 / 1000.0);
-        json["alerts"] = alerts.iter().map(|alert| alert.to_json()).collect();
+        RuleDetails::Alerting {
+            alerts: alerts.iter().copied().map(ListedAlert::view).collect(),
+            annotations: &rule.annotations,
+            duration: rule.for_ms as f64 / 1000.0,
+            keep_firing_for: rule.keep_firing_for_ms as f64 / 1000.0,
+            state: state.map_or("inactive", AlertState::as_str),
+        }
+    } else {
+        RuleDetails::Recording
+    };
+
+    RuleView {
+        evaluation_time: status.seconds.get(index).copied().unwrap_or(0.0),
+        health,
+        labels: &rule.labels,
+        last_error,
+        last_evaluation: format_time(status.ts.cast_signed()),
+        name: &rule.name,
+        query: &rule.expr,
+        details,
     }
-    json
 }
 
 fn format_time(ms: i64) -> String {

@@ -130,7 +130,7 @@ fn split_service(entry: &str) -> (Option<&str>, &str) {
 }
 
 /// Returns the client of a stored webhook. Its service must be a built-in one.
-pub(super) fn stored(
+pub(super) fn build_stored_client(
     name: &str,
     url: &str,
     service: Option<&str>,
