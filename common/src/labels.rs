@@ -15,6 +15,13 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 /// The label that holds the name of a metric.
 pub const NAME: &str = "__name__";
 
+/// Precedes the labels in an error about duplicate series. The consumer redacts what follows before it publishes the
+/// error, which it receives only as text.
+pub const DUPLICATE_SERIES_PHRASE: &str = " have the labels ";
+
+/// Precedes the labels in an error about an ambiguous vector match. It is used like [`DUPLICATE_SERIES_PHRASE`].
+pub const AMBIGUOUS_MATCH_PHRASE: &str = " of an operator match ";
+
 /// Unicode has no characters in this range, so longer lengths are shifted past it.
 const SURROGATES: std::ops::Range<u32> = 0xD800..0xE000;
 

@@ -13,6 +13,7 @@ use std::time::Duration;
 use aklight_client::{ClientError, ConnectionPool};
 use aklight_common::budget::Budget;
 use aklight_common::clock::SharedClock;
+use aklight_common::labels::{AMBIGUOUS_MATCH_PHRASE, DUPLICATE_SERIES_PHRASE};
 use aklight_common::sample::STALE;
 use aklight_common::series::{self, RecordHeader, RecordWriter};
 use aklight_protocol::monitoring::{MonitoringTopic, RuleWarning};
@@ -404,7 +405,7 @@ fn describe(error: ClientError) -> String {
 /// permission to read those series.
 fn without_labels(error: &str) -> String {
     // A series may be only a name, so the text that introduces it is searched too.
-    let starts = ["{", " have the labels ", " of an operator match "]
+    let starts = ["{", DUPLICATE_SERIES_PHRASE, AMBIGUOUS_MATCH_PHRASE]
         .map(|text| Some(error.find(text)? + text.len()));
     match starts.into_iter().flatten().min() {
         Some(start) => format!("{}… (the consumer's log has the rest)", &error[..start]),

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
 use aklight_common::histogram::{Histogram, ResetHint};
-use aklight_common::labels::{Labels, NAME};
+use aklight_common::labels::{AMBIGUOUS_MATCH_PHRASE, Labels, NAME};
 use aklight_common::sample::Value;
 use foldhash::HashMap;
 
@@ -290,6 +290,6 @@ pub fn scale(histogram: &Histogram, factor: f64, function: impl Fn(f64) -> f64) 
 fn duplicate_series_error(labels: &Labels, is_left: bool) -> Error {
     let side = if is_left { "left" } else { "right" };
     Error::Failed(format!(
-        "several series on the {side} side of an operator match {labels:?}: aggregate that side, match on more labels, or use group_left or group_right"
+        "several series on the {side} side{AMBIGUOUS_MATCH_PHRASE}{labels:?}: aggregate that side, match on more labels, or use group_left or group_right"
     ))
 }

@@ -6,7 +6,7 @@
 use std::collections::hash_map::Entry;
 
 use aklight_common::histogram::{Histogram, ResetHint};
-use aklight_common::labels::{Labels, NAME};
+use aklight_common::labels::{DUPLICATE_SERIES_PHRASE, Labels, NAME};
 use aklight_common::sample::Value;
 use foldhash::HashMap;
 
@@ -76,7 +76,7 @@ fn merge_duplicates(results: Vec<ResultSeries>) -> Result<Vec<ResultSeries>, Err
             };
             if slot.is_some() {
                 return Err(Error::Failed(format!(
-                    "several series of the result have the labels {}: aggregate them, or use group_left or group_right",
+                    "several series of the result{DUPLICATE_SERIES_PHRASE}{}: aggregate them, or use group_left or group_right",
                     result.labels
                 )));
             }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use aklight_client::QuerySample;
 use aklight_common::budget::{Budget, BudgetError};
-use aklight_common::labels::{Labels, NAME};
+use aklight_common::labels::{DUPLICATE_SERIES_PHRASE, Labels, NAME};
 use aklight_common::sample::{Value, format_float};
 use aklight_common::{Pattern, Topic, series};
 use aklight_promql::Query;
@@ -360,7 +360,9 @@ fn check_limit(count: usize, limit: usize) -> Result<(), String> {
 }
 
 fn duplicate_error(labels: &Labels) -> String {
-    format!("two series of the result have the labels {labels} after those of the rule are applied")
+    format!(
+        "two series of the result{DUPLICATE_SERIES_PHRASE}{labels} after those of the rule are applied"
+    )
 }
 
 impl RuleGroup {
