@@ -10,7 +10,7 @@ use std::sync::Arc;
 use aklight_auth::{Acl, Permission, SharedResource};
 use aklight_cluster::metadata::transactions::{
     GroupOffsets, ProducerEpoch, TransactionChange, TransactionMetadata, TransactionState,
-    TransactionalProducer, UNASSIGNED, producer_key, split_key,
+    TransactionTable, TransactionalProducer, UNASSIGNED, producer_key, split_key,
 };
 use aklight_cluster::metadata::{ClientState, ClientStateChange};
 use aklight_common::{PartitionId, Pattern, boxed};
@@ -70,8 +70,20 @@ pub struct TransactionHandle<'a> {
     guard: &'a (dyn Fn() -> bool + Sync),
 }
 
-/// The next state of a producer, with the offsets that it commits, or `None` if it needs no change.
-type ProducerUpdate = Option<(TransactionalProducer, Vec<ClientStateChange>)>;
+/// The next state of a producer, with the offsets that it commits.
+struct ProducerUpdate {
+    new: TransactionalProducer,
+    offsets: Vec<ClientStateChange>,
+}
+
+impl ProducerUpdate {
+    fn without_offsets(new: TransactionalProducer) -> Self {
+        Self {
+            new,
+            offsets: Vec::new(),
+        }
+    }
+}
 
 const NOT_OPEN: TransactionError =
     TransactionError::InvalidState("the producer has no open transaction");
@@ -138,11 +150,7 @@ impl TransactionsHandle<'_> {
         let entry = |(key, stored): (&String, &Arc<TransactionalProducer>)| {
             (stored.current, split_key(key).0.to_owned())
         };
-        self.handle
-            .store
-            .metadata
-            .state()
-            .transactions(|table| table.iter().map(entry).collect())
+        self.with_table(|table| table.iter().map(entry).collect())
     }
 
     /// Commits offsets of a group in place of those that open transactions have for the same partitions. Otherwise
@@ -175,12 +183,8 @@ impl TransactionsHandle<'_> {
         };
 
         for _ in 0..ATTEMPTS_MAX {
-            let changed: Vec<_> = self
-                .handle
-                .store
-                .metadata
-                .state()
-                .transactions(|table| table.unfinished().filter_map(without_offsets).collect());
+            let changed: Vec<_> =
+                self.with_table(|table| table.unfinished().filter_map(without_offsets).collect());
             if changed.is_empty() {
                 return Ok(());
             }
@@ -241,11 +245,12 @@ impl TransactionsHandle<'_> {
     #[must_use]
     pub fn has_transactional_ids(&self) -> bool {
         let account = self.handle.principal.account_name().unwrap_or_default();
-        self.handle
-            .store
-            .metadata
-            .state()
-            .transactions(|table| table.usage(account).own > 0)
+        self.with_table(|table| table.usage(account).own > 0)
+    }
+
+    /// Calls `read` with this broker's table of transactions. `read` must be quick, because it blocks metadata changes.
+    fn with_table<T>(&self, read: impl FnOnce(&TransactionTable) -> T) -> T {
+        self.handle.store.metadata.state().transactions(read)
     }
 
     fn own_producer_key(&self, id: &str) -> String {
@@ -253,11 +258,7 @@ impl TransactionsHandle<'_> {
     }
 
     fn transactional_producer(&self, key: &str) -> Option<Arc<TransactionalProducer>> {
-        self.handle
-            .store
-            .metadata
-            .state()
-            .transactions(|table| table.get(key).cloned())
+        self.with_table(|table| table.get(key).cloned())
     }
 
     /// Checks that the principal may write a partition in a transaction. Its readers wait for every open transaction,
@@ -312,7 +313,7 @@ impl TransactionsHandle<'_> {
 
     /// Whether a transaction that is not complete has the partition.
     pub(super) fn has_open_transaction(&self, partition: PartitionId) -> bool {
-        self.handle.store.metadata.state().transactions(|table| {
+        self.with_table(|table| {
             table.unfinished().any(|(_, producer)| {
                 producer.transaction.branches.contains_key(&partition.0)
                     && !control::is_marked(&self.handle.store, &producer.transaction)
@@ -323,7 +324,7 @@ impl TransactionsHandle<'_> {
     /// Whether an open transaction has offsets of a group. Its commit would undo a reset or a deletion of the group.
     #[must_use]
     pub fn has_pending_offsets(&self, group: &str) -> bool {
-        self.handle.store.metadata.state().transactions(|table| {
+        self.with_table(|table| {
             table.unfinished().any(|(_, producer)| {
                 producer.transaction.state == TransactionState::Ongoing
                     && producer.transaction.offsets.contains_key(group)
@@ -335,7 +336,7 @@ impl TransactionsHandle<'_> {
     /// it while its own records are not readable yet.
     #[must_use]
     pub fn unstable_offsets(&self, group: &str) -> BTreeSet<(String, PartitionId)> {
-        self.handle.store.metadata.state().transactions(|table| {
+        self.with_table(|table| {
             table
                 .unfinished()
                 .map(|(_, producer)| &producer.transaction)
@@ -430,9 +431,9 @@ impl TransactionsHandle<'_> {
         };
         let aborting = transaction.update(|stored| {
             match stored.map(|stored| (stored, stored.transaction.state)) {
-                Some((stored, TransactionState::Ongoing)) => {
-                    Ok(Some((stored.fenced(Some(stored.current)), Vec::new())))
-                }
+                Some((stored, TransactionState::Ongoing)) => Ok(Some(
+                    ProducerUpdate::without_offsets(stored.fenced(Some(stored.current))),
+                )),
                 Some((_, TransactionState::PrepareAbort | TransactionState::CompleteAbort)) => {
                     Ok(None)
                 }
@@ -502,7 +503,7 @@ impl TransactionHandle<'_> {
             };
             let instance = match stored {
                 Some(old) if old.transaction.state == TransactionState::Ongoing => {
-                    return Ok(Some((old.fenced(current), Vec::new())));
+                    return Ok(Some(ProducerUpdate::without_offsets(old.fenced(current))));
                 }
                 Some(old) if epoch < i16::MAX => ProducerEpoch {
                     epoch,
@@ -520,7 +521,7 @@ impl TransactionHandle<'_> {
                 timeout_ms,
                 ..Default::default()
             };
-            Ok(Some((new, Vec::new())))
+            Ok(Some(ProducerUpdate::without_offsets(new)))
         };
 
         // The first step may have to abort a transaction.
@@ -595,7 +596,7 @@ impl TransactionHandle<'_> {
                     ));
                 }
             }
-            Ok((new != *stored).then_some((new, Vec::new())))
+            Ok((new != *stored).then_some(ProducerUpdate::without_offsets(new)))
         });
         adding.await?;
         Ok(())
@@ -642,7 +643,7 @@ impl TransactionHandle<'_> {
                 _ => return Err(NOT_OPEN),
             };
             new.transaction.state = if commits { PrepareCommit } else { PrepareAbort };
-            Ok(Some((new, offsets)))
+            Ok(Some(ProducerUpdate { new, offsets }))
         });
         let decided = deciding.await?;
         drop(offsets_guard);
@@ -692,16 +693,18 @@ impl TransactionHandle<'_> {
                 };
             }
             add(&mut new.transaction);
-            Ok((new != *stored).then_some((new, Vec::new())))
+            Ok((new != *stored).then_some(ProducerUpdate::without_offsets(new)))
         });
         extending.await?;
         Ok(())
     }
 
-    /// Replaces the producer by the result of `next`, and returns it.
+    /// Replaces the producer by the result of `next`, and returns it. `next` returns `None` if it needs no change.
     async fn update(
         &self,
-        next: impl Fn(Option<&TransactionalProducer>) -> Result<ProducerUpdate, TransactionError>,
+        next: impl Fn(
+            Option<&TransactionalProducer>,
+        ) -> Result<Option<ProducerUpdate>, TransactionError>,
     ) -> Result<Arc<TransactionalProducer>, TransactionError> {
         let store = &self.handle.store;
         let mut is_current = false;
@@ -712,7 +715,7 @@ impl TransactionHandle<'_> {
             }
 
             match next(stored.as_deref()) {
-                Ok(Some((new, offsets))) => {
+                Ok(Some(ProducerUpdate { new, offsets })) => {
                     self.reserve(stored.as_deref(), &new).await?;
                     if let Some(stored) = &stored {
                         control::write_markers(store, &stored.transaction)
@@ -761,12 +764,8 @@ impl TransactionHandle<'_> {
         }
 
         let added = bytes.saturating_sub(old.map_or(0, |old| old.bytes(&self.key)));
-        let usage = || {
-            store
-                .metadata
-                .state()
-                .transactions(|table| table.usage(account))
-        };
+        let transactions = self.handle.transactions();
+        let usage = || transactions.with_table(|table| table.usage(account));
         let has_space = || match (usage(), principal.quota_account()) {
             (usage, Some(_)) => added <= usage.remaining(),
             (usage, None) => added <= usage.limit.saturating_sub(usage.used),
@@ -777,10 +776,8 @@ impl TransactionHandle<'_> {
 
         let prefix = producer_key(account, "");
         let before_ms = self.handle.now_ms().saturating_sub(EVICTION_IDLE_MS);
-        let has_idle_ids = store
-            .metadata
-            .state()
-            .transactions(|table| table.expired(&prefix, before_ms).next().is_some());
+        let has_idle_ids =
+            transactions.with_table(|table| table.expired(&prefix, before_ms).next().is_some());
         if has_idle_ids {
             control::change_transactions(store, TransactionChange::Expire { prefix, before_ms })
                 .await?;
