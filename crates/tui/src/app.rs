@@ -105,7 +105,7 @@ pub struct StatusMessage {
 pub struct App {
     pub model: MonitoredState,
     pub connection: ConnectionState,
-    /// Whether the containers have been read from a broker. While this is false, their list is empty even if some exist.
+    /// Whether the containers have been read from a broker. Until then, their list is empty even if some exist.
     pub loaded: bool,
     /// The same for the alerts.
     pub alerts_loaded: bool,

@@ -83,7 +83,7 @@ async fn reported(
     let settings = MonitoringTopic::ConsumerSettings { consumer: "+" }.to_string();
     let patterns = [topics::CONSUMER_STATUSES, &settings];
     let records = latest_json(store, &patterns, &store.request_budget()).await?;
-    let now_ms = store.now_us() / 1000;
+    let now_ms = store.now_ms();
 
     let mut views = Vec::new();
     for record in &records {
@@ -244,7 +244,7 @@ pub(crate) async fn put(
 
     store
         .settings()
-        .change((kind, &name), replaces, Some(fields))
+        .change(kind, &name, replaces, Some(fields))
         .await?;
     Ok(done_response(format!(
         "the {} {name} is saved",
@@ -269,10 +269,7 @@ pub(crate) async fn delete(
     };
 
     let replaces = check_revision(kind, &name, Some(&old), revision)?;
-    store
-        .settings()
-        .change((kind, &name), replaces, None)
-        .await?;
+    store.settings().change(kind, &name, replaces, None).await?;
     Ok(done_response(format!(
         "the {} {name} is deleted",
         kind.noun()

@@ -61,12 +61,13 @@ pub async fn change_transactions(
 #[boxed]
 pub async fn replace_producer(
     store: &Store,
-    (key, replaces): (&str, u64),
+    key: &str,
+    replaces: u64,
     new: TransactionalProducer,
     offsets: Vec<ClientStateChange>,
 ) -> Result<Option<Arc<TransactionalProducer>>, StoreError> {
     let revision = rand::random::<u64>().max(1);
-    let updated_ms = store.timestamps.now_us() / 1000;
+    let updated_ms = store.timestamps.now_ms();
     let producer = Box::new(TransactionalProducer {
         revision,
         updated_ms,
@@ -267,8 +268,7 @@ async fn finish_overdue(
         return write_markers(store, &producer.transaction).await;
     }
     let fenced = producer.fenced(Some(producer.current));
-    let Some(aborted) =
-        replace_producer(store, (key, producer.revision), fenced, Vec::new()).await?
+    let Some(aborted) = replace_producer(store, key, producer.revision, fenced, Vec::new()).await?
     else {
         return Ok(());
     };
@@ -320,7 +320,7 @@ async fn abort_unknown_branches(
 }
 
 async fn expire_ids(store: &Store) -> Result<(), StoreError> {
-    let before_ms = (store.timestamps.now_us() / 1000).saturating_sub(ID_TTL_MS);
+    let before_ms = store.timestamps.now_ms().saturating_sub(ID_TTL_MS);
     if store.metadata.group().is_leader()
         && store
             .metadata
