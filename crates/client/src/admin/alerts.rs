@@ -8,12 +8,12 @@ use super::AdminClient;
 use crate::error::ClientError;
 
 impl AdminClient {
-    /// Stores an action on alerts, such as a mute. The broker sets its time.
+    /// Stores an action on alerts, such as a mute. The broker converts its times to its own clock.
     ///
     /// # Errors
     /// Fails in the same cases as [`Self::mutate`].
     pub async fn submit_action(&self, action: &ActionRecord) -> Result<DoneResponse, ClientError> {
-        self.post_action("/api/alerts/actions", action).await
+        self.post("/api/alerts/actions", &json!(action)).await
     }
 
     /// Like [`Self::submit_action`], but the broker refuses an action that would have no effect.
@@ -25,19 +25,7 @@ impl AdminClient {
         &self,
         action: &ActionRecord,
     ) -> Result<DoneResponse, ClientError> {
-        self.post_action("/api/alerts/actions?strict=true", action)
+        self.post("/api/alerts/actions?strict=true", &json!(action))
             .await
-    }
-
-    async fn post_action(
-        &self,
-        path: &str,
-        action: &ActionRecord,
-    ) -> Result<DoneResponse, ClientError> {
-        let action = ActionRecord {
-            ts: None,
-            ..action.clone()
-        };
-        self.post(path, &json!(action)).await
     }
 }

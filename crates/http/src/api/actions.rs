@@ -16,7 +16,7 @@ use serde::de::Error as _;
 use serde::de::value::StringDeserializer;
 use serde::{Deserialize, Deserializer, Serialize};
 
-use super::{AuthenticatedStore, SharedState, UnixMillis, strict_actions};
+use super::{AuthenticatedStore, SharedState, UNIX_MILLIS_MAX, UnixMillis, strict_actions};
 use crate::body::{JsonBody, done_response};
 use crate::problem::Problem;
 
@@ -38,13 +38,15 @@ fn deserialize_action<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Aler
     AlertAction::deserialize(StringDeserializer::<D::Error>::new(name))
 }
 
-/// An action on alerts. With the field `ts` added, it is also the payload of the record.
+/// An action on alerts. With the broker's time in `ts`, it is also the payload of the record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Action {
-    #[serde(skip_deserializing)]
-    ts: u64,
+    /// The client's time, in Unix milliseconds. With it, a mute has the intended length even if the client's clock is
+    /// wrong.
+    #[cfg_attr(test, schema(value_type = Option<u64>))]
+    ts: Option<UnixMillis>,
     #[serde(deserialize_with = "deserialize_action")]
     #[cfg_attr(test, schema(inline))]
     action: AlertAction,
@@ -71,7 +73,18 @@ fn default_user() -> String {
 }
 
 impl Action {
-    fn check(&self) -> Result<(), String> {
+    /// Converts the times from the client's clock to the broker's.
+    fn set_time(&mut self, now_ms: u64) {
+        if let Some(client_now) = self.ts
+            && let Some(until) = &mut self.until
+        {
+            let duration_ms = until.0.saturating_sub(client_now.0);
+            until.0 = UNIX_MILLIS_MAX.min(now_ms + duration_ms);
+        }
+        self.ts = Some(UnixMillis(now_ms));
+    }
+
+    fn check(&self, now_ms: u64) -> Result<(), String> {
         if self.rule != ALL_RULES
             && (self.rule.contains('/') || check_topic(self.rule.as_bytes()).is_err())
         {
@@ -81,7 +94,7 @@ impl Action {
         Pattern::new(&self.r#match).map_err(|error| format!("match is not a pattern: {error}"))?;
         let reason = match (self.action, self.until) {
             (AlertAction::Mute, None) => "a mute needs an end: set until, in Unix milliseconds",
-            (AlertAction::Mute, Some(until)) if until.0 <= self.ts => "until is in the past",
+            (AlertAction::Mute, Some(until)) if until.0 <= now_ms => "until is in the past",
             (AlertAction::Mute, Some(_)) | (_, None) => return Ok(()),
             (_, Some(_)) => "until is only for mutes",
         };
@@ -113,7 +126,7 @@ impl From<Action> for ActionRecord {
             AlertAction::Test => ActionKind::Test,
         };
         Self {
-            ts: Some(request.ts),
+            ts: request.ts.map(|ts| ts.0),
             action,
             rule: request.rule,
             pattern: request.r#match,
@@ -144,7 +157,7 @@ pub(crate) async fn write(
 ) -> Result<(), Problem> {
     let action = ActionRecord {
         channel: channel.map(str::to_owned),
-        ..ActionRecord::new(kind, rule, "#", &default_user(), store.now_us() / 1000)
+        ..ActionRecord::new(kind, rule, "#", &default_user(), store.now_ms())
     };
     store
         .write(
@@ -168,8 +181,9 @@ pub(crate) async fn handler(
     Query(query): Query<ActionQuery>,
     JsonBody(mut action): JsonBody<Action>,
 ) -> Result<Json<DoneResponse>, Problem> {
-    action.ts = store.now_us() / 1000;
-    action.check().map_err(Problem::bad_request)?;
+    let now_ms = store.now_ms();
+    action.set_time(now_ms);
+    action.check(now_ms).map_err(Problem::bad_request)?;
 
     let summary = action.summary();
     let record = ActionRecord::from(action);
@@ -191,8 +205,19 @@ mod tests {
 
     fn check(body: &str) -> Result<(), String> {
         let mut action: Action = serde_json::from_str(body).map_err(|error| error.to_string())?;
-        action.ts = 1000;
-        action.check()
+        action.set_time(1000);
+        action.check(1000)
+    }
+
+    #[test]
+    fn a_mute_keeps_its_length_if_the_clock_of_the_client_is_wrong() {
+        let body = r#"{"ts":90000,"action":"mute","rule":"+","match":"a","until":90500}"#;
+        let mut action: Action = serde_json::from_str(body).expect("an action");
+        action.set_time(1000);
+
+        let record = ActionRecord::from(action);
+        assert_eq!(record.ts, Some(1000));
+        assert_eq!(record.until, Some(1500));
     }
 
     #[test]
