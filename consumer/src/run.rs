@@ -100,12 +100,7 @@ impl ConsumerSettings {
             state_file::is_consumer_file(&args.offsets_dir, name)
         });
         let now_ms = clock.wall_ms();
-        let (store, state) = if args.persistent {
-            let (store, state) = StateFile::open(&args.offsets_dir, &args.id, now_ms)?;
-            (Some(store), state)
-        } else {
-            (None, ConsumerState::new(&args.id, now_ms))
-        };
+        let (store, state) = open_state(&args, now_ms)?;
 
         let args = Arc::new(args);
         let context = ConsumerContext {
@@ -197,22 +192,14 @@ impl ConsumerSettings {
         }
 
         let lease_task = if args.persistent {
-            let (status_tx, status_rx) = watch::channel(engine.status());
-            let lease = Lease::new(&config, &args.id, &instance, Arc::clone(&clock), status_rx)?;
-            let (lease_status_tx, lease_status) = watch::channel(LeaseStatus::Unknown);
-            let (stop, stopped) = oneshot::channel();
-            let handle = tokio::spawn(run_lease_task(
-                lease,
-                lease_status_tx,
-                progress.clone(),
-                stopped,
-            ));
-            Some(LeaseTask {
-                lease_status,
-                stop,
-                handle,
-                status_tx,
-            })
+            Some(start_lease_task(
+                &config,
+                &args.id,
+                &instance,
+                &clock,
+                engine.status(),
+                &progress,
+            )?)
         } else {
             engine.activate(now_ms);
             None
@@ -249,6 +236,45 @@ impl ConsumerSettings {
         };
         main_loop.run(signals).await
     }
+}
+
+/// Returns the state with which the consumer starts, and its file if the consumer is persistent.
+fn open_state(
+    args: &ConsumerArgs,
+    now_ms: u64,
+) -> anyhow::Result<(Option<StateFile>, ConsumerState)> {
+    if !args.persistent {
+        return Ok((None, ConsumerState::new(&args.id, now_ms)));
+    }
+    let (store, state) = StateFile::open(&args.offsets_dir, &args.id, now_ms)?;
+    Ok((Some(store), state))
+}
+
+/// Starts the task that acquires and renews the lease of the consumer `id`.
+fn start_lease_task(
+    config: &ClientConfig,
+    id: &str,
+    instance: &str,
+    clock: &SharedClock,
+    status: ConsumerStatus,
+    progress: &EvalProgress,
+) -> anyhow::Result<LeaseTask> {
+    let (status_tx, status_rx) = watch::channel(status);
+    let lease = Lease::new(config, id, instance, Arc::clone(clock), status_rx)?;
+    let (lease_status_tx, lease_status) = watch::channel(LeaseStatus::Unknown);
+    let (stop, stopped) = oneshot::channel();
+    let handle = tokio::spawn(run_lease_task(
+        lease,
+        lease_status_tx,
+        progress.clone(),
+        stopped,
+    ));
+    Ok(LeaseTask {
+        lease_status,
+        stop,
+        handle,
+        status_tx,
+    })
 }
 
 struct MainLoop {

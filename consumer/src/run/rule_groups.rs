@@ -218,32 +218,9 @@ impl RunnerState {
             let at_ms = due_ms - due_ms % group.interval_ms;
             // Another broker's clock may be a little behind. A larger step back is a correction of the clock.
             if at_ms > last_ms || at_ms + group.interval_ms < last_ms {
-                let mut status = GroupStatus {
-                    version: self.version,
-                    ts: at_ms,
-                    ..GroupStatus::default()
-                };
-                for (position, rule) in group.rules.iter().enumerate() {
-                    let start_us = self.clock.monotonic_us();
-                    let result = match &rule.definition.alert_id {
-                        Some(_) => {
-                            self.evaluate_alerts(index, rule, &dependencies[position], at_ms)
-                                .await
-                        }
-                        None => {
-                            self.record(group, rule, &mut recorded[position], at_ms)
-                                .await
-                        }
-                    };
-
-                    status
-                        .seconds
-                        .push((self.clock.monotonic_us() - start_us) as f64 / 1e6);
-                    if let Err(error) = &result {
-                        status.errors.extend([(position, without_labels(error))]);
-                    }
-                    self.set_health(index, position, result.err());
-                }
+                let status = self
+                    .evaluate_group(index, &dependencies, &mut recorded, at_ms)
+                    .await;
 
                 let is_due = published_ms.abs_diff(at_ms) >= REPUBLISH_MS;
                 if is_due && self.publish(&topic, &group.definition(self.version)).await {
@@ -259,6 +236,44 @@ impl RunnerState {
             let wait_ms = (at_ms + group.interval_ms - due_ms).saturating_sub(elapsed_ms) + 1;
             sleep(Duration::from_millis(wait_ms)).await;
         }
+    }
+
+    /// Evaluates the rules of a group in order. `dependencies` and `recorded` have an element for each rule.
+    async fn evaluate_group(
+        &self,
+        index: usize,
+        dependencies: &[BTreeSet<(usize, usize)>],
+        recorded: &mut [BTreeSet<String>],
+        at_ms: u64,
+    ) -> GroupStatus {
+        let group = &self.groups[index];
+        let mut status = GroupStatus {
+            version: self.version,
+            ts: at_ms,
+            ..GroupStatus::default()
+        };
+        for (position, rule) in group.rules.iter().enumerate() {
+            let start_us = self.clock.monotonic_us();
+            let result = match &rule.definition.alert_id {
+                Some(_) => {
+                    self.evaluate_alerts(index, rule, &dependencies[position], at_ms)
+                        .await
+                }
+                None => {
+                    self.record(group, rule, &mut recorded[position], at_ms)
+                        .await
+                }
+            };
+
+            status
+                .seconds
+                .push((self.clock.monotonic_us() - start_us) as f64 / 1e6);
+            if let Err(error) = &result {
+                status.errors.extend([(position, without_labels(error))]);
+            }
+            self.set_health(index, position, result.err());
+        }
+        status
     }
 
     async fn evaluate_alerts(

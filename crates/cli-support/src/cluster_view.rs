@@ -22,41 +22,43 @@ pub fn brokers_table(view: &ClusterView) -> (Vec<String>, Vec<Vec<String>>) {
     ]
     .map(str::to_owned)
     .to_vec();
-    let row = |broker: &BrokerView| {
-        let role = if broker.decommissioning {
-            "decommissioning"
-        } else if broker.voter {
-            "voter"
-        } else {
-            "learner"
-        };
-        let rack = if broker.rack.is_empty() {
-            "-".to_owned()
-        } else {
-            printable(broker.rack.as_bytes())
-        };
-        let replicas = view
-            .groups
-            .iter()
-            .skip(1)
-            .filter(|group| group.voters.contains(&broker.id))
-            .count();
-        let on_disk = broker
-            .disk_bytes
-            .map_or_else(|| "-".to_owned(), |bytes| ByteSize(bytes).to_string());
-        let fault = broker.fault.as_deref().unwrap_or("-");
-        vec![
-            broker.id.to_string(),
-            printable(broker.address.as_bytes()),
-            broker.state.as_str().to_owned(),
-            role.to_owned(),
-            rack,
-            replicas.to_string(),
-            on_disk,
-            printable(fault),
-        ]
+    let rows = view.brokers.iter().map(|broker| broker_row(view, broker));
+    (header, rows.collect())
+}
+
+fn broker_row(view: &ClusterView, broker: &BrokerView) -> Vec<String> {
+    let role = if broker.decommissioning {
+        "decommissioning"
+    } else if broker.voter {
+        "voter"
+    } else {
+        "learner"
     };
-    (header, view.brokers.iter().map(row).collect())
+    let rack = if broker.rack.is_empty() {
+        "-".to_owned()
+    } else {
+        printable(broker.rack.as_bytes())
+    };
+    let replicas = view
+        .groups
+        .iter()
+        .skip(1)
+        .filter(|group| group.voters.contains(&broker.id))
+        .count();
+    let on_disk = broker
+        .disk_bytes
+        .map_or_else(|| "-".to_owned(), |bytes| ByteSize(bytes).to_string());
+    let fault = broker.fault.as_deref().unwrap_or("-");
+    vec![
+        broker.id.to_string(),
+        printable(broker.address.as_bytes()),
+        broker.state.as_str().to_owned(),
+        role.to_owned(),
+        rack,
+        replicas.to_string(),
+        on_disk,
+        printable(fault),
+    ]
 }
 
 /// Returns the header and the rows of a table with one row for each Raft group, and one column for the replica lag of

@@ -277,20 +277,7 @@ impl FetchScanState {
         let partition_end = partition.end_for(isolation);
         attempt.ends.entry(id).or_insert((isolation, partition_end));
 
-        // `end` is where the topic ends for this client. It may be beyond the offsets that were read above.
-        let report = |start, end: Offset| match isolation {
-            _ if !found.is_exclusive => ReportedOffsets::stable(start, end),
-            IsolationLevel::ReadUncommitted => ReportedOffsets {
-                start,
-                last_stable: partition.end.min(end),
-                high_watermark: end,
-            },
-            IsolationLevel::ReadCommitted => ReportedOffsets {
-                start,
-                last_stable: end,
-                high_watermark: partition.high_watermark.max(end),
-            },
-        };
+        let report = |start, end| reported_offsets(found, isolation, &partition, start, end);
 
         let is_pattern = pattern.as_literal().is_none();
         let from = match self.scanned.get(&(pattern.clone(), id)) {
@@ -363,10 +350,7 @@ impl FetchScanState {
         }
 
         if is_pattern {
-            if self.scanned.len() >= SCANNED_MAX {
-                self.scanned.clear();
-            }
-            self.scanned.insert((pattern.clone(), id), end..scanned_to);
+            self.remember_scan(pattern, id, end..scanned_to);
         }
 
         if is_truncated {
@@ -374,6 +358,38 @@ impl FetchScanState {
             end = range.end.max(scanned_to.next());
         }
         Ok(report(start, end))
+    }
+
+    /// Records that a range of offsets has no record that matches `pattern`, so that the next fetch skips it.
+    fn remember_scan(&mut self, pattern: &Pattern, id: PartitionId, range: Range<Offset>) {
+        if self.scanned.len() >= SCANNED_MAX {
+            self.scanned.clear();
+        }
+        self.scanned.insert((pattern.clone(), id), range);
+    }
+}
+
+/// Returns the offsets for a response. `end` is where the topic ends for this client. It may be beyond the offsets in
+/// `partition`, which were read earlier.
+fn reported_offsets(
+    found: &TopicPartition,
+    isolation: IsolationLevel,
+    partition: &PartitionView,
+    start: Offset,
+    end: Offset,
+) -> ReportedOffsets {
+    match isolation {
+        _ if !found.is_exclusive => ReportedOffsets::stable(start, end),
+        IsolationLevel::ReadUncommitted => ReportedOffsets {
+            start,
+            last_stable: partition.end.min(end),
+            high_watermark: end,
+        },
+        IsolationLevel::ReadCommitted => ReportedOffsets {
+            start,
+            last_stable: end,
+            high_watermark: partition.high_watermark.max(end),
+        },
     }
 }
 

@@ -453,15 +453,13 @@ impl BatchAppender<'_> {
         (index, added)
     }
 
-    fn add_records(&mut self, destination: &Destination, bytes: &[u8]) -> BatchResult {
-        let Destination {
-            ref topic,
-            partition,
-            requires_key,
-            uses_log_append_time,
-            ..
-        } = *destination;
-        let (transaction, branch) = destination.transaction.clone().unzip();
+    /// Parses and checks a batch, and charges it to the request's size limit. Returns the batch and its cost.
+    fn check_batch<'b>(
+        &mut self,
+        bytes: &'b [u8],
+        requires_key: bool,
+        is_transactional: bool,
+    ) -> Result<(ProducedBatch<'b>, usize), KafkaError> {
         let remaining = self
             .remaining
             .checked_sub(BATCH_COST)
@@ -478,7 +476,7 @@ impl BatchAppender<'_> {
                 without_key.push(index);
             }
             index += 1;
-            if branch.is_some() && entry.attributes.header(RETAIN_HEADER).is_some() {
+            if is_transactional && entry.attributes.header(RETAIN_HEADER).is_some() {
                 let text = format!("a transaction cannot retain a record for MQTT: remove the header {RETAIN_HEADER}");
                 return Err(KafkaError::new(INVALID_RECORD, text));
             }
@@ -500,6 +498,19 @@ impl BatchAppender<'_> {
                 ..error
             });
         }
+        Ok((batch, cost))
+    }
+
+    fn add_records(&mut self, destination: &Destination, bytes: &[u8]) -> BatchResult {
+        let Destination {
+            ref topic,
+            partition,
+            requires_key,
+            uses_log_append_time,
+            ..
+        } = *destination;
+        let (transaction, branch) = destination.transaction.clone().unzip();
+        let (batch, cost) = self.check_batch(bytes, requires_key, branch.is_some())?;
 
         if self.client.handle.partitions().is_remote(partition) {
             return Err(KafkaError::new(
@@ -603,6 +614,63 @@ fn unwrap_sequence(sequence: i32, reference: u64) -> u64 {
     (wraps * SEQUENCE_MODULUS).min(u64::MAX / 2) + sequence
 }
 
+/// The results of the appends of a [`PendingProduce`], from which the outcome of each Kafka batch is derived.
+struct AppendResults {
+    received_ms: i64,
+    /// The partitions in ascending order. `results` has an element for each.
+    partitions: Vec<PartitionId>,
+    results: Vec<Result<AppendResult, KafkaError>>,
+    is_caught_up: Option<bool>,
+    refreshed: Option<Result<(), KafkaError>>,
+}
+
+impl AppendResults {
+    /// Returns the base offset and the log append time of a batch, and counts its records as stored.
+    async fn outcome(
+        &mut self,
+        client: &KafkaClient,
+        added: BatchResult,
+    ) -> Result<(i64, i64), KafkaError> {
+        let added = added?;
+        let position = self.partitions.binary_search(&added.partition).ok();
+        let offset = base_offset(&added, position.map(|position| &self.results[position]));
+        if offset
+            .as_ref()
+            .is_err_and(|error| error.code == OUT_OF_ORDER_SEQUENCE_NUMBER)
+        {
+            let confirming = confirm_gap(client, &added, &self.partitions, &mut self.is_caught_up);
+            Box::pin(confirming).await?;
+        }
+
+        if let Some(transaction) = &added.transaction
+            && offset
+                .as_ref()
+                .is_err_and(|error| error.code == NOT_LEADER_OR_FOLLOWER)
+        {
+            // The leader may have refused the batch because its transaction has ended.
+            Box::pin(refresh_once(client, &mut self.refreshed)).await?;
+            Box::pin(transaction.branch(client, added.partition, &mut self.refreshed)).await?;
+        }
+
+        let offset = offset?;
+        let stats = client.server.shared.store.stats();
+        stats.records_stored.inc_by(added.count.into());
+        if let Some((producer, _)) = added.producer {
+            client
+                .first_sequences
+                .lock()
+                .remove(&(producer, added.partition));
+        }
+
+        let time_ms = if added.uses_log_append_time {
+            self.received_ms
+        } else {
+            NO_TIMESTAMP
+        };
+        Ok((offset, time_ms))
+    }
+}
+
 impl PendingProduce {
     /// Waits until the records are stored. Returns the frames of the responses, and an error if the connection must be
     /// closed after they are written.
@@ -621,13 +689,18 @@ impl PendingProduce {
             partitions.push(append.partition);
             results.push(append.wait().await.map_err(KafkaError::from));
         }
+        let mut results = AppendResults {
+            received_ms,
+            partitions,
+            results,
+            is_caught_up: None,
+            refreshed: None,
+        };
 
         let mut topics = topics.into_iter();
         let mut batches = batches.into_iter();
         let stats = client.server.shared.store.stats();
-        let mut is_caught_up = None;
         let mut out = Encoder::new(0);
-        let mut refreshed = None;
         out.bytes.clear();
 
         for PendingRequest {
@@ -644,49 +717,7 @@ impl PendingProduce {
             for (name, batch_count) in topics.by_ref().take(topic_count) {
                 out.string(&name).count(batch_count);
                 for (index, added) in batches.by_ref().take(batch_count) {
-                    let outcome = async {
-                        let added = added?;
-                        let position = partitions.binary_search(&added.partition).ok();
-                        let offset =
-                            base_offset(&added, position.map(|position| &results[position]));
-                        if offset
-                            .as_ref()
-                            .is_err_and(|error| error.code == OUT_OF_ORDER_SEQUENCE_NUMBER)
-                        {
-                            let confirming =
-                                confirm_gap(client, &added, &partitions, &mut is_caught_up);
-                            Box::pin(confirming).await?;
-                        }
-
-                        if let Some(transaction) = &added.transaction
-                            && offset
-                                .as_ref()
-                                .is_err_and(|error| error.code == NOT_LEADER_OR_FOLLOWER)
-                        {
-                            // The leader may have refused the batch because its transaction has ended.
-                            Box::pin(refresh_once(client, &mut refreshed)).await?;
-                            Box::pin(transaction.branch(client, added.partition, &mut refreshed))
-                                .await?;
-                        }
-
-                        let offset = offset?;
-                        stats.records_stored.inc_by(added.count.into());
-                        if let Some((producer, _)) = added.producer {
-                            client
-                                .first_sequences
-                                .lock()
-                                .remove(&(producer, added.partition));
-                        }
-
-                        let time_ms = if added.uses_log_append_time {
-                            received_ms
-                        } else {
-                            NO_TIMESTAMP
-                        };
-                        Ok::<_, KafkaError>((offset, time_ms))
-                    };
-
-                    let stored = outcome.await;
+                    let stored = results.outcome(client, added).await;
                     put_partition_response(index, &stored, &mut out);
                     if first_error.is_none()
                         && let Err(error) = stored

@@ -155,7 +155,7 @@ pub(crate) async fn handle(
     }
     store.authorize_read(&patterns)?;
 
-    let Rows { bytes, rows } = match command {
+    let rows = match command {
         Command::Query {
             times,
             step_ms,
@@ -221,6 +221,12 @@ pub(crate) async fn handle(
         }
     };
 
+    send_rows(rows, out).await
+}
+
+/// Sends the rows, and then the end of the reply.
+async fn send_rows(found: Rows, out: &mut WriteBuffer) -> Result<(), CommandError> {
+    let Rows { bytes, rows } = found;
     let count = rows.len() as u64;
     let mut rest = &bytes[..];
     for Row {

@@ -112,25 +112,15 @@ async fn accept(
     input: &mut FrameReader,
     out: &mut Vec<u8>,
 ) -> Result<AcceptedClient, Reason> {
+    check_connect(&connect, encoder.is_v5)?;
+
     let ConnectPacket {
         clean_start,
         mut keep_alive,
         properties,
         ..
     } = connect;
-    if properties.has(AUTHENTICATION_METHOD) {
-        return Err(Reason::new(
-            BAD_AUTHENTICATION_METHOD,
-            "send a key as the password instead",
-        ));
-    }
     let is_id_empty = connect.client_id.is_empty();
-    if connect.client_id.len() > CLIENT_ID_BYTES_MAX
-        || is_id_empty && !clean_start && !encoder.is_v5
-    {
-        let text = format!("a client id must have 1 to {CLIENT_ID_BYTES_MAX} bytes");
-        return Err(Reason::new(CLIENT_IDENTIFIER_NOT_VALID, text));
-    }
 
     let login = connect
         .password
@@ -208,6 +198,23 @@ async fn accept(
         sender,
         keep_alive_timeout,
     })
+}
+
+/// Refuses a CONNECT with an authentication method or an invalid client id.
+fn check_connect(connect: &ConnectPacket<'_>, is_v5: bool) -> Result<(), Reason> {
+    if connect.properties.has(AUTHENTICATION_METHOD) {
+        return Err(Reason::new(
+            BAD_AUTHENTICATION_METHOD,
+            "send a key as the password instead",
+        ));
+    }
+    if connect.client_id.len() > CLIENT_ID_BYTES_MAX
+        || connect.client_id.is_empty() && !connect.clean_start && !is_v5
+    {
+        let text = format!("a client id must have 1 to {CLIENT_ID_BYTES_MAX} bytes");
+        return Err(Reason::new(CLIENT_IDENTIFIER_NOT_VALID, text));
+    }
+    Ok(())
 }
 
 fn build_will(handle: &StoreHandle, will: &Message<'_>) -> Result<Will, Reason> {

@@ -24,7 +24,7 @@ use std::time::Duration;
 
 use aklight_auth::Authenticator;
 use aklight_cluster::data_dir::DataDir;
-use aklight_cluster::metadata::MetadataStore;
+use aklight_cluster::metadata::{BrokerInfo, MetadataStore};
 use aklight_cluster::{FailureDetector, FaultyTransport, JoinError, PeerRpcHandler};
 use aklight_common::boxed;
 use aklight_common::clock::SharedClock;
@@ -216,28 +216,12 @@ impl Node {
         );
         context.start_serving_peers(&store);
 
-        let reconciler = control::run_reconciler(store.clone(), data_dir.clone(), own_info);
-        store.spawn_until_stopped(reconciler);
-        store.spawn_until_stopped(control::run_placement(store.clone()));
-        store.spawn_until_stopped(control::expire_consumers(store.clone()));
-        store.spawn_until_stopped(control::expire_client_states(store.clone()));
-        store.spawn_until_stopped(control::finish_transactions(store.clone()));
-        store.spawn_until_stopped(control::run_audit_writer(store.clone()));
-        control::spawn_queue_tasks(&store);
+        Self::spawn_control_tasks(&store, data_dir.clone(), own_info);
 
         let file_tasks = context.spawn_log_maintenance(&store, stats);
         store.spawn_until_stopped(control::write_fences(store.clone()));
 
-        if store.peers.others().is_empty() {
-            // A single broker needs no other one to create the built-in streams.
-            if let Err(error) = control::enable_streams_now(&store).await {
-                tracing::warn!(%error, "the built-in streams cannot be created yet");
-            }
-        } else if is_new_cluster {
-            store.is_forming.store(true, Ordering::Relaxed);
-            control::wait_until_stable(&store).await;
-            store.is_forming.store(false, Ordering::Relaxed);
-        }
+        Self::form_cluster(&store, is_new_cluster).await;
 
         store.spawn_until_stopped(control::create_built_in_streams(store.clone()));
         store.connect_authenticator().await;
@@ -252,6 +236,32 @@ impl Node {
             stop_actors: context.stop_actors.clone(),
             data_dir,
         })
+    }
+
+    /// Starts the tasks that maintain the cluster's metadata until the store stops.
+    fn spawn_control_tasks(store: &Arc<Store>, data_dir: Arc<DataDir>, own_info: BrokerInfo) {
+        let reconciler = control::run_reconciler(store.clone(), data_dir, own_info);
+        store.spawn_until_stopped(reconciler);
+        store.spawn_until_stopped(control::run_placement(store.clone()));
+        store.spawn_until_stopped(control::expire_consumers(store.clone()));
+        store.spawn_until_stopped(control::expire_client_states(store.clone()));
+        store.spawn_until_stopped(control::finish_transactions(store.clone()));
+        store.spawn_until_stopped(control::run_audit_writer(store.clone()));
+        control::spawn_queue_tasks(store);
+    }
+
+    /// Creates the built-in streams of a single broker, or waits until a new cluster is stable.
+    async fn form_cluster(store: &Arc<Store>, is_new_cluster: bool) {
+        if store.peers.others().is_empty() {
+            // A single broker needs no other one to create the built-in streams.
+            if let Err(error) = control::enable_streams_now(store).await {
+                tracing::warn!(%error, "the built-in streams cannot be created yet");
+            }
+        } else if is_new_cluster {
+            store.is_forming.store(true, Ordering::Relaxed);
+            control::wait_until_stable(store).await;
+            store.is_forming.store(false, Ordering::Relaxed);
+        }
     }
 
     /// Returns the store, through which the protocol servers read and write the broker's data.

@@ -73,8 +73,35 @@ pub(crate) async fn handler(
     }
 
     let permit = state.api.acquire_read(&store).await;
+    let diagnostics = read_diagnostics(&state, &store, &cluster, now, query.client_ms).await?;
+    findings.extend(examine(&diagnostics, &version));
+    let is_consumer_starting = is_consumer_starting(&diagnostics);
+    drop(diagnostics);
+    drop(permit);
+
+    findings.extend(check_history(&store, &cluster).await);
+    findings.extend(check_transactions(&store.transactions().list()?));
+
+    if store.principal().acl()?.has_any(Permission::Admin) {
+        findings.extend(check_accounts(&store).await);
+    }
+
+    Ok(Json(DiagnosticsView {
+        is_consumer_starting,
+        findings,
+    }))
+}
+
+/// Reads the latest reports of the hosts and the consumers.
+async fn read_diagnostics(
+    state: &SharedState,
+    store: &StoreHandle,
+    cluster: &ClusterView,
+    now_ms: u64,
+    requested_ms: Option<u64>,
+) -> Result<Diagnostics, Problem> {
     let budget = store.request_budget();
-    let last = async |patterns: &[&str]| latest_json(&store, patterns, &budget).await;
+    let last = async |patterns: &[&str]| latest_json(store, patterns, &budget).await;
     let usage = MonitoringTopic::HostSample {
         host: "+",
         metric: "cost",
@@ -96,11 +123,11 @@ pub(crate) async fn handler(
     }
     .to_string();
 
-    let diagnostics = Diagnostics {
+    Ok(Diagnostics {
         cluster: cluster.clone(),
         is_insecure: state.config.is_insecure,
-        now_ms: now,
-        requested_ms: query.client_ms,
+        now_ms,
+        requested_ms,
         usage: reports(last(&[&usage]).await?, UsageSample::from_value),
         host_infos: reports(last(&[topics::HOST_INFOS]).await?, |_| Some(())),
         disks: reports(
@@ -112,28 +139,17 @@ pub(crate) async fn handler(
             ConsumerReport::from_value,
         ),
         deliveries: reports(last(&[&deliveries]).await?, DeliveryRecord::from_value),
-    };
+    })
+}
 
-    findings.extend(examine(&diagnostics, &version));
-    let is_consumer_starting = is_consumer_starting(&diagnostics);
-    drop(diagnostics);
-    drop(permit);
-
-    findings.extend(check_history(&store, &cluster).await);
-    findings.extend(check_transactions(&store.transactions().list()?));
-
-    let is_admin = store.principal().acl()?.has_any(Permission::Admin);
-    if is_admin {
-        for kind in [AccountKind::Key, AccountKind::User] {
-            let accounts = store.accounts().list(kind).await.unwrap_or_default();
-            findings.extend(history::check_permissions(&accounts));
-        }
+/// Checks the permissions of all keys and users.
+async fn check_accounts(store: &StoreHandle) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for kind in [AccountKind::Key, AccountKind::User] {
+        let accounts = store.accounts().list(kind).await.unwrap_or_default();
+        findings.extend(history::check_permissions(&accounts));
     }
-
-    Ok(Json(DiagnosticsView {
-        is_consumer_starting,
-        findings,
-    }))
+    findings
 }
 
 /// Checks the series stores. A query that fails gives no finding, because the account may lack the permission for it.

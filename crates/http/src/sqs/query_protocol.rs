@@ -83,7 +83,16 @@ impl ParameterTree {
             return self.value.into();
         }
 
-        let field = |(name, node): (String, Self)| match &*name {
+        let fields = self
+            .children
+            .into_iter()
+            .map(|(name, node)| Self::json_field(name, node, action));
+        Value::Object(fields.collect())
+    }
+
+    /// Returns the name and the value that the parameter `name` has in the JSON protocol.
+    fn json_field(name: String, node: Self, action: &str) -> (String, Value) {
+        match &*name {
             "Attribute" | "MessageAttribute" | "MessageSystemAttribute" | "Tag" => {
                 let entry = |mut pair: Self| {
                     let key = pair
@@ -116,8 +125,7 @@ impl ParameterTree {
                     .collect(),
             ),
             _ => (name.clone(), node.into_json(&name, action)),
-        };
-        Value::Object(self.children.into_iter().map(field).collect())
+        }
     }
 
     /// Returns the items of a list in the order of their numbers. A single item may have no number.

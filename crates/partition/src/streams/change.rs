@@ -145,23 +145,7 @@ impl StreamTable {
         let mut new = self.stored.clone();
         new.version += 1;
         match change {
-            StreamChange::Create(definition) => {
-                let StreamDefinition {
-                    stream,
-                    partitions,
-                    members,
-                    replicas,
-                } = &**definition;
-                self.check_name(&stream.name)?;
-                self.check_claims(stream)?;
-                stream.check_settings(&stream.settings)?;
-
-                let range = self.allocate(&mut new, stream, *partitions, members, replicas)?;
-                new.streams.push(Arc::new(Stream {
-                    ranges: vec![range],
-                    ..stream.clone()
-                }));
-            }
+            StreamChange::Create(definition) => self.create_stream(&mut new, definition)?,
             StreamChange::Alter {
                 stream,
                 old,
@@ -246,16 +230,7 @@ impl StreamTable {
                 });
             }
             StreamChange::DeleteRecords { partition, before } => {
-                let stream = self
-                    .for_partition(PartitionId(*partition))
-                    .ok_or_else(deleted_error)?;
-                refuse_built_in(stream, "have records deleted")?;
-                if !stream.settings.cleanup.deletes() {
-                    return Err(StoreError::Refused(format!(
-                        "the stream {} is only compacted: write tombstones, or set its cleanup policy to compact,delete",
-                        stream.name
-                    )));
-                }
+                self.check_deletes_records(PartitionId(*partition))?;
                 let deleted_before = new.deleted_before.entry(*partition).or_default();
                 *deleted_before = (*deleted_before).max(*before);
             }
@@ -266,6 +241,43 @@ impl StreamTable {
             }
         }
         Ok(Self::from(new))
+    }
+
+    /// Checks a definition, and adds its stream to `new`.
+    fn create_stream(
+        &self,
+        new: &mut StoredStreams,
+        definition: &StreamDefinition,
+    ) -> Result<(), StoreError> {
+        let StreamDefinition {
+            stream,
+            partitions,
+            members,
+            replicas,
+        } = definition;
+        self.check_name(&stream.name)?;
+        self.check_claims(stream)?;
+        stream.check_settings(&stream.settings)?;
+
+        let range = self.allocate(new, stream, *partitions, members, replicas)?;
+        new.streams.push(Arc::new(Stream {
+            ranges: vec![range],
+            ..stream.clone()
+        }));
+        Ok(())
+    }
+
+    /// Checks that the stream of a partition allows the deletion of records.
+    fn check_deletes_records(&self, partition: PartitionId) -> Result<(), StoreError> {
+        let stream = self.for_partition(partition).ok_or_else(deleted_error)?;
+        refuse_built_in(stream, "have records deleted")?;
+        if !stream.settings.cleanup.deletes() {
+            return Err(StoreError::Refused(format!(
+                "the stream {} is only compacted: write tombstones, or set its cleanup policy to compact,delete",
+                stream.name
+            )));
+        }
+        Ok(())
     }
 
     /// Whether the table shows the effect of a change.

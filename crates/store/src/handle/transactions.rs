@@ -16,6 +16,7 @@ use aklight_cluster::metadata::{ClientState, ClientStateChange};
 use aklight_common::{PartitionId, Pattern, boxed};
 use aklight_partition::StoreError;
 use aklight_partition::partition::series::is_sample_topic;
+use aklight_partition::streams::StreamTable;
 use aklight_protocol::api::{TransactionStatus, TransactionView};
 
 use super::StoreHandle;
@@ -72,6 +73,43 @@ pub struct TransactionHandle<'a> {
 
 /// The next state of a producer, with the offsets that it commits, or `None` if it needs no change.
 type ProducerUpdate = Option<(TransactionalProducer, Vec<ClientStateChange>)>;
+
+/// Returns the update that gives a producer its next epoch, or that first aborts its open transaction.
+fn next_instance(
+    stored: Option<&TransactionalProducer>,
+    current: Option<ProducerEpoch>,
+    timeout_ms: u32,
+) -> Result<ProducerUpdate, TransactionError> {
+    let epoch = match stored {
+        None => i16::MAX,
+        Some(old) if current.is_none_or(|current| current == old.current) => {
+            old.current.epoch.saturating_add(1)
+        }
+        Some(old) if current == old.previous => old.current.epoch,
+        Some(_) => return Err(TransactionError::Fenced),
+    };
+    let instance = match stored {
+        Some(old) if old.transaction.state == TransactionState::Ongoing => {
+            return Ok(Some((old.fenced(current), Vec::new())));
+        }
+        Some(old) if epoch < i16::MAX => ProducerEpoch {
+            epoch,
+            ..old.current
+        },
+        _ => ProducerEpoch {
+            id: rand::random::<i64>() & i64::MAX,
+            epoch: 0,
+        },
+    };
+
+    let new = TransactionalProducer {
+        current: instance,
+        previous: current,
+        timeout_ms,
+        ..Default::default()
+    };
+    Ok(Some((new, Vec::new())))
+}
 
 const NOT_OPEN: TransactionError =
     TransactionError::InvalidState("the producer has no open transaction");
@@ -360,41 +398,47 @@ impl TransactionsHandle<'_> {
         let sees_all = acl.has(Permission::Read, &Pattern::all())
             || acl.has(Permission::Admin, &Pattern::all());
 
-        let view = |(key, producer): (&String, &Arc<TransactionalProducer>)| {
-            let (account, id) = split_key(key);
-            let transaction = &producer.transaction;
-            let is_visible = sees_all || self.handle.principal.account_name() == Some(account);
-            if !is_visible || control::is_marked(&self.handle.store, transaction) {
-                return None;
+        Ok(self.handle.store.metadata.state().transactions(|table| {
+            let mut views = Vec::new();
+            for (key, producer) in table.unfinished() {
+                let (account, id) = split_key(key);
+                let is_visible = sees_all || self.handle.principal.account_name() == Some(account);
+                if is_visible && !control::is_marked(&self.handle.store, &producer.transaction) {
+                    views.push(self.view(account, id, producer, &streams));
+                }
             }
+            views
+        }))
+    }
 
-            let topics: BTreeSet<_> = transaction
-                .branches
-                .keys()
-                .filter_map(|id| streams.for_partition(PartitionId(*id))?.single_topic())
-                .collect();
-            Some(TransactionView {
-                id: id.to_owned(),
-                account: account.to_owned(),
-                status: match transaction.state {
-                    TransactionState::PrepareCommit => TransactionStatus::Committing,
-                    TransactionState::PrepareAbort => TransactionStatus::Aborting,
-                    _ => TransactionStatus::Open,
-                },
-                age_ms: (self.handle.now_us() / 1000).saturating_sub(transaction.started_ms),
-                timeout_ms: producer.timeout_ms.into(),
-                topics: topics.into_iter().map(str::to_owned).collect(),
-                partitions: transaction.branches.keys().copied().collect(),
-                groups: transaction.offsets.keys().cloned().collect(),
-            })
-        };
-
-        Ok(self
-            .handle
-            .store
-            .metadata
-            .state()
-            .transactions(|table| table.unfinished().filter_map(view).collect()))
+    /// Describes the current transaction of a producer.
+    fn view(
+        &self,
+        account: &str,
+        id: &str,
+        producer: &TransactionalProducer,
+        streams: &StreamTable,
+    ) -> TransactionView {
+        let transaction = &producer.transaction;
+        let topics: BTreeSet<_> = transaction
+            .branches
+            .keys()
+            .filter_map(|id| streams.for_partition(PartitionId(*id))?.single_topic())
+            .collect();
+        TransactionView {
+            id: id.to_owned(),
+            account: account.to_owned(),
+            status: match transaction.state {
+                TransactionState::PrepareCommit => TransactionStatus::Committing,
+                TransactionState::PrepareAbort => TransactionStatus::Aborting,
+                _ => TransactionStatus::Open,
+            },
+            age_ms: (self.handle.now_us() / 1000).saturating_sub(transaction.started_ms),
+            timeout_ms: producer.timeout_ms.into(),
+            topics: topics.into_iter().map(str::to_owned).collect(),
+            partitions: transaction.branches.keys().copied().collect(),
+            groups: transaction.offsets.keys().cloned().collect(),
+        }
     }
 
     /// Aborts the open transaction of a transactional id, and fences its producer. `account` is needed only if several
@@ -491,37 +535,8 @@ impl TransactionHandle<'_> {
         current: Option<ProducerEpoch>,
         timeout_ms: u32,
     ) -> Result<ProducerEpoch, TransactionError> {
-        let next = |stored: Option<&TransactionalProducer>| {
-            let epoch = match stored {
-                None => i16::MAX,
-                Some(old) if current.is_none_or(|current| current == old.current) => {
-                    old.current.epoch.saturating_add(1)
-                }
-                Some(old) if current == old.previous => old.current.epoch,
-                Some(_) => return Err(TransactionError::Fenced),
-            };
-            let instance = match stored {
-                Some(old) if old.transaction.state == TransactionState::Ongoing => {
-                    return Ok(Some((old.fenced(current), Vec::new())));
-                }
-                Some(old) if epoch < i16::MAX => ProducerEpoch {
-                    epoch,
-                    ..old.current
-                },
-                _ => ProducerEpoch {
-                    id: rand::random::<i64>() & i64::MAX,
-                    epoch: 0,
-                },
-            };
-
-            let new = TransactionalProducer {
-                current: instance,
-                previous: current,
-                timeout_ms,
-                ..Default::default()
-            };
-            Ok(Some((new, Vec::new())))
-        };
+        let next =
+            |stored: Option<&TransactionalProducer>| next_instance(stored, current, timeout_ms);
 
         // The first step may have to abort a transaction.
         for _ in 0..2 {
@@ -733,11 +748,12 @@ impl TransactionHandle<'_> {
                         return Ok(new);
                     }
                 }
-                result if is_current => {
-                    result?;
-                    return stored.ok_or(TransactionError::UnknownProducer);
+                // The first result may come from outdated metadata.
+                Ok(None) | Err(_) if !is_current => {
+                    Box::pin(self.handle.client_states().refresh()).await?;
                 }
-                _ => Box::pin(self.handle.client_states().refresh()).await?,
+                Ok(None) => return stored.ok_or(TransactionError::UnknownProducer),
+                Err(error) => return Err(error),
             }
             is_current = true;
         }

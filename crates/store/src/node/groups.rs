@@ -92,34 +92,15 @@ impl NodeContext {
         let count = self.unless_removed(count).await?;
 
         // All partitions start in parallel, so that a partition that waits for a repair does not delay the others.
-        if let Some(saved) = &self.saved_streams {
-            metadata.state().publish_streams(saved.clone());
-        }
-        let mut changes = metadata.state().watch_streams();
-        // A new cluster's table is published just after its number of partitions.
-        let _ = changes
-            .wait_for(|streams| streams.next_partition().0 >= count)
-            .await;
+        let changes = self.wait_for_streams(&metadata, count).await;
         let streams = changes.borrow().clone();
         let mut opened_logs = opened_logs.into_iter();
 
         // The logs that may not exist yet are created later, because that can fail on a full disk.
-        let is_saved = |id| {
-            let since = streams.held_since(id, config.broker);
-            since.is_some()
-                && self
-                    .saved_streams
-                    .as_ref()
-                    .is_some_and(|saved| saved.held_since(id, config.broker) == since)
-        };
         let mut starting = Vec::new();
         let ids = streams.partitions();
-        for id in ids.filter(|id| id.0 < count || is_saved(*id)) {
-            if self.is_only_replica(streams.assignment(id)) {
-                self.check_only_replica(id)?;
-            } else {
-                data_dir.check_log_exists(&data_dir.partition(id), !peers.others().is_empty())?;
-            }
+        for id in ids.filter(|id| id.0 < count || self.is_saved_replica(&streams, *id)) {
+            self.check_partition_log(&streams, id)?;
 
             let (opened, bootstrap) = if id.0 < count {
                 (
@@ -167,6 +148,46 @@ impl NodeContext {
             own_info,
             is_new_cluster,
         })
+    }
+
+    /// Publishes the saved streams, if any, and waits until the table of streams has `count` partitions.
+    async fn wait_for_streams(
+        &self,
+        metadata: &MetadataStore,
+        count: u32,
+    ) -> watch::Receiver<Arc<StreamTable>> {
+        if let Some(saved) = &self.saved_streams {
+            metadata.state().publish_streams(saved.clone());
+        }
+        let mut changes = metadata.state().watch_streams();
+        // A new cluster's table is published just after its number of partitions.
+        let _ = changes
+            .wait_for(|streams| streams.next_partition().0 >= count)
+            .await;
+        changes
+    }
+
+    /// Whether the saved streams already show this broker's current replica of a partition.
+    fn is_saved_replica(&self, streams: &StreamTable, id: PartitionId) -> bool {
+        let broker = self.config.broker;
+        let since = streams.held_since(id, broker);
+        since.is_some()
+            && self
+                .saved_streams
+                .as_ref()
+                .is_some_and(|saved| saved.held_since(id, broker) == since)
+    }
+
+    /// Checks that the log of a partition is not missing.
+    fn check_partition_log(&self, streams: &StreamTable, id: PartitionId) -> Result<(), NodeError> {
+        if self.is_only_replica(streams.assignment(id)) {
+            self.check_only_replica(id)?;
+        } else {
+            let has_peers = !self.peers.others().is_empty();
+            self.data_dir
+                .check_log_exists(&self.data_dir.partition(id), has_peers)?;
+        }
+        Ok(())
     }
 
     /// Returns what this broker announces about itself.

@@ -26,7 +26,8 @@ use opentelemetry_proto::tonic::metrics::v1::exponential_histogram_data_point::B
 use opentelemetry_proto::tonic::metrics::v1::metric::Data;
 use opentelemetry_proto::tonic::metrics::v1::number_data_point::Value::{AsDouble, AsInt};
 use opentelemetry_proto::tonic::metrics::v1::{
-    AggregationTemporality, DataPointFlags, ExponentialHistogramDataPoint, Gauge, Metric, Sum,
+    AggregationTemporality, DataPointFlags, ExponentialHistogramDataPoint, Gauge,
+    HistogramDataPoint, Metric, Sum, SummaryDataPoint,
 };
 use serde_json::Value;
 
@@ -192,6 +193,28 @@ pub(super) fn add(
         ordinal = converter.ordinal;
     }
     Ok(())
+}
+
+/// Returns the labels that all samples of a point have: its own, the inherited ones that it does not override, and
+/// those of its source.
+fn point_labels<'a>(
+    own: &'a Labels<'_>,
+    inherited: &'a Labels<'_>,
+    source: &'a Labels<'_>,
+) -> Vec<(&'a str, &'a str)> {
+    let source_has = |name: &str| source.iter().any(|label| label.0 == name);
+    let inherited = inherited
+        .iter()
+        .filter(|(name, _)| own.binary_search_by(|label| label.0.cmp(name)).is_err());
+    own.iter()
+        .chain(inherited)
+        .map(|(name, value)| match &**name {
+            "job" if source_has(name) => ("exported_job", &**value),
+            "instance" if source_has(name) => ("exported_instance", &**value),
+            name => (name, &**value),
+        })
+        .chain(source.iter().map(|(name, value)| (&**name, &**value)))
+        .collect()
 }
 
 /// Converts attributes to labels. If several keys become one name, as `a.b` and `a_b` do, their values are joined with
@@ -383,31 +406,12 @@ impl<'a> ResourceConverter<'a> {
                         continue;
                     }
 
-                    let finite = point
-                        .explicit_bounds
-                        .iter()
-                        .zip(&point.bucket_counts)
-                        .filter(|(bound, _)| bound.is_finite());
-                    let cumulative = finite.scan(0.0, |total, (bound, count)| {
-                        *total += *count as f64;
-                        Some((*bound, *total))
-                    });
-                    let buckets = cumulative.chain([(f64::INFINITY, point.count as f64)]).map(
-                        |(bound, count)| {
-                            PointSample::new("_bucket", count.into()).with_label("le", bound)
-                        },
+                    let context = context(
+                        &point.attributes,
+                        (point.start_time_unix_nano, point.time_unix_nano),
+                        point.flags,
                     );
-                    let totals = [PointSample::new("_count", (point.count as f64).into())]
-                        .into_iter()
-                        .chain(point.sum.map(|sum| PointSample::new("_sum", sum.into())));
-                    self.add_point(
-                        &context(
-                            &point.attributes,
-                            (point.start_time_unix_nano, point.time_unix_nano),
-                            point.flags,
-                        ),
-                        buckets.chain(totals),
-                    )?;
+                    self.add_histogram_point(&context, point)?;
                 }
             }
             Data::ExponentialHistogram(histogram) => {
@@ -422,23 +426,57 @@ impl<'a> ResourceConverter<'a> {
             }
             Data::Summary(summary) => {
                 for point in &summary.data_points {
-                    let quantiles = point.quantile_values.iter().map(|quantile| {
-                        PointSample::new("", quantile.value.into())
-                            .with_label("quantile", quantile.quantile)
-                    });
-                    let totals = [
-                        PointSample::new("_sum", point.sum.into()),
-                        PointSample::new("_count", (point.count as f64).into()),
-                    ];
-                    self.add_point(
-                        &context(&point.attributes, (0, point.time_unix_nano), point.flags),
-                        quantiles.chain(totals),
-                    )?;
+                    let context =
+                        context(&point.attributes, (0, point.time_unix_nano), point.flags);
+                    self.add_summary_point(&context, point)?;
                 }
             }
         }
         self.batch.describe(&name, kind, &unit, &metric.description);
         Ok(())
+    }
+
+    /// Adds the cumulative buckets, the count and the sum of a histogram with explicit bounds.
+    fn add_histogram_point(
+        &mut self,
+        context: &PointContext<'_>,
+        point: &HistogramDataPoint,
+    ) -> Result<(), Problem> {
+        let finite = point
+            .explicit_bounds
+            .iter()
+            .zip(&point.bucket_counts)
+            .filter(|(bound, _)| bound.is_finite());
+        let cumulative = finite.scan(0.0, |total, (bound, count)| {
+            *total += *count as f64;
+            Some((*bound, *total))
+        });
+        let buckets =
+            cumulative
+                .chain([(f64::INFINITY, point.count as f64)])
+                .map(|(bound, count)| {
+                    PointSample::new("_bucket", count.into()).with_label("le", bound)
+                });
+        let totals = [PointSample::new("_count", (point.count as f64).into())]
+            .into_iter()
+            .chain(point.sum.map(|sum| PointSample::new("_sum", sum.into())));
+        self.add_point(context, buckets.chain(totals))
+    }
+
+    /// Adds the quantiles, the sum and the count of a summary.
+    fn add_summary_point(
+        &mut self,
+        context: &PointContext<'_>,
+        point: &SummaryDataPoint,
+    ) -> Result<(), Problem> {
+        let quantiles = point.quantile_values.iter().map(|quantile| {
+            PointSample::new("", quantile.value.into()).with_label("quantile", quantile.quantile)
+        });
+        let totals = [
+            PointSample::new("_sum", point.sum.into()),
+            PointSample::new("_count", (point.count as f64).into()),
+        ];
+        self.add_point(context, quantiles.chain(totals))
     }
 
     fn reject(&mut self, name: &str, reason: &str) {
@@ -465,8 +503,6 @@ impl<'a> ResourceConverter<'a> {
         self.newest_ns = self.newest_ns.max(end_ns);
 
         // The sizes are checked first, because the work below is repeated for each point and each sample.
-        let has_label =
-            |labels: &Labels<'_>, name: &str| labels.iter().any(|label| label.0 == name);
         if self.inherited.len() > LABELS_BYTES_MAX / 2 {
             return Err(too_large());
         }
@@ -484,24 +520,7 @@ impl<'a> ResourceConverter<'a> {
             return Ok(());
         }
 
-        let inherited = self.inherited.iter().filter(|(name, _)| {
-            context
-                .labels
-                .binary_search_by(|own| own.0.cmp(name))
-                .is_err()
-        });
-        let own = context
-            .labels
-            .iter()
-            .chain(inherited)
-            .map(|(name, value)| match &**name {
-                "job" if has_label(&self.source, name) => ("exported_job", &**value),
-                "instance" if has_label(&self.source, name) => ("exported_instance", &**value),
-                name => (name, &**value),
-            });
-        let shared: Vec<_> = own
-            .chain(self.source.iter().map(|(name, value)| (&**name, &**value)))
-            .collect();
+        let shared = point_labels(&context.labels, &self.inherited, &self.source);
 
         let is_checked = temporality == AggregationTemporality::Cumulative
             && shared
