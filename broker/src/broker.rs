@@ -26,7 +26,7 @@ use aklight_log::{Log, LogOptions, RealDisk, disk_bytes};
 use aklight_mqtt as mqtt;
 use aklight_mqtt::{MqttConfig, MqttServer};
 use aklight_net::client_listener::ClientListener;
-use aklight_net::tls::{CertificateError, CertificateReloader, MaybeTlsAcceptor};
+use aklight_net::tls::{CertificateError, CertificateReloader, MaybeTlsAcceptor, PeerTls};
 use aklight_net::{ClientLimits, host_of, malloc};
 use aklight_store::events::EventLog;
 use aklight_store::transport::{NoPeers, PeerTransport};
@@ -114,7 +114,7 @@ pub struct Broker {
     stopping: CancellationToken,
     client_servers: JoinHandle<()>,
     http_server: JoinHandle<io::Result<()>>,
-    peers: Option<JoinHandle<io::Result<()>>>,
+    peers: Option<PeerServerTask>,
     _background: Vec<AbortOnDropHandle<()>>,
 }
 
@@ -187,16 +187,7 @@ impl Broker {
 
         let faults = Arc::new(FaultInjector::new(config.allow_faults));
         let handler = Arc::new(PeerRpcHandler::new(config.store.broker, faults));
-        let peers = peer_listener.map(|listener| {
-            let rpc_handler = Arc::new(SharedPeerRpcHandler(handler.clone()));
-            let server = peer::PeerRpcServer::new(rpc_handler, stopping.clone());
-            tokio::spawn(peer::serve(listener, tls.clone(), server, clock.clone()))
-        });
-        let transport: Arc<dyn PeerTransport> = if peers.is_some() {
-            Arc::new(peer::GrpcTransport::with_tls(tls))
-        } else {
-            Arc::new(NoPeers)
-        };
+        let (peers, transport) = start_peer_server(peer_listener, tls, &handler, &stopping, &clock);
 
         let environment = NodeEnvironment {
             object_storage,
@@ -299,6 +290,26 @@ impl Broker {
         }
         events.info("stop", "the broker has stopped, and all data is on disk");
     }
+}
+
+/// The task of the server for other brokers.
+type PeerServerTask = JoinHandle<io::Result<()>>;
+
+/// Serves other brokers if there is a listener for them. Returns the server's task and the transport that reaches them.
+fn start_peer_server(
+    listener: Option<TcpListener>,
+    tls: Option<PeerTls>,
+    handler: &Arc<PeerRpcHandler>,
+    stopping: &CancellationToken,
+    clock: &SharedClock,
+) -> (Option<PeerServerTask>, Arc<dyn PeerTransport>) {
+    let Some(listener) = listener else {
+        return (None, Arc::new(NoPeers));
+    };
+    let rpc_handler = Arc::new(SharedPeerRpcHandler(handler.clone()));
+    let server = peer::PeerRpcServer::new(rpc_handler, stopping.clone());
+    let task = tokio::spawn(peer::serve(listener, tls.clone(), server, clock.clone()));
+    (Some(task), Arc::new(peer::GrpcTransport::with_tls(tls)))
 }
 
 /// The listeners for the clients of Kafka and MQTT.

@@ -154,42 +154,42 @@ pub async fn run(args: &ConsumersArgs) -> anyhow::Result<()> {
     }
 }
 
-fn print_list(output: &mut Output, consumers: &[ConsumerView]) -> Result<(), OutputError> {
-    let row = |consumer: &ConsumerView| {
-        let all = &consumer.subscriptions;
-        let shown: Vec<_> = all
-            .iter()
-            .take(LISTED_PATTERNS_MAX)
-            .map(|subscription| &*subscription.pattern)
-            .collect();
-        let patterns = match (&consumer.lag_unknown_reason, all.len() - shown.len()) {
-            (Some(reason), _) => format!("({reason})"),
-            (None, 0) => shown.join(", "),
-            (None, more) => format!("{} and {more} more", shown.join(", ")),
-        };
-        let account = if consumer.account.is_empty() {
-            "-".to_owned()
-        } else {
-            printable(consumer.account.as_bytes())
-        };
-        let connected = match consumer.connected {
-            Some(true) => "yes",
-            Some(false) => "no",
-            None => "unknown",
-        };
-        vec![
-            consumer.kind.to_string(),
-            printable(consumer.id.as_bytes()),
-            account,
-            connected.to_owned(),
-            consumer
-                .lag
-                .map_or_else(|| "unknown".to_owned(), |lag| lag.to_string()),
-            printable(patterns.as_bytes()),
-        ]
+fn consumer_row(consumer: &ConsumerView) -> Vec<String> {
+    let all = &consumer.subscriptions;
+    let shown: Vec<_> = all
+        .iter()
+        .take(LISTED_PATTERNS_MAX)
+        .map(|subscription| &*subscription.pattern)
+        .collect();
+    let patterns = match (&consumer.lag_unknown_reason, all.len() - shown.len()) {
+        (Some(reason), _) => format!("({reason})"),
+        (None, 0) => shown.join(", "),
+        (None, more) => format!("{} and {more} more", shown.join(", ")),
     };
+    let account = if consumer.account.is_empty() {
+        "-".to_owned()
+    } else {
+        printable(consumer.account.as_bytes())
+    };
+    let connected = match consumer.connected {
+        Some(true) => "yes",
+        Some(false) => "no",
+        None => "unknown",
+    };
+    vec![
+        consumer.kind.to_string(),
+        printable(consumer.id.as_bytes()),
+        account,
+        connected.to_owned(),
+        consumer
+            .lag
+            .map_or_else(|| "unknown".to_owned(), |lag| lag.to_string()),
+        printable(patterns.as_bytes()),
+    ]
+}
 
-    let rows: Vec<_> = consumers.iter().map(row).collect();
+fn print_list(output: &mut Output, consumers: &[ConsumerView]) -> Result<(), OutputError> {
+    let rows: Vec<_> = consumers.iter().map(consumer_row).collect();
     let header = [
         "KIND",
         "CONSUMER",

@@ -396,41 +396,41 @@ async fn list(args: &AdminArgs) -> anyhow::Result<()> {
     Ok(Output::new(&args.output).table(&header, &rows, &json!(views))?)
 }
 
+fn partition_row(partition: &StreamPartitionView) -> Vec<String> {
+    let StreamPartitionView {
+        id,
+        leader,
+        start,
+        end,
+        bytes,
+        remote_bytes,
+        ref replicas,
+    } = *partition;
+    let leader = leader.map_or_else(|| "none".to_owned(), |id| id.to_string());
+    let in_object_store = if remote_bytes > 0 {
+        ByteSize(remote_bytes).to_string()
+    } else {
+        "-".to_owned()
+    };
+    let replicas: Vec<_> = replicas.iter().map(u64::to_string).collect();
+    vec![
+        id.to_string(),
+        leader,
+        start.to_string(),
+        end.to_string(),
+        ByteSize(bytes).to_string(),
+        in_object_store,
+        replicas.join(","),
+    ]
+}
+
 fn show(view: &StreamView, args: &OutputArgs) -> anyhow::Result<()> {
     if args.output == Format::Json {
         return args.print(&json!(view), "");
     }
     let row = |(name, value): (&str, String)| vec![name.to_owned(), printable(value.as_bytes())];
     let settings: Vec<_> = describe(view).into_iter().map(row).collect();
-    let row = |partition: &StreamPartitionView| {
-        let StreamPartitionView {
-            id,
-            leader,
-            start,
-            end,
-            bytes,
-            remote_bytes,
-            ref replicas,
-        } = *partition;
-        let leader = leader.map_or_else(|| "none".to_owned(), |id| id.to_string());
-        let in_object_store = if remote_bytes > 0 {
-            ByteSize(remote_bytes).to_string()
-        } else {
-            "-".to_owned()
-        };
-        let replicas: Vec<_> = replicas.iter().map(u64::to_string).collect();
-        vec![
-            id.to_string(),
-            leader,
-            start.to_string(),
-            end.to_string(),
-            ByteSize(bytes).to_string(),
-            in_object_store,
-            replicas.join(","),
-        ]
-    };
-
-    let partitions: Vec<_> = view.partitions.iter().map(row).collect();
+    let partitions: Vec<_> = view.partitions.iter().map(partition_row).collect();
     let mut output = Output::new(args);
     output.table(&["SETTING", "VALUE"], &settings, &Value::Null)?;
     output.line("")?;

@@ -10,6 +10,7 @@ use parking_lot::{Condvar, Mutex, RwLock};
 
 use crate::cache_budget::{INDEX_BUDGET, TAIL_BUDGET};
 use crate::disk::{Disk, DiskLock};
+use crate::double_write::DoubleWriteFile;
 use crate::error::OpenError;
 use crate::index_cache::IndexCache;
 use crate::open_report::OpenReport;
@@ -17,7 +18,7 @@ use crate::options::LogOptions;
 use crate::recovery::RecoveredLog;
 use crate::state::{CommitPosition, LogState, SharedLog, WriterStatus};
 use crate::tail_cache::TailCache;
-use crate::watermarks::LogPosition;
+use crate::watermarks::{CommitHint, LogPosition};
 use crate::writer::{LogWriter, OpSender, op_queue};
 
 /// The parts of a log whose writer is not running yet.
@@ -71,14 +72,7 @@ pub(crate) fn open_recovered(
         // The commit hint is rarely synced, so it may be stale. Advance it to the last recovered entry, so that a later
         // loss of any recovered entry is detected.
         hint.acknowledged = end;
-        // The hint must not become durable before the entries that it names.
-        let mut result = hint_file.write(&hint.encode());
-        if result.is_ok() && !is_dirty {
-            result = hint_file.sync();
-        }
-        if let Err(error) = result {
-            tracing::warn!(dir = %dir.display(), %error, "cannot record where the log ends");
-        }
+        save_hint(&mut hint_file, &hint, is_dirty, dir);
     }
 
     let saved_vote = if vote.value().is_empty() {
@@ -160,4 +154,16 @@ pub(crate) fn open_recovered(
         report,
         lock,
     })
+}
+
+/// Writes the commit hint. A failure is only logged. `is_dirty` says whether the log has entries that are not synced.
+fn save_hint(hint_file: &mut DoubleWriteFile, hint: &CommitHint, is_dirty: bool, dir: &Path) {
+    // The hint must not become durable before the entries that it names.
+    let mut result = hint_file.write(&hint.encode());
+    if result.is_ok() && !is_dirty {
+        result = hint_file.sync();
+    }
+    if let Err(error) = result {
+        tracing::warn!(dir = %dir.display(), %error, "cannot record where the log ends");
+    }
 }

@@ -72,45 +72,50 @@ pub(crate) async fn handler(
     let group = move || {
         // The permit is held until the work has ended, even if the client no longer waits for the response.
         let _permit = permit;
-        let has_words = |topic: &str| {
-            let topic = topic.to_lowercase();
-            words.iter().all(|word| topic.contains(word))
-        };
-
-        let mut nodes = BTreeMap::<&str, TopicNode>::new();
-        for (topic, records) in &topics {
-            let Some(rest) = topic.strip_prefix(&prefix) else {
-                continue;
-            };
-            let name = match rest.find('/') {
-                Some(end) if words.is_empty() => &topic[..prefix.len() + end],
-                _ if has_words(topic) => topic,
-                _ => continue,
-            };
-            let node = nodes.entry(name).or_default();
-            if name == topic {
-                node.is_topic = true;
-            } else {
-                node.descendants += 1;
-            }
-            node.records += records;
-        }
-
-        let omitted = nodes.len().saturating_sub(NODES_MAX);
-        let nodes = nodes
-            .into_iter()
-            .take(NODES_MAX)
-            .map(|(name, node)| TopicNode {
-                name: name.to_owned(),
-                ..node
-            });
-        TopicNodes {
-            nodes: nodes.collect(),
-            omitted,
-        }
+        group_topics(&topics, &prefix, &words)
     };
     aklight_store::spawn_blocking(group)
         .await
         .map(Json)
         .map_err(|_| Problem::shutting_down())
+}
+
+/// Groups the topics below `prefix` by their next level, or lists those that contain all `words`.
+fn group_topics(topics: &BTreeMap<String, u64>, prefix: &str, words: &[String]) -> TopicNodes {
+    let has_words = |topic: &str| {
+        let topic = topic.to_lowercase();
+        words.iter().all(|word| topic.contains(word))
+    };
+
+    let mut nodes = BTreeMap::<&str, TopicNode>::new();
+    for (topic, records) in topics {
+        let Some(rest) = topic.strip_prefix(prefix) else {
+            continue;
+        };
+        let name = match rest.find('/') {
+            Some(end) if words.is_empty() => &topic[..prefix.len() + end],
+            _ if has_words(topic) => topic,
+            _ => continue,
+        };
+        let node = nodes.entry(name).or_default();
+        if name == topic {
+            node.is_topic = true;
+        } else {
+            node.descendants += 1;
+        }
+        node.records += records;
+    }
+
+    let omitted = nodes.len().saturating_sub(NODES_MAX);
+    let nodes = nodes
+        .into_iter()
+        .take(NODES_MAX)
+        .map(|(name, node)| TopicNode {
+            name: name.to_owned(),
+            ..node
+        });
+    TopicNodes {
+        nodes: nodes.collect(),
+        omitted,
+    }
 }

@@ -347,6 +347,44 @@ impl ConsumersHandle<'_> {
         Err(StoreError::Refused(text))
     }
 
+    /// Whether a group's `committed` offsets of `pattern` are lost if the stream `stream` of `changed` is created.
+    fn loses_offsets(
+        &self,
+        changed: &StreamTable,
+        stream: u64,
+        pattern: &Pattern,
+        committed: PartitionOffsets,
+    ) -> bool {
+        let Some(topic) = pattern.as_literal() else {
+            return false;
+        };
+        if changed.for_topic(topic).id != stream {
+            return false;
+        }
+
+        // Offsets in a topic that was deleted, or never had a record, mean nothing.
+        let ids = self.handle.topics().layout(pattern).partitions;
+        let partitions = self.handle.store.partitions.select(ids);
+        if !partitions
+            .iter()
+            .any(|partition| committed.contains(partition.id))
+        {
+            return false;
+        }
+
+        let query = TopicsQuery::including_emptied(pattern);
+        let Ok(found) = block_on(query_all(partitions, &query)) else {
+            // The offsets count as being in use if a partition cannot be reached.
+            return true;
+        };
+        let has_had_records = |(partition, entries): &(Arc<PartitionProxy>, Vec<TopicEntry>)| {
+            entries.iter().any(|entry| {
+                entry.last >= self.handle.topics().deleted_before(topic, partition.id).0
+            })
+        };
+        found.iter().any(has_had_records)
+    }
+
     /// Refuses a new stream that takes over a topic for which a Kafka group has committed offsets. The topic gets other
     /// partitions, so the group would lose its positions, and the records that it has not read. `changed` is the table
     /// with the new stream, whose id is `stream`.
@@ -355,48 +393,17 @@ impl ConsumersHandle<'_> {
         changed: &StreamTable,
         stream: u64,
     ) -> Result<(), StoreError> {
-        let is_in_use = |pattern: &Pattern, committed: PartitionOffsets| {
-            let Some(topic) = pattern.as_literal() else {
-                return false;
-            };
-            if changed.for_topic(topic).id != stream {
-                return false;
-            }
-
-            // Offsets in a topic that was deleted, or never had a record, mean nothing.
-            let ids = self.handle.topics().layout(pattern).partitions;
-            let partitions = self.handle.store.partitions.select(ids);
-            if !partitions
-                .iter()
-                .any(|partition| committed.contains(partition.id))
-            {
-                return false;
-            }
-
-            let query = TopicsQuery::including_emptied(pattern);
-            let Ok(found) = block_on(query_all(partitions, &query)) else {
-                // The offsets count as being in use if a partition cannot be reached.
-                return true;
-            };
-            let has_had_records =
-                |(partition, entries): &(Arc<PartitionProxy>, Vec<TopicEntry>)| {
-                    entries.iter().any(|entry| {
-                        entry.last >= self.handle.topics().deleted_before(topic, partition.id).0
-                    })
-                };
-            found.iter().any(has_had_records)
-        };
-
         let search = || {
             self.handle
                 .client_states()
                 .states_of_kind(KAFKA_OFFSETS)
                 .into_iter()
                 .find_map(|(key, state)| {
-                    let (topic, _) = parse::<KafkaOffsets>(&state)
-                        .ok()?
-                        .into_iter()
-                        .find(|(pattern, offsets)| is_in_use(pattern, kafka_positions(offsets)))?;
+                    let (topic, _) = parse::<KafkaOffsets>(&state).ok()?.into_iter().find(
+                        |(pattern, offsets)| {
+                            self.loses_offsets(changed, stream, pattern, kafka_positions(offsets))
+                        },
+                    )?;
                     let (_, group) = key.split_once("//")?;
                     Some((group.to_owned(), topic))
                 })
