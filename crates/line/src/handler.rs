@@ -513,7 +513,7 @@ impl CommandHandler {
                 self.store.consumers().wait_for_ack(self.last_ack).await?;
                 self.out.push(&Reply::Pong(token));
             }
-            Command::Time => self.out.push(&Reply::Time(self.store.now_us() / 1000)),
+            Command::Time => self.out.push(&Reply::Time(self.store.now_ms())),
             Command::Since { ms } => {
                 // `#` overlaps every stream except that of the audit log.
                 let patterns = [Pattern::all(), parse_pattern(AUDIT_TOPIC)?];

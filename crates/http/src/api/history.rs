@@ -61,7 +61,7 @@ pub(crate) async fn handler(
     context: ReadContext,
     Query(query): Query<HistoryQuery>,
 ) -> Result<Response, Problem> {
-    let now_ms = context.store.now_us() / 1000;
+    let now_ms = context.store.now_ms();
     let to = query.to.map_or(now_ms, |UnixMillis(ms)| ms);
     let from = query
         .from

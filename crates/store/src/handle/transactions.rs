@@ -434,7 +434,7 @@ impl TransactionsHandle<'_> {
                 TransactionState::PrepareAbort => TransactionStatus::Aborting,
                 _ => TransactionStatus::Open,
             },
-            age_ms: (self.handle.now_us() / 1000).saturating_sub(transaction.started_ms),
+            age_ms: self.handle.now_ms().saturating_sub(transaction.started_ms),
             timeout_ms: producer.timeout_ms.into(),
             topics: topics.into_iter().map(str::to_owned).collect(),
             partitions: transaction.branches.keys().copied().collect(),

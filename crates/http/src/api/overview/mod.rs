@@ -180,7 +180,7 @@ fn build(
     patterns: &[Pattern],
     query: &OverviewQuery,
 ) -> Result<Overview, Problem> {
-    let now = store.now_us() / 1000;
+    let now = store.now_ms();
     let mut latest = store.blocking_latest(patterns)?;
     latest.retain(|record| is_listed(record, query, now));
     let mut entities = empty_entities(&latest);
