@@ -239,20 +239,20 @@ fn is_expected(actual: &Value, expected: &Value) -> bool {
         (Value::Float(a), Value::Float(b)) => is_near(*a, *b),
         (Value::Histogram(a), Value::Histogram(b)) => {
             let flatten = |histogram: &Histogram| {
-                let mut it = histogram.clone();
-                it.compact();
-                let indexes = it
+                let mut compacted = histogram.clone();
+                compacted.compact();
+                let indexes = compacted
                     .positive
                     .iter()
-                    .chain(&it.negative)
+                    .chain(&compacted.negative)
                     .map(|bucket| f64::from(bucket.0));
                 let mut numbers = [
-                    vec![it.schema.into(), it.zero_threshold],
+                    vec![compacted.schema.into(), compacted.zero_threshold],
                     indexes.collect(),
-                    it.bounds.clone(),
+                    compacted.bounds.clone(),
                 ]
                 .concat();
-                numbers.extend(it.amounts_mut().map(|amount| *amount));
+                numbers.extend(compacted.amounts_mut().map(|amount| *amount));
                 numbers
             };
 
