@@ -1,11 +1,12 @@
 //! Reads JSON that a client has written.
 //!
-//! A [`Value`] can take a hundred times the size of its text. So such JSON is read into a type of its own, by [`field`],
-//! or by [`parse_value`] with a budget.
+//! A [`Value`] can take a hundred times the size of its text, and [`RESERVED_KEY`] defeats the parser's limit on depth.
+//! So such JSON is read into a type that has no `Value`, by [`field`], by [`parse_value`] with a budget, or by
+//! [`from_slice`].
 
 use std::fmt;
 
-use serde::de::{IgnoredAny, MapAccess, SeqAccess, Visitor};
+use serde::de::{Error as _, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 use serde_json::value::RawValue;
@@ -19,12 +20,46 @@ const FIELD_BYTES: usize = 100;
 const LIST_BYTES: usize = 200;
 const ITEM_BYTES: usize = 100;
 
+/// The most memory that a [`Value`] may take without a budget, in bytes. It suffices for the longest string in a record.
+const VALUE_BYTES_MAX: usize = 64 << 20;
+
+/// If an object begins with this key, serde_json reads its string into a [`Value`] as JSON, and begins to count the
+/// depth again. So a short text could overflow the stack. The feature `raw_value` causes this, and axum needs it.
+pub const RESERVED_KEY: &str = "$serde_json::private::RawValue";
+
+/// Parses a text into a type that is or contains a [`Value`], within a fixed limit on memory.
+///
+/// # Errors
+/// If the text is not valid for the type, has [`RESERVED_KEY`], or would take more than 64 MiB.
+pub fn from_slice<'a, T: Deserialize<'a>>(json: &'a [u8]) -> serde_json::Result<T> {
+    let may_be_too_large = json.len() > VALUE_BYTES_MAX / (OBJECT_BYTES + 1);
+    if may_be_too_large && value_bytes(json) > VALUE_BYTES_MAX {
+        return Err(serde_json::Error::custom("the JSON has too many values"));
+    }
+    check_keys(json)?;
+    serde_json::from_slice(json)
+}
+
+/// Checks that a text does not have [`RESERVED_KEY`]. Most texts need not be parsed for that.
+///
+/// # Errors
+/// If the text has the key. An invalid text may fail too.
+pub fn check_keys(json: &[u8]) -> serde_json::Result<()> {
+    if memchr::memchr2(b'$', b'\\', json).is_some() {
+        serde_json::from_slice::<Depth>(json)?;
+    }
+    Ok(())
+}
+
 /// Parses a text, and charges the result to a budget first. Returns `None` if the text is not JSON.
 ///
 /// # Errors
 /// If the budget is exhausted.
 pub fn parse_value(json: &[u8], budget: &Budget) -> Result<Option<Value>, BudgetError> {
     budget.charge(value_bytes(json))?;
+    if check_keys(json).is_err() {
+        return Ok(None);
+    }
     Ok(serde_json::from_slice(json).ok())
 }
 
@@ -100,10 +135,34 @@ impl<'de> Visitor<'de> for Depth {
 
     fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<Self, A::Error> {
         let mut deepest = 0;
-        while let Some((Self(_), Self(depth))) = fields.next_entry()? {
+        while let Some((AllowedKey, Self(depth))) = fields.next_entry()? {
             deepest = deepest.max(depth);
         }
         Ok(Self(deepest + 1))
+    }
+}
+
+/// Any key but [`RESERVED_KEY`].
+struct AllowedKey;
+
+impl<'de> Deserialize<'de> for AllowedKey {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_str(Self)
+    }
+}
+
+impl Visitor<'_> for AllowedKey {
+    type Value = Self;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a key")
+    }
+
+    fn visit_str<E: serde::de::Error>(self, key: &str) -> Result<Self, E> {
+        if key == RESERVED_KEY {
+            return Err(E::custom(format_args!("the key {key} is reserved")));
+        }
+        Ok(self)
     }
 }
 
@@ -174,6 +233,37 @@ mod tests {
         assert_eq!(parse(&objects), Err(BudgetError::Memory(100_000)));
         assert_eq!(parse(&text), Ok(Some(objects.into())));
         assert_eq!(parse("{"), Ok(None));
+    }
+
+    #[test]
+    fn json_inside_a_string_is_never_parsed() {
+        for key in [RESERVED_KEY, &RESERVED_KEY.replace('$', "\\u0024")] {
+            let json = format!(r#"[{{"{key}":"[1]"}}]"#);
+            let json = json.as_bytes();
+            let unchecked: Value = serde_json::from_slice(json).expect("JSON");
+            assert_eq!(
+                unchecked,
+                serde_json::json!([[1]]),
+                "the key has lost its meaning"
+            );
+
+            assert!(from_slice::<Value>(json).is_err());
+            assert_eq!(parse_value(json, &Budget::unlimited()), Ok(None));
+            assert_eq!(depth(json), None);
+        }
+
+        let harmless = serde_json::json!({ "$ref": RESERVED_KEY });
+        let parsed: Value = from_slice(harmless.to_string().as_bytes()).expect("JSON");
+        assert_eq!(parsed, harmless);
+    }
+
+    #[test]
+    fn values_without_a_budget_have_a_fixed_limit() {
+        let objects = format!("[{}0]", r#"{"":0},"#.repeat(100_000));
+        assert!(from_slice::<Value>(objects.as_bytes()).is_err());
+
+        let text = serde_json::to_vec(&objects).expect("a string");
+        assert_eq!(from_slice::<Value>(&text).expect("a string"), objects);
     }
 
     #[test]

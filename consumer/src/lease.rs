@@ -388,7 +388,7 @@ impl Lease {
             payload.extend(status);
             if let Some(predecessor) = predecessor {
                 let inherited: Value =
-                    serde_json::from_slice(&predecessor.payload).unwrap_or_default();
+                    aklight_common::json::from_slice(&predecessor.payload).unwrap_or_default();
                 for name in INHERITED_FIELDS {
                     match inherited.get(name) {
                         Some(value) => payload.insert(name.to_owned(), value.clone()),

@@ -271,7 +271,8 @@ async fn newest_offsets(
 
 /// Returns the time of measurement from the field `ts` of a record's payload, or else the time of its arrival.
 pub(crate) fn timestamp_ms(message: &Message) -> Option<u64> {
-    let payload: serde_json::Value = serde_json::from_slice(&message.payload).unwrap_or_default();
+    let payload: serde_json::Value =
+        aklight_common::json::from_slice(&message.payload).unwrap_or_default();
     payload["ts"].as_u64().or(message.time_ms)
 }
 

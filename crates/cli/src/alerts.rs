@@ -246,7 +246,7 @@ struct Stored<T> {
 
 impl<T: Payload> Stored<T> {
     fn parse(message: &Message) -> Option<Self> {
-        let json = serde_json::from_slice(&message.payload).ok()?;
+        let json = aklight_common::json::from_slice(&message.payload).ok()?;
         Some(Self {
             topic: message.topic.clone(),
             record: T::from_value(&json)?,

@@ -188,7 +188,7 @@ impl Client {
     pub async fn digest(&mut self, times: RangeInclusive<u64>) -> Result<(u64, u64), ClientError> {
         let mut result = (0, 0);
         let mut visit = |_: &str, _, payload: &[u8]| {
-            let json: serde_json::Value = serde_json::from_slice(payload).ok()?;
+            let json: serde_json::Value = aklight_common::json::from_slice(payload).ok()?;
             result = (json["samples"].as_u64()?, json["digest"].as_u64()?);
             Some(())
         };

@@ -83,7 +83,7 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for JsonBody<T> {
         let (parts, mut body) = request.into_parts();
         check_content_type(&parts.headers)?;
         let bytes = read(&mut body).await?;
-        let parsed = serde_json::from_slice(&bytes).map(Self);
+        let parsed = aklight_common::json::from_slice(&bytes).map(Self);
         parsed.map_err(|error| with_failed_field::<T>(Problem::bad_request(error), &bytes))
     }
 }
@@ -94,6 +94,11 @@ pub(super) fn with_failed_field<'a, T: serde::Deserialize<'a>>(
     problem: Problem,
     json: &'a [u8],
 ) -> Problem {
+    // A text that is not safe to parse has no field at fault.
+    if aklight_common::json::check_keys(json).is_err() {
+        return problem;
+    }
+
     let parsed =
         serde_path_to_error::deserialize::<_, T>(&mut serde_json::Deserializer::from_slice(json));
     match parsed
@@ -114,7 +119,7 @@ pub(super) fn read_secret_json<T: DeserializeOwned>(
     fields: &str,
 ) -> Result<T, Problem> {
     check_content_type(headers)?;
-    serde_json::from_slice(body).map_err(|error| {
+    aklight_common::json::from_slice(body).map_err(|error| {
         let line = error.line();
         let column = error.column();
         Problem::bad_request(format!(

@@ -97,7 +97,7 @@ impl Sample {
         }
 
         let as_text = || std::str::from_utf8(payload).ok().map(str::trim).into();
-        let fields = match serde_json::from_slice(payload).unwrap_or_else(|_| as_text()) {
+        let fields = match aklight_common::json::from_slice(payload).unwrap_or_else(|_| as_text()) {
             Value::Object(fields) => fields,
             value => Map::from_iter([(VALUE.to_owned(), value)]),
         };
@@ -124,7 +124,7 @@ impl Sample {
     /// # Errors
     /// The reason why the payload is not a sample.
     pub fn parse(payload: &[u8]) -> Result<Self, SampleError> {
-        let fields = match serde_json::from_slice(payload) {
+        let fields = match aklight_common::json::from_slice(payload) {
             Ok(Value::Object(fields)) => fields,
             // Users and scripts may send the value alone.
             Ok(Value::Number(value)) => Map::from_iter([(VALUE.to_owned(), value.into())]),

@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 
+use aklight_common::json::RESERVED_KEY;
 use bollard::errors::Error;
 use bollard::models::{
     ContainerInspectResponse, ContainerStatsResponse, ContainerSummary, EventMessage,
@@ -399,7 +400,9 @@ impl DockerClient {
         let transport = EngineTransport::new(&self.address, RESPONSE_BYTES_MAX);
         let request = |_| async {
             let body = transport.clone().get(uri).await?;
-            parse(serde_json::from_slice(&body)?)
+            // An image can have a label with the reserved name. Engines write it without escapes.
+            let json = String::from_utf8_lossy(&body).replace(RESERVED_KEY, "reserved");
+            parse(serde_json::from_str(&json)?)
         };
         self.call_with_transport(&transport, path, request).await
     }

@@ -151,7 +151,7 @@ pub(super) fn to_xml(action: &str, json: &[u8], request_id: u64) -> String {
     );
     put_fields(
         &mut out,
-        &serde_json::from_slice(json).unwrap_or_default(),
+        &aklight_common::json::from_slice(json).unwrap_or_default(),
         action,
     );
     let metadata =

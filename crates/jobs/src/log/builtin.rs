@@ -168,7 +168,7 @@ fn column(name: &str) -> Field {
 fn infer_columns(topic: &Topic, payload: &[u8]) -> impl Iterator<Item = Field> + use<> {
     let fields: Map<String, Value> = match series::parts(topic.as_str()) {
         Some(_) => flatten_series_sample(payload),
-        None => serde_json::from_slice(payload).unwrap_or_default(),
+        None => aklight_common::json::from_slice(payload).unwrap_or_default(),
     };
     fields
         .into_iter()

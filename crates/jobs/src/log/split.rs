@@ -270,7 +270,8 @@ fn write_last_columns(out: &mut Vec<u8>, topic: &str, ts: Option<i64>) {
 pub fn flatten_series_sample(payload: &[u8]) -> Map<String, Value> {
     const RESERVED: &str = "ts time value unit topic producer container metric type interval_ms labels late deltas histogram";
 
-    let mut fields: Map<String, Value> = serde_json::from_slice(payload).unwrap_or_default();
+    let mut fields: Map<String, Value> =
+        aklight_common::json::from_slice(payload).unwrap_or_default();
     if let Some(histogram) = fields
         .get_mut("value")
         .filter(|value| value.is_object())

@@ -3,6 +3,7 @@
 //! Every protocol can write them, so the writer audits them, and not a protocol server. docs/reference/monitoring.md
 //! describes the topics. Only clients with an account are audited.
 
+use aklight_common::json;
 use aklight_common::limits::ACTION_BYTES_MAX;
 use aklight_common::record::Record;
 use aklight_partition::StoreError;
@@ -45,10 +46,9 @@ pub fn audited_write(
     }
 
     // The payload is parsed as consumers do, for which the last of two fields with one name counts.
-    let is_forgotten = |status: Value| status["state"] == "forgotten";
     let forgets = is_audited_topic(topic)
         && (topic.starts_with(HOSTS_PREFIX)
-            || serde_json::from_slice(payload).is_ok_and(is_forgotten));
+            || json::text_field(payload, "state").is_some_and(|state| state == "forgotten"));
     Ok(forgets.then(|| AuditedWrite {
         action: format!("forget {topic}"),
         payload: None,
@@ -56,7 +56,8 @@ pub fn audited_write(
 }
 
 fn audited_action(account: &str, payload: &[u8]) -> Result<AuditedWrite, StoreError> {
-    let mut fields: Map<String, Value> = serde_json::from_slice(payload).map_err(|_| {
+    check_action_size(payload)?;
+    let mut fields: Map<String, Value> = json::from_slice(payload).map_err(|_| {
         StoreError::Invalid(format!(
             "a record of {ACTIONS_TOPIC} must be a JSON object with the fields action, rule and match"
         ))
@@ -76,16 +77,20 @@ fn audited_action(account: &str, payload: &[u8]) -> Result<AuditedWrite, StoreEr
     let action = format!("act on alerts: {action} {rule} for {pattern}{period}");
 
     let payload = Value::Object(fields).to_string().into_bytes();
+    check_action_size(&payload)?;
+    Ok(AuditedWrite {
+        action,
+        payload: Some(payload),
+    })
+}
+
+fn check_action_size(payload: &[u8]) -> Result<(), StoreError> {
     if payload.len() > ACTION_BYTES_MAX {
         let text =
             format!("a record of {ACTIONS_TOPIC} must have at most {ACTION_BYTES_MAX} bytes");
         return Err(StoreError::Invalid(text));
     }
-
-    Ok(AuditedWrite {
-        action,
-        payload: Some(payload),
-    })
+    Ok(())
 }
 
 #[cfg(test)]
