@@ -53,9 +53,15 @@ pub struct TopicFilter {
     literal: Option<Finder<'static>>,
 }
 
+/// Creates a filter that accepts a topic if it matches `pattern` and `acl` allows reading it. This is not a method,
+/// because servers can name the type, and must not choose their own `acl`.
+#[must_use]
+pub fn topic_filter(pattern: &Pattern, acl: Acl) -> TopicFilter {
+    TopicFilter::new(pattern, acl)
+}
+
 impl TopicFilter {
-    /// Creates a filter that accepts a topic if it matches `pattern` and `acl` allows reading it.
-    pub fn new(pattern: &Pattern, acl: Acl) -> Self {
+    fn new(pattern: &Pattern, acl: Acl) -> Self {
         let acl = if acl.has(Permission::Read, pattern) {
             Acl::UNLIMITED
         } else {

@@ -19,7 +19,7 @@ use aklight_partition::read::pattern_watch::PatternWatch;
 use aklight_partition::read::queries::{
     BarrierQuery, BatchesQuery, EncodedBatch, LossQuery, TimeRangeQuery,
 };
-use aklight_partition::read::scan::{TopicFilter, TopicScan};
+use aklight_partition::read::scan::{TopicFilter, TopicScan, topic_filter};
 use aklight_partition::read::subscription::{DeliverFn, PushResult, SubscriptionSet};
 use aklight_partition::read::time_range::{self, TopicSet};
 use aklight_partition::read::{RecordSink, barrier, reader, remote};
@@ -68,7 +68,7 @@ impl StoreHandle {
     /// When the principal may read none of these topics.
     pub fn filter(&self, pattern: &Pattern) -> Result<TopicFilter, StoreError> {
         let acl = self.authorize_read(std::slice::from_ref(pattern))?;
-        Ok(TopicFilter::new(pattern, acl))
+        Ok(topic_filter(pattern, acl))
     }
 
     /// Waits until this broker has caught up, so that it can return every record that any broker has already
