@@ -192,7 +192,7 @@ impl App {
                 self.set_charts(&key, range, Ok(charts));
             }
             BrokerResponse::Alerts { alerts, consumers } => {
-                self.model.set_alerts(&alerts);
+                self.model.set_alerts(alerts);
                 match consumers {
                     Some(consumers) => self.model.set_consumers(&consumers.records, consumers.now),
                     None => self.model.consumers = None,
@@ -222,7 +222,8 @@ impl App {
         self.connection = ConnectionState::Connected(broker);
     }
 
-    fn is_connection_lost(&self) -> bool {
+    /// Whether the last request for an overview has failed.
+    pub fn is_connection_lost(&self) -> bool {
         matches!(self.connection, ConnectionState::Lost(..))
     }
 
@@ -230,6 +231,8 @@ impl App {
         match request {
             BrokerRequest::Counts | BrokerRequest::Overview(_) => {
                 self.connection = ConnectionState::Lost(error, self.now_ms + RETRY_MS);
+                // Only a broker reports staleness, so the last values would otherwise look current.
+                self.model.mark_stale();
             }
             BrokerRequest::ContainerCharts(key, range, _) => {
                 self.set_charts(&key, range, Err(error))

@@ -7,12 +7,13 @@ use std::collections::BTreeMap;
 use std::mem::take;
 
 use aklight_cli_support::consumer_status::ConsumerInfo;
-use aklight_protocol::api::{History, Overview, RecordView};
+use aklight_protocol::api::{History, Overview, RecordView, StatusLevel};
 use aklight_protocol::monitoring::MonitoringTopic;
 
 use super::alert::Alert;
 use super::container::{Container, MonitoredHost};
 use super::record::ContainerKey;
+use super::requests::AlertList;
 
 /// The state of everything that is monitored.
 #[derive(Debug, Default)]
@@ -28,6 +29,10 @@ pub struct MonitoredState {
     pub unhealthy_count: usize,
     /// Alerts, by their topics.
     pub alerts: BTreeMap<String, Alert>,
+    /// The number of firing and pending alerts that did not fit into the responses.
+    pub alerts_omitted: u64,
+    /// Whether the user may not read the alerts.
+    pub alerts_forbidden: bool,
     /// The consumers that no user has removed. `None` if they are not known yet, or the user may not read them.
     pub consumers: Option<Vec<ConsumerInfo>>,
 }
@@ -104,10 +109,29 @@ impl MonitoredState {
         }
     }
 
-    /// Replaces the alerts. If a topic has several records, the last one counts.
-    pub fn set_alerts(&mut self, records: &[RecordView]) {
+    /// Marks all hosts and containers as stale, until a response replaces them.
+    pub fn mark_stale(&mut self) {
+        for host in self.hosts.values_mut() {
+            host.usage.is_stale = true;
+        }
+        for container in self.containers.values_mut() {
+            container.usage.is_stale = true;
+            // A container that has ended keeps its status, which says why it ended.
+            if container.is_running() {
+                container.status = "stale".to_owned();
+                container.level = StatusLevel::Off;
+            }
+        }
+    }
+
+    /// Replaces the alerts. `None` means that the user may not read them. If a topic has several records, the last
+    /// one counts.
+    pub fn set_alerts(&mut self, alerts: Option<AlertList>) {
+        self.alerts_forbidden = alerts.is_none();
+        let alerts = alerts.unwrap_or_default();
+        self.alerts_omitted = alerts.omitted;
         self.alerts.clear();
-        for record in records {
+        for record in &alerts.records {
             if let Some(alert) = Alert::from_record(record) {
                 self.alerts.insert(record.topic.clone(), alert);
             }

@@ -3,9 +3,10 @@
 use aklight_app::format::compact::{bytes, clock_skew, duration, percent};
 use aklight_cli_support::http::HttpArgs;
 use aklight_cli_support::output::{Format, Output, OutputArgs};
-use aklight_client::OverviewOptions;
+use aklight_client::{AdminClient, ClientError, OverviewOptions};
 use aklight_common::metrics::Metric;
 use aklight_protocol::api::{ContainerOrder, Overview};
+use aklight_protocol::monitoring::topics;
 use serde_json::{Value, json};
 
 use super::app::App;
@@ -41,7 +42,13 @@ pub async fn print(mut app: App, http: &HttpArgs, output: &OutputArgs) -> anyhow
     let rows = app.rows();
     let mut output = Output::new(output);
     let cells: Vec<Vec<String>> = rows.iter().map(row_cells).collect();
-    let values: Vec<Value> = rows.iter().map(row_json).collect();
+    // The table has no column of alerts, and a broker audits each refused request.
+    let alerts_forbidden =
+        output.format() != Format::Table && http.any_broker().call(are_alerts_forbidden).await?;
+    let values: Vec<Value> = rows
+        .iter()
+        .map(|row| row_json(row, alerts_forbidden))
+        .collect();
     output.table(&HEADER, &cells, &values.into())?;
     if rows.is_empty() && output.format() == Format::Table {
         anstream::eprintln!(
@@ -66,6 +73,18 @@ async fn all_containers(http: &HttpArgs) -> anyhow::Result<Overview> {
         overview.containers.items.extend(page.containers.items);
     }
     Ok(overview)
+}
+
+/// Whether the user may not read the alerts. An overview then lists none, even if some are firing.
+async fn are_alerts_forbidden(admin: &AdminClient) -> Result<bool, ClientError> {
+    match admin
+        .latest_records_matching(topics::ALL_ALERTS, "state=firing", 0, 1)
+        .await
+    {
+        Ok(_) => Ok(false),
+        Err(ClientError::Http { status: 403, .. }) => Ok(true),
+        Err(error) => Err(error),
+    }
 }
 
 fn row_cells(row: &ContainerRow<'_>) -> Vec<String> {
@@ -108,7 +127,7 @@ fn row_cells(row: &ContainerRow<'_>) -> Vec<String> {
 }
 
 /// Returns a container as JSON. Measured values are null if they are unknown or the container does not run.
-fn row_json(row: &ContainerRow<'_>) -> Value {
+pub fn row_json(row: &ContainerRow<'_>, alerts_forbidden: bool) -> Value {
     let container = row.container;
     let usage = &container.usage;
     let state = container.state.as_ref();
@@ -118,6 +137,8 @@ fn row_json(row: &ContainerRow<'_>) -> Value {
     let memory = if is_running { usage.memory } else { None };
     let network = if is_running { usage.network } else { None };
     let disk = if is_running { usage.disk } else { None };
+
+    let alerts_firing = (row.alerts > 0 || !alerts_forbidden).then_some(row.alerts);
 
     let mut value = json!({
         "name": row.name,
@@ -130,7 +151,7 @@ fn row_json(row: &ContainerRow<'_>) -> Value {
         "oom_killed": state.map(|state| state.oom_killed),
         "silent": row.stale,
         "clock_behind_seconds": usage.clock_lag_ms / 1000,
-        "alerts_firing": row.alerts,
+        "alerts_firing": alerts_firing,
         "cpu_percent": cpu.map(|cpu| cpu.percent),
         "memory_percent": memory.map(|memory| memory.percent),
         "memory_bytes": memory.map(|memory| memory.bytes),

@@ -31,8 +31,10 @@ use super::snapshots::{ClusterSnapshot, JobsSnapshot, QueuesSnapshot};
 /// The maximum number of containers in a response, which is the limit of a broker.
 pub const CONTAINERS_MAX: usize = 1000;
 
-/// The maximum number of alerts that have not ended, and of those that have.
+/// The maximum number of alerts in each state.
 const ALERTS_MAX: usize = 1000;
+
+const RESOLVED_CONDITION: &str = "state=ok";
 
 /// How long a resolved alert stays in the list.
 const RESOLVED_RETENTION_MS: u64 = 86_400_000;
@@ -95,7 +97,8 @@ pub enum BrokerResponse {
     ContainerEvents(ContainerKey, LatestRecords),
     ContainerCharts(ContainerKey, TimeRange, ContainerCharts),
     Alerts {
-        alerts: Vec<RecordView>,
+        /// `None` if the user may not read the alerts.
+        alerts: Option<AlertList>,
         /// `None` if the user may not read the consumers.
         consumers: Option<LatestRecords>,
     },
@@ -108,6 +111,14 @@ pub enum BrokerResponse {
     Stored(String),
     /// The request failed, for this reason.
     Failed(BrokerRequest, String),
+}
+
+/// The newest records of the alerts.
+#[derive(Debug, Default)]
+pub struct AlertList {
+    pub records: Vec<RecordView>,
+    /// The number of firing and pending alerts that did not fit into the responses.
+    pub omitted: u64,
 }
 
 /// Sends requests to the brokers, over HTTP or the line protocol.
@@ -258,31 +269,30 @@ impl RequestSender {
         }))
     }
 
-    /// Requests the resolved alerts and the others separately, so that many resolved ones cannot displace a firing one.
+    /// Requests each state separately, so that records in other states cannot displace a firing alert. Returns `None`
+    /// if the user may not read the alerts.
     async fn fetch_alerts(
         &self,
         with_resolved: bool,
         now_ms: u64,
-    ) -> Result<Vec<RecordView>, ClientError> {
-        let mut selections = Vec::new();
-        if with_resolved {
-            selections.push(("state=ok", now_ms.saturating_sub(RESOLVED_RETENTION_MS)));
-        }
-        selections.push(("state!=ok", 0));
-
-        let mut alerts = Vec::new();
-        for (condition, from_ms) in selections {
+    ) -> Result<Option<AlertList>, ClientError> {
+        let mut alerts = AlertList::default();
+        for (condition, from_ms) in alert_selections(with_resolved, now_ms) {
             let request = self.admin.latest_records_matching(
                 topics::ALL_ALERTS,
                 condition,
                 from_ms,
                 ALERTS_MAX,
             );
-            if let Some(response) = self.if_permitted(topics::ALL_ALERTS, request).await? {
-                alerts.extend(response.records);
+            let Some(response) = self.if_permitted(topics::ALL_ALERTS, request).await? else {
+                return Ok(None);
+            };
+            if condition != RESOLVED_CONDITION {
+                alerts.omitted += response.omitted;
             }
+            alerts.records.extend(response.records);
         }
-        Ok(alerts)
+        Ok(Some(alerts))
     }
 
     /// Requests the queues, and the recent reports of their workers.
@@ -357,6 +367,20 @@ impl RequestSender {
         let _ = client.quit().await;
         Ok(JobsSnapshot::new(&statuses, leases.as_deref(), now_ms))
     }
+}
+
+/// Returns the condition and the earliest time of each request for alerts. Pending alerts are requested before firing
+/// ones, so that an alert that fires between the two requests is not missed.
+pub fn alert_selections(with_resolved: bool, now_ms: u64) -> Vec<(&'static str, u64)> {
+    let mut selections = Vec::new();
+    if with_resolved {
+        selections.push((
+            RESOLVED_CONDITION,
+            now_ms.saturating_sub(RESOLVED_RETENTION_MS),
+        ));
+    }
+    selections.extend([("state=pending", 0), ("state=firing", 0)]);
+    selections
 }
 
 fn recent_cpu_options(now_ms: u64) -> HistoryOptions {

@@ -16,8 +16,9 @@ use super::app::{App, KeyEffect};
 use super::detail::ContainerCharts;
 use super::draw::{Theme, draw};
 use super::metrics::{MetricList, NewRule};
+use super::once::row_json;
 use super::record::ContainerKey;
-use super::requests::{BrokerRequest, BrokerResponse};
+use super::requests::{AlertList, BrokerRequest, BrokerResponse, alert_selections};
 use super::rows::{self, RowFilter};
 use super::snapshots::{ClusterSnapshot, JobsSnapshot, QueuesSnapshot};
 
@@ -120,6 +121,10 @@ fn show(app: &mut App, entities: Vec<MonitoredEntity>) {
 }
 
 fn show_alerts(app: &mut App, alerts: Vec<RecordView>, consumer: RecordView) {
+    let alerts = Some(AlertList {
+        records: alerts,
+        omitted: 0,
+    });
     let consumers = Some(records(vec![consumer]));
     app.on_response(BrokerResponse::Alerts { alerts, consumers });
 }
@@ -519,10 +524,73 @@ fn inactive_alerting_and_mutes_are_shown() {
 fn alerting_is_not_called_down_if_the_consumers_may_not_be_read() {
     let mut app = sample_app();
     app.on_response(BrokerResponse::Alerts {
-        alerts: Vec::new(),
+        alerts: Some(AlertList::default()),
         consumers: None,
     });
     assert!(!screen(&mut app, 140, 24)[0].contains("alerting is down"));
+}
+
+#[test]
+fn alerts_that_may_not_be_read_are_not_counted() {
+    let mut app = app();
+    show(&mut app, vec![running("db", 1.0, 1)]);
+    app.on_response(BrokerResponse::Alerts {
+        alerts: None,
+        consumers: None,
+    });
+    press(&mut app, "2");
+    assert_shows(
+        &mut app,
+        80,
+        &["This key may not read alerts.", "Alerts (no access)"],
+    );
+    assert!(!screen(&mut app, 80, 24).join("\n").contains("0 firing"));
+
+    let rows = app.rows();
+    assert!(row_json(&rows[0], true)["alerts_firing"].is_null());
+    assert_eq!(row_json(&rows[0], false)["alerts_firing"], 0);
+}
+
+#[test]
+fn omitted_alerts_are_counted() {
+    assert_eq!(
+        alert_selections(false, NOW_MS),
+        [("state=pending", 0), ("state=firing", 0)]
+    );
+
+    let mut app = sample_app();
+    let alerts = Some(AlertList {
+        records: vec![alert("firing", &json!({}))],
+        omitted: 7,
+    });
+    app.on_response(BrokerResponse::Alerts {
+        alerts,
+        consumers: None,
+    });
+    press(&mut app, "2");
+    assert_shows(&mut app, 80, &["▲1 (7 omitted)", "0 pending · 7 omitted"]);
+}
+
+#[test]
+fn nothing_looks_current_while_the_connection_is_lost() {
+    let mut app = sample_app();
+    app.on_response(BrokerResponse::Failed(
+        BrokerRequest::Counts,
+        "refused".to_owned(),
+    ));
+    assert_shows(&mut app, 100, &["○ stale"]);
+    assert!(app.rows().iter().all(|row| row.stale));
+    press(&mut app, "2");
+    assert_shows(&mut app, 100, &["Alerting state unknown"]);
+    assert!(
+        !screen(&mut app, 100, 24)
+            .join("\n")
+            .contains("Alerting active")
+    );
+
+    show(&mut app, vec![running("db", 1.0, 1)]);
+    assert_shows(&mut app, 100, &["Alerting active"]);
+    assert!(!app.rows()[0].stale);
 }
 
 #[test]

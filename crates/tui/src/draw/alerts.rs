@@ -52,14 +52,27 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
             .count()
     };
     let counts = format!("{} firing · {} pending", count("firing"), count("pending"));
-    let title = vec![
-        Span::styled("Alerts ", theme.accent()),
-        Span::styled(counts, theme.dim()),
-    ];
+    let mut title = vec![Span::styled("Alerts ", theme.accent())];
+    if !app.model.alerts_forbidden {
+        title.push(Span::styled(counts, theme.dim()));
+    }
+    let omitted = app.model.alerts_omitted;
+    if omitted > 0 {
+        let note = format!(" · {omitted} omitted");
+        title.push(Span::styled(note, theme.level(StatusLevel::Warn)));
+    }
     frame.render_widget(section_title(theme, title, area.width), line);
 
     if alerts.is_empty() {
-        let lines = if app.alerts_loaded {
+        let lines = if app.model.alerts_forbidden {
+            ["This key may not read alerts.", "", ""]
+        } else if omitted > 0 {
+            [
+                "Some alerts are firing or pending, but did not fit into the response.",
+                "",
+                "",
+            ]
+        } else if app.alerts_loaded {
             [
                 "No alert in the last day.",
                 "",
@@ -153,6 +166,12 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
 
 /// Returns the lines that say which consumers are active and what is muted.
 fn consumer_lines(app: &App, theme: Theme) -> Vec<Line<'static>> {
+    if app.is_connection_lost() {
+        let text =
+            "Alerting state unknown: the connection is lost, so this list may be out of date.";
+        return vec![Line::styled(text, theme.level(StatusLevel::Warn))];
+    }
+
     let consumers = app.model.consumers.as_deref().unwrap_or_default();
     let mut lines = Vec::new();
     if app.model.is_alerting_down() {

@@ -100,11 +100,18 @@ fn tabs(app: &App, theme: Theme, width: u16, named_tabs: usize) -> Line<'static>
             left.push(Span::styled(format!("{name} "), style));
         }
 
-        if *page == Page::Alerts && firing > 0 {
-            left.push(Span::styled(
-                format!("▲{firing} "),
-                style.patch(theme.level(StatusLevel::Bad)),
-            ));
+        if *page == Page::Alerts {
+            if firing > 0 {
+                let bad = style.patch(theme.level(StatusLevel::Bad));
+                left.push(Span::styled(format!("▲{firing} "), bad));
+            }
+            let warn = style.patch(theme.level(StatusLevel::Warn));
+            let omitted = app.model.alerts_omitted;
+            if app.model.alerts_forbidden {
+                left.push(Span::styled("(no access) ", warn));
+            } else if omitted > 0 {
+                left.push(Span::styled(format!("({omitted} omitted) "), warn));
+            }
         }
     }
     left.extend(counts(app, theme, width));
