@@ -787,7 +787,7 @@ fn user_actions_are_attributed_and_never_partly_applied() {
 
     fixture.wait_for_audit("ada", "act on alerts: acknowledge cpu for #", true);
 
-    // Each of these keys has one of the two permissions that it takes to forget a consumer.
+    // Each of these keys lacks one of the permissions that it takes to forget a consumer.
     let id = ["consumer *", "write metrics/a"];
     let topic = ["write consumers/#"];
     let id = bearer(&fixture.create_key("id", &id));
@@ -795,6 +795,8 @@ fn user_actions_are_attributed_and_never_partly_applied() {
     let forget = |by: &str| fixture.request_json("POST /api/forget", by, json!({"consumer": "c1"}));
     forget(&id).expect_status(403);
     forget(&topic).expect_status(403);
+    let no_read = bearer(&fixture.create_key("no-read", &["consumer *", "write consumers/#"]));
+    forget(&no_read).expect_status(403);
     fixture
         .raw("POST /metrics/b", &id, "not a number")
         .expect_status(403);

@@ -3,6 +3,8 @@
 //! Each action becomes a record of the topic `actions/alerts`, which consumers read. As for every record, the response
 //! is sent when a majority of the brokers has the record on disk.
 
+use std::sync::Arc;
+
 use aklight_common::Pattern;
 use aklight_common::topic::check_topic;
 use aklight_protocol::api::DoneResponse;
@@ -188,8 +190,8 @@ pub(crate) async fn handler(
     let summary = action.summary();
     let record = ActionRecord::from(action);
     if query.strict == Some(true) {
-        let _permit = state.api.acquire_read(&store).await;
-        strict_actions::check(&store, &record).await?;
+        let permit = Arc::new(state.api.acquire_read(&store).await);
+        strict_actions::check(&store, &permit, &record).await?;
     }
 
     let payload = serde_json::to_vec(&record).map_err(Problem::bad_request)?;

@@ -7,21 +7,23 @@
 //! Nobody would end those of a forgotten consumer, so they are cleared with empty records.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use aklight_common::Pattern;
 use aklight_protocol::api::{DoneResponse, ForgetRequest};
 use aklight_protocol::monitoring::{
-    AlertRecord, AlertState, MonitoringTopic, Payload as _, Tombstone, topics,
+    AlertState, ConsumerLease, LeaseState, MonitoringTopic, Payload as _, STATUS_STALE_AFTER_MS,
+    Tombstone, topics,
 };
 use aklight_protocol::wire::command::check_client_id;
 use aklight_rules::container::host_of;
+use aklight_store::account_semaphore::AccountPermit;
 use aklight_store::{ClusterChange, StoreError, StoreHandle};
 use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 
-use super::latest::{JsonRecord, latest_json};
-use super::lookup::{find_alerts, topic_names};
+use super::lookup::{AlertSummary, find_alerts, list_names, read_with_permit, topic_names};
 use crate::body::{JsonBody, done_response};
 use crate::problem::Problem;
 use crate::{AuthenticatedStore, SharedState};
@@ -46,7 +48,7 @@ pub(crate) async fn handler(
         }
         ForgetRequest::Consumer(consumer) => {
             check_name(consumer)?;
-            forget_consumer(&store, consumer).await?;
+            forget_consumer(&state, &store, consumer).await?;
             Ok(forgotten("consumer", consumer))
         }
         ForgetRequest::Name(name) => forget_by_name(&state, &store, name).await,
@@ -71,45 +73,49 @@ async fn forget_by_name(
     store: &StoreHandle,
     name: &str,
 ) -> Result<Json<DoneResponse>, Problem> {
-    let permit = state.api.acquire_read(store).await;
-    let hosts = known_hosts(store).await?;
-    drop(permit);
+    let hosts = known_hosts(state, store).await?;
     if hosts.contains(name) {
         forget_host(store, name).await?;
         return Ok(forgotten("host", name));
     }
 
-    let statuses = consumer_statuses(store).await?;
-    let consumers: Vec<&str> = statuses
-        .iter()
-        .filter_map(|status| status.topic.strip_prefix(topics::CONSUMERS_PREFIX))
-        .collect();
-    if consumers.contains(&name) {
-        forget_consumer(store, name).await?;
+    let consumers = known_consumers(state, store).await?;
+    if consumers.contains(name) {
+        forget_consumer(state, store, name).await?;
         return Ok(forgotten("consumer", name));
     }
 
-    // A consumer without a status record needs no tombstone.
+    // A consumer without a status record needs no tombstone. But if the account may not read that record, the alerts
+    // may be those of a running consumer.
+    let alerts = unresolved_alerts(state, store, Some(name.to_owned())).await?;
+    if !alerts.is_empty() {
+        check_name(name)?;
+        check_stopped(state, store, name).await?;
+    }
     let had_positions = delete_positions(store, name).await?;
-    let had_alerts = clear_alerts(store, name).await?;
-    if had_positions || had_alerts {
+    clear_alerts(store, &alerts).await?;
+    if had_positions || !alerts.is_empty() {
         return Ok(forgotten("consumer", name));
     }
 
-    let hosts: Vec<&str> = hosts.iter().map(String::as_str).collect();
     let text = format!(
         "there is no host or consumer '{name}'; known hosts: {}; consumers: {}",
-        hosts.join(", "),
-        consumers.join(", ")
+        list_names(&hosts, ", "),
+        list_names(&consumers, ", ")
     );
     Err(Problem::new(StatusCode::NOT_FOUND, text))
 }
 
-async fn known_hosts(store: &StoreHandle) -> Result<BTreeSet<String>, Problem> {
+async fn known_hosts(
+    state: &SharedState,
+    store: &StoreHandle,
+) -> Result<BTreeSet<String>, Problem> {
     let samples = Pattern::new(topics::ALL_SAMPLES).map_err(Problem::bad_request)?;
+    let permit = state.api.acquire_read(store).await;
     let sample_topics = topic_names(store, &samples).await?;
+    drop(permit);
     // Retention may have deleted all samples of a host whose alert still fires.
-    let alert_topics = unresolved_alerts(store, None).await?;
+    let alert_topics = unresolved_alerts(state, store, None).await?;
 
     Ok(sample_topics
         .iter()
@@ -119,17 +125,72 @@ async fn known_hosts(store: &StoreHandle) -> Result<BTreeSet<String>, Problem> {
         .collect())
 }
 
-/// Returns the status record of each consumer that the account may read.
-async fn consumer_statuses(store: &StoreHandle) -> Result<Vec<JsonRecord>, Problem> {
+/// Waits for a permit to read. It must be dropped before the next one is requested.
+async fn read_permit(state: &SharedState, store: &StoreHandle) -> Arc<AccountPermit> {
+    Arc::new(state.api.acquire_read(store).await)
+}
+
+/// Returns the names of the consumers that have a status record that the account may read.
+async fn known_consumers(
+    state: &SharedState,
+    store: &StoreHandle,
+) -> Result<BTreeSet<String>, Problem> {
     let statuses = Pattern::new(topics::CONSUMER_STATUSES).map_err(Problem::bad_request)?;
     if !store.may_read_any(&statuses) {
-        return Ok(Vec::new());
+        return Ok(BTreeSet::new());
     }
-    latest_json(store, &[topics::CONSUMER_STATUSES], &store.request_budget()).await
+
+    let permit = read_permit(state, store).await;
+    read_with_permit(store, &permit, statuses, |store, patterns| {
+        let latest = store.blocking_latest(patterns)?;
+        let mut names = BTreeSet::new();
+        store.blocking_read_latest(&latest, &mut |_, _, record| {
+            if let Some(name) = record.topic.strip_prefix(topics::CONSUMERS_PREFIX)
+                && ConsumerLease::from_json(record.payload).is_some()
+            {
+                names.insert(name.to_owned());
+            }
+        })?;
+        Ok(names)
+    })
+    .await
+}
+
+/// Fails if the consumer is running, or if the account may not read the status that would show this.
+async fn check_stopped(
+    state: &SharedState,
+    store: &StoreHandle,
+    consumer: &str,
+) -> Result<(), Problem> {
+    let status = MonitoringTopic::ConsumerStatus { consumer };
+    let status = status.pattern().map_err(Problem::bad_request)?;
+    store.authorize_read(std::slice::from_ref(&status))?;
+
+    let permit = read_permit(state, store).await;
+    let is_running = read_with_permit(store, &permit, status, |store, patterns| {
+        let latest = store.blocking_latest(patterns)?;
+        let now_ms = store.now_ms();
+        let mut is_running = false;
+        store.blocking_read_latest(&latest, &mut |_, _, record| {
+            let is_recent = now_ms.saturating_sub(record.time_us / 1000) <= STATUS_STALE_AFTER_MS;
+            let lease = ConsumerLease::from_json(record.payload);
+            if is_recent && lease.is_some_and(|lease| lease.state == LeaseState::Working) {
+                is_running = true;
+            }
+        })?;
+        Ok(is_running)
+    })
+    .await?;
+    if is_running {
+        let text = format!("the consumer '{consumer}' is running: stop it first");
+        return Err(Problem::new(StatusCode::CONFLICT, text));
+    }
+    Ok(())
 }
 
 /// Returns the topics of the pending and firing alerts that the account may read, of one consumer or of all.
 async fn unresolved_alerts(
+    state: &SharedState,
     store: &StoreHandle,
     consumer: Option<String>,
 ) -> Result<Vec<String>, Problem> {
@@ -138,11 +199,12 @@ async fn unresolved_alerts(
         return Ok(Vec::new());
     }
 
-    let is_match = move |alert: &AlertRecord| {
+    let is_match = move |alert: &AlertSummary| {
         alert.state != Some(AlertState::Ok)
             && consumer.as_ref().is_none_or(|name| alert.consumer == *name)
     };
-    find_alerts(store, alerts, is_match).await
+    let permit = read_permit(state, store).await;
+    find_alerts(store, &permit, alerts, is_match).await
 }
 
 async fn forget_host(store: &StoreHandle, host: &str) -> Result<(), Problem> {
@@ -160,26 +222,21 @@ async fn forget_host(store: &StoreHandle, host: &str) -> Result<(), Problem> {
     Ok(())
 }
 
-async fn forget_consumer(store: &StoreHandle, consumer: &str) -> Result<(), Problem> {
+async fn forget_consumer(
+    state: &SharedState,
+    store: &StoreHandle,
+    consumer: &str,
+) -> Result<(), Problem> {
     // Write permission is checked first. Otherwise a consumer could lose its positions and still be shown.
     let topic = MonitoringTopic::ConsumerStatus { consumer }.to_string();
     store.authorize_write(&topic)?;
-
-    let statuses = consumer_statuses(store).await?;
-    let now_ms = store.now_ms();
-    let is_running = statuses
-        .iter()
-        .any(|status| status.active_consumer(now_ms) == Some(consumer));
-    if is_running {
-        let text = format!("the consumer '{consumer}' is running: stop it first");
-        return Err(Problem::new(StatusCode::CONFLICT, text));
-    }
+    check_stopped(state, store, consumer).await?;
 
     delete_positions(store, consumer).await?;
-    let tombstone = Tombstone::consumer(now_ms).to_json();
+    let tombstone = Tombstone::consumer(store.now_ms()).to_json();
     overwrite(store, &topic, tombstone.as_bytes()).await?;
-    clear_alerts(store, consumer).await?;
-    Ok(())
+    let alerts = unresolved_alerts(state, store, Some(consumer.to_owned())).await?;
+    clear_alerts(store, &alerts).await
 }
 
 /// Deletes the positions that the brokers store for a consumer. Returns whether there were any.
@@ -192,13 +249,12 @@ async fn delete_positions(store: &StoreHandle, consumer: &str) -> Result<bool, P
     }
 }
 
-/// Clears the pending and firing alerts of a consumer. Returns whether there were any.
-async fn clear_alerts(store: &StoreHandle, consumer: &str) -> Result<bool, Problem> {
-    let alerts = unresolved_alerts(store, Some(consumer.to_owned())).await?;
-    for topic in &alerts {
+/// Clears the alerts that have these topics.
+async fn clear_alerts(store: &StoreHandle, alerts: &[String]) -> Result<(), Problem> {
+    for topic in alerts {
         overwrite(store, topic, b"").await?;
     }
-    Ok(!alerts.is_empty())
+    Ok(())
 }
 
 /// Stores a record in the partition that holds the newest record of its topic, so that it replaces that record.

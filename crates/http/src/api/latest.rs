@@ -2,7 +2,7 @@
 
 use aklight_common::Pattern;
 use aklight_common::budget::Budget;
-use aklight_common::json::{parse_value, value_bytes};
+use aklight_common::json::{depth, parse_value, value_bytes};
 use aklight_protocol::monitoring::{
     ConsumerLease, LeaseState, MonitoringTopic, Payload as _, STATUS_STALE_AFTER_MS, topics,
 };
@@ -10,6 +10,7 @@ use aklight_store::reading::{LatestRecord, ReadScope};
 use aklight_store::{StoreError, StoreHandle};
 use serde_json::Value;
 
+use super::record_json::DEPTH_MAX;
 use crate::problem::Problem;
 
 /// The records of one host or consumer may take this part of a budget, so that it cannot hide the others. With the
@@ -61,8 +62,8 @@ fn source_of(topic: &str) -> Option<&str> {
         .next()
 }
 
-/// Reads records, and leaves out those that are not a JSON object of at most `bytes_max` bytes, and those of a source
-/// that has used its part of the budget. It blocks.
+/// Reads records, and leaves out those that are not a JSON object of at most `bytes_max` bytes and `DEPTH_MAX` levels,
+/// and those of a source that has used its part of the budget. It blocks.
 ///
 /// # Errors
 /// When the records cannot be read, or exhaust the budget.
@@ -86,6 +87,11 @@ pub(crate) fn read_json(
             if *bytes > source_bytes_max {
                 return;
             }
+        }
+
+        // A response may embed the payload, and a client could then parse none of that response.
+        if depth(record.payload).is_none_or(|levels| levels > DEPTH_MAX) {
+            return;
         }
 
         let topic = record.topic.to_owned();

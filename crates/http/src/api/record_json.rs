@@ -19,7 +19,7 @@ use super::RESPONSE_BYTES_MAX;
 
 /// The maximum nesting depth of a payload that is written as JSON. Many parsers reject more than about a
 /// hundred levels, and the response adds a few levels around the payload. Payloads are usually flat.
-const DEPTH_MAX: usize = 64;
+pub(super) const DEPTH_MAX: usize = 64;
 
 /// The partition and the offset of a record, if the response shows them. It then also shows the key.
 pub(super) type RecordLocation = Option<(PartitionId, Offset)>;

@@ -2,40 +2,49 @@
 //! lists the rules, containers or mutes that exist.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use aklight_app::settings::nearest;
 use aklight_common::Pattern;
+use aklight_common::limits::{ACTION_BYTES_MAX, TOPIC_BYTES_MAX};
 use aklight_protocol::monitoring::{
-    ALL_RULES, ActionKind, ActionRecord, AlertRecord, ConsumerStatus, MonitoringTopic, MuteStatus,
-    Payload as _, topics,
+    ALL_RULES, ActionKind, ActionRecord, AlertState, ConsumerStatus, MonitoringTopic, Payload as _,
+    topics,
 };
 use aklight_store::StoreHandle;
-use aklight_store::reading::ReadScope;
+use aklight_store::account_semaphore::AccountPermit;
 use axum::http::StatusCode;
 
-use super::latest::{latest_json, parse_patterns};
-use super::lookup::{find_alerts, topic_names};
+use super::latest::read_json;
+use super::lookup::{AlertSummary, find_alerts, list_names, read_with_permit, topic_names};
 use crate::problem::Problem;
 
 /// How much of each partition's log is searched for a mute, in bytes.
 const READ_BYTES_MAX: usize = 64 << 20;
+
+/// The maximum number of names that are compared with a misspelled one.
+const COMPARED_NAMES_MAX: usize = 1_000;
 
 fn not_found(text: impl ToString) -> Problem {
     Problem::new(StatusCode::NOT_FOUND, text)
 }
 
 /// Fails if the action would have no effect.
-pub(super) async fn check(store: &StoreHandle, action: &ActionRecord) -> Result<(), Problem> {
+pub(super) async fn check(
+    store: &StoreHandle,
+    permit: &Arc<AccountPermit>,
+    action: &ActionRecord,
+) -> Result<(), Problem> {
     // A mute can be ended even if its rule or its topics no longer exist.
     if action.action == ActionKind::Unmute {
-        return check_mute(store, action).await;
+        return check_mute(store, permit, action).await;
     }
 
     let pattern = Pattern::new(&action.pattern).map_err(Problem::bad_request)?;
     check_topics(store, &pattern).await?;
-    check_rule(store, &action.rule).await?;
+    check_rule(store, permit, &action.rule).await?;
     if action.action == ActionKind::Acknowledge {
-        check_firing(store, &action.rule, pattern).await?;
+        check_firing(store, permit, &action.rule, pattern).await?;
     }
     Ok(())
 }
@@ -102,25 +111,38 @@ async fn container_names(store: &StoreHandle) -> Result<BTreeSet<String>, Proble
     Ok(names)
 }
 
-/// Returns the status of each consumer.
-async fn consumer_statuses(store: &StoreHandle) -> Result<Vec<ConsumerStatus>, Problem> {
-    let records = latest_json(store, &[topics::CONSUMER_STATUSES], &store.request_budget()).await?;
-    Ok(records
-        .iter()
-        .filter_map(|record| ConsumerStatus::from_value(&record.payload))
-        .collect())
+/// Returns the names that `names_of` finds in the statuses of the consumers. They are collected on a blocking thread,
+/// because a status may have very long lists.
+async fn names_in_statuses(
+    store: &StoreHandle,
+    permit: &Arc<AccountPermit>,
+    names_of: fn(ConsumerStatus) -> Vec<String>,
+) -> Result<BTreeSet<String>, Problem> {
+    let statuses = Pattern::new(topics::CONSUMER_STATUSES).map_err(Problem::bad_request)?;
+    read_with_permit(store, permit, statuses, move |store, patterns| {
+        let latest = store.blocking_latest(patterns)?;
+        let records = read_json(store, &latest, usize::MAX, &store.request_budget())?;
+        let names: BTreeSet<String> = records
+            .into_iter()
+            .filter_map(|record| ConsumerStatus::from_value(&record.payload))
+            .flat_map(names_of)
+            .collect();
+        Ok(names)
+    })
+    .await
 }
 
 /// Fails if the rule is unknown. A rule is known if a consumer has it, or if an alert was recorded under its name.
-async fn check_rule(store: &StoreHandle, rule: &str) -> Result<(), Problem> {
+async fn check_rule(
+    store: &StoreHandle,
+    permit: &Arc<AccountPermit>,
+    rule: &str,
+) -> Result<(), Problem> {
     if rule == ALL_RULES {
         return Ok(());
     }
 
-    let mut rules = BTreeSet::<String>::new();
-    for status in consumer_statuses(store).await? {
-        rules.extend(status.rule_names);
-    }
+    let mut rules = names_in_statuses(store, permit, |status| status.rule_names).await?;
     let alerts = Pattern::new(topics::ALL_ALERTS).map_err(Problem::bad_request)?;
     for alert in topic_names(store, &alerts).await? {
         if let Some(MonitoringTopic::Alert { rule, .. }) = MonitoringTopic::parse(&alert) {
@@ -140,11 +162,21 @@ async fn check_rule(store: &StoreHandle, rule: &str) -> Result<(), Problem> {
 }
 
 /// Fails if no alert of the rule is firing for a topic that matches the pattern.
-async fn check_firing(store: &StoreHandle, rule: &str, pattern: Pattern) -> Result<(), Problem> {
+async fn check_firing(
+    store: &StoreHandle,
+    permit: &Arc<AccountPermit>,
+    rule: &str,
+    pattern: Pattern,
+) -> Result<(), Problem> {
     let alerts = MonitoringTopic::Alert { rule, topic: "#" };
     let alerts = alerts.pattern().map_err(Problem::bad_request)?;
-    let is_match = move |alert: &AlertRecord| alert.is_firing() && pattern.matches(&alert.topic);
-    if find_alerts(store, alerts, is_match).await?.is_empty() {
+    let is_match = move |alert: &AlertSummary| {
+        alert.state == Some(AlertState::Firing) && pattern.matches(&alert.topic)
+    };
+    if find_alerts(store, permit, alerts, is_match)
+        .await?
+        .is_empty()
+    {
         return Err(not_found(
             "no matching alert is firing: `aklight alerts list` shows the alerts that are",
         ));
@@ -153,45 +185,54 @@ async fn check_firing(store: &StoreHandle, rule: &str, pattern: Pattern) -> Resu
 }
 
 /// Fails if there is no mute with exactly the rule and the pattern of the action.
-async fn check_mute(store: &StoreHandle, action: &ActionRecord) -> Result<(), Problem> {
-    let mut mutes = Vec::<MuteStatus>::new();
-    for status in consumer_statuses(store).await? {
-        mutes.extend(status.mutes);
-    }
-    let is_listed = mutes
-        .iter()
-        .any(|mute| mute.rule == action.rule && mute.r#match == action.pattern);
-    if is_listed || may_have_stored_mute(store, action).await? {
+async fn check_mute(
+    store: &StoreHandle,
+    permit: &Arc<AccountPermit>,
+    action: &ActionRecord,
+) -> Result<(), Problem> {
+    let commands = names_in_statuses(store, permit, |status| {
+        status
+            .mutes
+            .iter()
+            .map(|mute| unmute_command(&mute.rule, &mute.r#match))
+            .collect()
+    })
+    .await?;
+    let is_listed = commands.contains(&unmute_command(&action.rule, &action.pattern));
+    if is_listed || may_have_stored_mute(store, permit, action).await? {
         return Ok(());
     }
-    if mutes.is_empty() {
+    if commands.is_empty() {
         return Err(not_found("nothing is muted"));
     }
 
-    let commands: BTreeSet<String> = mutes
-        .iter()
-        .map(|mute| format!("\n  aklight alerts unmute {} '{}'", mute.rule, mute.r#match))
-        .collect();
     Err(not_found(format!(
-        "there is no such mute. To remove another one, use:{}",
-        String::from_iter(commands)
+        "there is no such mute. To remove another one, use:\n  {}",
+        list_names(&commands, "\n  ")
     )))
+}
+
+fn unmute_command(rule: &str, pattern: &str) -> String {
+    format!("aklight alerts unmute {rule} '{pattern}'")
 }
 
 /// Whether the log holds a mute with the rule and the pattern of the action, and nothing has ended it. Consumers list a
 /// mute only after they have read it. Also true if the log is too large to be searched.
-async fn may_have_stored_mute(store: &StoreHandle, action: &ActionRecord) -> Result<bool, Problem> {
-    let store = store.clone();
+async fn may_have_stored_mute(
+    store: &StoreHandle,
+    permit: &Arc<AccountPermit>,
+    action: &ActionRecord,
+) -> Result<bool, Problem> {
     let action = action.clone();
-    let patterns = parse_patterns(&[topics::ACTIONS])?;
-    store.read_barrier(ReadScope::Patterns(&patterns)).await?;
-
-    let read = aklight_store::spawn_blocking(move || -> Result<bool, Problem> {
+    let actions = Pattern::new(topics::ACTIONS).map_err(Problem::bad_request)?;
+    read_with_permit(store, permit, actions, move |store, patterns| {
         let now_ms = store.now_ms();
         let mut is_muted = false;
-        let mut reader = store.time_range_reader(&patterns, 0, READ_BYTES_MAX)?;
+        let mut reader = store.time_range_reader(patterns, 0, READ_BYTES_MAX)?;
         let is_complete = reader.read(&(0..u64::MAX), &mut |_, _, record| {
-            if let Some(stored) = ActionRecord::from_json(record.payload)
+            // Consumers ignore a longer action.
+            if record.payload.len() <= ACTION_BYTES_MAX
+                && let Some(stored) = ActionRecord::from_json(record.payload)
                 && stored.action != ActionKind::Acknowledge
                 && stored.rule == action.rule
                 && stored.pattern == action.pattern
@@ -200,15 +241,32 @@ async fn may_have_stored_mute(store: &StoreHandle, action: &ActionRecord) -> Res
             }
         })?;
         Ok(is_muted || !is_complete)
-    });
-    read.await.map_err(|_| Problem::shutting_down())?
+    })
+    .await
 }
 
-fn suggestion(given: &str, candidates: &BTreeSet<String>) -> String {
-    let candidates: Vec<&str> = candidates.iter().map(String::as_str).collect();
+fn suggestion(given: &str, names: &BTreeSet<String>) -> String {
+    // The cost of an edit distance is the product of the two lengths.
+    let candidates: Vec<&str> = names
+        .iter()
+        .map(String::as_str)
+        .filter(|name| name.len() <= TOPIC_BYTES_MAX)
+        .take(COMPARED_NAMES_MAX)
+        .collect();
     match nearest(given, &candidates) {
         Some(name) => format!(": did you mean '{name}'?"),
         None if candidates.is_empty() => String::new(),
-        None => format!(". The known names are: {}", candidates.join(", ")),
+        None => format!(". The known names are: {}", list_names(names, ", ")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_that_is_too_long_is_not_compared() {
+        let names = BTreeSet::from(["a".repeat(TOPIC_BYTES_MAX + 1)]);
+        assert_eq!(suggestion(&"a".repeat(TOPIC_BYTES_MAX), &names), "");
     }
 }

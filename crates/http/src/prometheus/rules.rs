@@ -9,15 +9,16 @@ use aklight_common::labels::Labels;
 use aklight_common::sample::format_float;
 use aklight_promql::Error;
 use aklight_protocol::api::Severity;
-use aklight_protocol::monitoring::{AlertRecord, AlertState, LeaseState, MonitoringTopic, topics};
+use aklight_protocol::monitoring::{AlertState, LeaseState, MonitoringTopic, or_default, topics};
 use aklight_protocol::rule_groups::{
     ALERT_TOPIC_PREFIX, GroupDefinition, GroupStatus, RuleDefinition, rule_name,
 };
 use aklight_store::{StoreError, StoreHandle};
 use jiff::Timestamp;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::json;
+use serde_json::value::RawValue;
 
 use super::params::QueryParams;
 #[cfg(test)]
@@ -27,6 +28,9 @@ use crate::api::readable_pattern;
 
 /// The maximum size of the records that one request reads for a pattern.
 const BYTES_MAX: usize = 32 << 20;
+
+/// The maximum size of the labels or the annotations of an alert, as JSON. Parsing takes about ten times as much.
+const LABELS_JSON_BYTES_MAX: usize = 2 << 20;
 
 /// A consumer writes its status every four seconds. After this time without one, it no longer counts as active.
 const STATUS_TTL_US: u64 = 60_000_000;
@@ -53,39 +57,41 @@ struct ConsumerRecord {
     rules_version: u32,
 }
 
-/// The part of an [`AlertRecord`] that a request keeps in memory.
-#[derive(Deserialize)]
-#[serde(from = "AlertRecord")]
+/// The part of an alert's record that a request reads.
+#[derive(Default, Deserialize)]
+#[serde(default)]
 struct ListedAlert {
+    #[serde(deserialize_with = "or_default")]
     state: Option<AlertState>,
+    #[serde(deserialize_with = "or_default")]
     rule: String,
+    #[serde(deserialize_with = "or_default")]
     topic: String,
+    #[serde(deserialize_with = "or_default")]
     severity: Option<Severity>,
+    #[serde(deserialize_with = "or_default")]
     consumer: String,
+    #[serde(deserialize_with = "or_default")]
     text: String,
+    #[serde(deserialize_with = "or_default")]
     since: Option<u64>,
+    #[serde(deserialize_with = "or_default")]
     value: Option<f64>,
+    #[serde(deserialize_with = "or_default")]
     non_finite_value: Option<String>,
+    #[serde(deserialize_with = "bounded_labels")]
     labels: Labels,
+    #[serde(deserialize_with = "bounded_labels")]
     annotations: Labels,
 }
 
-impl From<AlertRecord> for ListedAlert {
-    fn from(record: AlertRecord) -> Self {
-        Self {
-            state: record.state,
-            rule: record.rule,
-            topic: record.topic,
-            severity: record.severity,
-            consumer: record.consumer,
-            text: record.text,
-            since: record.since,
-            value: record.value,
-            non_finite_value: record.non_finite_value,
-            labels: record.labels.unwrap_or_default(),
-            annotations: record.annotations.unwrap_or_default(),
-        }
+/// Reads labels. The result is empty if they are invalid or too large.
+fn bounded_labels<'de, D: Deserializer<'de>>(field: D) -> Result<Labels, D::Error> {
+    let json = Box::<RawValue>::deserialize(field)?;
+    if json.get().len() > LABELS_JSON_BYTES_MAX {
+        return Ok(Labels::default());
     }
+    Ok(serde_json::from_str(json.get()).unwrap_or_default())
 }
 
 #[derive(Serialize)]

@@ -27,6 +27,9 @@ use crate::problem::Problem;
 const APPLY_TIMEOUT: Duration = Duration::from_secs(8);
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(15);
 
+/// A larger record of a delivery is skipped, because its list could take ten times as much memory.
+const DELIVERY_BYTES_MAX: usize = 1 << 20;
+
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Deserialize)]
@@ -94,6 +97,9 @@ pub(crate) async fn handler(
     while Instant::now() < deadline && !is_complete(&deliveries) {
         sleep(POLL_INTERVAL).await;
         let mut add = |_, _, record: &Record<'_>| {
+            if record.payload.len() > DELIVERY_BYTES_MAX {
+                return;
+            }
             let delivery = DeliveryRecord::from_json(record.payload).unwrap_or_default();
             if delivery.tested.as_ref() == Some(&channel) || deliveries.contains_key(&delivery.id) {
                 deliveries.insert(delivery.id.clone(), delivery);

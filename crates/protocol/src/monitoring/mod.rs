@@ -54,7 +54,10 @@ pub trait Payload: Serialize + DeserializeOwned {
 }
 
 /// Reads a field, or returns its default if the value has another type.
-fn or_default<'de, D, T>(field: D) -> Result<T, D::Error>
+///
+/// # Errors
+/// When the field is not valid JSON.
+pub fn or_default<'de, D, T>(field: D) -> Result<T, D::Error>
 where
     D: Deserializer<'de>,
     T: DeserializeOwned + Default,
