@@ -445,6 +445,12 @@ impl<'a, S: SampleSink> SampleDecoder<'a, S> {
     }
 
     fn alert_record(&mut self, topic: &str, payload: &[u8]) {
+        // Parsed labels take ten times the size of their text. The templates of a rule yield at most 1 MiB.
+        const PAYLOAD_BYTES_MAX: usize = 4 << 20;
+        if payload.len() > PAYLOAD_BYTES_MAX {
+            return;
+        }
+
         // An empty record clears the alert.
         let alert: AlertSample = serde_json::from_slice(payload).unwrap_or_default();
         let ms = PayloadFields::parse(payload).and_then(|fields| self.stated_ms(&fields));
