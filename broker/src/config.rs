@@ -131,12 +131,13 @@ pub struct BrokerArgs {
     #[arg(long, env = "AKLIGHT_SERIES_RETENTION_SIZE", default_value = "8GiB", value_name = "SIZE", value_parser = parse_size_limit)]
     pub series_retention_size: ByteSize,
 
-    /// How often the broker stores its own metrics, such as the depth of queues and the lag of consumers. 0 turns this off
+    /// How often the broker stores its own metrics, such as the depth of queues and the lag of consumers. 0 turns this
+    /// off
     #[arg(long, env = "AKLIGHT_SELF_SCRAPE_INTERVAL", default_value = "15s", value_name = "DURATION", value_parser = parse_duration)]
     pub self_scrape_interval: Duration,
 
-    /// Maximum number of series that have had a sample within an hour. One account can take two thirds of what the others
-    /// leave [default: 2000000, or fewer with under 8 GiB of memory]
+    /// Maximum number of series that have had a sample within an hour. One account can take two thirds of what the
+    /// others leave [default: 2000000, or fewer with under 8 GiB of memory]
     #[arg(long, env = "AKLIGHT_MAX_SERIES", value_name = "N")]
     pub max_series: Option<usize>,
 
@@ -156,13 +157,13 @@ pub struct BrokerArgs {
     #[arg(long, env = "AKLIGHT_LISTEN_PEER", value_name = "ADDR")]
     pub listen_peer: Option<String>,
 
-    /// This broker's failure domain, such as a rack or an availability zone. The replicas of a partition are spread over
-    /// as many as possible
+    /// This broker's failure domain, such as a rack or an availability zone. The replicas of a partition are spread
+    /// over as many as possible
     #[arg(long, env = "AKLIGHT_RACK", value_name = "NAME")]
     pub rack: Option<String>,
 
-    /// Raft's election timeout, from 250ms to 1250ms. A failed leader is replaced after about three times as long. Raise it
-    /// if leaders change on slow or overloaded hosts
+    /// Raft's election timeout, from 250ms to 1250ms. A failed leader is replaced after about three times as long.
+    /// Raise it if leaders change on slow or overloaded hosts
     #[arg(long, env = "AKLIGHT_ELECTION_TIMEOUT", default_value = "250ms", value_name = "DURATION", value_parser = parse_election_timeout)]
     pub election_timeout: ElectionTimeout,
 
@@ -263,8 +264,8 @@ pub struct BrokerArgs {
     )]
     pub max_connections: usize,
 
-    /// Maximum number of replicas of partitions on a broker. Clients cannot use the three open files of each [default: as
-    /// many as take a third of `ulimit -Hn`]
+    /// Maximum number of replicas of partitions on a broker. Clients cannot use the three open files of each [default:
+    /// as many as take a third of `ulimit -Hn`]
     #[arg(long, env = "AKLIGHT_MAX_REPLICAS", value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub max_replicas: Option<u32>,
 

@@ -3,8 +3,8 @@
 //! Code that parses, decodes, matches or evaluates a client's input takes a [`Budget`]. It charges memory before it
 //! allocates, and checks the budget in every loop whose length the client controls.
 //!
-//! Invariant: an exhausted budget stays exhausted. So code that cannot return an error, such as a predicate, may give up
-//! early, if the budget's owner calls [`Budget::check`] before it uses the result.
+//! Invariant: an exhausted budget stays exhausted. So code that cannot return an error, such as a predicate, may give
+//! up early, if the budget's owner calls [`Budget::check`] before it uses the result.
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -95,8 +95,9 @@ impl Budget {
         Self::from_bytes(usize::MAX)
     }
 
-    /// Returns a budget for a step that frees its memory when it ends. The step has at most `bytes_max` bytes, and shares
-    /// the deadline and the cancellation. The caller must check the child, whose failure does not exhaust this budget.
+    /// Returns a budget for a step that frees its memory when it ends. The step has at most `bytes_max` bytes, and
+    /// shares the deadline and the cancellation. The caller must check the child, whose failure does not exhaust this
+    /// budget.
     #[must_use]
     pub fn child(&self, bytes_max: usize) -> Self {
         Self(Arc::new(BudgetState {

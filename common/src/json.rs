@@ -13,14 +13,15 @@ use serde_json::value::RawValue;
 
 use crate::budget::{Budget, BudgetError};
 
-/// Upper bounds for the memory in a [`Value`], in bytes. An object allocates a node of `BTreeMap` for eleven fields, and a
-/// list space for four items. Both may be half empty, and each name and each text is an allocation of its own.
+/// Upper bounds for the memory in a [`Value`], in bytes. An object allocates a node of `BTreeMap` for eleven fields,
+/// and a list space for four items. Both may be half empty, and each name and each text is an allocation of its own.
 const OBJECT_BYTES: usize = 700;
 const FIELD_BYTES: usize = 100;
 const LIST_BYTES: usize = 200;
 const ITEM_BYTES: usize = 100;
 
-/// The most memory that a [`Value`] may take without a budget, in bytes. It suffices for the longest string in a record.
+/// The most memory that a [`Value`] may take without a budget, in bytes. It suffices for the longest string in a
+/// record.
 const VALUE_BYTES_MAX: usize = 64 << 20;
 
 /// If an object begins with this key, serde_json reads its string into a [`Value`] as JSON, and begins to count the
@@ -85,7 +86,8 @@ pub fn depth(json: &[u8]) -> Option<usize> {
     serde_json::from_slice(json).ok().map(|Depth(depth)| depth)
 }
 
-/// Unlike [`IgnoredAny`], it refuses numbers that are out of range and invalid escapes, on which other parsers fail too.
+/// Unlike [`IgnoredAny`], it refuses numbers that are out of range and invalid escapes, on which other parsers fail
+/// too.
 struct Depth(usize);
 
 impl<'de> Deserialize<'de> for Depth {

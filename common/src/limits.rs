@@ -8,8 +8,8 @@ pub const ACTION_BYTES_MAX: usize = 4_400;
 /// limit unless `--max-line` sets another one. Source: docs/reference/protocol.md.
 pub const LINE_BYTES_MAX: usize = 1 << 20;
 
-/// The maximum size of a stored record, in bytes. Protocols such as MQTT accept records that are longer than a line, and
-/// every client must be able to read them.
+/// The maximum size of a stored record, in bytes. Protocols such as MQTT accept records that are longer than a line,
+/// and every client must be able to read them.
 pub const RECORD_BYTES_MAX: usize = 28 << 20;
 
 /// The maximum length of a topic or pattern, in bytes. The limit is 255 because a stored record holds

@@ -24,8 +24,8 @@ pub enum FilterKind {
     Shared,
 }
 
-/// Whether a percent sign that is followed by `after` would be read as an escape. `is_level_start` is set if the sign is the
-/// first character of a topic level.
+/// Whether a percent sign that is followed by `after` would be read as an escape. `is_level_start` is set if the sign
+/// is the first character of a topic level.
 fn is_escape(after: &str, is_level_start: bool) -> bool {
     let rest = after.trim_start_matches("25");
     rest.starts_with("7C") || is_level_start && rest.is_empty()

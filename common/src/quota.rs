@@ -19,7 +19,8 @@ impl QuotaUsage {
     #[must_use]
     pub fn remaining(self) -> u64 {
         let free = u128::from(self.limit.saturating_sub(self.used));
-        // The largest x with own + x <= 2 * (free - x + 1). The 1 lets an account that holds nothing take the last unit.
+        // The largest x with own + x <= 2 * (free - x + 1). The 1 lets an account that holds nothing take the last
+        // unit.
         let share = (2 * (free + 1)).saturating_sub(self.own.into()) / 3;
         u64::try_from(share.min(free)).unwrap_or(u64::MAX)
     }

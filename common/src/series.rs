@@ -32,12 +32,12 @@ use crate::topic::unescape;
 /// The prefix of the topics of all series.
 pub const PREFIX: &str = "metrics/series/";
 
-/// The prefix of the topics to which recording rules write, one for each group. The series of such a record have any job
-/// and instance, so its fields have all labels. No job has this topic level.
+/// The prefix of the topics to which recording rules write, one for each group. The series of such a record have any
+/// job and instance, so its fields have all labels. No job has this topic level.
 pub const RULES_PREFIX: &str = "metrics/series/~rules/";
 
-/// The prefix of the topics of the brokers' own metrics. No wildcard at the first level matches them, so they reach only
-/// the clients that ask for them. Their series belong to the topic of their job and instance, like all others.
+/// The prefix of the topics of the brokers' own metrics. No wildcard at the first level matches them, so they reach
+/// only the clients that ask for them. Their series belong to the topic of their job and instance, like all others.
 pub const OWN_PREFIX: &str = "$SYS/metrics/";
 
 /// The label `job` of the brokers' own metrics.

@@ -291,8 +291,8 @@ struct PatternNode<T> {
     multi_level: Option<T>,
     /// The node of the patterns that continue with `+`.
     single_level: Option<Box<PatternNode<T>>>,
-    /// The child nodes, sorted by the name of the pattern's next level. Wildcard levels are not stored here. A map would
-    /// reserve capacity for eleven children, and most nodes have one.
+    /// The child nodes, sorted by the name of the pattern's next level. Wildcard levels are not stored here. A map
+    /// would reserve capacity for eleven children, and most nodes have one.
     children: Vec<(Box<str>, Box<PatternNode<T>>)>,
 }
 

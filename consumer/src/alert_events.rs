@@ -5,9 +5,9 @@
 //! One task sends the records in the order of their sequence numbers, each with PRODUCE_ONCE. A record that was not
 //! removed from the state file before a crash is resent under its old sequence number, and the broker stores it once.
 //!
-//! Many records are in flight at once, because thousands of alerts may fire together, and one alert may change with each
-//! sample. A broker lets no record overtake one that it has refused. The records are reported as published in the order of
-//! their sequence numbers.
+//! Many records are in flight at once, because thousands of alerts may fire together, and one alert may change with
+//! each sample. A broker lets no record overtake one that it has refused. The records are reported as published in the
+//! order of their sequence numbers.
 
 use aklight_client::{ClientConfig, Producer};
 use aklight_common::clock::SharedClock;

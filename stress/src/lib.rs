@@ -3,8 +3,8 @@
 //! A run lasts a number of seconds. It keeps every core busy with one thread (`cpu_load`), keeps blocks of memory
 //! resident (`memory_load`), or does both. `spike` alternates between load and idle phases. All threads share one run
 //! state (`control`). A CPU thread checks it after each round of computation, and the memory thread after each block.
-//! The run ends when the time is over or a signal arrives. The summary reports what the kernel measured (`host_resources`), not
-//! what was intended.
+//! The run ends when the time is over or a signal arrives. The summary reports what the kernel measured
+//! (`host_resources`), not what was intended.
 //!
 //! Invariant: when [`run`] returns, no CPU thread runs and no block is allocated, however the run ended. The command
 //! puts no load on disks and networks, because that would wear out the disks or disturb other users.

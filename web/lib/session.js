@@ -7,7 +7,7 @@ import { decodeLevel, matchesTopic } from './topics.js';
 import { POLL_INTERVAL_MS, poll } from './view_state.js';
 
 const USER_INTERVAL_MS = 30000;
-// A consumer reports every four seconds. See `STALE_AFTER_MS` in crates/rules/src/monitoring.rs.
+// A consumer reports every four seconds. See `STATUS_STALE_AFTER_MS` in crates/protocol.
 const CONSUMER_TIMEOUT_MS = 20000;
 const MAX_ALERTS = 1000;
 const SEVERITIES = ['critical', 'warning', 'info'];

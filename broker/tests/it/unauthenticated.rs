@@ -168,8 +168,8 @@ fn unfinished_long_lines_are_evicted_for_others() {
         .map(|_| send_raw(broker.address, &partial_line))
         .collect();
 
-    // Each client in `partial_senders` has sent an unfinished line. The clients continue to send single bytes, so that none of
-    // them is idle. The broker must still disconnect one, in favour of other long lines.
+    // Each client in `partial_senders` has sent an unfinished line. The clients continue to send single bytes, so that
+    // none of them is idle. The broker must still disconnect one, in favour of other long lines.
     wait_until("one of them is disconnected", || {
         partial_senders
             .iter_mut()

@@ -41,7 +41,8 @@ impl<'a> BodyReader<'a> {
         }
     }
 
-    /// Reads the rest of a varint. Every record of Kafka has a long one, its timestamp, and most have a sequence number.
+    /// Reads the rest of a varint. Every record of Kafka has a long one, its timestamp, and most have a sequence
+    /// number.
     #[inline(never)]
     fn long_varint(&mut self, first: u8) -> Option<u64> {
         let mut value = u64::from(first & 0x7f);

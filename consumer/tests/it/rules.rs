@@ -784,7 +784,8 @@ fn a_promql_alert_waits_for_its_for_and_keep_firing_for() {
     let rules = prometheus_file::parse(Path::new("r.yml"), text).expect("valid");
     let group = rules.groups[0].clone();
     let mut backtest = Backtest::new(rules);
-    // Each character is a minute, in which the series is in the result or not. The second alert ends as soon as the first.
+    // Each character is a minute, in which the series is in the result or not. The second alert ends as soon as the
+    // first.
     let changes: String = (1..)
         .zip("xx.xxx.x...xxx...".chars())
         .map(|(minute, present)| {

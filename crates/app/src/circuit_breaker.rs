@@ -6,8 +6,8 @@
 //!                                  ▲────────── a failure ─────────┘
 //! ```
 //!
-//! Each attempt needs a [`BreakerPermit`]. While the breaker is half-open, there is only one permit. A permit's outcome is
-//! ignored after a state change, so a slow attempt that started before the breaker opened cannot close it.
+//! Each attempt needs a [`BreakerPermit`]. While the breaker is half-open, there is only one permit. A permit's outcome
+//! is ignored after a state change, so a slow attempt that started before the breaker opened cannot close it.
 //!
 //! This module does no I/O. The caller passes the time, in milliseconds of a monotonic clock.
 

@@ -266,8 +266,8 @@ impl Authenticator {
         })
     }
 
-    /// Returns the principal of an account, for a write that the account has requested earlier. Returns `None` if there is
-    /// no such account any more.
+    /// Returns the principal of an account, for a write that the account has requested earlier. Returns `None` if there
+    /// is no such account any more.
     ///
     /// # Errors
     /// `Unavailable` until the accounts are loaded.
@@ -289,8 +289,8 @@ impl Authenticator {
         }))
     }
 
-    /// Returns a principal with all permissions, with which the broker collects its own metrics. It must never act for a
-    /// client.
+    /// Returns a principal with all permissions, with which the broker collects its own metrics. It must never act for
+    /// a client.
     #[must_use]
     pub fn broker_principal(&self) -> Principal {
         Principal {

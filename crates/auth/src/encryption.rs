@@ -1,7 +1,7 @@
 //! Encrypts the secrets of stored settings with the cluster's secret.
 //!
-//! A ciphertext is `ID.BASE64`, where `ID` names the secret. A broker without authentication may have no cluster secret.
-//! It then uses a secret in a file of its own, which it creates when it is first needed.
+//! A ciphertext is `ID.BASE64`, where `ID` names the secret. A broker without authentication may have no cluster
+//! secret. It then uses a secret in a file of its own, which it creates when it is first needed.
 
 use aklight_app::encryption::{decrypt, encrypt};
 

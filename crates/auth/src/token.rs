@@ -1,7 +1,8 @@
 //! Signed tokens: JWTs (RFC 7519) with EdDSA (RFC 8037). The header's `kid` names the cluster's secret.
 //!
 //! A token identifies an account. It carries no permissions, because they can change while a token is valid. The claim
-//! `aud` marks a token as an access token, a session, a login link or a join token, so that none can be used as another.
+//! `aud` marks a token as an access token, a session, a login link or a join token, so that none can be used as
+//! another.
 
 use aws_lc_rs::signature::{Ed25519KeyPair, KeyPair};
 use base64::Engine;

@@ -1,4 +1,5 @@
-//! Finds the account to which the data of a topic is charged. Records do not name their writer, so the permissions decide.
+//! Finds the account to which the data of a topic is charged. Records do not name their writer, so the permissions
+//! decide.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;

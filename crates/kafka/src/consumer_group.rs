@@ -372,8 +372,8 @@ impl ConsumerGroup {
         }
     }
 
-    /// Checks that a producer may add offsets to its transaction. As in Kafka, it need not name a member, and the member
-    /// need not have its assignment yet.
+    /// Checks that a producer may add offsets to its transaction. As in Kafka, it need not name a member, and the
+    /// member need not have its assignment yet.
     pub(super) fn check_transactional_commit(
         &self,
         identity: MemberIdentity<'_>,

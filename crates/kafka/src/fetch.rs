@@ -5,7 +5,8 @@
 //! own last record, or the client's position if no record follows it.
 //!
 //! The broker leaves out aborted records itself, and the end of a transaction takes no offset. So a client gets no list
-//! of aborted transactions, and a control batch only in place of aborted records at the end. A pattern is always read with the level `read_committed`.
+//! of aborted transactions, and a control batch only in place of aborted records at the end. A pattern is always read
+//! with the level `read_committed`.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;

@@ -126,8 +126,8 @@ impl KafkaClient {
         }
     }
 
-    /// Saves a group if it is stable, or deletes it if it has no members. If there is no space for it, the saved group is
-    /// deleted too, and the members have to join again when another broker becomes the coordinator.
+    /// Saves a group if it is stable, or deletes it if it has no members. If there is no space for it, the saved group
+    /// is deleted too, and the members have to join again when another broker becomes the coordinator.
     async fn save_members(&self, id: &str, stored: &ClientStateHandle) -> Result<(), ErrorCode> {
         let _guard = self.server.shared.lock_state(stored.key()).await;
         // This is read first, so that a former coordinator cannot replace what its successor has saved.

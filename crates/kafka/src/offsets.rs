@@ -182,7 +182,8 @@ async fn save_offsets(
 }
 
 /// Handles OffsetFetch. Without a list of topics, it returns all offsets in topics that the client may read. With
-/// `requires_stable`, an offset that a transaction may still change gets an error, after which clients repeat the request.
+/// `requires_stable`, an offset that a transaction may still change gets an error, after which clients repeat the
+/// request.
 pub(super) async fn fetch(
     client: &KafkaClient,
     group: &str,

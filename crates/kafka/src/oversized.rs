@@ -1,7 +1,7 @@
 //! Refuses a Produce request that is too large to be buffered.
 //!
-//! Clients repeat a request after their connection was closed, but not after `MESSAGE_TOO_LARGE`. The response must name
-//! each topic and partition of the request, so the request is read as a stream, and its records are skipped.
+//! Clients repeat a request after their connection was closed, but not after `MESSAGE_TOO_LARGE`. The response must
+//! name each topic and partition of the request, so the request is read as a stream, and its records are skipped.
 
 use std::io;
 

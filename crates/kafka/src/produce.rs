@@ -8,8 +8,8 @@
 //! producer of its own in the store, which refuses gaps in its sequence numbers. `first_sequence` handles the producers
 //! that a partition may have evicted.
 //!
-//! The records of a transaction get its branch in their partition, by this broker's metadata. The partition's leader refuses
-//! them if that transaction has ended by the time they arrive.
+//! The records of a transaction get its branch in their partition, by this broker's metadata. The partition's leader
+//! refuses them if that transaction has ended by the time they arrive.
 
 use std::io;
 use std::sync::Arc;
@@ -42,8 +42,8 @@ use super::topics::{partition_at, refresh};
 /// which holds 32 MiB.
 const STORED_BYTES_MAX: usize = 24 << 20;
 
-/// Upper bounds for the log's overhead in bytes: for each record with its timestamp and branch, and for each batch. The overhead
-/// of a batch holds the names of its topic and its producer.
+/// Upper bounds for the log's overhead in bytes: for each record with its timestamp and branch, and for each batch. The
+/// overhead of a batch holds the names of its topic and its producer.
 const RECORD_COST: usize = 46;
 const BATCH_COST: usize = 400;
 
@@ -53,8 +53,8 @@ const SEQUENCE_MODULUS: u64 = 1 << 31;
 /// An upper bound for the memory that one topic or partition of a waiting request takes, in bytes.
 const ITEM_BYTES: usize = 512;
 
-/// The bounds of a request's timeout. A shorter one would refuse records while a leader is only being contacted. The upper
-/// bound is the default of `delivery.timeout.ms`, and limits how long a request holds memory.
+/// The bounds of a request's timeout. A shorter one would refuse records while a leader is only being contacted. The
+/// upper bound is the default of `delivery.timeout.ms`, and limits how long a request holds memory.
 const TIMEOUT_MIN: Duration = Duration::from_secs(1);
 const TIMEOUT_MAX: Duration = Duration::from_secs(120);
 
@@ -134,8 +134,8 @@ struct BatchTransaction {
 }
 
 impl BatchTransaction {
-    /// Returns the branch of the transaction in a partition. An error is confirmed with current metadata. `refreshed` caches
-    /// the result of catching up with it.
+    /// Returns the branch of the transaction in a partition. An error is confirmed with current metadata. `refreshed`
+    /// caches the result of catching up with it.
     async fn branch(
         &self,
         client: &KafkaClient,

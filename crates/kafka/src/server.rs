@@ -119,9 +119,10 @@ impl KafkaClient {
         self.to_nodes(self.handle.cluster().kafka_addresses(false))
     }
 
-    /// Returns the brokers for a Metadata response. An account with transactional ids also gets dead and removed ones: from 2.10 on,
-    /// librdkafka waits forever for the coordinator of a transaction's offsets if that is no longer listed (its issue 5511).
-    /// Other accounts do not, because tools that ask all brokers, as for a list of groups, wait for the dead ones.
+    /// Returns the brokers for a Metadata response. An account with transactional ids also gets dead and removed ones:
+    /// from 2.10 on, librdkafka waits forever for the coordinator of a transaction's offsets if that is no longer
+    /// listed (its issue 5511). Other accounts do not, because tools that ask all brokers, as for a list of groups,
+    /// wait for the dead ones.
     pub(super) fn listed_nodes(&self) -> Vec<KafkaNode> {
         self.to_nodes(
             self.handle

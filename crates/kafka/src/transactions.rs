@@ -1,9 +1,9 @@
-//! The requests of transactional producers: InitProducerId, AddPartitionsToTxn, AddOffsetsToTxn, TxnOffsetCommit and EndTxn.
-//! The store holds their state. The coordinator of groups coordinates transactions too.
+//! The requests of transactional producers: InitProducerId, AddPartitionsToTxn, AddOffsetsToTxn, TxnOffsetCommit and
+//! EndTxn. The store holds their state. The coordinator of groups coordinates transactions too.
 //!
-//! EndTxn and TxnOffsetCommit do not say which of a producer's transactions they mean. A client that gets no response repeats
-//! the request on a new connection, and goes on. If the first request arrived after that, it would commit a part of the next
-//! transaction, or set its offsets back (KAFKA-17754). [`ConnectionOrder`] prevents that.
+//! EndTxn and TxnOffsetCommit do not say which of a producer's transactions they mean. A client that gets no response
+//! repeats the request on a new connection, and goes on. If the first request arrived after that, it would commit a
+//! part of the next transaction, or set its offsets back (KAFKA-17754). [`ConnectionOrder`] prevents that.
 
 use std::collections::HashMap;
 use std::io;
@@ -76,8 +76,8 @@ impl ConnectionOrder {
 }
 
 impl KafkaClient {
-    /// Whether the producer may have repeated a request of this type on a newer connection: to this broker, or to another
-    /// one that has been the coordinator since this connection was accepted.
+    /// Whether the producer may have repeated a request of this type on a newer connection: to this broker, or to
+    /// another one that has been the coordinator since this connection was accepted.
     fn is_superseded(&self, producer: ProducerEpoch, key: ApiKey) -> bool {
         let ConnectionPosition { epoch, serial } = self.position;
         let mut connections = self.server.connection_order.newest.lock();
@@ -107,8 +107,8 @@ impl KafkaClient {
         *newest > serial || epoch != *self.request_epoch.lock()
     }
 
-    /// Calls `request` with the handle of a transactional id, which stops as soon as this broker is not the coordinator,
-    /// or `is_superseded` returns true.
+    /// Calls `request` with the handle of a transactional id, which stops as soon as this broker is not the
+    /// coordinator, or `is_superseded` returns true.
     async fn coordinate<T>(
         &self,
         id: &str,
@@ -308,7 +308,8 @@ pub(super) async fn commit_offsets(
                 transaction.add_offsets(producer, member.group, &new).await
             })
             .await?;
-        // If the partitions have got a new owner in the meantime, it may have fetched their offsets without seeing these.
+        // If the partitions have got a new owner in the meantime, it may have fetched their offsets without seeing
+        // these.
         check_member()
     };
 

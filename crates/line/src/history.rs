@@ -20,7 +20,8 @@ use super::write_buffer::WriteBuffer;
 /// The maximum size of the reply to a QUERY, in bytes. PromQL over HTTP has the same limit.
 const QUERY_BYTES_MAX: usize = 64 << 20;
 
-/// How long a query continues after the end of the input. The client has usually left, but `nc` still waits for the reply.
+/// How long a query continues after the end of the input. The client has usually left, but `nc` still waits for the
+/// reply.
 const CLOSED_INPUT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The end of the year 9999 in Unix milliseconds. No sample is later, and sums of such times cannot overflow.

@@ -55,7 +55,8 @@ pub struct EvictionTimeouts {
 }
 
 impl ClientListener {
-    /// Accepts clients until the store stops, then waits for their connections to end. `protocol` is a name for the log.
+    /// Accepts clients until the store stops, then waits for their connections to end. `protocol` is a name for the
+    /// log.
     pub async fn serve(
         self,
         store: Arc<Store>,

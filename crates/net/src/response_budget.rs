@@ -6,7 +6,8 @@
 //! - A request that is expected to get a long response waits for memory before it takes a message. So the wait does not
 //!   use up a delivery attempt. Meanwhile, connections that have not read for `STALL_TIMEOUT` are closed.
 //! - Other requests reserve nothing, because thousands of them may wait for a message. Their responses count too, and
-//!   may exceed `SOFT_LIMIT_BYTES`. Beyond `HARD_LIMIT_BYTES`, the connections that have stalled longest are closed at once.
+//!   may exceed `SOFT_LIMIT_BYTES`. Beyond `HARD_LIMIT_BYTES`, the connections that have stalled longest are closed at
+//!   once.
 //!
 //! The messages of a closed connection are redelivered after their visibility timeout, unless `ack=auto` acknowledged
 //! them.

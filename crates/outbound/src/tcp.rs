@@ -106,8 +106,8 @@ where
     }
 }
 
-/// The library's handshakes assume that the client speaks first, and would consume the greeting of a mail server with the
-/// proxy's response. One byte at a time, they read nothing after the response.
+/// The library's handshakes assume that the client speaks first, and would consume the greeting of a mail server with
+/// the proxy's response. One byte at a time, they read nothing after the response.
 struct SingleByteReader(OwnedReadHalf);
 
 impl AsyncRead for SingleByteReader {

@@ -1,7 +1,7 @@
 //! The regular expressions of clients, in the syntax of Go (<https://pkg.go.dev/regexp/syntax>).
 //!
-//! Neither a compilation nor a search can be interrupted. So each has a limit on its size, and the [`Budget`] is checked
-//! between them.
+//! Neither a compilation nor a search can be interrupted. So each has a limit on its size, and the [`Budget`] is
+//! checked between them.
 
 use aklight_common::budget::{Budget, BudgetError, DEPTH_MAX};
 use regex::{Captures, Regex, RegexBuilder};
@@ -15,8 +15,8 @@ const SIZE_LIMITS: [usize; 3] = [16 << 10, 128 << 10, 2 << 20];
 /// An expression takes up to this many times its compiled size: an automaton and a cache for each direction.
 const COPIES: usize = 6;
 
-/// The maximum product of the compiled size and the length of a searched text, to which the time of the slowest search is
-/// proportional. It allows the largest expression for the longest stored label.
+/// The maximum product of the compiled size and the length of a searched text, to which the time of the slowest search
+/// is proportional. It allows the largest expression for the longest stored label.
 const MATCH_COST_MAX: u64 = (2 << 20) * 4096;
 
 /// The maximum number of capture groups. A search stores the position of every group for every state.

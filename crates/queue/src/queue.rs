@@ -561,7 +561,8 @@ impl Queue {
             .collect()
     }
 
-    /// Returns the first `count` unacknowledged messages whose id is at least `from`, each with whether it is in flight.
+    /// Returns the first `count` unacknowledged messages whose id is at least `from`, each with whether it is in
+    /// flight.
     #[must_use]
     pub fn peek(&self, from: u64, count: usize) -> Vec<(MessageSlice, bool)> {
         let mut messages = Vec::new();

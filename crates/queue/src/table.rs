@@ -221,8 +221,8 @@ impl QueueTable {
             + self.dedup_count(now) * DEDUP_BYTES
     }
 
-    /// Returns the number of deduplication ids. Expired ones are not counted: only a new record removes them, so counting
-    /// them could block sending forever.
+    /// Returns the number of deduplication ids. Expired ones are not counted: only a new record removes them, so
+    /// counting them could block sending forever.
     #[must_use]
     pub fn dedup_count(&self, now: ClockReading) -> usize {
         self.dedup.unexpired_count(now.log_ms)

@@ -1,7 +1,8 @@
 //! Compresses the columns of a chunk in a block.
 //!
 //! Most samples are decimal numbers with few digits. They are multiplied by a power of ten and stored as integers, if
-//! that gives back every value bit for bit. The codec is pco (<https://github.com/pcodec/pcodec>), in its wrapped format.
+//! that gives back every value bit for bit. The codec is pco (<https://github.com/pcodec/pcodec>), in its wrapped
+//! format.
 //!
 //! ```text
 //! integers = the varint of each difference (up to 24 values) | pco

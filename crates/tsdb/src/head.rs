@@ -33,8 +33,8 @@ const SERIES_OVERHEAD_BYTES: usize = size_of::<HeadSeries>() + 100;
 const ENTRY_BYTES: usize = 64;
 const FILE_BYTES_MIN: usize = 4096;
 
-/// The number of chunks in which an earlier sample with the same time is searched. Samples in random order make all chunks
-/// overlap. The flush finds the other conflicts.
+/// The number of chunks in which an earlier sample with the same time is searched. Samples in random order make all
+/// chunks overlap. The flush finds the other conflicts.
 const SEARCHED_CHUNKS_MAX: usize = 2;
 
 /// A number of series, and the memory that counts against their quota.

@@ -18,8 +18,8 @@ pub struct LabelMatcher<'a> {
     pub prefix: &'a str,
     /// A further test of the whole value.
     pub predicate: Option<&'a dyn Fn(&str) -> bool>,
-    /// Whether it selects what the reader may read. It is then applied first, and the other predicates see only the values
-    /// of those series. So the time that they take says nothing about other series.
+    /// Whether it selects what the reader may read. It is then applied first, and the other predicates see only the
+    /// values of those series. So the time that they take says nothing about other series.
     pub is_permission: bool,
 }
 

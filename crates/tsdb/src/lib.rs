@@ -10,11 +10,11 @@
 //!
 //! A series is identified by its labels, and holds either numbers or *objects*, which are byte strings. A sample is
 //! identified by its series and its time, and may be of any age. Of two samples with the same time, the one that was
-//! appended first is read. So appending a sample again, or merging overlapping blocks, changes nothing. Samples with another
-//! value are counted when they are dropped ([`Tsdb::take_conflicts`]).
+//! appended first is read. So appending a sample again, or merging overlapping blocks, changes nothing. Samples with
+//! another value are counted when they are dropped ([`Tsdb::take_conflicts`]).
 //!
-//! Invariant: a read returns every sample in its range, or an error. The crate is synchronous, has no clock, and reaches
-//! files only through [`aklight_log::Disk`].
+//! Invariant: a read returns every sample in its range, or an error. The crate is synchronous, has no clock, and
+//! reaches files only through [`aklight_log::Disk`].
 
 mod block;
 mod codec;

@@ -281,8 +281,8 @@ impl SelectedSeries {
         Ok(samples)
     }
 
-    /// Returns the last time of the longest beginning of a range whose samples take about `bytes_max` of memory. The chunks
-    /// that have the first time of the range do not count.
+    /// Returns the last time of the longest beginning of a range whose samples take about `bytes_max` of memory. The
+    /// chunks that have the first time of the range do not count.
     ///
     /// # Errors
     /// When a block cannot be read.

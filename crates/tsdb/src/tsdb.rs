@@ -347,8 +347,8 @@ impl Tsdb {
         self.find(labels, &times)?.samples(&times)
     }
 
-    /// Returns the samples that a series has at some times, which must be ascending. Only the chunks with these times are
-    /// decoded, one at a time. So the memory does not depend on how much the series has between them.
+    /// Returns the samples that a series has at some times, which must be ascending. Only the chunks with these times
+    /// are decoded, one at a time. So the memory does not depend on how much the series has between them.
     ///
     /// # Errors
     /// When a block cannot be read, or the budget is exhausted.
@@ -420,8 +420,8 @@ impl Tsdb {
         lookup.find(labels)
     }
 
-    /// Whether the head is found to have another value for a series at a time. The search is short, and may miss one among
-    /// thousands of unordered samples.
+    /// Whether the head is found to have another value for a series at a time. The search is short, and may miss one
+    /// among thousands of unordered samples.
     pub fn head_has_conflict(&self, labels: &str, ms: i64, value: SampleValue<'_>) -> bool {
         self.read_briefly()
             .head
@@ -452,8 +452,8 @@ impl Tsdb {
         Some(move |labels: &str| lookup.find(labels)?.samples(&range.times))
     }
 
-    /// Returns how many samples of each topic were dropped since the last call, because their series has another value at
-    /// that time. Some are found only by a flush or a compaction.
+    /// Returns how many samples of each topic were dropped since the last call, because their series has another value
+    /// at that time. Some are found only by a flush or a compaction.
     pub fn take_conflicts(&self) -> BTreeMap<String, u64> {
         std::mem::take(&mut self.conflicts.0.lock())
     }
@@ -525,8 +525,8 @@ impl Tsdb {
         Ok(budget.check()?)
     }
 
-    /// Returns the ids of the head's series that satisfy all matchers. No predicate runs under the lock, so the result is
-    /// valid only if the head's generation has not changed meanwhile.
+    /// Returns the ids of the head's series that satisfy all matchers. No predicate runs under the lock, so the result
+    /// is valid only if the head's generation has not changed meanwhile.
     fn match_head(
         &self,
         matchers: &[LabelMatcher<'_>],
@@ -790,8 +790,8 @@ impl Tsdb {
         Ok(())
     }
 
-    /// Removes the blocks that satisfy `is_removed`, and adds blocks whose files are already in the directory. These get
-    /// precedence over the others of their day.
+    /// Removes the blocks that satisfy `is_removed`, and adds blocks whose files are already in the directory. These
+    /// get precedence over the others of their day.
     pub fn replace(&self, is_removed: impl Fn(&BlockMeta) -> bool, added: &[BlockMeta]) {
         let mut state = self.state.write();
         let kept = state

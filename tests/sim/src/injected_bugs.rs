@@ -48,8 +48,8 @@ pub fn ack_for_moved_topic(response: &[u8], offset: u64) -> Option<Bytes> {
     Some(ack.into())
 }
 
-/// Copies a partition's checkpoint, and marks all records that it covers as compacted (`crates/partition/src/base/mod.rs`).
-/// Returns `None` if the partition has no base.
+/// Copies a partition's checkpoint, and marks all records that it covers as compacted
+/// (`crates/partition/src/base/mod.rs`). Returns `None` if the partition has no base.
 #[must_use]
 pub fn with_skipped_compaction(checkpoint: &[u8]) -> Option<Vec<u8>> {
     let number = |field: &str| -> Option<Range<usize>> {
@@ -72,7 +72,8 @@ pub fn with_skipped_compaction(checkpoint: &[u8]) -> Option<Vec<u8>> {
     )
 }
 
-/// Copies a partition's checkpoint without the offsets of its aborted records. Returns `None` if it has had no transaction.
+/// Copies a partition's checkpoint without the offsets of its aborted records. Returns `None` if it has had no
+/// transaction.
 #[must_use]
 pub fn without_aborted_offsets(checkpoint: &[u8]) -> Option<Vec<u8>> {
     let start = find_end(checkpoint, b"\"aborted\":[")?;
@@ -165,8 +166,8 @@ pub enum InjectedBug {
     PurgeBeforeFlush,
     /// The brokers that a reassignment moves a partition away from delete their replicas when it begins.
     DeletedBeforeSuccessor,
-    /// The object store serves an upload before it is durable, and loses it with the next crash. So the local segment is
-    /// deleted before its upload is committed.
+    /// The object store serves an upload before it is durable, and loses it with the next crash. So the local segment
+    /// is deleted before its upload is committed.
     DeletedBeforeUpload,
     /// When a partition's log is opened, its checkpoint lacks the offsets of the aborted records.
     ForgottenAborts,

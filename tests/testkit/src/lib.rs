@@ -20,7 +20,8 @@ pub use broker::{BrokerProcess, broker_command, free_port, free_ports};
 pub use line_client::{FetchedRecord, LineClient};
 pub use wait::{LONG_TIMEOUT, PollResult, TIMEOUT, until, wait_until, wait_within};
 
-/// Returns how often a test repeats a random experiment: `long` times if `LONG_TESTS` is set, otherwise a fifth of that.
+/// Returns how often a test repeats a random experiment: `long` times if `LONG_TESTS` is set, otherwise a fifth of
+/// that.
 pub fn repetitions(long: u32) -> u32 {
     if std::env::var_os("LONG_TESTS").is_some() {
         long

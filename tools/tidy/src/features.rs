@@ -2,8 +2,8 @@
 //!
 //! Cargo unifies the features of all crates that it builds together. So a crate that builds in the workspace can fail
 //! alone, if it relies on a feature that only another crate enables. These tests find the features that the
-//! direct dependencies of a crate lose, and search the crate for their use. `.ci/run standalone` compiles every crate alone,
-//! which takes about 20 CPU minutes.
+//! direct dependencies of a crate lose, and search the crate for their use. `.ci/run standalone` compiles every crate
+//! alone, which takes about 20 CPU minutes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;

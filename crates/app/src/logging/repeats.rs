@@ -1,9 +1,9 @@
 //! Limits how often a warning or an error is repeated in the log.
 //!
 //! A line is written once. Its repeats in the next half minute are counted, and the last of them is written with
-//! `repeated=N` before the first line after that time. Lines that differ only in numbers, such as a client's port, count
-//! as repeats after the first ten. A line of a lower level from the same module may report a recovery, so it ends the
-//! counting for that module.
+//! `repeated=N` before the first line after that time. Lines that differ only in numbers, such as a client's port,
+//! count as repeats after the first ten. A line of a lower level from the same module may report a recovery, so it ends
+//! the counting for that module.
 
 use std::collections::BTreeMap;
 

@@ -324,7 +324,8 @@ fn put_nullable(out: &mut Vec<u8>, bytes: Option<&[u8]>) {
 }
 
 /// Appends a batch without data, which moves a client's position beyond `offset`. librdkafka reports and commits that
-/// position only after a control batch. Some other clients would deliver one, so it is only for topics with transactions.
+/// position only after a control batch. Some other clients would deliver one, so it is only for topics with
+/// transactions.
 pub(crate) fn put_gap_batch(out: &mut Vec<u8>, offset: u64, is_control: bool) {
     // Version 0 of a COMMIT marker, for which clients do not consult their list of aborted transactions.
     const KEY: [u8; 4] = [0, 0, 0, 1];

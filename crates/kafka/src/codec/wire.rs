@@ -277,8 +277,8 @@ impl Encoder {
         self
     }
 
-    /// Writes the length of a string, a byte array or a list, and then `rest`. `fixed` is the form of the length in a version
-    /// that is not flexible. `None` stands for null.
+    /// Writes the length of a string, a byte array or a list, and then `rest`. `fixed` is the form of the length in a
+    /// version that is not flexible. `None` stands for null.
     fn put_sized(&mut self, length: Option<usize>, fixed: &[u8], rest: &[u8]) -> &mut Self {
         if !self.is_flexible {
             return self.put(fixed, rest);

@@ -107,7 +107,8 @@ impl FrameWriter {
 }
 
 impl KnownColumns {
-    /// Returns the frame of the column that `describe` identifies. If it is new, `encode` is called with the description.
+    /// Returns the frame of the column that `describe` identifies. If it is new, `encode` is called with the
+    /// description.
     fn frame(
         &mut self,
         frames: &mut FrameWriter,

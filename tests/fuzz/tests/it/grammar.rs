@@ -36,8 +36,8 @@ fn expand(
         .collect()
 }
 
-/// Calls `target` within the limits for the input itself, a valid text, that text with one other character, and that text
-/// with up to 8,192 copies of one piece, which make it deep or long.
+/// Calls `target` within the limits for the input itself, a valid text, that text with one other character, and that
+/// text with up to 8,192 copies of one piece, which make it deep or long.
 pub fn check_texts(grammar: &Grammar, input: &[u8], target: impl Fn(&str, &Budget)) {
     let valid = expand(grammar, grammar[0].0, &mut input.iter().copied(), 0);
     let [high, low, replacement, length, copies] = input.last_chunk().copied().unwrap_or_default();

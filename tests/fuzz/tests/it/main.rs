@@ -1,4 +1,5 @@
-//! The fuzz targets. They form one binary, because each binary takes seconds to link. `FUZZ_SECONDS` sets their duration.
+//! The fuzz targets. They form one binary, because each binary takes seconds to link. `FUZZ_SECONDS` sets their
+//! duration.
 
 mod block;
 mod decode;

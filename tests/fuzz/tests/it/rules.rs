@@ -34,7 +34,8 @@ const TEMPLATES: [(char, &str); 6] = [
     ),
 ];
 
-/// `R` stands for a rule, `K` for its keys, `C` for a condition, `D` for a duration, `N` for a number and `V` for any value.
+/// `R` stands for a rule, `K` for its keys, `C` for a condition, `D` for a duration, `N` for a number and `V` for any
+/// value.
 const TOML_FILES: [(char, &str); 7] = [
     ('S', "R;RS;[quiet]\nfrom = V\nto = V\nzone = V\nS"),
     (
