@@ -204,7 +204,7 @@ pub(crate) fn first_corrupt_index(
 ) -> io::Result<Option<RaftIndex>> {
     let mut cursor = BatchCursor::for_segment(file, &summary);
     loop {
-        match cursor.step()? {
+        match cursor.read_next()? {
             ScanStep::Batch(..) => {}
             ScanStep::End if cursor.next() == Some(summary.end()) => return Ok(None),
             ScanStep::End | ScanStep::Invalid => {

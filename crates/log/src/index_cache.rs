@@ -221,7 +221,7 @@ pub(crate) fn build_index(segment: &Segment, last: Option<RaftIndex>) -> io::Res
     let file = segment.file().ok_or(io::ErrorKind::NotFound)?;
     let mut cursor = BatchCursor::for_segment(&**file, &summary);
     loop {
-        match cursor.step()? {
+        match cursor.read_next()? {
             ScanStep::Batch(position, batch) if Some(batch.header.index) <= last => {
                 index.add(position, &batch);
             }

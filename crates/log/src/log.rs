@@ -207,7 +207,7 @@ impl Log {
         let writes = {
             let mut state = shared.state.write();
             state.check(&batches)?;
-            state.plan(batches, &shared.dir, shared.segment_bytes())
+            state.stage_batches(batches, &shared.dir, shared.segment_bytes())
         };
         let bytes = writes
             .iter()

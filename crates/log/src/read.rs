@@ -321,7 +321,7 @@ impl SharedLog {
         });
         let mut cursor =
             BatchCursor::new(&**file, block.position, end, start, READ_CHUNK_BYTES_MIN);
-        while let ScanStep::Batch(_, batch) = cursor.step()? {
+        while let ScanStep::Batch(_, batch) = cursor.read_next()? {
             if predicate(&batch) {
                 return Ok(Some(batch));
             }
@@ -428,7 +428,7 @@ impl SegmentReader<'_> {
                 return Ok(SegmentReadOutcome::Done);
             }
 
-            let is_end = match cursor.step()? {
+            let is_end = match cursor.read_next()? {
                 ScanStep::Batch(_, batch) => {
                     let is_before = match seek {
                         ReadStart::Index(index) => batch.header.index < index,

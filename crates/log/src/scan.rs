@@ -136,7 +136,7 @@ impl<'a> BatchCursor<'a> {
     }
 
     /// Reads the batch at the cursor and moves past it.
-    pub(crate) fn step(&mut self) -> io::Result<ScanStep> {
+    pub(crate) fn read_next(&mut self) -> io::Result<ScanStep> {
         if self.position >= self.end {
             return Ok(ScanStep::End);
         }
@@ -381,7 +381,7 @@ mod tests {
 
         let mut cursor = BatchCursor::new(&*file, 0, 4096, None, 4096);
         assert!(
-            matches!(cursor.step(), Ok(ScanStep::Invalid)),
+            matches!(cursor.read_next(), Ok(ScanStep::Invalid)),
             "there are zeros"
         );
 
@@ -394,7 +394,7 @@ mod tests {
             },
         );
         assert!(
-            matches!(cursor.step(), Ok(ScanStep::Batch(0, _))),
+            matches!(cursor.read_next(), Ok(ScanStep::Batch(0, _))),
             "there is a batch now"
         );
     }

@@ -345,7 +345,7 @@ impl LogState {
     }
 
     /// Assigns offsets and positions to checked batches, and makes the batches readable.
-    pub(crate) fn plan(
+    pub(crate) fn stage_batches(
         &mut self,
         batches: Vec<Batch>,
         dir: &Path,

@@ -370,7 +370,7 @@ impl<'a> EntryScanner<'a> {
 
         let mut cursor = BatchCursor::new(file, 0, size, None, READ_CHUNK_BYTES);
         loop {
-            match cursor.step()? {
+            match cursor.read_next()? {
                 ScanStep::Batch(position, batch) => {
                     self.check_batch(path, position, &batch);
                     self.bytes += batch.header.stored_len();

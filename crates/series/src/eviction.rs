@@ -97,7 +97,7 @@ fn largest_owners(usage: &BlockUsage, bytes_max: u64) -> Vec<SampleOwner> {
 }
 
 /// Chooses what to delete so that at most `bytes_max` remain. Days count from the Unix epoch.
-fn plan(mut usage: BlockUsage, bytes_max: u64, today: i64) -> EvictionPlan {
+fn plan_eviction(mut usage: BlockUsage, bytes_max: u64, today: i64) -> EvictionPlan {
     let mut plan = EvictionPlan::new();
     let mut bytes: u64 = usage.values().flat_map(BTreeMap::values).sum();
     while bytes > bytes_max {
@@ -125,7 +125,10 @@ fn bytes_by_topic(block: &Compaction) -> io::Result<BTreeMap<String, u64>> {
 }
 
 /// Reads the index of every block.
-fn measure(partitions: &[Arc<Partition>], writers: &mut TopicWriters) -> io::Result<BlockUsage> {
+fn read_block_usage(
+    partitions: &[Arc<Partition>],
+    writers: &mut TopicWriters,
+) -> io::Result<BlockUsage> {
     let mut usage = BlockUsage::new();
     for partition in partitions {
         for block in partition.series().tsdb.rewrites() {
@@ -165,8 +168,8 @@ impl SeriesTasks {
         let mut writers = self.authenticator.topic_writers();
         let measured = partitions.clone();
         let (plan, mut writers) = spawn_blocking_io(move || {
-            let usage = measure(&measured, &mut writers)?;
-            Ok((plan(usage, bytes_max, today), writers))
+            let usage = read_block_usage(&measured, &mut writers)?;
+            Ok((plan_eviction(usage, bytes_max, today), writers))
         })
         .await?;
         self.report_eviction(&plan, bytes_max);
@@ -272,7 +275,7 @@ mod tests {
             let days = [(1, 10), (TODAY, 10), (TODAY + 1, 100)].into();
             let usage = [(owner("db", "db"), month()), (flood.clone(), days)].into();
             assert_eq!(
-                plan(usage, 100, TODAY),
+                plan_eviction(usage, 100, TODAY),
                 [(TODAY + 1, [flood].into())].into()
             );
         }
@@ -281,7 +284,7 @@ mod tests {
     #[test]
     fn more_sources_give_an_account_no_more_space() {
         let flood = (0..100).map(|index| (owner("shop", &index.to_string()), [(TODAY, 1)].into()));
-        let plan = plan(
+        let plan = plan_eviction(
             flood.chain([(owner("db", "db"), month())]).collect(),
             100,
             TODAY,
@@ -292,7 +295,7 @@ mod tests {
     #[test]
     fn more_accounts_give_a_source_no_more_space() {
         let flood = (0..100).map(|index| (owner(&index.to_string(), "shop"), [(TODAY, 1)].into()));
-        let plan = plan(
+        let plan = plan_eviction(
             flood.chain([(owner("db", "db"), month())]).collect(),
             100,
             TODAY,
@@ -303,7 +306,7 @@ mod tests {
     #[test]
     fn many_small_accounts_lose_the_same_days() {
         let hosts = (0..20).map(|index| (owner(&index.to_string(), "host"), month()));
-        let plan = plan(hosts.collect(), 570, TODAY);
+        let plan = plan_eviction(hosts.collect(), 570, TODAY);
         assert_eq!(
             Vec::from_iter(plan.iter().map(|(day, owners)| (*day, owners.len()))),
             [(1, 20), (2, 20)]

@@ -92,7 +92,7 @@ impl RecentAmount {
 }
 
 impl RecentAmounts {
-    fn of(&mut self, account: &str, now_ms: u64) -> &mut RecentAmount {
+    fn advance_and_get(&mut self, account: &str, now_ms: u64) -> &mut RecentAmount {
         let elapsed = (now_ms / PERIOD_MS).saturating_sub(self.period);
         if elapsed > 0 {
             self.period += elapsed;
@@ -193,9 +193,9 @@ impl WriteQuotas {
         let mut partitions = self.partitions.lock();
         let now_ms = partition.queues.now().monotonic_ms;
         let usage = partitions.entry(partition.id).or_default();
-        usage.bytes.of(account, now_ms).current += bytes as u64;
+        usage.bytes.advance_and_get(account, now_ms).current += bytes as u64;
         if dedup_ids > 0 {
-            usage.dedup_ids.of(account, now_ms).current += dedup_ids;
+            usage.dedup_ids.advance_and_get(account, now_ms).current += dedup_ids;
         }
     }
 
@@ -209,7 +209,7 @@ impl WriteQuotas {
         let mut partitions = self.partitions.lock();
         let now_ms = partition.queues.now().monotonic_ms;
         let bytes = &mut partitions.entry(partition.id).or_default().bytes;
-        let own = bytes.of(principal.name(), now_ms).total();
+        let own = bytes.advance_and_get(principal.name(), now_ms).total();
         if bytes.amounts.len() == 1 {
             return Ok(());
         }
@@ -287,7 +287,7 @@ impl WriteQuotas {
         bytes.used += pending_bytes;
         bytes.own += pending_bytes;
         let all_ids = table.dedup_count(now) as u64;
-        let own_ids = all_ids.min(dedup_ids.of(account, now.monotonic_ms).total());
+        let own_ids = all_ids.min(dedup_ids.advance_and_get(account, now.monotonic_ms).total());
         entries.used += all_ids * DEDUP_BYTES as u64;
         entries.own += own_ids * DEDUP_BYTES as u64;
 

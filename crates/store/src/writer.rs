@@ -183,7 +183,7 @@ impl BatchWriter {
     #[inline]
     pub fn add(&mut self, record: &Record<'_>) -> Result<PartitionId, StoreError> {
         if let (Some(order), Some(sequence)) = (&mut self.order, record.sequence) {
-            order.check(record.topic, sequence.sequence)?;
+            order.admit(record.topic, sequence.sequence)?;
         }
         self.add_record(record, Partitioning::ByKey)
             .inspect_err(|error| {

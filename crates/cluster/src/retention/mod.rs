@@ -237,7 +237,7 @@ fn plan_round(
 
         let keeps_tombstones = || has_older_records(partitions, stream, partition.id);
         let schedule = schedules.entry(partition.id).or_default();
-        if let Some(plan) = schedule.plan(partition, &policy, keeps_tombstones, now) {
+        if let Some(plan) = schedule.plan_cleanup(partition, &policy, keeps_tombstones, now) {
             plans.push(PlannedCleanup {
                 partition: partition.id,
                 policy,
@@ -269,7 +269,7 @@ fn has_older_records(partitions: &Partitions, stream: &Stream, id: PartitionId) 
 }
 
 impl PartitionSchedule {
-    fn plan(
+    fn plan_cleanup(
         &mut self,
         partition: &Partition,
         policy: &RetentionPolicy,

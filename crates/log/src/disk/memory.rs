@@ -343,7 +343,7 @@ impl DiskState {
 
     /// Adds an operation to the trace, unless a fault makes it fail.
     fn check_and_trace(&mut self, op: DiskOp, path: &Path) -> io::Result<()> {
-        self.faults.check(&op, path)?;
+        self.faults.inject(&op, path)?;
         if self.trace.len() == TRACE_OPS_MAX {
             self.trace.pop_front();
         }
@@ -704,7 +704,7 @@ impl InjectedFaults {
     }
 
     /// Returns an error if a fault applies to this operation on this path.
-    fn check(&mut self, op: &DiskOp, path: &Path) -> io::Result<()> {
+    fn inject(&mut self, op: &DiskOp, path: &Path) -> io::Result<()> {
         if let Some(left) = &mut self.operations_left {
             *left = left
                 .checked_sub(1)

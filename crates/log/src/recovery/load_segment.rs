@@ -129,8 +129,8 @@ impl LogRecovery<'_> {
 
         let mut first_cursor = BatchCursor::new(file, 0, summary.size, Some(summary.start()), 0);
         let mut last_cursor = BatchCursor::new(file, summary.last_position, summary.size, None, 0);
-        let is_consistent = matches!(first_cursor.step()?, ScanStep::Batch(..))
-            && matches!(last_cursor.step()?, ScanStep::Batch(..))
+        let is_consistent = matches!(first_cursor.read_next()?, ScanStep::Batch(..))
+            && matches!(last_cursor.read_next()?, ScanStep::Batch(..))
             && last_cursor.next() == Some(summary.end())
             && last_cursor.position() == summary.size;
         Ok(is_consistent.then_some(index))
@@ -151,7 +151,7 @@ impl LogRecovery<'_> {
         let mut leftover_holds_batches = false;
         let mut cursor = BatchCursor::new(&*file, 0, size, None, READ_CHUNK_BYTES);
         loop {
-            match cursor.step()? {
+            match cursor.read_next()? {
                 ScanStep::Batch(position, batch) => {
                     index.add(position, &batch);
                     continue;

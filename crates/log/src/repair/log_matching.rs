@@ -362,7 +362,10 @@ fn read_entries(
 
         let mut cursor = BatchCursor::new(&**file, 0, summary.size, None, READ_CHUNK_BYTES);
         loop {
-            match cursor.step().map_err(io_error("read", &segment.path))? {
+            match cursor
+                .read_next()
+                .map_err(io_error("read", &segment.path))?
+            {
                 ScanStep::Batch(_, batch) if batch.header.index > upto => break,
                 ScanStep::Batch(position, batch) if batch.header.index >= from => {
                     let header = batch.header;

@@ -186,7 +186,7 @@ impl LogWriter {
                 end_offset,
             }
         } else {
-            let (local_term, end_offset) = self.end_of(upto)?;
+            let (local_term, end_offset) = self.read_entry_end(upto)?;
             if let Some(requested) = requested
                 && requested != end_offset
             {
@@ -241,7 +241,7 @@ impl LogWriter {
     }
 
     /// Returns the term and the end offset of an entry. If the entry is the last one of a segment, it need not be read.
-    fn end_of(&self, index: RaftIndex) -> io::Result<(Option<Term>, Offset)> {
+    fn read_entry_end(&self, index: RaftIndex) -> io::Result<(Option<Term>, Offset)> {
         let ends_with = {
             let state = self.shared.state.read();
             if index < state.first_index() {

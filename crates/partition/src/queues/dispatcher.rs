@@ -70,7 +70,7 @@ pub async fn dispatch(partition: &Partition) {
 async fn lead(partition: &Partition, term: Term) {
     let queues = &partition.queues;
     loop {
-        let (round, sleep_for) = DispatchRound::plan(partition);
+        let (round, sleep_for) = DispatchRound::prepare_next(partition);
         if round.is_empty() {
             match sleep_for {
                 Some(sleep_for) => drop(timeout(sleep_for, queues.changed.notified()).await),
@@ -96,7 +96,7 @@ struct DispatchRound {
 
 impl DispatchRound {
     /// Decides what to write next. Also returns how long the dispatcher may sleep if no request arrives.
-    fn plan(partition: &Partition) -> (Self, Option<Duration>) {
+    fn prepare_next(partition: &Partition) -> (Self, Option<Duration>) {
         let queues = &partition.queues;
         let (table, now) = queues.advanced_table();
         let mut requests = queues.requests.lock();

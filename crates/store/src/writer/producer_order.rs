@@ -40,7 +40,7 @@ pub(super) struct ProducerOrder {
 impl ProducerOrder {
     /// Checks a record before it is routed.
     #[inline]
-    pub(super) fn check(&mut self, topic: &str, sequence: u64) -> Result<(), StoreError> {
+    pub(super) fn admit(&mut self, topic: &str, sequence: u64) -> Result<(), StoreError> {
         self.refused.take_if(|refused| {
             sequence <= refused.last_sequence || refused.until <= Instant::now()
         });

@@ -63,22 +63,22 @@ impl SeriesCursor<'_> {
     pub fn get(&mut self, id: u32) -> Result<(&str, &[u8]), TsdbError> {
         let block = self.block;
         if !(self.next_id..self.end_id).contains(&id) {
-            let pages = block.check(tables(&self.footer))?.series;
+            let pages = block.or_mark_corrupt(parse_tables(&self.footer))?.series;
             let after = pages.partition_point(|entry| first_number(entry) <= id);
-            let entry = block.check(pages[..after].last())?;
+            let entry = block.or_mark_corrupt(pages[..after].last())?;
             self.end_id = pages.get(after).map_or(block.meta.series, first_number);
-            self.page = block.page(page_frame(entry))?;
+            self.page = block.load_page(page_frame(entry))?;
             self.position = 0;
             self.next_id = first_number(entry);
         }
 
         let mut reader = VarintReader::new(&self.page[self.position..]);
         for _ in self.next_id..id {
-            block.check(reader.bytes())?;
-            block.check(reader.bytes())?;
+            block.or_mark_corrupt(reader.bytes())?;
+            block.or_mark_corrupt(reader.bytes())?;
         }
-        let labels = block.check(reader.text())?;
-        let chunks = block.check(reader.bytes())?;
+        let labels = block.or_mark_corrupt(reader.text())?;
+        let chunks = block.or_mark_corrupt(reader.bytes())?;
 
         self.position = self.page.len() - reader.remaining().len();
         self.next_id = id.saturating_add(1);
@@ -92,7 +92,7 @@ struct Tables<'a> {
     postings: &'a [PageEntry],
 }
 
-fn tables(footer: &[u8]) -> Option<Tables<'_>> {
+fn parse_tables(footer: &[u8]) -> Option<Tables<'_>> {
     let (count, entries) = footer.split_first_chunk()?;
     let (pages, _) = entries.as_chunks();
     let (series, postings) = pages.split_at_checked(u32::from_le_bytes(*count) as usize)?;
@@ -101,7 +101,7 @@ fn tables(footer: &[u8]) -> Option<Tables<'_>> {
 
 impl Block {
     /// Reports the block as corrupt unless `value` was decoded.
-    fn check<T>(&self, value: Option<T>) -> Result<T, TsdbError> {
+    fn or_mark_corrupt<T>(&self, value: Option<T>) -> Result<T, TsdbError> {
         value.ok_or_else(|| {
             self.is_corrupt.store(true, Ordering::Relaxed);
             TsdbError::Corrupt(self.meta)
@@ -110,7 +110,7 @@ impl Block {
 
     fn read(&self, position: u64, length: u64) -> Result<Vec<u8>, TsdbError> {
         let end = position.checked_add(length);
-        self.check(end.filter(|end| *end <= self.meta.bytes))?;
+        self.or_mark_corrupt(end.filter(|end| *end <= self.meta.bytes))?;
 
         let open = || match &self.dir.open_remote {
             Some(open_remote) if self.meta.is_remote => Ok(open_remote(&self.meta)),
@@ -123,13 +123,13 @@ impl Block {
         let file = self.dir.cache.files.get_or_insert_with(&self.id, open);
         match file.and_then(|file| read_exact_at(&*file, &mut bytes, position)) {
             Ok(()) => Ok(bytes),
-            Err(error) if is_corruption(&error) => self.check(None),
+            Err(error) if is_corruption(&error) => self.or_mark_corrupt(None),
             Err(error) => Err(error.into()),
         }
     }
 
     /// Reads a frame, and passes its content to `decode`.
-    fn frame<T>(
+    fn read_frame<T>(
         &self,
         frame: FrameRef,
         decode: impl FnOnce(&[u8]) -> Option<T>,
@@ -138,10 +138,10 @@ impl Block {
         let checked = bytes
             .split_first_chunk()
             .filter(|(crc, bytes)| u32::from_le_bytes(**crc) == frame_crc(self.meta.day(), bytes));
-        self.check(checked.and_then(|(_, bytes)| decode(bytes)))
+        self.or_mark_corrupt(checked.and_then(|(_, bytes)| decode(bytes)))
     }
 
-    fn page(&self, frame: FrameRef) -> Result<Arc<[u8]>, TsdbError> {
+    fn load_page(&self, frame: FrameRef) -> Result<Arc<[u8]>, TsdbError> {
         let key = PageKey {
             block_id: self.id,
             position: frame.position,
@@ -149,10 +149,10 @@ impl Block {
         self.dir
             .cache
             .pages
-            .get_or_insert_with(&key, || self.frame(frame, decompress).map(Arc::from))
+            .get_or_insert_with(&key, || self.read_frame(frame, decompress).map(Arc::from))
     }
 
-    fn footer(&self) -> Result<Arc<[u8]>, TsdbError> {
+    fn load_footer(&self) -> Result<Arc<[u8]>, TsdbError> {
         let key = PageKey {
             block_id: self.id,
             position: FOOTER_POSITION,
@@ -166,10 +166,10 @@ impl Block {
     fn read_footer(&self) -> Result<Arc<[u8]>, TsdbError> {
         let end = self.meta.bytes.saturating_sub(TRAILER_BYTES);
         let trailer = self.read(end, TRAILER_BYTES)?;
-        let length_bytes = self.check(trailer.strip_suffix(&MAGIC))?;
-        let length = u32::from_le_bytes(self.check(length_bytes.try_into().ok())?);
-        let position = self.check(end.checked_sub(length.into()))?;
-        self.frame(FrameRef { position, length }, decompress)
+        let length_bytes = self.or_mark_corrupt(trailer.strip_suffix(&MAGIC))?;
+        let length = u32::from_le_bytes(self.or_mark_corrupt(length_bytes.try_into().ok())?);
+        let position = self.or_mark_corrupt(end.checked_sub(length.into()))?;
+        self.read_frame(FrameRef { position, length }, decompress)
             .map(Arc::from)
     }
 
@@ -185,8 +185,8 @@ impl Block {
         let mut high = pages.len();
         while high - low > 1 {
             let middle = low.midpoint(high);
-            let page = self.page(page_frame(&pages[middle]))?;
-            let first_key = self.check(VarintReader::new(&page).bytes())?;
+            let page = self.load_page(page_frame(&pages[middle]))?;
+            let first_key = self.or_mark_corrupt(VarintReader::new(&page).bytes())?;
             if first_key <= from {
                 low = middle;
             } else {
@@ -195,13 +195,13 @@ impl Block {
         }
 
         for entry in &pages[low..] {
-            let page = self.page(page_frame(entry))?;
+            let page = self.load_page(page_frame(entry))?;
             let mut reader = VarintReader::new(&page);
             let mut number = first_number(entry);
             while !reader.is_empty() {
-                let key = self.check(reader.bytes())?;
-                let value = self.check(reader.bytes())?;
-                if key >= from && self.check(visit(number, key, value))?.is_break() {
+                let key = self.or_mark_corrupt(reader.bytes())?;
+                let value = self.or_mark_corrupt(reader.bytes())?;
+                if key >= from && self.or_mark_corrupt(visit(number, key, value))?.is_break() {
                     return Ok(());
                 }
                 number = number.wrapping_add(1);
@@ -217,8 +217,8 @@ impl Block {
         from: &str,
         mut visit: impl FnMut(&str, &[u8]) -> Option<bool>,
     ) -> Result<(), TsdbError> {
-        let footer = self.footer()?;
-        let pages = self.check(tables(&footer))?.postings;
+        let footer = self.load_footer()?;
+        let pages = self.or_mark_corrupt(parse_tables(&footer))?.postings;
         let from = [name.as_bytes(), &[SEPARATOR], from.as_bytes()].concat();
         self.scan(pages, &from, |_, key, ids| {
             let continues = match key.strip_prefix(&from[..=name.len()]) {
@@ -236,7 +236,7 @@ impl Block {
     pub fn cursor(&self) -> Result<SeriesCursor<'_>, TsdbError> {
         Ok(SeriesCursor {
             block: self,
-            footer: self.footer()?,
+            footer: self.load_footer()?,
             page: Arc::default(),
             position: 0,
             next_id: 0,
@@ -316,8 +316,8 @@ impl Block {
 
     /// Returns the id of the series with these encoded labels.
     pub fn find(&self, encoded: &str) -> Result<Option<u32>, TsdbError> {
-        let footer = self.footer()?;
-        let pages = self.check(tables(&footer))?.series;
+        let footer = self.load_footer()?;
+        let pages = self.or_mark_corrupt(parse_tables(&footer))?.series;
         let mut found = None;
         self.scan(pages, encoded.as_bytes(), |id, key, _| {
             found = (key == encoded.as_bytes()).then_some(id);
@@ -339,8 +339,8 @@ impl Block {
             });
         }
 
-        let footer = self.footer()?;
-        let pages = self.check(tables(&footer))?.postings;
+        let footer = self.load_footer()?;
+        let pages = self.or_mark_corrupt(parse_tables(&footer))?.postings;
         let mut from = Some(Vec::new());
         while let Some(key) = from.take() {
             self.scan(pages, &key, |_, found, _| {
@@ -361,21 +361,21 @@ impl Block {
         let mut reader = VarintReader::new(encoded);
         std::iter::from_fn(move || {
             (!reader.is_empty())
-                .then(|| self.check(ChunkMeta::decode(&mut reader, self.meta.day())))
+                .then(|| self.or_mark_corrupt(ChunkMeta::decode(&mut reader, self.meta.day())))
         })
     }
 
     /// Returns the content of a frame.
     pub fn frame_content(&self, frame: FrameRef) -> Result<Vec<u8>, TsdbError> {
-        self.frame(frame, |bytes| Some(bytes.to_vec()))
+        self.read_frame(frame, |bytes| Some(bytes.to_vec()))
     }
 
     /// Appends the samples of a chunk to `out`.
     pub fn decode(&self, chunk: &ChunkMeta, out: &mut Samples) -> Result<(), TsdbError> {
         let decoded = decode_chunk(chunk, out, |frame, decode| {
-            self.frame(frame, decode).map(Some)
+            self.read_frame(frame, decode).map(Some)
         })?;
-        self.check(decoded)
+        self.or_mark_corrupt(decoded)
     }
 }
 

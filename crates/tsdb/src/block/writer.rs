@@ -109,7 +109,7 @@ impl FrameWriter {
 impl KnownColumns {
     /// Returns the frame of the column that `describe` identifies. If it is new, `encode` is called with the
     /// description.
-    fn frame(
+    fn find_or_write(
         &mut self,
         frames: &mut FrameWriter,
         describe: impl FnOnce(&mut Vec<u8>),
@@ -246,7 +246,7 @@ impl BlockWriter {
         let describe = |key: &mut _| put_differences(times.iter().copied(), key);
         let encode = |_: &[u8], out: &mut Vec<u8>| put_integers(times, out);
         self.times
-            .frame(&mut self.frames, describe, encode)
+            .find_or_write(&mut self.frames, describe, encode)
             .map(Some)
     }
 
@@ -257,7 +257,9 @@ impl BlockWriter {
                 |key: &mut _| put_objects(values.iter().map(|value| samples.object(*value)), key);
             let encode =
                 |key: &[u8], out: &mut Vec<u8>| *out = lz4_flex::compress_prepend_size(&key[1..]);
-            let frame = self.values.frame(&mut self.frames, describe, encode)?;
+            let frame = self
+                .values
+                .find_or_write(&mut self.frames, describe, encode)?;
             let bytes = self.values.key[1..].len() as u32;
             return Ok(ChunkValues::Objects { frame, bytes });
         }
@@ -276,7 +278,9 @@ impl BlockWriter {
             }
         };
         let encode = |_: &[u8], out: &mut Vec<u8>| put_numbers(values, out);
-        let frame = self.values.frame(&mut self.frames, describe, encode)?;
+        let frame = self
+            .values
+            .find_or_write(&mut self.frames, describe, encode)?;
         Ok(ChunkValues::Numbers(frame))
     }
 
