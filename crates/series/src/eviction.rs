@@ -51,48 +51,59 @@ type BlockUsage = BTreeMap<SampleOwner, BTreeMap<i64, u64>>;
 /// The owners that lose their samples of each day.
 type EvictionPlan = BTreeMap<i64, BTreeSet<SampleOwner>>;
 
+fn owner_bytes(usage: &BlockUsage, owner: &SampleOwner) -> u64 {
+    usage[owner].values().sum()
+}
+
+fn total_bytes(usage: &BlockUsage, owners: &[SampleOwner]) -> u64 {
+    owners.iter().map(|owner| owner_bytes(usage, owner)).sum()
+}
+
+/// Returns the owners that hold at least half of their average.
+fn without_small_owners(usage: &BlockUsage, owners: &[SampleOwner]) -> Vec<SampleOwner> {
+    // The average is weighted by size, so that many small owners do not lower it.
+    let squares: u128 = owners
+        .iter()
+        .map(|owner| u128::from(owner_bytes(usage, owner)).pow(2))
+        .sum();
+    let average = (squares / u128::from(total_bytes(usage, owners).max(1))) as u64;
+    owners
+        .iter()
+        .filter(|owner| owner_bytes(usage, owner) >= average / 2)
+        .cloned()
+        .collect()
+}
+
 /// Returns the owners that lose a day next.
 fn largest_owners(usage: &BlockUsage, bytes_max: u64) -> Vec<SampleOwner> {
-    let bytes_of = |owner: &SampleOwner| usage[owner].values().sum::<u64>();
-    let total = |owners: &[SampleOwner]| owners.iter().map(bytes_of).sum::<u64>();
-    let all: Vec<_> = usage.keys().cloned().collect();
-
-    let accounts = all.chunk_by(|one, next| one.account == next.account);
-    let account = accounts
-        .max_by_key(|owners| total(owners))
+    let all_owners: Vec<_> = usage.keys().cloned().collect();
+    let largest_account_owners = all_owners
+        .chunk_by(|one, next| one.account == next.account)
+        .max_by_key(|owners| total_bytes(usage, owners))
         .unwrap_or_default();
+    let account_bytes = total_bytes(usage, largest_account_owners);
 
-    let mut by_source = all.clone();
+    let mut by_source = all_owners.clone();
     by_source.sort_by(|one, other| one.source.cmp(&other.source));
-    let sources = by_source.chunk_by(|one, next| one.source == next.source);
-    let source = sources
-        .max_by_key(|owners| total(owners))
+    let largest_source_owners = by_source
+        .chunk_by(|one, next| one.source == next.source)
+        .max_by_key(|owners| total_bytes(usage, owners))
         .unwrap_or_default();
+    let source_bytes = total_bytes(usage, largest_source_owners);
 
-    let without_small = |owners: &[SampleOwner]| {
-        // The average is weighted by size, so that many small owners do not lower it.
-        let squares: u128 = owners
-            .iter()
-            .map(|owner| u128::from(bytes_of(owner)).pow(2))
-            .sum();
-        let average = (squares / u128::from(total(owners).max(1))) as u64;
-        owners
-            .iter()
-            .filter(|owner| bytes_of(owner) >= average / 2)
-            .cloned()
-            .collect()
-    };
-
-    if total(account).max(total(source)) <= bytes_max / ACCOUNT_DIVISOR {
-        return without_small(&all);
+    if account_bytes.max(source_bytes) <= bytes_max / ACCOUNT_DIVISOR {
+        return without_small_owners(usage, &all_owners);
     }
-    if total(source) > total(account) {
-        return without_small(source);
+    if source_bytes > account_bytes {
+        return without_small_owners(usage, largest_source_owners);
     }
 
-    match account.iter().max_by_key(|owner| bytes_of(owner)) {
-        Some(source) if bytes_of(source) > total(account) / 2 => vec![source.clone()],
-        _ => account.to_vec(),
+    let largest_owner = largest_account_owners
+        .iter()
+        .max_by_key(|owner| owner_bytes(usage, owner));
+    match largest_owner {
+        Some(owner) if owner_bytes(usage, owner) > account_bytes / 2 => vec![owner.clone()],
+        _ => largest_account_owners.to_vec(),
     }
 }
 

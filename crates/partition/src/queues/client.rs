@@ -33,45 +33,9 @@ pub async fn send_to_leader(
     remote_polls: Option<&Semaphore>,
 ) -> Result<QueueResponse, StoreError> {
     let deadline = Instant::now() + request.wait();
-    let mut roles = partition.group().roles();
     let mut error =
         StoreError::Unavailable("no leader of the partition responds: try again".to_owned());
-    let attempts = async {
-        loop {
-            let role = *roles.borrow_and_update();
-            let response = match role {
-                Role::Leader(_) => {
-                    Some(serve(partition, with_remaining_wait(&mut request, deadline)).await)
-                }
-                Role::Follower(leader) => tokio::select! {
-                    biased;
-                    response = send_remote(partition, leader, &mut request, deadline, remote_polls) => response,
-                    // The wait continues while no leader is known, because the previous leader may still respond.
-                    _ = roles.wait_for(|current| ![role, Role::NoLeader].contains(current)) => {
-                        Some(Err(StoreError::Unknown("the leader of the partition changed".into())))
-                    }
-                },
-                Role::NoLeader => None,
-            };
-            match response {
-                Some(Err(unknown @ StoreError::Unknown(_))) => error = unknown,
-                // An earlier `Unknown` error is kept, because the caller must learn that the request may have taken
-                // effect.
-                Some(Err(StoreError::Unavailable(_)))
-                    if matches!(error, StoreError::Unknown(_)) => {}
-                Some(Err(other @ StoreError::Unavailable(_))) => error = other,
-                Some(Ok(response)) if response.messages.is_empty() && Instant::now() < deadline => {
-                }
-                Some(response) => return response,
-                None => {}
-            }
-
-            if *roles.borrow() == role {
-                let _ = timeout(RETRY_INTERVAL, roles.changed()).await;
-            }
-        }
-    };
-
+    let attempts = send_with_retries(partition, &mut request, deadline, remote_polls, &mut error);
     let response = timeout_at(deadline + PRODUCE_TIMEOUT, attempts).await;
     if let Ok(response) = response {
         return response;
@@ -86,6 +50,46 @@ pub async fn send_to_leader(
         _ => "no majority of brokers has responded within the time limit".to_owned(),
     };
     Err(StoreError::Unknown(reason))
+}
+
+/// Repeats a request until there is a final response. `error` is what the caller reports if it stops waiting.
+async fn send_with_retries(
+    partition: &Partition,
+    request: &mut QueueRequest,
+    deadline: Instant,
+    remote_polls: Option<&Semaphore>,
+    error: &mut StoreError,
+) -> Result<QueueResponse, StoreError> {
+    let mut roles = partition.group().roles();
+    loop {
+        let role = *roles.borrow_and_update();
+        let response = match role {
+            Role::Leader(_) => Some(serve(partition, with_remaining_wait(request, deadline)).await),
+            Role::Follower(leader) => tokio::select! {
+                biased;
+                response = send_remote(partition, leader, request, deadline, remote_polls) => response,
+                // The wait continues while no leader is known, because the previous leader may still respond.
+                _ = roles.wait_for(|current| ![role, Role::NoLeader].contains(current)) => {
+                    Some(Err(StoreError::Unknown("the leader of the partition changed".into())))
+                }
+            },
+            Role::NoLeader => None,
+        };
+        match response {
+            Some(Err(unknown @ StoreError::Unknown(_))) => *error = unknown,
+            // An earlier `Unknown` error is kept, because the caller must learn that the request may have taken
+            // effect.
+            Some(Err(StoreError::Unavailable(_))) if matches!(*error, StoreError::Unknown(_)) => {}
+            Some(Err(other @ StoreError::Unavailable(_))) => *error = other,
+            Some(Ok(response)) if response.messages.is_empty() && Instant::now() < deadline => {}
+            Some(response) => return response,
+            None => {}
+        }
+
+        if *roles.borrow() == role {
+            let _ = timeout(RETRY_INTERVAL, roles.changed()).await;
+        }
+    }
 }
 
 /// Returns a copy of the request. A request for messages first gets its waiting time set to end at `deadline`.

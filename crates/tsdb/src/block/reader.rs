@@ -47,6 +47,18 @@ fn decompress(bytes: &[u8]) -> Option<Vec<u8>> {
     lz4_flex::decompress(compressed, size).ok()
 }
 
+/// Replaces `ids` by the series ids that `differences` encodes. Returns the last id, or `None` if they are not valid.
+fn decode_postings(differences: &[u8], ids: &mut Vec<u32>) -> Option<u32> {
+    let mut differences = VarintReader::new(differences);
+    let mut id = 0_u32;
+    ids.clear();
+    while !differences.is_empty() {
+        id = id.checked_add(differences.unsigned()?.try_into().ok()?)?;
+        ids.push(id);
+    }
+    Some(id)
+}
+
 /// Reads the series of a block in the order of their ids, and may skip some.
 pub struct SeriesCursor<'a> {
     block: &'a Block,
@@ -255,14 +267,8 @@ impl Block {
         let candidates =
             CandidateSeries::find(matchers, self.meta.series, budget, |matcher, visit| {
                 self.scan_values(matcher.name, matcher.prefix, |value, differences| {
-                    let mut differences = VarintReader::new(differences);
-                    let mut id = 0_u32;
-                    postings.clear();
-                    while !differences.is_empty() {
-                        id = id.checked_add(differences.unsigned()?.try_into().ok()?)?;
-                        postings.push(id);
-                    }
-                    (id < self.meta.series).then(|| visit(value, &postings))
+                    let last_id = decode_postings(differences, &mut postings)?;
+                    (last_id < self.meta.series).then(|| visit(value, &postings))
                 })
             })?;
 
