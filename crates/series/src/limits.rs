@@ -836,16 +836,17 @@ impl SeriesReservation {
             && in_series(own_bytes + size.bytes) <= guaranteed as u64;
 
         if !is_guaranteed && in_series(used_bytes + size.bytes) > quota.limit {
-            Err(SeriesLimit::Total)
-        } else if !is_guaranteed && account.is_some() && in_series(size.bytes) > quota.remaining() {
-            Err(SeriesLimit::Account)
-        } else if topic_count >= limit(config.source_series_max)
+            return Err(SeriesLimit::Total);
+        }
+        if !is_guaranteed && account.is_some() && in_series(size.bytes) > quota.remaining() {
+            return Err(SeriesLimit::Account);
+        }
+        if topic_count >= limit(config.source_series_max)
             && !source.topic.starts_with(series::RULES_PREFIX)
         {
-            Err(SeriesLimit::Source)
-        } else {
-            Ok(())
+            return Err(SeriesLimit::Source);
         }
+        Ok(())
     }
 }
 

@@ -191,39 +191,43 @@ impl Stream {
     pub(super) fn check_settings(&self, settings: &StreamSettings) -> Result<(), StoreError> {
         if self.is_default() {
             let text = "the stream default has a replica on every broker, and only its retention can be changed: use `aklight retention set`, or --retention and --retention-size of each broker";
-            Err(StoreError::Refused(text.to_owned()))
-        } else if self.is_built_in() && settings.cleanup != CleanupPolicy::Delete {
+            return Err(StoreError::Refused(text.to_owned()));
+        }
+        if self.is_built_in() && settings.cleanup != CleanupPolicy::Delete {
             let text = format!(
                 "the cleanup policy of the stream {} cannot be changed",
                 self.name
             );
-            Err(StoreError::Refused(text))
-        } else if self.is_on_all_brokers() && settings.replicas.is_some() {
-            Err(StoreError::Refused(format!(
+            return Err(StoreError::Refused(text));
+        }
+        if self.is_on_all_brokers() && settings.replicas.is_some() {
+            return Err(StoreError::Refused(format!(
                 "the stream {} has a replica on every broker",
                 self.name
-            )))
-        } else if settings
+            )));
+        }
+        if settings
             .local_retention_bytes
             .is_some_and(|bytes| bytes > 0)
             && (self.is_built_in() || settings.cleanup.compacts())
         {
             let text = "a compacted or built-in stream keeps all its records on the local disk: omit the local retention size";
-            Err(StoreError::Invalid(text.to_owned()))
-        } else if settings
+            return Err(StoreError::Invalid(text.to_owned()));
+        }
+        if settings
             .segment_bytes
             .is_some_and(|bytes| bytes < SEGMENT_BYTES_MIN)
         {
             let text = format!("the segment size must be at least {SEGMENT_BYTES_MIN} bytes");
-            Err(StoreError::Invalid(text))
-        } else if let Some(min) = settings.compaction_lag_ms_min
+            return Err(StoreError::Invalid(text));
+        }
+        if let Some(min) = settings.compaction_lag_ms_min
             && let Some(max) = settings.compaction_lag_ms_max
             && min > max
         {
             let text = "the minimum compaction lag must not exceed the maximum compaction lag";
-            Err(StoreError::Invalid(text.to_owned()))
-        } else {
-            Ok(())
+            return Err(StoreError::Invalid(text.to_owned()));
         }
+        Ok(())
     }
 }
