@@ -196,7 +196,7 @@ impl FailureDetector {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             format_version: FORMAT_VERSION,
             streams_version: self.partitions.streams().version(),
-            clock_us: self.timestamps.local_clocks_us().0,
+            clock_us: self.timestamps.local_clocks().wall_us,
             removed: false,
             has_consumer: false,
             series: self.series_limiter.report(),
@@ -384,7 +384,7 @@ impl FailureDetector {
     }
 
     async fn send_heartbeat(&self, broker: BrokerId) {
-        let sent_us = self.timestamps.local_clocks_us().1;
+        let sent_us = self.timestamps.local_clocks().monotonic_us;
         let is_partial = self
             .heartbeats
             .lock()
@@ -403,7 +403,7 @@ impl FailureDetector {
         let now = Instant::now();
 
         // The other broker read its clock between the request and the reply. The midpoint is the best estimate.
-        let monotonic_us = sent_us.midpoint(self.timestamps.local_clocks_us().1);
+        let monotonic_us = sent_us.midpoint(self.timestamps.local_clocks().monotonic_us);
         match response {
             Ok(status) => {
                 self.update_proxies(broker, &status);

@@ -195,7 +195,7 @@ fn check_quotas(
                     .map_or(0, |entry| entry.bytes)
     };
     let may_retain = memchr::memmem::find(&batch.bytes, RETAIN_HEADER.as_bytes()).is_some();
-    if may_retain && partitions.retained_quota().1 == 0 && records().any(is_growing) {
+    if may_retain && partitions.retained_quota().bytes_left == 0 && records().any(is_growing) {
         return Err(
             "retained messages have used up their quota on the partition's leader".to_owned(),
         );

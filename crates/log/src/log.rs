@@ -51,6 +51,15 @@ pub struct Log {
     inner: Arc<LogInner>,
 }
 
+/// How the calls of [`Log::append_inline`] were performed.
+#[derive(Debug, Clone, Copy)]
+pub struct InlineAppendCounts {
+    /// The calls that wrote in the calling thread.
+    pub hits: u64,
+    /// The calls that were queued for the writer.
+    pub misses: u64,
+}
+
 struct LogInner {
     shared: Arc<SharedLog>,
     queue: OpSender,
@@ -180,11 +189,11 @@ impl Log {
 
     /// Returns how many calls of [`Self::append_inline`] wrote in the calling thread, and how many were queued instead.
     #[must_use]
-    pub fn inline_hits_and_misses(&self) -> (u64, u64) {
+    pub fn inline_append_counts(&self) -> InlineAppendCounts {
         let shared = &self.inner.shared;
         let hits = shared.inline_hits.load(Ordering::Relaxed);
         let misses = shared.inline_misses.load(Ordering::Relaxed);
-        (hits, misses)
+        InlineAppendCounts { hits, misses }
     }
 
     /// Appends batches. The append is first offered to `try_inline`, which may perform it in the calling thread. Any

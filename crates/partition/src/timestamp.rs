@@ -50,6 +50,15 @@ pub struct TimestampGenerator {
     steady_since: Mutex<ClockPair>,
 }
 
+/// A reading of this host's clocks.
+#[derive(Debug, Clone, Copy)]
+pub struct LocalClocks {
+    /// The time since the Unix epoch.
+    pub wall_us: u64,
+    /// The monotonic time.
+    pub monotonic_us: u64,
+}
+
 impl TimestampGenerator {
     /// Creates a generator that reads `clock`.
     pub fn new(clock: SharedClock) -> Self {
@@ -159,8 +168,11 @@ impl TimestampGenerator {
     }
 
     /// Returns the time of this host's clock and its monotonic time, for [`Self::sync_with_peers`].
-    pub fn local_clocks_us(&self) -> (u64, u64) {
-        (self.clock.wall_us(), self.clock.monotonic_us())
+    pub fn local_clocks(&self) -> LocalClocks {
+        LocalClocks {
+            wall_us: self.clock.wall_us(),
+            monotonic_us: self.clock.monotonic_us(),
+        }
     }
 
     /// Compares this host's clock with those of other brokers. Each item of `peers` is a pair: a reading of another
@@ -171,7 +183,8 @@ impl TimestampGenerator {
             i64::try_from(wall_us).unwrap_or(i64::MAX)
                 - i64::try_from(monotonic_us).unwrap_or(i64::MAX)
         };
-        let local = offset(self.local_clocks_us());
+        let clocks = self.local_clocks();
+        let local = offset((clocks.wall_us, clocks.monotonic_us));
         let mut offsets: Vec<_> = peers.iter().copied().map(offset).chain([local]).collect();
         offsets.sort_unstable();
 

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::io;
-use std::ops::{Bound, RangeBounds};
+use std::ops::{Bound, Range, RangeBounds};
 use std::sync::Arc;
 
 use aklight_common::{BrokerId, RaftIndex, Term};
@@ -150,7 +150,7 @@ impl LogStore {
     }
 
     /// Returns the part of a range of entries that the log holds.
-    fn clamp(&self, range: &impl RangeBounds<u64>) -> (u64, u64) {
+    fn clamp(&self, range: &impl RangeBounds<u64>) -> Range<u64> {
         let from = match range.start_bound() {
             Bound::Included(from) => *from,
             Bound::Excluded(before) => before.saturating_add(1),
@@ -163,7 +163,7 @@ impl LogStore {
         };
         let bounds = self.log.bounds();
         let end = bounds.last.map_or(0, |(_, index)| index.0 + 1);
-        (from.max(bounds.first.0), to.min(end))
+        from.max(bounds.first.0)..to.min(end)
     }
 }
 
@@ -172,10 +172,11 @@ impl RaftLogReader<RaftTypes> for LogStore {
         &mut self,
         range: RB,
     ) -> io::Result<Vec<Entry>> {
-        let (mut from, to) = self.clamp(&range);
+        let held = self.clamp(&range);
+        let mut from = held.start;
         let mut entries = Vec::new();
-        while from < to {
-            let read = self.read(from, to, READ_BYTES_MAX)?;
+        while from < held.end {
+            let read = self.read(from, held.end, READ_BYTES_MAX)?;
             let Some(last) = read.last() else { break };
             from = last.log_id.index + 1;
             entries.extend(read);
@@ -194,11 +195,11 @@ impl RaftLogReader<RaftTypes> for LogStore {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
-        let (from, to) = self.clamp(&(start..end));
-        if from >= to {
+        let held = self.clamp(&(start..end));
+        if held.is_empty() {
             return Ok(Vec::new());
         }
-        self.read(from, to, READ_BYTES_MAX)
+        self.read(held.start, held.end, READ_BYTES_MAX)
     }
 }
 

@@ -74,7 +74,7 @@ use self::queues::PartitionQueues;
 use self::remote_log::{RemoteLog, RemoteLogChange};
 use self::retained::RetainedRecords;
 pub(crate) use self::set::find_in;
-pub use self::set::{Partitions, newest_retained};
+pub use self::set::{Partitions, RetainedQuota, newest_retained};
 use self::state_machine::{AppliedState, EndOffsets, PartitionCommand};
 pub use self::state_machine::{
     PartitionContext, PartitionStateMachine, base_manifest, base_version, localized_state,
@@ -471,11 +471,11 @@ impl Partition {
     /// Returns how often this partition took each write path of a single replica.
     pub fn write_paths(&self) -> WritePathCounts {
         // Only a single replica appends inline.
-        let (log_inline, log_queued) = self.log.inline_hits_and_misses();
+        let appends = self.log.inline_append_counts();
         WritePathCounts {
             mailbox_inline: self.mailbox.inline_batches(),
-            log_inline,
-            log_queued,
+            log_inline: appends.hits,
+            log_queued: appends.misses,
         }
     }
 

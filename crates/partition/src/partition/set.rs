@@ -65,6 +65,15 @@ pub(crate) fn find_in(
     partitions.get(index)
 }
 
+/// The quota for retained records.
+#[derive(Debug, Clone, Copy)]
+pub struct RetainedQuota {
+    /// The size of the quota.
+    pub bytes_max: u64,
+    /// The part that is not used.
+    pub bytes_left: u64,
+}
+
 impl Partitions {
     /// Creates the set. `replicas` has at least those of the stream `default`.
     pub fn new(
@@ -377,14 +386,17 @@ impl Partitions {
     }
 
     /// Returns the quota for retained records and how much of it is left, in bytes.
-    pub fn retained_quota(&self) -> (u64, u64) {
+    pub fn retained_quota(&self) -> RetainedQuota {
         let quota = self.retained_bytes_max.load(Ordering::Relaxed);
         let used: u64 = self
             .all()
             .iter()
             .map(|partition| partition.retained().bytes())
             .sum();
-        (quota, quota.saturating_sub(used))
+        RetainedQuota {
+            bytes_max: quota,
+            bytes_left: quota.saturating_sub(used),
+        }
     }
 }
 

@@ -179,11 +179,11 @@ impl BatchWriter {
         let added = retained_bytes(record).saturating_sub(stored_bytes(record.topic));
         let left = self
             .retained_bytes_left
-            .get_or_insert_with(|| partitions.retained_quota().1);
+            .get_or_insert_with(|| partitions.retained_quota().bytes_left);
         if self.has_account
             && let Some(principal) = &self.principal
         {
-            let limit = partitions.retained_quota().0;
+            let limit = partitions.retained_quota().bytes_max;
             let now_ms = self.store.timestamps.monotonic_ms();
             let used = limit.saturating_sub(*left);
             self.store.write_quotas.add_retained(
@@ -199,7 +199,7 @@ impl BatchWriter {
         *left = left.checked_sub(added).ok_or_else(|| {
             StoreError::Refused(format!(
                 "retained messages have used up their quota of {} MiB: clear some with an empty retained message, or publish without the retain flag",
-                partitions.retained_quota().0 >> 20
+                partitions.retained_quota().bytes_max >> 20
             ))
         })?;
         Ok(())
