@@ -90,7 +90,7 @@ impl RetentionPolicy {
 }
 
 impl Stream {
-    /// Returns the limit on the age of records, in microseconds. 0 means that there is none.
+    /// Returns the limit on the age of records, in microseconds, if there is one.
     fn retention_us(&self, defaults: &StreamDefaults) -> Option<u64> {
         let age_ms = if let Some(age_ms) = self.settings.retention_ms {
             age_ms
@@ -103,14 +103,15 @@ impl Stream {
                 .map_or(u64::MAX, |us| us.div_ceil(1000));
             SERIES_RETENTION_MS.min(default_ms)
         } else {
-            return defaults.retention.age_us;
+            return defaults.retention.age_us.filter(|us| *us > 0);
         };
-        Some(age_ms.saturating_mul(1000))
+        // In the settings, 0 means that there is no limit.
+        (age_ms > 0).then_some(age_ms.saturating_mul(1000))
     }
 
-    /// Returns the limit on the size of a partition. 0 means that there is none.
+    /// Returns the limit on the size of a partition, if there is one.
     fn retention_bytes(&self, defaults: &StreamDefaults) -> Option<u64> {
-        if self.settings.retention_bytes.is_some() {
+        let bytes = if self.settings.retention_bytes.is_some() {
             self.settings.retention_bytes
         } else if self.is_series() {
             Some(SERIES_BYTES.min(defaults.retention.bytes.unwrap_or(u64::MAX)))
@@ -124,7 +125,9 @@ impl Stream {
             None
         } else {
             defaults.retention.bytes
-        }
+        };
+        // In the settings, 0 means that there is no limit.
+        bytes.filter(|bytes| *bytes > 0)
     }
 
     /// Returns the size of the log above which its oldest segments are moved to the object store, if they are.
@@ -145,8 +148,8 @@ impl Stream {
     pub fn policy(&self, defaults: &StreamDefaults) -> RetentionPolicy {
         let settings = &self.settings;
         let retention = Retention {
-            age_us: self.retention_us(defaults).filter(|us| *us > 0),
-            bytes: self.retention_bytes(defaults).filter(|bytes| *bytes > 0),
+            age_us: self.retention_us(defaults),
+            bytes: self.retention_bytes(defaults),
         };
         let local_bytes = self.local_bytes(defaults);
 
