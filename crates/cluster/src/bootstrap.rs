@@ -192,6 +192,13 @@ fn check_same_cluster(own_cluster: &str, requested: &str) -> Result<(), String> 
     }
 }
 
+/// Whether a handshake only asks for the state of the peer, or also asks to join its cluster.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum HandshakePurpose {
+    Probe,
+    Join,
+}
+
 impl Bootstrapper<'_> {
     async fn join(&mut self, has_entries: bool) -> Result<BootstrapMode, JoinError> {
         let identity = self.dir.identity();
@@ -283,7 +290,7 @@ impl Bootstrapper<'_> {
             return Ok(());
         };
 
-        match self.handshake(broker, false).await {
+        match self.handshake(broker, HandshakePurpose::Probe).await {
             Ok(response) if response.has_member(cluster) && response.process != self.process => {
                 let cluster = short_name(cluster);
                 let address = own_entry.address;
@@ -316,7 +323,7 @@ impl Bootstrapper<'_> {
             }
             MemberStatus::Removed => Err(JoinError::Removed { broker, cluster }),
             MemberStatus::Expected => {
-                let result = self.handshake(from, true).await;
+                let result = self.handshake(from, HandshakePurpose::Join).await;
                 let accepted = result
                     .ok()
                     .filter(|response| response.status == MemberStatus::Member);
@@ -441,10 +448,14 @@ impl Bootstrapper<'_> {
         bootstrap_with(&request.initial_members)
     }
 
-    async fn handshake(&self, to: BrokerId, join: bool) -> Result<HandshakeResponse, PeerError> {
+    async fn handshake(
+        &self,
+        to: BrokerId,
+        purpose: HandshakePurpose,
+    ) -> Result<HandshakeResponse, PeerError> {
         let request = HandshakeRequest {
             initial_members: self.initial_members.clone(),
-            join,
+            join: purpose == HandshakePurpose::Join,
             ..HandshakeRequest::new(self.dir.identity().incarnation)
         };
         send_handshake(self.peers, to, &request).await
@@ -452,7 +463,9 @@ impl Bootstrapper<'_> {
 
     async fn handshake_all(&self) -> HandshakeResults {
         let others = self.peers.others();
-        let requests = others.iter().map(|peer| self.handshake(peer.id, false));
+        let requests = others
+            .iter()
+            .map(|peer| self.handshake(peer.id, HandshakePurpose::Probe));
         let responses = futures_util::future::join_all(requests).await;
 
         let mut results = HandshakeResults::default();

@@ -29,7 +29,7 @@ use crate::chunk::{BatchChunk, ChunkTimestamps};
 use crate::disk::Disk;
 use crate::error::{DiskSpaceError, LogError, OpenError, ReadError};
 use crate::format::Batch;
-use crate::open::{OpenedLog, open_recovered};
+use crate::open::{OpenedLog, WriterMode, open_recovered};
 use crate::open_report::OpenReport;
 use crate::options::{Fsync, LogOptions, Retention};
 use crate::recovery::recover;
@@ -60,12 +60,19 @@ pub struct InlineAppendCounts {
     pub misses: u64,
 }
 
+/// Whether the log accepts operations.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SubmitState {
+    Open,
+    Closed,
+}
+
 struct LogInner {
     shared: Arc<SharedLog>,
     queue: OpSender,
     /// Locked while an append gets its offsets, and while an operation enters the queue. So operations enter the queue
-    /// in the order in which they change the log's state. The value is `true` once the log is closed.
-    submit: Mutex<bool>,
+    /// in the order in which they change the log's state.
+    submit: Mutex<SubmitState>,
     writer_handle: WriterHandle,
     checkpoint: Mutex<()>,
 }
@@ -91,7 +98,7 @@ impl Log {
             queue,
             report,
             lock,
-        } = open_recovered(recovered, disk, dir, options, clock, false)?;
+        } = open_recovered(recovered, disk, dir, options, clock, WriterMode::Pooled)?;
         let writer_handle = WriterHandle::pooled(writer, lock).map_err(|source| OpenError::Io {
             operation: "start a writer thread for",
             path: dir.to_owned(),
@@ -121,7 +128,7 @@ impl Log {
             queue,
             report,
             lock,
-        } = open_recovered(recovered, disk, dir, options, clock, true)?;
+        } = open_recovered(recovered, disk, dir, options, clock, WriterMode::Driven)?;
         let (writer_handle, driver) = WriterHandle::driven(writer, lock, wake);
         Ok((Self::new(shared, queue, writer_handle), report, driver))
     }
@@ -130,7 +137,7 @@ impl Log {
         let inner = LogInner {
             shared,
             queue,
-            submit: Mutex::new(false),
+            submit: Mutex::new(SubmitState::Open),
             writer_handle,
             checkpoint: Mutex::new(()),
         };
@@ -204,8 +211,8 @@ impl Log {
         done: DoneCallback,
         try_inline: impl FnOnce(WriterOp) -> Option<WriterOp>,
     ) -> Result<(), LogError> {
-        let closed = self.inner.submit.lock();
-        if *closed {
+        let submit = self.inner.submit.lock();
+        if *submit == SubmitState::Closed {
             return Err(LogError::Closed);
         }
         let shared = &self.inner.shared;
@@ -224,10 +231,10 @@ impl Log {
             .sum();
         shared.queued_bytes.fetch_add(bytes, Ordering::Relaxed);
         if let Some(op) = try_inline(WriterOp::Append { writes, done }) {
-            self.enqueue(*closed, op).map_err(|_| LogError::Closed)?;
+            self.enqueue(*submit, op).map_err(|_| LogError::Closed)?;
         }
 
-        drop(closed);
+        drop(submit);
         self.inner.writer_handle.drain_excess();
         Ok(())
     }
@@ -245,8 +252,8 @@ impl Log {
         }
 
         let queued = {
-            let closed = self.inner.submit.lock();
-            self.enqueue(*closed, WriterOp::Vote { vote, done })
+            let submit = self.inner.submit.lock();
+            self.enqueue(*submit, WriterOp::Vote { vote, done })
         };
         self.finish_submit(queued);
     }
@@ -316,13 +323,13 @@ impl Log {
     pub fn truncate_after(&self, last: Option<RaftIndex>, done: DoneCallback) {
         let (applied_tx, applied_rx) = bounded(0);
         let queued = {
-            let closed = self.inner.submit.lock();
+            let submit = self.inner.submit.lock();
             let op = WriterOp::Truncate {
                 last,
                 done,
                 applied_tx,
             };
-            let queued = self.enqueue(*closed, op);
+            let queued = self.enqueue(*submit, op);
             if queued.is_ok() {
                 self.inner.writer_handle.wait_until_applied(&applied_rx);
             }
@@ -389,11 +396,11 @@ impl Log {
         end_offset: Option<Offset>,
         done: DoneCallback,
     ) {
-        let closed = self.inner.submit.lock();
+        let submit = self.inner.submit.lock();
         let last = self.inner.shared.state.read().last;
         let is_past_end = last.is_none_or(|(_, last_index)| upto > last_index);
         if is_past_end && (term.is_none() || end_offset.is_none()) {
-            drop(closed);
+            drop(submit);
             let message = format!(
                 "cannot purge up to entry {upto}: the log ends before it, \
                  and its term and offset were not supplied"
@@ -413,11 +420,11 @@ impl Log {
             done,
             applied_tx,
         };
-        let queued = self.enqueue(*closed, op);
+        let queued = self.enqueue(*submit, op);
         if is_past_end && queued.is_ok() {
             self.inner.writer_handle.wait_until_applied(&applied_rx);
         }
-        drop(closed);
+        drop(submit);
         self.finish_submit(queued);
     }
 
@@ -599,11 +606,11 @@ impl Log {
         let done = Box::new(move |result| drop(sender.send(result)));
 
         let queued = {
-            let closed = self.inner.submit.lock();
-            if *closed {
+            let submit = self.inner.submit.lock();
+            if *submit == SubmitState::Closed {
                 return Err(io::Error::other(LogError::Closed));
             }
-            self.enqueue(*closed, op(done))
+            self.enqueue(*submit, op(done))
         };
         self.finish_submit(queued);
         self.inner.writer_handle.drain();
@@ -618,13 +625,13 @@ impl Log {
     }
 
     pub(crate) fn is_closed(&self) -> bool {
-        *self.inner.submit.lock()
+        *self.inner.submit.lock() == SubmitState::Closed
     }
 
     /// Queues an operation, or returns it if the log is closed. The caller must hold the mutex `submit`, and passes its
-    /// value as `closed`.
-    fn enqueue(&self, closed: bool, op: WriterOp) -> Result<(), WriterOp> {
-        if closed {
+    /// value as `submit`.
+    fn enqueue(&self, submit: SubmitState, op: WriterOp) -> Result<(), WriterOp> {
+        if submit == SubmitState::Closed {
             return Err(op);
         }
         self.inner.queue.reserve();
@@ -646,8 +653,8 @@ impl Log {
 impl LogInner {
     fn close(&self) {
         {
-            let mut closed = self.submit.lock();
-            if !std::mem::replace(&mut *closed, true) {
+            let mut submit = self.submit.lock();
+            if std::mem::replace(&mut *submit, SubmitState::Closed) == SubmitState::Open {
                 // This does not wait for space, because the caller may be a callback, which the writer waits for.
                 let _ = self.queue.push(WriterOp::Close);
             }

@@ -30,6 +30,15 @@ pub(crate) struct OpenedLog {
     pub lock: Box<dyn DiskLock>,
 }
 
+/// Who runs the writer of a log.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum WriterMode {
+    /// The threads that all logs share.
+    Pooled,
+    /// The owner of the log.
+    Driven,
+}
+
 /// Creates the shared state and the writer from what recovery found on disk. A driven log does not share
 /// the budgets of the process.
 pub(crate) fn open_recovered(
@@ -38,8 +47,9 @@ pub(crate) fn open_recovered(
     dir: &Path,
     options: LogOptions,
     clock: SharedClock,
-    is_driven: bool,
+    mode: WriterMode,
 ) -> Result<OpenedLog, OpenError> {
+    let is_driven = mode == WriterMode::Driven;
     let end = recovered.last.map(|(term, index)| LogPosition {
         term,
         index,

@@ -264,7 +264,7 @@ impl LogWriter {
             return;
         }
         if self.is_sync_stalled() {
-            let _ = self.finish_sync(true);
+            let _ = self.finish_sync();
         }
 
         let writes = std::mem::take(&mut self.writes);

@@ -36,6 +36,13 @@ pub struct SeriesCursor<'a> {
     previous_samples: Range<usize>,
 }
 
+/// What happens to the staleness markers of a chunk when it is loaded.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum StaleMarkers {
+    Keep,
+    Skip,
+}
+
 impl ChunkBuffer {
     fn reset(&mut self, index: usize) {
         self.samples.clear();
@@ -48,7 +55,7 @@ impl ChunkBuffer {
         &mut self,
         series: &dyn SeriesChunks,
         chunks: Range<usize>,
-        keeps_stale: bool,
+        stale_markers: StaleMarkers,
         querier: &dyn Querier,
     ) -> Result<&[Sample], Error> {
         if !self.chunks.contains(&chunks.start) {
@@ -63,7 +70,7 @@ impl ChunkBuffer {
         while self.chunks.end < chunks.end {
             let start = self.samples.len();
             series.decode(self.chunks.end, &mut self.samples)?;
-            if !keeps_stale
+            if stale_markers == StaleMarkers::Skip
                 && self.samples[start..]
                     .iter()
                     .any(|sample| sample.value.is_stale())
@@ -149,10 +156,12 @@ impl<'a> SeriesCursor<'a> {
                 }));
             }
 
-            let samples =
-                self.buffers
-                    .window
-                    .load(self.series, index..index + 1, true, self.querier)?;
+            let samples = self.buffers.window.load(
+                self.series,
+                index..index + 1,
+                StaleMarkers::Keep,
+                self.querier,
+            )?;
             let end = &mut self.previous_samples.end;
             *end = seek(samples, *end, |sample| sample.ms <= ms);
             if let Some(last) = samples[..*end].last() {
@@ -170,10 +179,10 @@ impl<'a> SeriesCursor<'a> {
             return Ok(&[]);
         }
 
-        let samples = self
-            .buffers
-            .window
-            .load(self.series, chunks, false, self.querier)?;
+        let samples =
+            self.buffers
+                .window
+                .load(self.series, chunks, StaleMarkers::Skip, self.querier)?;
         let Range { start, end } = &mut self.previous_samples;
         *end = seek(samples, *end, |sample| sample.ms <= end_ms);
         *start = seek(&samples[..*end], *start, |sample| sample.ms <= start_ms);
@@ -199,8 +208,12 @@ impl<'a> SeriesCursor<'a> {
                 }
                 _ => {
                     let buffer = &mut self.buffers.edges[usize::from(index > chunks.start)];
-                    let samples =
-                        buffer.load(self.series, index..index + 1, false, self.querier)?;
+                    let samples = buffer.load(
+                        self.series,
+                        index..index + 1,
+                        StaleMarkers::Skip,
+                        self.querier,
+                    )?;
                     let floats = within(samples, start_ms, end_ms)
                         .iter()
                         .map(|sample| (sample.ms, sample.value.float().unwrap_or(f64::NAN)));

@@ -120,6 +120,13 @@ fn lookup_aggregation(name: &str) -> Option<(Aggregation, &'static [ValueType])>
     })
 }
 
+/// Where a duration stands in a query.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum DurationContext {
+    Expression,
+    AfterOffset,
+}
+
 impl<'a> Parser<'a> {
     fn peek(&self) -> &Token<'a> {
         let (_, token) = &self.tokens[self.next];
@@ -447,7 +454,7 @@ impl<'a> Parser<'a> {
             };
 
             let is_repeated = if is_offset {
-                let offset = self.parse_duration_operand(false)?;
+                let offset = self.parse_duration_operand(DurationContext::AfterOffset)?;
                 modifiers.offset.replace(offset).is_some()
             } else {
                 modifiers.at.replace(self.parse_at()?).is_some()
@@ -524,7 +531,7 @@ impl<'a> Parser<'a> {
 
     /// Parses durations that are joined by arithmetic operators of at least this precedence.
     fn parse_duration(&mut self, min_precedence: u8) -> Result<DurationExpr, Error> {
-        let mut left = self.parse_duration_operand(true)?;
+        let mut left = self.parse_duration_operand(DurationContext::Expression)?;
         while let Some((Operator::Arithmetic(function), precedence)) = lookup_operator(self.peek())
             && precedence >= min_precedence
         {
@@ -538,7 +545,7 @@ impl<'a> Parser<'a> {
 
     /// Parses a duration without an operator. In an expression, a sign applies to a whole power. Directly after
     /// `offset` it does not, because a following `^` belongs to the query.
-    fn parse_duration_operand(&mut self, is_in_expression: bool) -> Result<DurationExpr, Error> {
+    fn parse_duration_operand(&mut self, context: DurationContext) -> Result<DurationExpr, Error> {
         if let Token::Number(seconds) = *self.peek() {
             self.next += 1;
             return Ok(DurationExpr::Seconds(seconds));
@@ -547,10 +554,10 @@ impl<'a> Parser<'a> {
         self.count_operand()?;
         if let Some(symbol) = self.eat_any(&["+", "-"]) {
             let sign = if symbol == "-" { -1.0 } else { 1.0 };
-            let operand = if is_in_expression {
+            let operand = if context == DurationContext::Expression {
                 self.parse_duration(POWER_PRECEDENCE)
             } else {
-                self.parse_duration_operand(false)
+                self.parse_duration_operand(DurationContext::AfterOffset)
             };
             return Ok(DurationExpr::Binary(
                 |a, b| a * b,

@@ -97,14 +97,19 @@ pub struct GroupHealth {
     pub failed: Option<String>,
 }
 
+/// What decides whether a group may still switch to openraft.
+#[derive(Debug, Default)]
+struct SwitchState {
+    is_shut_down: bool,
+}
+
 /// This broker's part in a running Raft group. Clones are handles of the same group.
 #[derive(Clone)]
 pub struct RaftGroup {
     pub(crate) id: GroupId,
     consensus: Arc<RwLock<Consensus>>,
-    /// Held while the group switches to openraft from [`SingleReplica`]. The `bool` says whether the group was shut
-    /// down.
-    switch_lock: Arc<Mutex<bool>>,
+    /// Held while the group switches to openraft from [`SingleReplica`].
+    switch_lock: Arc<Mutex<SwitchState>>,
     pub(crate) state: StateMachineAdapter,
     pub(crate) peers: Arc<Peers>,
     pub(crate) log: Log,
@@ -272,8 +277,8 @@ impl RaftGroup {
     }
 
     async fn switch_to_raft(&self) -> io::Result<Raft<RaftTypes, StateMachineAdapter>> {
-        let is_shut_down = self.switch_lock.lock().await;
-        if *is_shut_down {
+        let switch_state = self.switch_lock.lock().await;
+        if switch_state.is_shut_down {
             return Err(io::Error::other("the broker is shutting down"));
         }
 
@@ -592,8 +597,8 @@ impl RaftGroup {
     #[boxed]
     pub async fn shutdown(self) -> io::Result<()> {
         // The group may be switching from single-broker mode to openraft. Locking `switch_lock` waits for that switch
-        // to finish. Setting it to `true` marks the group as shut down, which prevents a later switch.
-        *self.switch_lock.lock().await = true;
+        // to finish. Marking the group as shut down prevents a later switch.
+        self.switch_lock.lock().await.is_shut_down = true;
         match self.consensus() {
             // If the log has failed, `close` returns an error. The shutdown continues without the entries that cannot
             // be written.

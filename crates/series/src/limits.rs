@@ -279,9 +279,18 @@ impl StoredState {
     }
 }
 
+/// How the reservation of a series ends.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ReservationOutcome {
+    /// The series is active now.
+    Stored,
+    /// The series was not stored.
+    Unused,
+}
+
 impl SeriesUsage {
-    /// Ends a reservation. `is_stored` says whether the series is active now.
-    fn release(&mut self, series: SeriesHash, is_stored: bool) {
+    /// Ends a reservation.
+    fn release(&mut self, series: SeriesHash, outcome: ReservationOutcome) {
         let Some(ReservedSeries {
             labels,
             topic,
@@ -300,7 +309,7 @@ impl SeriesUsage {
             return;
         };
         usage.reserved -= size;
-        if !is_stored
+        if outcome == ReservationOutcome::Unused
             && let Some(bytes) = other_account
                 .as_ref()
                 .and_then(|account| usage.other_accounts.get_mut(account))
@@ -465,7 +474,7 @@ impl SeriesLimiter {
                 .and_modify(|topic| topic.active = active);
         }
         for (hash, _) in stored {
-            usage.release(hash, true);
+            usage.release(hash, ReservationOutcome::Stored);
         }
         usage
             .topics
@@ -526,7 +535,7 @@ impl SeriesLimiter {
         }
 
         for hash in expired {
-            usage.release(hash, false);
+            usage.release(hash, ReservationOutcome::Unused);
         }
         usage.reserved.shrink_to_fit();
     }
@@ -869,7 +878,7 @@ impl Drop for SeriesReservation {
 
         let mut usage = self.limiter.usage.lock();
         for hash in &self.reserved {
-            usage.release(*hash, false);
+            usage.release(*hash, ReservationOutcome::Unused);
         }
         for (hash, previous) in self.replaced.iter().rev() {
             match previous {

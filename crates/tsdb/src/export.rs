@@ -39,10 +39,12 @@ impl ImportedChunks {
                 .get(frame.position.try_into().ok()?..)?
                 .get(..frame.length as usize)
         };
-        decode_chunk(chunk, out, |frame, decode| {
-            Ok(content(frame).and_then(decode))
-        })?
-        .ok_or_else(invalid)
+        decode_chunk(
+            chunk,
+            out,
+            |frame, decode| content(frame).and_then(decode).ok_or_else(invalid),
+            invalid,
+        )
     }
 }
 

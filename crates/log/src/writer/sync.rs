@@ -113,7 +113,7 @@ impl LogWriter {
 
     /// Makes everything that is written durable.
     pub(super) fn sync(&mut self) -> io::Result<()> {
-        self.finish_sync(true)?;
+        self.finish_sync()?;
         if !self.is_dirty {
             return Ok(());
         }
@@ -140,7 +140,7 @@ impl LogWriter {
     pub(super) fn maybe_sync(&mut self) {
         // The error can be ignored here. Callers that waited for the sync have received it, and other callers
         // see it in the log's health status.
-        let _ = self.finish_sync(false);
+        let _ = self.try_finish_sync();
         if !self.time_until_sync().is_some_and(|wait| wait.is_zero()) {
             return;
         }
@@ -191,11 +191,28 @@ impl LogWriter {
         Ok(())
     }
 
-    /// Handles the result of the running sync. If the sync is not finished, waits for it only if `wait` is set.
-    pub(super) fn finish_sync(&mut self, wait: bool) -> io::Result<()> {
-        let Some(result) = self.poll_sync_result(wait) else {
+    /// Waits for the running sync, if there is one, and handles its result.
+    pub(super) fn finish_sync(&mut self) -> io::Result<()> {
+        let Some(InFlightSync { task, result, .. }) = &self.sync_in_flight else {
             return Ok(());
         };
+        task.run();
+        let result = result.recv().map_err(io::Error::other).flatten();
+        self.handle_sync_result(result)
+    }
+
+    /// Handles the result of the running sync if it has finished.
+    fn try_finish_sync(&mut self) -> io::Result<()> {
+        let Some(sync) = &self.sync_in_flight else {
+            return Ok(());
+        };
+        let Ok(result) = sync.result.try_recv() else {
+            return Ok(());
+        };
+        self.handle_sync_result(result)
+    }
+
+    fn handle_sync_result(&mut self, result: io::Result<()>) -> io::Result<()> {
         let Some(InFlightSync { size, waiters, .. }) = self.sync_in_flight.take() else {
             return Ok(());
         };
@@ -209,18 +226,9 @@ impl LogWriter {
         outcome
     }
 
-    fn poll_sync_result(&self, wait: bool) -> Option<io::Result<()>> {
-        let InFlightSync { task, result, .. } = self.sync_in_flight.as_ref()?;
-        if !wait {
-            return result.try_recv().ok();
-        }
-        task.run();
-        Some(result.recv().map_err(io::Error::other).flatten())
-    }
-
     /// Syncs one last time before the writer ends, and completes all callers that are still waiting for a sync.
     pub(super) fn final_sync(&mut self) {
-        let _ = self.finish_sync(true);
+        let _ = self.finish_sync();
         let synced = self.try_or_fail("sync", |writer| {
             writer.sync()?;
             writer.hint_file.sync()

@@ -114,10 +114,12 @@ fn parse_tables(footer: &[u8]) -> Option<Tables<'_>> {
 impl Block {
     /// Reports the block as corrupt unless `value` was decoded.
     fn or_mark_corrupt<T>(&self, value: Option<T>) -> Result<T, TsdbError> {
-        value.ok_or_else(|| {
-            self.is_corrupt.store(true, Ordering::Relaxed);
-            TsdbError::Corrupt(self.meta)
-        })
+        value.ok_or_else(|| self.mark_corrupt())
+    }
+
+    fn mark_corrupt(&self) -> TsdbError {
+        self.is_corrupt.store(true, Ordering::Relaxed);
+        TsdbError::Corrupt(self.meta)
     }
 
     fn read(&self, position: u64, length: u64) -> Result<Vec<u8>, TsdbError> {
@@ -135,7 +137,7 @@ impl Block {
         let file = self.dir.cache.files.get_or_insert_with(&self.id, open);
         match file.and_then(|file| read_exact_at(&*file, &mut bytes, position)) {
             Ok(()) => Ok(bytes),
-            Err(error) if is_corruption(&error) => self.or_mark_corrupt(None),
+            Err(error) if is_corruption(&error) => Err(self.mark_corrupt()),
             Err(error) => Err(error.into()),
         }
     }
@@ -186,7 +188,7 @@ impl Block {
     }
 
     /// Passes the entries of a table to `visit`, from the first whose key is at least `from` until it breaks. It also
-    /// gets the number of the entry.
+    /// gets the number of the entry, and returns `None` if the entry is corrupt.
     fn scan(
         &self,
         pages: &[PageEntry],
@@ -222,26 +224,22 @@ impl Block {
         Ok(())
     }
 
-    /// Passes each value of a label and its postings to `visit`, from the value `from` on, while it returns true.
+    /// Passes each value of a label and its postings to `visit`, from the value `from` on, until it breaks. It
+    /// returns `None` if the postings are corrupt.
     fn scan_values(
         &self,
         name: &str,
         from: &str,
-        mut visit: impl FnMut(&str, &[u8]) -> Option<bool>,
+        mut visit: impl FnMut(&str, &[u8]) -> Option<ControlFlow<()>>,
     ) -> Result<(), TsdbError> {
         let footer = self.load_footer()?;
         let pages = self.or_mark_corrupt(parse_tables(&footer))?.postings;
         let from = [name.as_bytes(), &[SEPARATOR], from.as_bytes()].concat();
         self.scan(pages, &from, |_, key, ids| {
-            let continues = match key.strip_prefix(&from[..=name.len()]) {
-                Some(value) => visit(std::str::from_utf8(value).ok()?, ids)?,
-                None => false,
-            };
-            Some(if continues {
-                ControlFlow::Continue(())
-            } else {
-                ControlFlow::Break(())
-            })
+            match key.strip_prefix(&from[..=name.len()]) {
+                Some(value) => visit(std::str::from_utf8(value).ok()?, ids),
+                None => Some(ControlFlow::Break(())),
+            }
         })
     }
 
@@ -268,7 +266,14 @@ impl Block {
             CandidateSeries::find(matchers, self.meta.series, budget, |matcher, visit| {
                 self.scan_values(matcher.name, matcher.prefix, |value, differences| {
                     let last_id = decode_postings(differences, &mut postings)?;
-                    (last_id < self.meta.series).then(|| visit(value, &postings))
+                    if last_id >= self.meta.series {
+                        return None;
+                    }
+                    if visit(value, &postings) {
+                        Some(ControlFlow::Continue(()))
+                    } else {
+                        Some(ControlFlow::Break(()))
+                    }
                 })
             })?;
 
@@ -341,7 +346,7 @@ impl Block {
         if let Some(name) = name {
             return self.scan_values(name, "", |value, _| {
                 visit(value);
-                Some(true)
+                Some(ControlFlow::Continue(()))
             });
         }
 
@@ -378,20 +383,23 @@ impl Block {
 
     /// Appends the samples of a chunk to `out`.
     pub fn decode(&self, chunk: &ChunkMeta, out: &mut Samples) -> Result<(), TsdbError> {
-        let decoded = decode_chunk(chunk, out, |frame, decode| {
-            self.read_frame(frame, decode).map(Some)
-        })?;
-        self.or_mark_corrupt(decoded)
+        decode_chunk(
+            chunk,
+            out,
+            |frame, decode| self.read_frame(frame, decode),
+            || self.mark_corrupt(),
+        )
     }
 }
 
-/// Appends the samples of a chunk to `out`. `with_frame` passes the content of a frame to its second argument. Returns
-/// `None` if the chunk is not valid.
+/// Appends the samples of a chunk to `out`. `with_frame` passes the content of a frame to its second argument, and
+/// fails if that cannot decode it. `invalid` returns the error for a chunk whose times are not valid.
 pub fn decode_chunk(
     chunk: &ChunkMeta,
     out: &mut Samples,
-    with_frame: impl Fn(FrameRef, &mut dyn FnMut(&[u8]) -> Option<()>) -> Result<Option<()>, TsdbError>,
-) -> Result<Option<()>, TsdbError> {
+    with_frame: impl Fn(FrameRef, &mut dyn FnMut(&[u8]) -> Option<()>) -> Result<(), TsdbError>,
+    invalid: impl FnOnce() -> TsdbError,
+) -> Result<(), TsdbError> {
     let start = out.times.len();
     let first_ms = chunk.info.first_ms;
     let last_ms = chunk.info.last_ms;
@@ -408,27 +416,25 @@ pub fn decode_chunk(
 
     let times = &mut out.times[start..];
     let values = &mut out.values[start..];
-    if let Some(frame) = chunk.times
-        && with_frame(frame, &mut |bytes| get_integers(bytes, times))?.is_none()
-    {
-        return Ok(None);
+    if let Some(frame) = chunk.times {
+        with_frame(frame, &mut |bytes| get_integers(bytes, times))?;
     }
     let has_expected_ends = times[0] == first_ms && times[times.len() - 1] == last_ms;
     if !has_expected_ends || !times.is_sorted_by(|a, b| a < b) {
-        return Ok(None);
+        return Err(invalid());
     }
 
     let mut objects = Vec::new();
-    let decoded = match chunk.values {
-        ChunkValues::Constant(_) => Some(()),
+    match chunk.values {
+        ChunkValues::Constant(_) => {}
         ChunkValues::Numbers(frame) => with_frame(frame, &mut |bytes| get_numbers(bytes, values))?,
         ChunkValues::Objects { frame, .. } => with_frame(frame, &mut |bytes| {
             objects = get_objects(&decompress(bytes)?, values)?;
             Some(())
         })?,
-    };
+    }
     out.add_objects(start, &objects);
-    Ok(decoded)
+    Ok(())
 }
 
 /// Returns the distinct objects of a chunk, and writes the index of each sample's object to `values`.
