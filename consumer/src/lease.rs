@@ -138,6 +138,13 @@ pub enum LeaseOutcome {
     NotReady,
 }
 
+/// What an attempt to store a lease record is for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum AttemptKind {
+    AcquireOrRenew,
+    Release,
+}
+
 /// A lease that lets only one of several consumers with the same id be active at a time.
 pub struct Lease {
     config: ClientConfig,
@@ -220,7 +227,7 @@ impl Lease {
     /// # Errors
     /// Returns a [`LeaseError`] if the attempt fails. As far as this consumer knows, the lease is then unchanged.
     pub async fn acquire_or_renew(&mut self) -> Result<LeaseOutcome, LeaseError> {
-        self.attempt_with_timeout(false).await
+        self.attempt_with_timeout(AttemptKind::AcquireOrRenew).await
     }
 
     /// Releases the lease, so that another consumer with the same id can take over at once.
@@ -229,14 +236,17 @@ impl Lease {
     /// [`LeaseError`]: if the lease could not be released, another consumer takes over only after `TAKEOVER_TIMEOUT`.
     pub async fn release(&mut self) -> Result<(), LeaseError> {
         if self.sent_ms.take().is_some() {
-            self.attempt_with_timeout(true).await?;
+            self.attempt_with_timeout(AttemptKind::Release).await?;
         }
         Ok(())
     }
 
-    async fn attempt_with_timeout(&mut self, releasing: bool) -> Result<LeaseOutcome, LeaseError> {
+    async fn attempt_with_timeout(
+        &mut self,
+        kind: AttemptKind,
+    ) -> Result<LeaseOutcome, LeaseError> {
         self.is_storing = false;
-        let attempt = tokio::time::timeout(ATTEMPT_TIMEOUT, self.attempt(releasing)).await;
+        let attempt = tokio::time::timeout(ATTEMPT_TIMEOUT, self.attempt(kind)).await;
         let timeout_error = if self.is_storing {
             LeaseError::NotStored
         } else {
@@ -250,7 +260,8 @@ impl Lease {
         outcome
     }
 
-    async fn attempt(&mut self, releasing: bool) -> Result<LeaseOutcome, LeaseError> {
+    async fn attempt(&mut self, kind: AttemptKind) -> Result<LeaseOutcome, LeaseError> {
+        let releasing = kind == AttemptKind::Release;
         let mut client = Client::connect(self.config.clone()).await?;
         // The next attempt begins with the broker that has responded, and does not wait for the others again.
         let connected_index = self

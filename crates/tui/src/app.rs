@@ -208,7 +208,7 @@ impl App {
             // A late response to an earlier search is ignored.
             BrokerResponse::Metrics(search, _) if search != self.metrics.query.search => {}
             BrokerResponse::Metrics(_, listing) => self.metrics.listing = Some(Ok(listing)),
-            BrokerResponse::Stored(confirmation) => self.show_message(confirmation, false),
+            BrokerResponse::Stored(confirmation) => self.show_message(confirmation),
             BrokerResponse::Failed(request, error) => self.on_failure(request, error),
         }
     }
@@ -216,7 +216,7 @@ impl App {
     fn on_connected(&mut self, broker: String, broker_ms: u64) {
         self.sync_clock(broker_ms);
         if self.is_connection_lost() {
-            self.show_message(format!("connected to {broker} again"), false);
+            self.show_message(format!("connected to {broker} again"));
             self.schedule.reset_all();
         }
         self.connection = ConnectionState::Connected(broker);
@@ -241,10 +241,10 @@ impl App {
             BrokerRequest::Jobs => self.jobs = Some(Err(error)),
             BrokerRequest::Metrics(_) => self.metrics.listing = Some(Err(error)),
             BrokerRequest::AlertAction(action, label, _) => {
-                self.show_message(format!("cannot {} {label}: {error}", action.verb()), true);
+                self.show_error(format!("cannot {} {label}: {error}", action.verb()));
             }
             BrokerRequest::AddRule(rule) => {
-                self.show_message(format!("cannot add the rule {}: {error}", rule.name), true);
+                self.show_error(format!("cannot add the rule {}: {error}", rule.name));
             }
             // Without their history, the sparklines still show the values of each overview.
             BrokerRequest::RecentCpu => {}
@@ -253,7 +253,7 @@ impl App {
             BrokerRequest::Container(_)
             | BrokerRequest::ContainerEvents(..)
             | BrokerRequest::Alerts { .. }
-            | BrokerRequest::Cluster => self.show_message(error, true),
+            | BrokerRequest::Cluster => self.show_error(error),
         }
     }
 
@@ -284,10 +284,19 @@ impl App {
     }
 
     /// Shows a message for a while.
-    pub fn show_message(&mut self, text: String, is_error: bool) {
+    pub fn show_message(&mut self, text: String) {
         self.status_message = Some(StatusMessage {
             text,
-            is_error,
+            is_error: false,
+            until_ms: self.now_ms + STATUS_MESSAGE_MS,
+        });
+    }
+
+    /// Shows an error for a while.
+    pub fn show_error(&mut self, text: String) {
+        self.status_message = Some(StatusMessage {
+            text,
+            is_error: true,
             until_ms: self.now_ms + STATUS_MESSAGE_MS,
         });
     }
@@ -359,7 +368,7 @@ impl App {
     fn press_on_metrics(&mut self, code: KeyCode) -> Option<KeyEffect> {
         match self.metrics.press(code)? {
             MetricsEffect::Load => self.reload_metrics(),
-            MetricsEffect::ShowError(reason) => self.show_message(reason.to_owned(), true),
+            MetricsEffect::ShowError(reason) => self.show_error(reason.to_owned()),
             MetricsEffect::AddRule(rule) => {
                 return Some(KeyEffect::Request(BrokerRequest::AddRule(rule)));
             }
@@ -375,8 +384,8 @@ impl App {
     fn press_on_list(&mut self, code: KeyCode) {
         match code {
             KeyCode::Char('/') => self.typing = true,
-            KeyCode::Char('s') => self.sort = self.sort.step(false),
-            KeyCode::Char('S') => self.sort = self.sort.step(true),
+            KeyCode::Char('s') => self.sort = self.sort.next_column(),
+            KeyCode::Char('S') => self.sort = self.sort.previous_column(),
             KeyCode::Char('r') => self.sort.reversed = !self.sort.reversed,
             KeyCode::Char('n') => self.sort = self.sort.by_column(SortColumn::Name),
             KeyCode::Char('c') => self.sort = self.sort.by_column(SortColumn::Cpu),
@@ -563,7 +572,7 @@ impl App {
             .find(|(topic, _)| Some(*topic) == selected)
             .or(alerts.first());
         let Some((topic, alert)) = found else {
-            self.show_message("there is no alert in the list".to_owned(), true);
+            self.show_error("there is no alert in the list".to_owned());
             return None;
         };
 

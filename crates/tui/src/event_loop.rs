@@ -160,7 +160,7 @@ impl PendingRequests {
     fn submit(&mut self, request: BrokerRequest, app: &mut App) {
         if self.in_flight.len() >= IN_FLIGHT_MAX {
             let text = "the broker has not responded yet: try again shortly";
-            return app.show_message(text.to_owned(), true);
+            return app.show_error(text.to_owned());
         }
 
         let kind = request.kind();

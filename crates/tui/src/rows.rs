@@ -141,13 +141,21 @@ pub struct SortOrder {
 }
 
 impl SortOrder {
-    /// Sorts by the next column, or by the previous one.
-    pub fn step(self, back: bool) -> Self {
+    /// Sorts by the next column.
+    pub fn next_column(self) -> Self {
+        self.advance(1)
+    }
+
+    /// Sorts by the previous column.
+    pub fn previous_column(self) -> Self {
+        self.advance(COLUMNS.len() - 1)
+    }
+
+    fn advance(self, step: usize) -> Self {
         let index = COLUMNS
             .iter()
             .position(|column| *column == self.column)
             .unwrap_or(0);
-        let step = if back { COLUMNS.len() - 1 } else { 1 };
         Self {
             column: COLUMNS[(index + step) % COLUMNS.len()],
             reversed: false,
