@@ -171,7 +171,7 @@ impl Supervisor {
             self.reap_children();
             self.restart_collectors();
             self.read_pipes();
-            self.measure();
+            self.send_samples_if_due();
             self.pipeline.outbox.drive();
         };
         info!("shutting down: stopping the collectors, then sending the remaining samples");
@@ -286,7 +286,7 @@ impl Supervisor {
         }
     }
 
-    fn measure(&mut self) {
+    fn send_samples_if_due(&mut self) {
         let now = ClockReading::now(&self.config.clock);
         if !self.ticker.try_tick(now.monotonic_us) {
             return;

@@ -24,7 +24,7 @@ impl ClockJumpDetector {
 
     /// Returns the wall-clock time in Unix milliseconds. If the clock has jumped since the last call, also returns the
     /// size of the jump in milliseconds.
-    pub(super) fn now(&mut self) -> (u64, Option<i64>) {
+    pub(super) fn read_and_detect(&mut self) -> (u64, Option<i64>) {
         let wall_ms = self.clock.wall_ms();
         let monotonic_ms = self.clock.monotonic_ms();
         let expected_ms = self.wall_ms + (monotonic_ms - self.monotonic_ms);
@@ -78,7 +78,11 @@ mod tests {
         ] {
             clock.wall.store(wall, Ordering::Relaxed);
             clock.monotonic.store(monotonic, Ordering::Relaxed);
-            assert_eq!(detector.now(), (wall * 1000, by), "{wall} {monotonic}");
+            assert_eq!(
+                detector.read_and_detect(),
+                (wall * 1000, by),
+                "{wall} {monotonic}"
+            );
         }
     }
 }

@@ -70,7 +70,9 @@ pub(super) async fn poll(
                     error = None;
                     is_refused = false;
                     if let Some(connection) = &mut client {
-                        let failure = probe.check(connection, &cluster.partitions).await;
+                        let failure = probe
+                            .probe_partitions(connection, &cluster.partitions)
+                            .await;
                         // After a timeout, the late response would be taken for that of the next request.
                         if failure.is_some() {
                             client = None;

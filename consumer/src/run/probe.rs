@@ -53,7 +53,7 @@ impl PartitionProbe {
     }
 
     /// Returns why a partition stores no records, or `None` if all do.
-    pub(super) async fn check(
+    pub(super) async fn probe_partitions(
         &mut self,
         client: &mut Client,
         partitions: &[PartitionInfo],

@@ -43,7 +43,7 @@ impl OutageDetector {
     }
 
     /// Returns the change, if there is one. `evaluated_ms` is the time of the last evaluation.
-    pub(super) fn check(
+    pub(super) fn observe(
         &mut self,
         now_ms: u64,
         evaluated_ms: Option<u64>,
@@ -85,7 +85,7 @@ mod tests {
         let mut evaluated_ms = None;
         let changes = |second: &u64| {
             evaluated_ms = evaluates(*second).then_some(second * 1000).or(evaluated_ms);
-            detector.check(second * 1000, evaluated_ms).is_some()
+            detector.observe(second * 1000, evaluated_ms).is_some()
         };
         (1..3600).filter(changes).collect()
     }
@@ -118,10 +118,10 @@ mod tests {
     fn a_suspension_of_the_process_is_reported_afterwards() {
         let mut detector = OutageDetector::new(TIMEOUT, 0, false);
         let down = OutageTransition::Down { for_ms: 300_000 };
-        assert_eq!(detector.check(300_100, Some(300_000)), Some(down));
-        assert_eq!(detector.check(315_000, Some(315_000)), None);
+        assert_eq!(detector.observe(300_100, Some(300_000)), Some(down));
+        assert_eq!(detector.observe(315_000, Some(315_000)), None);
         assert_eq!(
-            detector.check(330_000, Some(330_000)),
+            detector.observe(330_000, Some(330_000)),
             Some(OutageTransition::Recovered)
         );
     }

@@ -176,7 +176,7 @@ impl Watchdog {
             tokio::select! {
                 _ = check.tick() => {
                     let now_ms = self.clock.monotonic_ms();
-                    if let Some(transition) = detector.check(now_ms, self.progress.evaluated_ms()) {
+                    if let Some(transition) = detector.observe(now_ms, self.progress.evaluated_ms()) {
                         self.notify(transition);
                     }
                 }

@@ -689,7 +689,7 @@ impl Client {
 
             let input = decoder.buffer();
             input.reserve(CHUNK_BYTES);
-            match timeout(limit, stream.step(Some(input), &mut out)).await {
+            match timeout(limit, stream.transfer(Some(input), &mut out)).await {
                 Ok(done) => done.map_err(lost)?,
                 Err(_) => {
                     return Err(ClientError::TimedOut {

@@ -317,7 +317,7 @@ async fn serve(
         input.reserve(CHUNK_BYTES);
 
         tokio::select! {
-            done = stream.step(Some(&mut input), &mut out) => {
+            done = stream.transfer(Some(&mut input), &mut out) => {
                 done.map_err(DisconnectReason::other)?;
                 if input.is_empty() {
                     continue;

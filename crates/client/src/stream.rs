@@ -1,6 +1,6 @@
 //! Opens and drives the connection of an async client to a broker, with or without TLS.
 //!
-//! TLS keeps written bytes in a buffer of its own while the socket is full. [`MaybeTlsStream::step`] therefore always
+//! TLS keeps written bytes in a buffer of its own while the socket is full. [`MaybeTlsStream::transfer`] therefore always
 //! flushes, even if the caller has nothing more to write. Otherwise the end of a large request would never be sent.
 
 use std::future::{Future, poll_fn};
@@ -34,7 +34,7 @@ impl MaybeTlsStream {
 
     /// Waits until some bytes of `out` were sent, or some received bytes were appended to `input`. The end of the
     /// stream is an error. Cancel safe.
-    pub(super) async fn step(
+    pub(super) async fn transfer(
         &mut self,
         mut input: Option<&mut BytesMut>,
         out: &mut impl Buf,
@@ -159,7 +159,7 @@ mod tests {
         let mut input = BytesMut::new();
         let mut out = &[b'x'; 100][..];
         while input.is_empty() {
-            let step = stream.step(Some(&mut input), &mut out);
+            let step = stream.transfer(Some(&mut input), &mut out);
             timeout(Duration::from_secs(30), step)
                 .await
                 .expect("in time")

@@ -70,7 +70,7 @@ pub(super) async fn authorize(
     next: Next,
 ) -> Response {
     let (mut parts, mut body) = request.into_parts();
-    let mut response = match layer.check(&conn, &mut parts, &mut body).await {
+    let mut response = match layer.admit_request(&conn, &mut parts, &mut body).await {
         Ok(()) => {
             let mut request = Request::from_parts(parts, body);
             // The body was read within this route's size limit. axum's extractors must not apply their own limit.
@@ -97,14 +97,14 @@ pub(super) async fn authorize(
 
 impl AuthLayer {
     /// Checks a request, reads its body, and adds its principal to `parts`.
-    async fn check(
+    async fn admit_request(
         &self,
         conn: &ConnectionContext,
         parts: &mut Parts,
         body: &mut Body,
     ) -> Result<(), Problem> {
         let accepts_forms = self.action.starts_with("POST /messages/")
-            || sqs::has_path(parts) && !sqs::is_json_protocol(parts);
+            || sqs::matches_route(parts) && !sqs::is_json_protocol(parts);
         let mut origin_check = self.state.origin_policy.check(&parts.headers);
         if accepts_forms && origin_check.is_ok() {
             origin_check = csrf::check_form(&parts.headers);

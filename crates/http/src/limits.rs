@@ -414,7 +414,7 @@ impl<S> LimitedConnection<S> {
 
     /// Fails when the connection has lasted too long, or when the broker evicts it.
     /// Otherwise, makes sure that the current task is woken when either happens.
-    fn check(&mut self, context: &mut Context<'_>) -> io::Result<()> {
+    fn poll_deadline_and_eviction(&mut self, context: &mut Context<'_>) -> io::Result<()> {
         let permit = self.conn.permit();
         if !Arc::ptr_eq(permit, &self.socket.permit) {
             self.evicted.set(permit.evicted().clone().cancelled_owned());
@@ -442,7 +442,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for LimitedConnection<S> {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        self.check(context)?;
+        self.poll_deadline_and_eviction(context)?;
         Pin::new(&mut self.socket).poll_read(context, buffer)
     }
 }
@@ -470,7 +470,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for LimitedConnection<S> {
             self.deadline.set(sleep(MAX_LIFETIME));
         }
 
-        self.check(context)?;
+        self.poll_deadline_and_eviction(context)?;
         let written = Pin::new(&mut self.socket).poll_write_vectored(context, buffers);
         let ConnectionPermits {
             is_stream,
@@ -491,12 +491,12 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for LimitedConnection<S> {
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         // The time limit is checked here too. With TLS, a flush or a shutdown can block if the client does not read.
-        self.check(context)?;
+        self.poll_deadline_and_eviction(context)?;
         Pin::new(&mut self.socket).poll_flush(context)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.check(context)?;
+        self.poll_deadline_and_eviction(context)?;
         Pin::new(&mut self.socket).poll_shutdown(context)
     }
 }

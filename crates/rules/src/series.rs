@@ -164,11 +164,11 @@ impl SeriesExpander {
         }
 
         let series_topic = Topic::new(&series_topic).ok()?;
-        let samples = self.samples_of(&series_topic, record, &labels, value);
+        let samples = self.ingest_value(&series_topic, record, &labels, value);
         Some((series_topic, samples))
     }
 
-    fn samples_of(
+    fn ingest_value(
         &mut self,
         topic: &Topic,
         record: &SeriesRecord,

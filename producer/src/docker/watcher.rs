@@ -210,7 +210,7 @@ impl<'a> EngineWatcher<'a> {
                 _ = list_ticks.tick() => {
                     self.list(&client).await?;
                 }
-                _ = stats_ticks.tick() => self.measure(&client).await?,
+                _ = stats_ticks.tick() => self.request_container_stats(&client).await?,
             }
         }
     }
@@ -447,7 +447,10 @@ impl<'a> EngineWatcher<'a> {
     }
 
     /// Requests the stats of the containers whose cgroup files are not visible to this process.
-    async fn measure(&mut self, client: &Arc<DockerClient>) -> Result<(), EngineError> {
+    async fn request_container_stats(
+        &mut self,
+        client: &Arc<DockerClient>,
+    ) -> Result<(), EngineError> {
         let stats_targets = self.stats_targets.borrow().clone();
         for (engine, id) in stats_targets {
             if engine == self.engine {

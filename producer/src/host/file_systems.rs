@@ -306,7 +306,9 @@ impl FileSystemReader {
             .retain(|point, _| selected.iter().any(|mount| mount.point == *point));
 
         let samples = selected.into_iter().filter_map(|mount| {
-            let usage = mount.shared_usage.or_else(|| self.measure(&mount))?;
+            let usage = mount
+                .shared_usage
+                .or_else(|| self.read_mount_usage(&mount))?;
             let usage = FsUsage {
                 became_read_only: mount.became_read_only,
                 ..usage
@@ -325,7 +327,7 @@ impl FileSystemReader {
 
     /// Measures a file system. A file system that is not on a local disk is measured in the background, because
     /// measuring it may block. For such a file system, the function returns the result of the previous measurement.
-    fn measure(&mut self, mount: &Mount) -> Option<FsUsage> {
+    fn read_mount_usage(&mut self, mount: &Mount) -> Option<FsUsage> {
         let path = self.disks.host.path(Path::new(&mount.point));
         if mount.is_on_disk() {
             return usage_if_mounted(&path);
@@ -601,11 +603,11 @@ mod tests {
         let mount = Mount::parse("1 0 0:9 / /nas rw - nfs4 nas:/ rw").expect("a mount");
         let (sender, receiver) = channel();
         reader.pending.insert("/nas".to_owned(), receiver);
-        assert_eq!(reader.measure(&mount), None);
+        assert_eq!(reader.read_mount_usage(&mount), None);
 
         let usage = FsUsage::from_path(dir.path()).expect("a file system");
         sender.send(Some(usage)).expect("waited for");
-        assert_eq!(reader.measure(&mount), Some(usage));
+        assert_eq!(reader.read_mount_usage(&mount), Some(usage));
     }
 
     #[test]

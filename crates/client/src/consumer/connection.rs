@@ -244,10 +244,10 @@ impl ConsumerConnection {
 
     /// Waits until bytes were written to the socket or, if `reads` is set, were read from it. Sends a health check if
     /// the connection is idle for too long. Returns an error if the broker does not reply in time. Cancel safe.
-    pub(super) async fn step(&mut self, reads: bool) -> Result<(), DisconnectReason> {
+    pub(super) async fn transfer(&mut self, reads: bool) -> Result<(), DisconnectReason> {
         let buffer = self.decoder.buffer();
         buffer.reserve(CHUNK_BYTES);
-        let io = self.stream.step(reads.then_some(buffer), &mut self.out);
+        let io = self.stream.transfer(reads.then_some(buffer), &mut self.out);
         match timeout(self.reply_timeout, io).await {
             Ok(done) => done.map_err(DisconnectReason::other),
             // Reading is paused (`!reads`) because the caller is slow to take records. So the timeout is not the

@@ -237,7 +237,7 @@ impl ConsumerTask {
                     // The caller is closing the subscription or has dropped it.
                     Err(_) => self.pending.clear(),
                 },
-                done = connection.step(reads) => done?,
+                done = connection.transfer(reads) => done?,
                 () = self.shared.acked.notified(), if may_acknowledge => {}
                 _ = closing.wait_for(|closing| *closing), if !is_closing => is_closing = true,
             }
@@ -374,6 +374,6 @@ pub(super) async fn next_message(
         if let Some(server_message) = connection.next_message()? {
             return Ok(server_message);
         }
-        connection.step(true).await?;
+        connection.transfer(true).await?;
     }
 }

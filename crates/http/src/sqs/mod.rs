@@ -186,7 +186,7 @@ fn is_through_proxy(request: &Parts, public_url: &str) -> bool {
 }
 
 /// Whether a request is for one of the routes of SQS.
-pub(super) fn has_path(request: &Parts) -> bool {
+pub(super) fn matches_route(request: &Parts) -> bool {
     let path = request.uri.path().trim_start_matches('/');
     request.method == Method::POST && (path.is_empty() || path.starts_with(names::ACCOUNT))
 }
@@ -199,7 +199,7 @@ pub(super) fn is_json_protocol(request: &Parts) -> bool {
 pub(super) fn error_response(request: &Parts, problem: Problem) -> Response {
     if is_json_protocol(request) {
         SqsError::from(problem).into_response()
-    } else if has_path(request)
+    } else if matches_route(request)
         && header_text(&request.headers, header::CONTENT_TYPE)
             .is_some_and(|content_type| content_type.contains("form-urlencoded"))
     {
