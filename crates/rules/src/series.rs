@@ -177,21 +177,7 @@ impl SeriesExpander {
     ) -> Vec<Result<Sample, SampleError>> {
         let header = &record.header;
         let name = labels.get(NAME);
-        let metadata = series::family_names(name)
-            .find_map(|name| self.metadata.get(&record.source_topic)?.get(name))
-            .cloned()
-            .unwrap_or_else(|| {
-                // The metadata is repeated only once an hour, and remote write 1.0 has none.
-                let is_counter = series::family_names(name).nth(1).is_some();
-                MetricMetadata {
-                    r#type: if is_counter {
-                        MetricType::Counter
-                    } else {
-                        MetricType::Unknown
-                    },
-                    ..MetricMetadata::default()
-                }
-            });
+        let metadata = self.find_metadata(&record.source_topic, name);
 
         let mut values = vec![value.clone()];
         if let Some(period) = header.delta
@@ -235,6 +221,25 @@ impl SeriesExpander {
             }
         }
         samples
+    }
+
+    /// Returns the metadata of a metric. If its source has sent none, the type is inferred from the name.
+    fn find_metadata(&self, source_topic: &str, name: &str) -> MetricMetadata {
+        series::family_names(name)
+            .find_map(|name| self.metadata.get(source_topic)?.get(name))
+            .cloned()
+            .unwrap_or_else(|| {
+                // The metadata is repeated only once an hour, and remote write 1.0 has none.
+                let is_counter = series::family_names(name).nth(1).is_some();
+                MetricMetadata {
+                    r#type: if is_counter {
+                        MetricType::Counter
+                    } else {
+                        MetricType::Unknown
+                    },
+                    ..MetricMetadata::default()
+                }
+            })
     }
 
     /// Estimates the interval of a series whose sender states none. There is no estimate at the first sample. It rises

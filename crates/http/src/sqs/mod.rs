@@ -28,6 +28,7 @@ mod settings;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use axum::body::Body;
 use axum::extract::{ConnectInfo, Request, State};
 use axum::http::request::Parts;
 use axum::http::{HeaderName, HeaderValue, Method, Version, header};
@@ -82,62 +83,18 @@ pub(super) async fn handler(
     let (parts, body) = http_request.into_parts();
     let is_query = !is_json_protocol(&parts);
     let request_id = state.sqs.requests.fetch_add(1, Ordering::Relaxed);
-    let response = async {
-        let AuthenticatedStore(store) = authenticated?;
-        // `auth_layer` has read the body, so this neither waits nor copies.
-        let body = axum::body::to_bytes(body, MESSAGES_BYTES_MAX).await;
-        let body = body.map_err(|error| SqsError::invalid(error.to_string()))?;
-        let (action, body) = match header_text(&parts.headers, TARGET) {
-            Some(target) => (
-                target
-                    .strip_prefix("AmazonSQS.")
-                    .unwrap_or_default()
-                    .to_owned(),
-                body,
-            ),
-            None => {
-                let queue = Some(parts.uri.path()).filter(|path| *path != "/");
-                let (action, json) = query_protocol::to_json(&body, queue)?;
-                (action, json.into())
-            }
-        };
+    let result = execute(
+        &state,
+        &conn,
+        authenticated,
+        &parts,
+        body,
+        is_query,
+        request_id,
+    )
+    .await;
 
-        let request = SqsRequest {
-            store,
-            headers: &parts.headers,
-            body: &body,
-            conn: &conn,
-            response_budget: &state.response_budget,
-            public_url: state
-                .config
-                .public_url
-                .as_deref()
-                .filter(|url| is_through_proxy(&parts, url)),
-            is_query,
-        };
-        if action == "ReceiveMessage" && request.body.len() as u64 > SHORT_BODY_BYTES {
-            // This request may wait for a long time, so it must not hold one of the few permits for long bodies.
-            return Err(SqsError::invalid(format!(
-                "A ReceiveMessage request must have at most {SHORT_BODY_BYTES} bytes."
-            )));
-        }
-
-        if request.body.len() as u64 <= SHORT_BODY_BYTES {
-            // A short body may hold a permit for long bodies too, if its length was not declared. That permit is
-            // released here.
-            conn.release_body();
-        }
-
-        let json = dispatch(&state.sqs, &action, &request).await?;
-        Ok(if is_query {
-            let xml = query_protocol::to_xml(&action, &json, request_id);
-            (error::XML, Bytes::from_owner(XmlBody { xml, _json: json }))
-        } else {
-            (error::JSON, json)
-        })
-    };
-
-    let mut response = match response.await {
+    let mut response = match result {
         Ok((content_type, body)) => ([(header::CONTENT_TYPE, content_type)], body).into_response(),
         Err(error) if is_query => error.into_xml_response(),
         Err(error) => error.into_response(),
@@ -162,6 +119,70 @@ pub(super) async fn queue_handler(
     request: Request,
 ) -> Response {
     handler(state, conn, authenticated, request).await
+}
+
+/// Decodes a request and runs its action. Returns the content type and the body of the response.
+async fn execute(
+    state: &SharedState,
+    conn: &ConnectionContext,
+    authenticated: Result<AuthenticatedStore, Problem>,
+    parts: &Parts,
+    body: Body,
+    is_query: bool,
+    request_id: u64,
+) -> Result<(HeaderValue, Bytes), SqsError> {
+    let AuthenticatedStore(store) = authenticated?;
+    // `auth_layer` has read the body, so this neither waits nor copies.
+    let body = axum::body::to_bytes(body, MESSAGES_BYTES_MAX).await;
+    let body = body.map_err(|error| SqsError::invalid(error.to_string()))?;
+    let (action, body) = match header_text(&parts.headers, TARGET) {
+        Some(target) => (
+            target
+                .strip_prefix("AmazonSQS.")
+                .unwrap_or_default()
+                .to_owned(),
+            body,
+        ),
+        None => {
+            let queue = Some(parts.uri.path()).filter(|path| *path != "/");
+            let (action, json) = query_protocol::to_json(&body, queue)?;
+            (action, json.into())
+        }
+    };
+
+    let request = SqsRequest {
+        store,
+        headers: &parts.headers,
+        body: &body,
+        conn,
+        response_budget: &state.response_budget,
+        public_url: state
+            .config
+            .public_url
+            .as_deref()
+            .filter(|url| is_through_proxy(parts, url)),
+        is_query,
+    };
+    if action == "ReceiveMessage" && request.body.len() as u64 > SHORT_BODY_BYTES {
+        // This request may wait for a long time, so it must not hold one of the few permits for long bodies.
+        return Err(SqsError::invalid(format!(
+            "A ReceiveMessage request must have at most {SHORT_BODY_BYTES} bytes."
+        )));
+    }
+
+    if request.body.len() as u64 <= SHORT_BODY_BYTES {
+        // A short body may hold a permit for long bodies too, if its length was not declared. That permit is
+        // released here.
+        conn.release_body();
+    }
+
+    let json = dispatch(&state.sqs, &action, &request).await?;
+    Ok(if is_query {
+        let xml = query_protocol::to_xml(&action, &json, request_id);
+        (error::XML, Bytes::from_owner(XmlBody { xml, _json: json }))
+    } else {
+        (error::JSON, json)
+    })
 }
 
 /// A response of the Query protocol. The JSON holds the permit of the budget for unread responses.
