@@ -2,6 +2,7 @@
 //! `aklight_common::series` describes both forms.
 
 use std::collections::{HashMap, VecDeque};
+use std::num::NonZeroU64;
 use std::sync::Arc;
 
 use aklight_common::labels::{Labels, NAME};
@@ -62,7 +63,8 @@ pub struct SeriesExpander {
 
 #[derive(Debug)]
 struct SeriesState {
-    last_ms: u64,
+    /// The time of the last sample, if it is known.
+    last_ms: Option<NonZeroU64>,
     interval_ms: u64,
     /// For a series of deltas: their sum since this consumer started, and the periods of the last ones.
     total: f64,
@@ -246,13 +248,10 @@ impl SeriesExpander {
     /// at once and falls by an eighth with each early sample, because too short an interval causes false alerts.
     pub(crate) fn estimate_interval_ms(&mut self, topic: &Topic, at_ms: u64) -> Option<u64> {
         let state = self.state_mut(topic);
-        let last_ms = std::mem::replace(&mut state.last_ms, at_ms);
-        if last_ms == 0 {
-            return None;
-        }
+        let last_ms = std::mem::replace(&mut state.last_ms, NonZeroU64::new(at_ms))?;
 
         state.interval_ms = at_ms
-            .saturating_sub(last_ms)
+            .saturating_sub(last_ms.get())
             .max(state.interval_ms - state.interval_ms / 8)
             .min(INTERVAL_MS_MAX);
         Some(state.interval_ms)
@@ -268,7 +267,7 @@ impl SeriesExpander {
         self.states
             .entry(topic.clone())
             .or_insert_with(|| SeriesState {
-                last_ms: 0,
+                last_ms: None,
                 interval_ms: SERIES_INTERVAL_MS_DEFAULT,
                 total: 0.0,
                 periods: VecDeque::new(),
