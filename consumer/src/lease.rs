@@ -145,6 +145,13 @@ enum AttemptKind {
     Release,
 }
 
+/// A sequence number that another record has taken in an epoch.
+#[derive(Debug, Clone, Copy)]
+struct SequenceConflict {
+    sequence: u64,
+    epoch: u64,
+}
+
 /// A lease that lets only one of several consumers with the same id be active at a time.
 pub struct Lease {
     config: ClientConfig,
@@ -160,7 +167,7 @@ pub struct Lease {
     /// next sequence number, and so that all lease records are sent over one connection.
     producer: Option<(u64, Producer)>,
     /// The last sequence number that was found taken, and the epoch in which it is.
-    conflict: Option<(u64, u64)>,
+    conflict: Option<SequenceConflict>,
     /// Whether the current attempt waits for the broker to store a record.
     is_storing: bool,
     /// Whether this consumer has been ready to evaluate rules since its last lease record.
@@ -311,7 +318,7 @@ impl Lease {
         let predecessor = if is_restoring { message.as_ref() } else { None };
         let attempt = self.clock.wall_us();
         let epoch = match self.conflict {
-            Some((conflict, epoch)) if conflict == sequence => epoch.wrapping_add(1),
+            Some(conflict) if conflict.sequence == sequence => conflict.epoch.wrapping_add(1),
             _ => newest.as_ref().map_or(0, |record| record.epoch),
         };
 
@@ -333,7 +340,7 @@ impl Lease {
             })
         };
         let Some(stored) = stored.filter(|stored| !is_older(stored)) else {
-            self.conflict = Some((sequence, epoch));
+            self.conflict = Some(SequenceConflict { sequence, epoch });
             return Err(LeaseError::SequenceTaken);
         };
 

@@ -469,7 +469,7 @@ impl MainLoop {
 
     /// Returns the wall-clock time. If the clock has jumped, all stored times are adjusted first.
     fn now_ms(&mut self) -> u64 {
-        let (now_ms, jump_ms) = self.clock_jumps.read_and_detect();
+        let clock_jump::WallTime { now_ms, jump_ms } = self.clock_jumps.read_and_detect();
         if let Some(by_ms) = jump_ms {
             self.engine.on_clock_jump(by_ms);
         }

@@ -465,11 +465,11 @@ impl Engine {
     /// Returns the status that this consumer reports about itself.
     #[must_use]
     pub fn status(&self) -> ConsumerStatus {
-        let (hosts, containers) = self.evaluator.rules.monitored_counts();
+        let monitored = self.evaluator.rules.monitored_counts();
         let channels = self.dispatcher.channels();
         ConsumerStatus {
-            hosts,
-            containers,
+            hosts: monitored.hosts,
+            containers: monitored.containers,
             rules: self.rules().len(),
             rule_names: self
                 .rules()

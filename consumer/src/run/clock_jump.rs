@@ -4,6 +4,14 @@ use aklight_common::clock::SharedClock;
 
 use crate::engine::CLOCK_JUMP_MS_MIN;
 
+/// A reading of the wall clock.
+pub(super) struct WallTime {
+    /// The time in Unix milliseconds.
+    pub(super) now_ms: u64,
+    /// The size of the jump in milliseconds, if the clock has jumped since the previous reading.
+    pub(super) jump_ms: Option<i64>,
+}
+
 /// The last readings of the wall clock and the monotonic clock.
 pub(super) struct ClockJumpDetector {
     clock: SharedClock,
@@ -22,9 +30,8 @@ impl ClockJumpDetector {
         }
     }
 
-    /// Returns the wall-clock time in Unix milliseconds. If the clock has jumped since the last call, also returns the
-    /// size of the jump in milliseconds.
-    pub(super) fn read_and_detect(&mut self) -> (u64, Option<i64>) {
+    /// Reads the wall clock, and detects whether it has jumped since the last call.
+    pub(super) fn read_and_detect(&mut self) -> WallTime {
         let wall_ms = self.clock.wall_ms();
         let monotonic_ms = self.clock.monotonic_ms();
         let expected_ms = self.wall_ms + (monotonic_ms - self.monotonic_ms);
@@ -32,10 +39,16 @@ impl ClockJumpDetector {
         self.monotonic_ms = monotonic_ms;
 
         if wall_ms.abs_diff(expected_ms) < CLOCK_JUMP_MS_MIN {
-            return (wall_ms, None);
+            return WallTime {
+                now_ms: wall_ms,
+                jump_ms: None,
+            };
         }
-        let by_ms = i64::try_from(i128::from(wall_ms) - i128::from(expected_ms)).ok();
-        (wall_ms, by_ms)
+        let jump_ms = i64::try_from(i128::from(wall_ms) - i128::from(expected_ms)).ok();
+        WallTime {
+            now_ms: wall_ms,
+            jump_ms,
+        }
     }
 }
 
@@ -78,8 +91,9 @@ mod tests {
         ] {
             clock.wall.store(wall, Ordering::Relaxed);
             clock.monotonic.store(monotonic, Ordering::Relaxed);
+            let time = detector.read_and_detect();
             assert_eq!(
-                detector.read_and_detect(),
+                (time.now_ms, time.jump_ms),
                 (wall * 1000, by),
                 "{wall} {monotonic}"
             );

@@ -69,6 +69,13 @@ pub struct WindowFull;
 /// The sequence number of a record, and its final result: it is stored durably, or rejected permanently.
 pub(crate) type DeliveryResult = (u64, Result<RecordMetadata, WireError>);
 
+/// A rejected record, and the time of its first rejection.
+#[derive(Debug, Clone, Copy)]
+struct StuckRecord {
+    sequence: u64,
+    since_ms: u64,
+}
+
 #[derive(Debug)]
 struct UnackedRecord {
     line: Bytes,
@@ -109,7 +116,7 @@ pub(crate) struct ProducerPipeline {
     retryable_errors: u32,
     /// The sequence number of a record that the broker rejected because it knew no leader, and the time of the first
     /// such rejection.
-    stuck: Option<(u64, u64)>,
+    stuck: Option<StuckRecord>,
     /// Whether the broker has acknowledged or permanently rejected a record on this connection, which proves that it
     /// can serve requests.
     made_progress: bool,
@@ -426,7 +433,7 @@ impl ProducerPipeline {
             .records
             .remove(&sequence)
             .expect("an in-flight record is in `records`");
-        self.stuck = self.stuck.filter(|(stuck, _)| *stuck != sequence);
+        self.stuck = self.stuck.filter(|stuck| stuck.sequence != sequence);
         self.bytes -= record.line.len();
         record
     }
@@ -451,9 +458,12 @@ impl ProducerPipeline {
 
         // `self.stuck` holds the sequence number of the first rejected record, and the time of its first rejection.
         // Timing this one record is enough, because the broker rejects the others too.
-        let (stuck, since_ms) = *self.stuck.get_or_insert((sequence, now_ms));
-        if stuck == sequence && now_ms >= since_ms + STUCK_MS_MAX {
-            let waited_ms = now_ms - since_ms;
+        let stuck = *self.stuck.get_or_insert(StuckRecord {
+            sequence,
+            since_ms: now_ms,
+        });
+        if stuck.sequence == sequence && now_ms >= stuck.since_ms + STUCK_MS_MAX {
+            let waited_ms = now_ms - stuck.since_ms;
             return Err(DisconnectReason::Other(format!(
                 "the broker could not store a record for {waited_ms} ms: {error}"
             )));

@@ -112,6 +112,15 @@ struct ContainerRules {
     settings: LabelRules,
 }
 
+/// The numbers of hosts and containers whose samples are evaluated.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct MonitoredCounts {
+    /// The number of hosts.
+    pub hosts: usize,
+    /// The number of containers.
+    pub containers: usize,
+}
+
 /// The rules, and the state of every alert instance.
 #[derive(Debug, Default)]
 pub struct RuleEvaluator {
@@ -406,7 +415,7 @@ impl RuleEvaluator {
     }
 
     /// Returns the number of hosts and the number of containers whose samples are evaluated.
-    pub fn monitored_counts(&self) -> (usize, usize) {
+    pub fn monitored_counts(&self) -> MonitoredCounts {
         // The topics are sorted, so those of one host, and those of one container, are adjacent.
         let mut hosts = 0;
         let mut containers = 0;
@@ -428,7 +437,7 @@ impl RuleEvaluator {
             host = this_host;
             container = this_container;
         }
-        (hosts, containers)
+        MonitoredCounts { hosts, containers }
     }
 
     fn end_all(

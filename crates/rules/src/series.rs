@@ -48,8 +48,8 @@ pub fn source_patterns(pattern: &Pattern) -> Vec<Pattern> {
 /// Selects the samples that rules need from records.
 #[derive(Debug, Default)]
 pub struct SeriesExpander {
-    /// The patterns of the rules that match series topics, each with the name of its metric if that is fixed.
-    selectors: Vec<(Pattern, Option<String>)>,
+    /// The patterns of the rules that match series topics.
+    selectors: Vec<Selector>,
     /// The patterns of the other rules.
     other_patterns: Vec<Pattern>,
     /// If not empty, only series whose own topic or whose source's topic matches one of these are selected.
@@ -61,6 +61,21 @@ pub struct SeriesExpander {
     states: HashMap<Topic, SeriesState>,
 }
 
+/// The pattern of a rule that matches series topics.
+#[derive(Debug)]
+struct Selector {
+    pattern: Pattern,
+    /// The name of the metric, if the pattern matches only one.
+    fixed_name: Option<String>,
+}
+
+/// The period that a delta covers, in Unix nanoseconds.
+#[derive(Debug, PartialEq, Eq)]
+struct DeltaPeriod {
+    start_ns: u64,
+    end_ns: u64,
+}
+
 #[derive(Debug)]
 struct SeriesState {
     /// The time of the last sample, if it is known.
@@ -68,14 +83,17 @@ struct SeriesState {
     interval_ms: u64,
     /// For a series of deltas: their sum since this consumer started, and the periods of the last ones.
     total: f64,
-    periods: VecDeque<(u64, u64)>,
+    periods: VecDeque<DeltaPeriod>,
 }
 
 impl SeriesExpander {
     /// Replaces the rules that decide which series are expanded.
     pub fn set_rules(&mut self, rules: &[Arc<Rule>]) {
         let selector = |rule: &Arc<Rule>| {
-            series::split_pattern(&rule.pattern).map(|(_, name)| (rule.pattern.clone(), name))
+            series::split_pattern(&rule.pattern).map(|(_, fixed_name)| Selector {
+                pattern: rule.pattern.clone(),
+                fixed_name,
+            })
         };
         self.selectors = rules.iter().filter_map(selector).collect();
         self.other_patterns = rules
@@ -106,8 +124,9 @@ impl SeriesExpander {
         let error = &mut record.header.error;
         error.truncate(error.floor_char_boundary(ERROR_BYTES_MAX));
         for (name, metadata) in &record.header.metadata {
-            let may_match = self.selectors.iter().any(|(_, fixed)| {
-                fixed
+            let may_match = self.selectors.iter().any(|selector| {
+                selector
+                    .fixed_name
                     .as_ref()
                     .is_none_or(|fixed| series::family_names(fixed).any(|family| family == name))
             });
@@ -141,10 +160,13 @@ impl SeriesExpander {
     ) -> Option<(Topic, Vec<Result<Sample, SampleError>>)> {
         // A name in quotes is inside the braces.
         let name = field.split('{').next().unwrap_or_default();
-        let may_match = self
-            .selectors
-            .iter()
-            .any(|(_, fixed)| name.is_empty() || fixed.as_ref().is_none_or(|fixed| fixed == name));
+        let may_match = self.selectors.iter().any(|selector| {
+            name.is_empty()
+                || selector
+                    .fixed_name
+                    .as_ref()
+                    .is_none_or(|fixed| fixed == name)
+        });
         if !may_match {
             return None;
         }
@@ -160,7 +182,7 @@ impl SeriesExpander {
             || !self
                 .selectors
                 .iter()
-                .any(|(pattern, _)| pattern.matches(&series_topic))
+                .any(|selector| selector.pattern.matches(&series_topic))
         {
             return None;
         }
@@ -182,10 +204,11 @@ impl SeriesExpander {
         let metadata = self.find_metadata(&record.source_topic, name);
 
         let mut values = vec![value.clone()];
-        if let Some(period) = header.delta
+        if let Some((start_ns, end_ns)) = header.delta
             && let Some(delta) = value.float()
             && delta.is_finite()
         {
+            let period = DeltaPeriod { start_ns, end_ns };
             let state = self.state_mut(topic);
             if state.periods.contains(&period) {
                 return Vec::new();

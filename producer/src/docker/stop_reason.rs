@@ -34,6 +34,14 @@ const EXIT_AFTER_SIGNAL_MS_MAX: u64 = 120_000;
 /// ends.
 const RESTART_AFTER_START_MS_MAX: u64 = 1_000;
 
+/// A signal that was sent to a container.
+#[derive(Debug, Clone, Copy)]
+struct SentSignal {
+    number: i64,
+    /// The time in Unix milliseconds.
+    sent_ms: u64,
+}
+
 /// The requests to stop, restart or kill a container received since its last start.
 #[derive(Debug, Clone, Default)]
 pub struct StopRequests {
@@ -41,9 +49,8 @@ pub struct StopRequests {
     stopped: bool,
     /// The time of the last stop signal, in Unix milliseconds.
     stop_signal_ms: Option<u64>,
-    /// The last signal that was not a stop signal (SIGHUP, for example). Holds the signal number and the
-    /// time in Unix milliseconds.
-    signal: Option<(i64, u64)>,
+    /// The last signal that was not a stop signal (SIGHUP, for example).
+    signal: Option<SentSignal>,
     started_ms: Option<u64>,
     /// Whether the event for the container's exit was missed. If so, a request to stop the container may have been
     /// missed too.
@@ -73,7 +80,10 @@ impl StopRequests {
             EngineEventKind::Kill(Some(signal))
                 if ![SIGINT, SIGTERM, stop_signal].contains(&signal) =>
             {
-                self.signal = Some((signal, ts_ms));
+                self.signal = Some(SentSignal {
+                    number: signal,
+                    sent_ms: ts_ms,
+                });
             }
             EngineEventKind::Kill(_) => self.stop_signal_ms = Some(ts_ms),
             // The container engine reports stop requests before the `die` event. So once `die` has arrived, no stop
@@ -95,8 +105,9 @@ impl StopRequests {
             |stop_signal_ms: u64| ts_ms.saturating_sub(stop_signal_ms) <= EXIT_AFTER_SIGNAL_MS_MAX;
         let is_requested = self.stopped
             || self.stop_signal_ms.is_some_and(is_in_time)
-            || self.signal.is_some_and(|(signal, sent_ms)| {
-                exit_code.checked_sub(signal) == Some(SIGNAL_EXIT_BASE) && is_in_time(sent_ms)
+            || self.signal.is_some_and(|signal| {
+                exit_code.checked_sub(signal.number) == Some(SIGNAL_EXIT_BASE)
+                    && is_in_time(signal.sent_ms)
             });
         if self.missed && !is_requested {
             return None;
