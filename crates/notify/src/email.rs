@@ -328,43 +328,49 @@ fn classify_error(error: &SmtpError) -> DeliveryError {
     }
 
     if let Some(reason) = describe_certificate_error("the mail server", &cause) {
-        DeliveryError::Permanent { reason }
-    } else if cause.contains("corrupt message") {
+        return DeliveryError::Permanent { reason };
+    }
+    if cause.contains("corrupt message") {
         // This is how rustls reports a greeting in clear text.
         let reason = format!(
             "the mail server does not begin with TLS on this port ({cause}): write smtp://user:password@host:port, which uses STARTTLS, instead of smtps://"
         );
-        DeliveryError::Permanent { reason }
-    } else if matches!(error, SmtpError::NoStarttls) {
+        return DeliveryError::Permanent { reason };
+    }
+    if matches!(error, SmtpError::NoStarttls) {
         let reason = format!(
             "the mail server cannot be used: {cause}. Use its port for STARTTLS (587), or smtps:// (465). With ?tls=opportunistic, the mail and the password are sent in clear text"
         );
-        DeliveryError::Permanent { reason }
-    } else if protocol.is_some_and(|error| error.is_client()) {
+        return DeliveryError::Permanent { reason };
+    }
+    if protocol.is_some_and(|error| error.is_client()) {
         // A client error means that the mail server lacks a feature that the user's settings require.
-        DeliveryError::Permanent {
+        return DeliveryError::Permanent {
             reason: format!("the mail server cannot be used: {cause}"),
-        }
-    } else if protocol.is_some_and(|error| error.is_permanent()) {
-        DeliveryError::Permanent {
+        };
+    }
+    if protocol.is_some_and(|error| error.is_permanent()) {
+        return DeliveryError::Permanent {
             reason: format!("the mail server refuses the mail: {cause}"),
-        }
-    } else if protocol.is_some_and(|error| error.is_transient()) {
+        };
+    }
+    if protocol.is_some_and(|error| error.is_transient()) {
         let reason = format!("the mail server refuses the mail for now: {cause}");
-        DeliveryError::Transient {
+        return DeliveryError::Transient {
             reason,
             retry_after: None,
             is_outage: false,
-        }
-    } else if protocol.is_some_and(|error| error.is_timeout()) {
-        timeout_error()
-    } else {
-        let reason = format!("the mail server cannot be reached ({cause})");
-        DeliveryError::Transient {
-            reason,
-            retry_after: None,
-            is_outage: true,
-        }
+        };
+    }
+    if protocol.is_some_and(|error| error.is_timeout()) {
+        return timeout_error();
+    }
+
+    let reason = format!("the mail server cannot be reached ({cause})");
+    DeliveryError::Transient {
+        reason,
+        retry_after: None,
+        is_outage: true,
     }
 }
 

@@ -159,18 +159,17 @@ impl SendEntry<'_> {
         settings: &QueueSettings,
     ) -> Result<(), SqsError> {
         if !names::is_fifo(queue) {
-            Ok(())
-        } else if self.message_group_id.is_none() {
-            Err(SqsError::missing("MessageGroupId"))
-        } else if self.message_deduplication_id.is_none()
-            && !settings::deduplicates_by_content(settings)
-        {
-            Err(SqsError::invalid(
-                "The queue should either have ContentBasedDeduplication enabled or MessageDeduplicationId provided explicitly",
-            ))
-        } else {
-            Ok(())
+            return Ok(());
         }
+        if self.message_group_id.is_none() {
+            return Err(SqsError::missing("MessageGroupId"));
+        }
+        if self.message_deduplication_id.is_none() && !settings::deduplicates_by_content(settings) {
+            return Err(SqsError::invalid(
+                "The queue should either have ContentBasedDeduplication enabled or MessageDeduplicationId provided explicitly",
+            ));
+        }
+        Ok(())
     }
 
     /// Checks the message, and adds its size to `bytes`.
@@ -213,17 +212,18 @@ impl SendEntry<'_> {
 
     fn check_body(&self, attributes_bytes: usize, max: u32) -> Result<(), SqsError> {
         if self.message_body.is_empty() {
-            Err(SqsError::missing("MessageBody"))
-        } else if self.message_body.len() + attributes_bytes > max as usize {
-            Err(SqsError::invalid(format!(
-                "One or more parameters are invalid. Reason: Message must be shorter than {max} bytes."
-            )))
-        } else if !attributes::is_allowed_text(&self.message_body) {
-            let text = "The body has a control character that SQS does not allow. Encode it, for example in Base64.";
-            Err(SqsError::new(SqsErrorCode::InvalidMessageContents, text))
-        } else {
-            Ok(())
+            return Err(SqsError::missing("MessageBody"));
         }
+        if self.message_body.len() + attributes_bytes > max as usize {
+            return Err(SqsError::invalid(format!(
+                "One or more parameters are invalid. Reason: Message must be shorter than {max} bytes."
+            )));
+        }
+        if !attributes::is_allowed_text(&self.message_body) {
+            let text = "The body has a control character that SQS does not allow. Encode it, for example in Base64.";
+            return Err(SqsError::new(SqsErrorCode::InvalidMessageContents, text));
+        }
+        Ok(())
     }
 
     /// Adds the message's trace header to `record_attributes`, if it has one. Returns the checksum of the system

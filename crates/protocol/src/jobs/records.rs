@@ -197,16 +197,17 @@ impl JobStatus {
     /// Returns the reason, as the rest of a sentence that begins with the job's name.
     pub const fn check_retry(&self) -> Result<(), &'static str> {
         if matches!(self.state, JobState::Failed | JobState::Stopped) {
-            Ok(())
-        } else if self.dead == 0 {
-            Err("has no dead letters")
-        } else if matches!(self.job.work, super::Computation::Programs { .. }) {
-            Ok(())
-        } else {
-            Err(
-                "runs SQL, whose dead letters cannot be processed again: produce corrected records instead",
-            )
+            return Ok(());
         }
+        if self.dead == 0 {
+            return Err("has no dead letters");
+        }
+        if !matches!(self.job.work, super::Computation::Programs { .. }) {
+            return Err(
+                "runs SQL, whose dead letters cannot be processed again: produce corrected records instead",
+            );
+        }
+        Ok(())
     }
 
     /// Returns the numbers of finished tasks and of all tasks, over all stages.
