@@ -130,7 +130,10 @@ impl SeriesExpander {
                     .as_ref()
                     .is_none_or(|fixed| series::family_names(fixed).any(|family| family == name))
             });
-            if may_match && self.metadata_count < TOPICS_MAX && name.len() <= NAME_BYTES_MAX {
+            if may_match
+                && name.len() <= NAME_BYTES_MAX
+                && self.has_room_for_metadata(&record.source_topic, name)
+            {
                 let unit = metadata.unit.chars().take(UNIT_CHARS_MAX).collect();
                 let kept = MetricMetadata {
                     r#type: metadata.r#type,
@@ -223,6 +226,13 @@ impl SeriesExpander {
             values.push(Value::Float(state.total));
             state.periods.truncate(DELTA_PERIODS_MAX - 1);
             state.periods.push_front(period);
+
+            // Eviction needs the time of the last sample. If the interval is estimated, `estimate_interval_ms` records
+            // it, after it has read the previous one.
+            if header.interval_ms.is_some() || header.ts.is_none() {
+                let at_ms = header.ts.map_or(end_ns / 1_000_000, i64::cast_unsigned);
+                state.last_ms = NonZeroU64::new(at_ms);
+            }
         }
 
         let parse = |value: &Value| {
@@ -246,6 +256,15 @@ impl SeriesExpander {
             }
         }
         samples
+    }
+
+    /// Whether the metadata of a metric can be stored. Replacing an entry needs no room.
+    fn has_room_for_metadata(&self, source_topic: &str, name: &str) -> bool {
+        self.metadata_count < TOPICS_MAX
+            || self
+                .metadata
+                .get(source_topic)
+                .is_some_and(|of_source| of_source.contains_key(name))
     }
 
     /// Returns the metadata of a metric. If its source has sent none, the type is inferred from the name.
@@ -295,5 +314,66 @@ impl SeriesExpander {
                 total: 0.0,
                 periods: VecDeque::new(),
             })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SOURCE: &str = "metrics/series/shop/web1";
+
+    fn parse(expander: &mut SeriesExpander, payload: &str) -> SeriesRecord {
+        let topic = Topic::new(SOURCE).expect("a topic");
+        expander
+            .parse_record(&topic, payload.as_bytes())
+            .expect("a record")
+    }
+
+    #[test]
+    fn a_delta_series_records_the_time_of_its_last_sample() {
+        let mut expander = SeriesExpander::default();
+        for (payload, last_ms, interval_ms) in [
+            (
+                r#"{"ts":5000,"interval_ms":1000,"delta":[1,2]}"#,
+                5000,
+                SERIES_INTERVAL_MS_DEFAULT,
+            ),
+            (
+                r#"{"delta":[2,6000000000]}"#,
+                6000,
+                SERIES_INTERVAL_MS_DEFAULT,
+            ),
+            // The estimate still sees the time of the previous sample.
+            (r#"{"ts":900000,"delta":[3,4]}"#, 900_000, INTERVAL_MS_MAX),
+        ] {
+            let record = parse(&mut expander, payload);
+            let labels = record.labels("orders").expect("labels");
+            let topic = Topic::new(&series::series_topic(&labels)).expect("a topic");
+            expander.ingest_value(&topic, &record, &labels, &Value::Float(1.0));
+
+            let state = &expander.states[&topic];
+            assert_eq!(state.last_ms, NonZeroU64::new(last_ms), "{payload}");
+            assert_eq!(state.interval_ms, interval_ms, "{payload}");
+        }
+    }
+
+    #[test]
+    fn existing_metadata_is_updated_when_the_table_is_full() {
+        let mut expander = SeriesExpander::default();
+        expander.selectors.push(Selector {
+            pattern: Pattern::new("metrics/series/+/+/+/+").expect("a pattern"),
+            fixed_name: None,
+        });
+        parse(&mut expander, r#"{"metadata":{"orders":{"type":"gauge"}}}"#);
+        expander.metadata_count = TOPICS_MAX;
+
+        let payload = r#"{"metadata":{"orders":{"type":"counter"},"visits":{"type":"gauge"}}}"#;
+        parse(&mut expander, payload);
+
+        let of_source = &expander.metadata[SOURCE];
+        assert_eq!(of_source["orders"].r#type, MetricType::Counter);
+        assert!(!of_source.contains_key("visits"));
+        assert_eq!(expander.metadata_count, TOPICS_MAX);
     }
 }
