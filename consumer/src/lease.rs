@@ -138,6 +138,20 @@ pub enum LeaseOutcome {
     NotReady,
 }
 
+/// What an attempt to store a lease record is for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum AttemptKind {
+    AcquireOrRenew,
+    Release,
+}
+
+/// A sequence number that another record has taken in an epoch.
+#[derive(Debug, Clone, Copy)]
+struct SequenceConflict {
+    sequence: u64,
+    epoch: u64,
+}
+
 /// A lease that lets only one of several consumers with the same id be active at a time.
 pub struct Lease {
     config: ClientConfig,
@@ -153,7 +167,7 @@ pub struct Lease {
     /// next sequence number, and so that all lease records are sent over one connection.
     producer: Option<(u64, Producer)>,
     /// The last sequence number that was found taken, and the epoch in which it is.
-    conflict: Option<(u64, u64)>,
+    conflict: Option<SequenceConflict>,
     /// Whether the current attempt waits for the broker to store a record.
     is_storing: bool,
     /// Whether this consumer has been ready to evaluate rules since its last lease record.
@@ -220,7 +234,7 @@ impl Lease {
     /// # Errors
     /// Returns a [`LeaseError`] if the attempt fails. As far as this consumer knows, the lease is then unchanged.
     pub async fn acquire_or_renew(&mut self) -> Result<LeaseOutcome, LeaseError> {
-        self.attempt_with_timeout(false).await
+        self.attempt_with_timeout(AttemptKind::AcquireOrRenew).await
     }
 
     /// Releases the lease, so that another consumer with the same id can take over at once.
@@ -229,14 +243,17 @@ impl Lease {
     /// [`LeaseError`]: if the lease could not be released, another consumer takes over only after `TAKEOVER_TIMEOUT`.
     pub async fn release(&mut self) -> Result<(), LeaseError> {
         if self.sent_ms.take().is_some() {
-            self.attempt_with_timeout(true).await?;
+            self.attempt_with_timeout(AttemptKind::Release).await?;
         }
         Ok(())
     }
 
-    async fn attempt_with_timeout(&mut self, releasing: bool) -> Result<LeaseOutcome, LeaseError> {
+    async fn attempt_with_timeout(
+        &mut self,
+        kind: AttemptKind,
+    ) -> Result<LeaseOutcome, LeaseError> {
         self.is_storing = false;
-        let attempt = tokio::time::timeout(ATTEMPT_TIMEOUT, self.attempt(releasing)).await;
+        let attempt = tokio::time::timeout(ATTEMPT_TIMEOUT, self.attempt(kind)).await;
         let timeout_error = if self.is_storing {
             LeaseError::NotStored
         } else {
@@ -250,7 +267,8 @@ impl Lease {
         outcome
     }
 
-    async fn attempt(&mut self, releasing: bool) -> Result<LeaseOutcome, LeaseError> {
+    async fn attempt(&mut self, kind: AttemptKind) -> Result<LeaseOutcome, LeaseError> {
+        let releasing = kind == AttemptKind::Release;
         let mut client = Client::connect(self.config.clone()).await?;
         // The next attempt begins with the broker that has responded, and does not wait for the others again.
         let connected_index = self
@@ -300,7 +318,7 @@ impl Lease {
         let predecessor = if is_restoring { message.as_ref() } else { None };
         let attempt = self.clock.wall_us();
         let epoch = match self.conflict {
-            Some((conflict, epoch)) if conflict == sequence => epoch.wrapping_add(1),
+            Some(conflict) if conflict.sequence == sequence => conflict.epoch.wrapping_add(1),
             _ => newest.as_ref().map_or(0, |record| record.epoch),
         };
 
@@ -322,7 +340,7 @@ impl Lease {
             })
         };
         let Some(stored) = stored.filter(|stored| !is_older(stored)) else {
-            self.conflict = Some((sequence, epoch));
+            self.conflict = Some(SequenceConflict { sequence, epoch });
             return Err(LeaseError::SequenceTaken);
         };
 

@@ -2,6 +2,7 @@
 //! `aklight_common::series` describes both forms.
 
 use std::collections::{HashMap, VecDeque};
+use std::num::NonZeroU64;
 use std::sync::Arc;
 
 use aklight_common::labels::{Labels, NAME};
@@ -47,8 +48,8 @@ pub fn source_patterns(pattern: &Pattern) -> Vec<Pattern> {
 /// Selects the samples that rules need from records.
 #[derive(Debug, Default)]
 pub struct SeriesExpander {
-    /// The patterns of the rules that match series topics, each with the name of its metric if that is fixed.
-    selectors: Vec<(Pattern, Option<String>)>,
+    /// The patterns of the rules that match series topics.
+    selectors: Vec<Selector>,
     /// The patterns of the other rules.
     other_patterns: Vec<Pattern>,
     /// If not empty, only series whose own topic or whose source's topic matches one of these are selected.
@@ -60,20 +61,39 @@ pub struct SeriesExpander {
     states: HashMap<Topic, SeriesState>,
 }
 
+/// The pattern of a rule that matches series topics.
+#[derive(Debug)]
+struct Selector {
+    pattern: Pattern,
+    /// The name of the metric, if the pattern matches only one.
+    fixed_name: Option<String>,
+}
+
+/// The period that a delta covers, in Unix nanoseconds.
+#[derive(Debug, PartialEq, Eq)]
+struct DeltaPeriod {
+    start_ns: u64,
+    end_ns: u64,
+}
+
 #[derive(Debug)]
 struct SeriesState {
-    last_ms: u64,
+    /// The time of the last sample, if it is known.
+    last_ms: Option<NonZeroU64>,
     interval_ms: u64,
     /// For a series of deltas: their sum since this consumer started, and the periods of the last ones.
     total: f64,
-    periods: VecDeque<(u64, u64)>,
+    periods: VecDeque<DeltaPeriod>,
 }
 
 impl SeriesExpander {
     /// Replaces the rules that decide which series are expanded.
     pub fn set_rules(&mut self, rules: &[Arc<Rule>]) {
         let selector = |rule: &Arc<Rule>| {
-            series::split_pattern(&rule.pattern).map(|(_, name)| (rule.pattern.clone(), name))
+            series::split_pattern(&rule.pattern).map(|(_, fixed_name)| Selector {
+                pattern: rule.pattern.clone(),
+                fixed_name,
+            })
         };
         self.selectors = rules.iter().filter_map(selector).collect();
         self.other_patterns = rules
@@ -104,12 +124,16 @@ impl SeriesExpander {
         let error = &mut record.header.error;
         error.truncate(error.floor_char_boundary(ERROR_BYTES_MAX));
         for (name, metadata) in &record.header.metadata {
-            let may_match = self.selectors.iter().any(|(_, fixed)| {
-                fixed
+            let may_match = self.selectors.iter().any(|selector| {
+                selector
+                    .fixed_name
                     .as_ref()
                     .is_none_or(|fixed| series::family_names(fixed).any(|family| family == name))
             });
-            if may_match && self.metadata_count < TOPICS_MAX && name.len() <= NAME_BYTES_MAX {
+            if may_match
+                && name.len() <= NAME_BYTES_MAX
+                && self.has_room_for_metadata(&record.source_topic, name)
+            {
                 let unit = metadata.unit.chars().take(UNIT_CHARS_MAX).collect();
                 let kept = MetricMetadata {
                     r#type: metadata.r#type,
@@ -139,10 +163,13 @@ impl SeriesExpander {
     ) -> Option<(Topic, Vec<Result<Sample, SampleError>>)> {
         // A name in quotes is inside the braces.
         let name = field.split('{').next().unwrap_or_default();
-        let may_match = self
-            .selectors
-            .iter()
-            .any(|(_, fixed)| name.is_empty() || fixed.as_ref().is_none_or(|fixed| fixed == name));
+        let may_match = self.selectors.iter().any(|selector| {
+            name.is_empty()
+                || selector
+                    .fixed_name
+                    .as_ref()
+                    .is_none_or(|fixed| fixed == name)
+        });
         if !may_match {
             return None;
         }
@@ -158,17 +185,17 @@ impl SeriesExpander {
             || !self
                 .selectors
                 .iter()
-                .any(|(pattern, _)| pattern.matches(&series_topic))
+                .any(|selector| selector.pattern.matches(&series_topic))
         {
             return None;
         }
 
         let series_topic = Topic::new(&series_topic).ok()?;
-        let samples = self.samples_of(&series_topic, record, &labels, value);
+        let samples = self.ingest_value(&series_topic, record, &labels, value);
         Some((series_topic, samples))
     }
 
-    fn samples_of(
+    fn ingest_value(
         &mut self,
         topic: &Topic,
         record: &SeriesRecord,
@@ -177,27 +204,14 @@ impl SeriesExpander {
     ) -> Vec<Result<Sample, SampleError>> {
         let header = &record.header;
         let name = labels.get(NAME);
-        let metadata = series::family_names(name)
-            .find_map(|name| self.metadata.get(&record.source_topic)?.get(name))
-            .cloned()
-            .unwrap_or_else(|| {
-                // The metadata is repeated only once an hour, and remote write 1.0 has none.
-                let is_counter = series::family_names(name).nth(1).is_some();
-                MetricMetadata {
-                    r#type: if is_counter {
-                        MetricType::Counter
-                    } else {
-                        MetricType::Unknown
-                    },
-                    ..MetricMetadata::default()
-                }
-            });
+        let metadata = self.find_metadata(&record.source_topic, name);
 
         let mut values = vec![value.clone()];
-        if let Some(period) = header.delta
+        if let Some((start_ns, end_ns)) = header.delta
             && let Some(delta) = value.float()
             && delta.is_finite()
         {
+            let period = DeltaPeriod { start_ns, end_ns };
             let state = self.state_mut(topic);
             if state.periods.contains(&period) {
                 return Vec::new();
@@ -212,6 +226,13 @@ impl SeriesExpander {
             values.push(Value::Float(state.total));
             state.periods.truncate(DELTA_PERIODS_MAX - 1);
             state.periods.push_front(period);
+
+            // Eviction needs the time of the last sample. If the interval is estimated, `estimate_interval_ms` records
+            // it, after it has read the previous one.
+            if header.interval_ms.is_some() || header.ts.is_none() {
+                let at_ms = header.ts.map_or(end_ns / 1_000_000, i64::cast_unsigned);
+                state.last_ms = NonZeroU64::new(at_ms);
+            }
         }
 
         let parse = |value: &Value| {
@@ -237,17 +258,42 @@ impl SeriesExpander {
         samples
     }
 
+    /// Whether the metadata of a metric can be stored. Replacing an entry needs no room.
+    fn has_room_for_metadata(&self, source_topic: &str, name: &str) -> bool {
+        self.metadata_count < TOPICS_MAX
+            || self
+                .metadata
+                .get(source_topic)
+                .is_some_and(|of_source| of_source.contains_key(name))
+    }
+
+    /// Returns the metadata of a metric. If its source has sent none, the type is inferred from the name.
+    fn find_metadata(&self, source_topic: &str, name: &str) -> MetricMetadata {
+        series::family_names(name)
+            .find_map(|name| self.metadata.get(source_topic)?.get(name))
+            .cloned()
+            .unwrap_or_else(|| {
+                // The metadata is repeated only once an hour, and remote write 1.0 has none.
+                let is_counter = series::family_names(name).nth(1).is_some();
+                MetricMetadata {
+                    r#type: if is_counter {
+                        MetricType::Counter
+                    } else {
+                        MetricType::Unknown
+                    },
+                    ..MetricMetadata::default()
+                }
+            })
+    }
+
     /// Estimates the interval of a series whose sender states none. There is no estimate at the first sample. It rises
     /// at once and falls by an eighth with each early sample, because too short an interval causes false alerts.
     pub(crate) fn estimate_interval_ms(&mut self, topic: &Topic, at_ms: u64) -> Option<u64> {
         let state = self.state_mut(topic);
-        let last_ms = std::mem::replace(&mut state.last_ms, at_ms);
-        if last_ms == 0 {
-            return None;
-        }
+        let last_ms = std::mem::replace(&mut state.last_ms, NonZeroU64::new(at_ms))?;
 
         state.interval_ms = at_ms
-            .saturating_sub(last_ms)
+            .saturating_sub(last_ms.get())
             .max(state.interval_ms - state.interval_ms / 8)
             .min(INTERVAL_MS_MAX);
         Some(state.interval_ms)
@@ -263,10 +309,71 @@ impl SeriesExpander {
         self.states
             .entry(topic.clone())
             .or_insert_with(|| SeriesState {
-                last_ms: 0,
+                last_ms: None,
                 interval_ms: SERIES_INTERVAL_MS_DEFAULT,
                 total: 0.0,
                 periods: VecDeque::new(),
             })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SOURCE: &str = "metrics/series/shop/web1";
+
+    fn parse(expander: &mut SeriesExpander, payload: &str) -> SeriesRecord {
+        let topic = Topic::new(SOURCE).expect("a topic");
+        expander
+            .parse_record(&topic, payload.as_bytes())
+            .expect("a record")
+    }
+
+    #[test]
+    fn a_delta_series_records_the_time_of_its_last_sample() {
+        let mut expander = SeriesExpander::default();
+        for (payload, last_ms, interval_ms) in [
+            (
+                r#"{"ts":5000,"interval_ms":1000,"delta":[1,2]}"#,
+                5000,
+                SERIES_INTERVAL_MS_DEFAULT,
+            ),
+            (
+                r#"{"delta":[2,6000000000]}"#,
+                6000,
+                SERIES_INTERVAL_MS_DEFAULT,
+            ),
+            // The estimate still sees the time of the previous sample.
+            (r#"{"ts":900000,"delta":[3,4]}"#, 900_000, INTERVAL_MS_MAX),
+        ] {
+            let record = parse(&mut expander, payload);
+            let labels = record.labels("orders").expect("labels");
+            let topic = Topic::new(&series::series_topic(&labels)).expect("a topic");
+            expander.ingest_value(&topic, &record, &labels, &Value::Float(1.0));
+
+            let state = &expander.states[&topic];
+            assert_eq!(state.last_ms, NonZeroU64::new(last_ms), "{payload}");
+            assert_eq!(state.interval_ms, interval_ms, "{payload}");
+        }
+    }
+
+    #[test]
+    fn existing_metadata_is_updated_when_the_table_is_full() {
+        let mut expander = SeriesExpander::default();
+        expander.selectors.push(Selector {
+            pattern: Pattern::new("metrics/series/+/+/+/+").expect("a pattern"),
+            fixed_name: None,
+        });
+        parse(&mut expander, r#"{"metadata":{"orders":{"type":"gauge"}}}"#);
+        expander.metadata_count = TOPICS_MAX;
+
+        let payload = r#"{"metadata":{"orders":{"type":"counter"},"visits":{"type":"gauge"}}}"#;
+        parse(&mut expander, payload);
+
+        let of_source = &expander.metadata[SOURCE];
+        assert_eq!(of_source["orders"].r#type, MetricType::Counter);
+        assert!(!of_source.contains_key("visits"));
+        assert_eq!(expander.metadata_count, TOPICS_MAX);
     }
 }
