@@ -88,7 +88,8 @@ fn view(leader: Option<u64>, term: u64) -> Value {
             "dead"
         };
         json!({ "id": id, "address": format!("broker{id}:7000"), "peer": format!("broker{id}:7090"),
-                "http": format!("broker{id}:7070"), "state": state, "voter": true, "fault": null })
+                "http": format!("broker{id}:7070"), "state": state, "voter": true, "fault": null,
+                "rack": "", "decommissioning": false, "disk_bytes": null })
     };
     let replicas: Vec<_> = (1..=3)
         .map(|id| json!({ "broker": id, "last": 90 + id, "lag": 3 - id }))
@@ -97,7 +98,8 @@ fn view(leader: Option<u64>, term: u64) -> Value {
         "cluster": "c-1", "reported_by": 1, "version": "0.1.0",
         "brokers": [broker(1), broker(2), broker(3)],
         "groups": [{ "group": "metadata", "leader": leader, "term": term, "voters": [1, 2, 3],
-                     "learners": [], "committed": 93, "start": 0, "end": 0, "replicas": replicas }],
+                     "learners": [], "committed": 93, "start": 0, "end": 0, "replicas": replicas,
+                     "under_replicated": false }],
     })
 }
 
