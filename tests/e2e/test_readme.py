@@ -129,7 +129,8 @@ class TestFromSource:
 
     def test_the_second_command_is_the_one_that_ci_runs(self, readme):
         readme.next("cargo run")
-        assert f"step_test() {{\n  {readme.next('cargo test').strip()} " in (ROOT / ".ci/run").read_text()
+        command = readme.next("cargo test").strip()
+        assert f"step_test() {{\n  local status=0\n  {command} " in (ROOT / ".ci/run").read_text()
 
 
 @pytest.fixture(scope="class")
