@@ -51,12 +51,16 @@ pub fn batch(sequence: Option<i32>, count: u64) -> Vec<u8> {
     bytes
 }
 
+/// The timeout of a Produce request, which the broker applies. It leaves time for a large request on a busy host, and
+/// ends before a test stops waiting for the response.
+pub const PRODUCE_TIMEOUT_MS: i32 = 20_000;
+
 /// Returns a Produce request with a batch for partition 0 of each topic.
 pub fn produce(batches: &[(&str, &[u8])]) -> Vec<u8> {
     request(ApiKey::Produce, 3, |out| {
         out.nullable_string(None)
             .i16(-1)
-            .i32(0)
+            .i32(PRODUCE_TIMEOUT_MS)
             .count(batches.len());
         for (topic, batch) in batches {
             out.string(topic).count(1).i32(0).bytes(batch);

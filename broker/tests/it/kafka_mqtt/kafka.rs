@@ -220,7 +220,8 @@ fn evicted_producers_continue_in_order() {
         .map(|name| (name.as_str(), &first[..]))
         .collect();
     kafka.send(&produce(&batches));
-    assert!(kafka.produced().iter().all(|(code, _)| *code == 0));
+    let refused = kafka.produced().into_iter().find(|(code, _)| *code != 0);
+    assert_eq!(refused, None);
 
     let mut other = server.kafka_client();
     assert_eq!(

@@ -46,7 +46,7 @@ fn produce_without_acks(topic: &str, batch: &[u8]) -> Vec<u8> {
     request(ApiKey::Produce, 3, |out| {
         out.nullable_string(None)
             .i16(0)
-            .i32(0)
+            .i32(super::frames::PRODUCE_TIMEOUT_MS)
             .count(1)
             .string(topic)
             .count(1)
@@ -170,6 +170,7 @@ fn a_compacted_topic_refuses_a_batch_with_a_null_key() {
         .with_partition_data(vec![partition]);
     let request = ProduceRequest::default()
         .with_acks(-1)
+        .with_timeout_ms(super::frames::PRODUCE_TIMEOUT_MS)
         .with_topic_data(vec![topic]);
     let response = ReferenceClient::connect(server.kafka).call(&request);
     let named = &response.responses[0].partition_responses[0].record_errors;

@@ -238,7 +238,8 @@ impl ReferenceClient {
             .with_partition_data(vec![partition]);
         let request = ProduceRequest::default()
             .with_transactional_id(Some(text(&producer.transactional_id)))
-            .with_acks(-1);
+            .with_acks(-1)
+            .with_timeout_ms(super::frames::PRODUCE_TIMEOUT_MS);
         let code = self.call(&request.with_topic_data(vec![topic])).responses[0]
             .partition_responses[0]
             .error_code;
