@@ -370,6 +370,8 @@ async fn a_consumer_suspended_past_its_lease_exits_without_notifying() {
         log.contains("took over") && lines.is_empty(),
         "{lines:?}\n{log}"
     );
+    // The notification does not wait for the broker to store the alert.
+    until("recorded", || !broker.alert_states("hot").is_empty()).await;
     assert_eq!(broker.alert_states("hot"), ["firing"]);
 }
 
