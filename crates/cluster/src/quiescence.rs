@@ -2,7 +2,7 @@
 //!
 //! Each broker announces the idle groups that it leads. The other brokers poll this list, which is sent only when it
 //! has changed. If a poll fails, the followers of these groups campaign, at a pace that [`CampaignLimiter`] sets. See
-//! `crates/raft/src/quiescence.rs`.
+//! `crates/raft/src/group/quiescence.rs`.
 //!
 //! The metadata and the partitions of the stream `default` are always active.
 

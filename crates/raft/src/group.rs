@@ -5,6 +5,10 @@
 //! may propose more. Proposals are accepted only on the broker that leads the group. [`RaftGroup::write`] forwards a
 //! command to the leader, and [`RaftGroup::barrier`] fetches the commit index from the leader.
 
+mod files;
+mod leader_rpc;
+pub(crate) mod quiescence;
+
 use std::io;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
@@ -23,16 +27,16 @@ use tokio::sync::{Mutex, oneshot, watch};
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
+use self::files::SnapshotFileState;
+use self::leader_rpc::SingleFlight;
+use self::quiescence::QuiescenceState;
 use crate::blocking::spawn_blocking_io;
 use crate::consensus::{Consensus, elect, start_raft};
 use crate::error::GroupError;
-use crate::leader_rpc::SingleFlight;
 use crate::log_store::LogStore;
 use crate::peers::Peers;
-use crate::quiescence::QuiescenceState;
 use crate::role::{self, Role};
 use crate::single_replica::SingleReplica;
-use crate::snapshot_files::SnapshotFileState;
 use crate::state_machine::{ReplicatedStateMachine, StateMachineAdapter};
 use crate::term_validator::TermValidator;
 use crate::transport::{GroupId, Peer};

@@ -15,10 +15,12 @@
 //! files.
 //!
 //! Other brokers are reached through [`Peers`] over a [`PeerTransport`] that carries opaque bytes (`transport`,
-//! `wire`). `network` sends openraft's messages and `inbound` receives them. `leader_rpc` handles the requests that any
-//! broker sends to the leader. `members` manages which brokers have replicas, and `role` tracks which broker leads.
-//! `snapshot_files` transfers the files that a snapshot names, and `quiescence` stops the heartbeats of idle groups.
-//! `campaign_limiter` paces the elections of thousands of groups.
+//! `wire`). `network` sends openraft's messages and `inbound` receives them. `group::leader_rpc` handles the requests
+//! that any broker sends to the leader. `members` manages which brokers have replicas, and `role` tracks which broker
+//! leads. `snapshot_files` fetches the files that a snapshot names, and `group::files` serves them.
+//! `group::quiescence` stops the heartbeats of idle groups. `campaign_limiter` paces the elections of thousands of
+//! groups.
+//!
 //! Values from another broker are checked in two places: `wire` refuses those that are invalid by themselves, and
 //! `term_validator` refuses terms that cannot have been reached yet.
 
@@ -31,13 +33,11 @@ mod election_timeout;
 mod error;
 mod group;
 mod inbound;
-mod leader_rpc;
 mod log_store;
 mod members;
 mod network;
 pub mod peer_message;
 mod peers;
-mod quiescence;
 mod role;
 mod single_replica;
 mod snapshot_files;
@@ -51,12 +51,12 @@ pub use backup::LogRestorer;
 pub use campaign_limiter::CampaignLimiter;
 pub use election_timeout::ElectionTimeout;
 pub use error::{GroupError, unsupported_format_error};
+pub use group::quiescence::{IdlePosition, confirm_current};
 pub use group::{BootstrapMode, GroupConfig, GroupHealth, RaftGroup};
 pub use inbound::committed_entries;
 pub use log_store::{committed_hint, committed_index};
 pub use members::{GroupMembers, RaftGroupState};
 pub use peers::Peers;
-pub use quiescence::{IdlePosition, confirm_current};
 pub use role::Role;
 pub use snapshot_files::{
     BASE_FILE_SUFFIX, PARTIAL_SUFFIX, QUARANTINE_SUFFIX, SnapshotFile, fetch_snapshot_files,

@@ -18,7 +18,7 @@ use openraft::raft::ReadPolicy;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::group::{PendingProposal, RaftGroup};
+use super::{PendingProposal, RaftGroup};
 use crate::role::Role;
 use crate::transport::{PeerError, RpcKind};
 use crate::types::{Proposal, ProposeError};

@@ -22,8 +22,8 @@ use openraft::async_runtime::WatchReceiver as _;
 use openraft::raft::ReadPolicy;
 use tokio::time::{Instant, timeout};
 
+use super::RaftGroup;
 use crate::campaign_limiter::{CampaignLimiter, QuorumStatus};
-use crate::group::RaftGroup;
 use crate::role::Role;
 use crate::transport::{GroupId, Peer, RpcKind};
 
