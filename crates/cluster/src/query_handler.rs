@@ -6,16 +6,16 @@ use aklight_common::PartitionId;
 use aklight_common::record::{Record, RecordBatch};
 use aklight_partition::StoreError;
 use aklight_partition::partition::query::{ErasedQuery, PAGE_BYTES, PartitionQuery, QueryError};
-use aklight_partition::partition::remote_cache::SequencesQuery;
 use aklight_partition::partition::retained::{RETAIN_HEADER, retained_bytes};
+use aklight_partition::partition::sequence_lookup::SequencesQuery;
 use aklight_partition::partition::topics::TOPICS_MAX;
 use aklight_partition::partition::transactions::TransactionMarker;
 use aklight_partition::partition::{ForwardCheck, PRODUCE_TIMEOUT, Partition, Partitions};
 use aklight_partition::read::backup::BackupQuery;
-use aklight_partition::read::barrier::{SHORT_READ_TIMEOUT, confirm_replicas};
+use aklight_partition::read::barrier::{BarrierQuery, SHORT_READ_TIMEOUT, confirm_replicas};
 use aklight_partition::read::lag::CountQuery;
 use aklight_partition::read::queries::{
-    BarrierQuery, BatchesQuery, LossQuery, OffsetForTimeQuery, RecordsQuery, ReleaseRetainedQuery,
+    BatchesQuery, LossQuery, OffsetForTimeQuery, RecordsQuery, ReleaseRetainedQuery,
     ReplicaStartQuery, RetainedQuery, TimeRangeQuery, TopicsQuery,
 };
 use aklight_raft::peer_message::{seal, verify_checksum, with_checksum};

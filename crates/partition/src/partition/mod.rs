@@ -19,6 +19,7 @@
 mod actor;
 mod admission;
 mod append_result;
+mod command;
 pub mod compression;
 mod dedup;
 mod follower;
@@ -39,6 +40,7 @@ pub mod remote_cache;
 pub mod remote_log;
 pub mod retained;
 pub mod scrub;
+pub mod sequence_lookup;
 pub mod sequences;
 pub mod series;
 mod set;
@@ -63,6 +65,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 pub use self::append_result::{AppendOutcome, AppendResult, ProduceError};
+use self::command::PartitionCommand;
 pub use self::forward_receiver::ForwardCheck;
 use self::forward_receiver::ForwardReceiver;
 use self::forward_session::ForwardSessions;
@@ -75,7 +78,7 @@ use self::remote_log::{RemoteLog, RemoteLogChange};
 use self::retained::RetainedRecords;
 pub(crate) use self::set::find_in;
 pub use self::set::{Partitions, RetainedQuota, newest_retained};
-use self::state_machine::{AppliedState, EndOffsets, PartitionCommand};
+use self::state_machine::{AppliedState, EndOffsets};
 pub use self::state_machine::{
     PartitionContext, PartitionStateMachine, base_manifest, base_version, localized_state,
     series_manifest, snapshot_files,

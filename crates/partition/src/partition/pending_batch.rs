@@ -16,8 +16,8 @@ use tokio::time::Instant;
 
 use super::PRODUCE_TIMEOUT;
 use super::append_result::{AppendResult, ProduceError};
+use super::command::PartitionCommand;
 use super::forward_session::ForwardSessionId;
-use super::state_machine::PartitionCommand;
 
 /// The channel for the response to a caller.
 type ResponseSender = oneshot::Sender<Result<AppendResult, ProduceError>>;

@@ -13,22 +13,22 @@ use aklight_log::{BatchKind, TopicCounts};
 use aklight_queue::QueueTable;
 use aklight_raft::{CommittedEntry, ReplicatedStateMachine, SnapshotFile};
 use aklight_tsdb::Manifest;
-use bytes::Bytes;
 use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use super::MOVE_PRODUCER_PREFIX;
 use super::admission::AdmissionControl;
+use super::command::PartitionCommand;
 use super::queues::PartitionQueues;
-use super::remote_log::{RemoteLog, RemoteLogChange};
+use super::remote_log::RemoteLog;
 use super::retained::{RetainedCheckpoint, RetainedRecords};
 use super::sequences::{ProducerCheckpoint, ProducerSequences};
 use super::series::{
     PartitionSeries, SharedSeriesState, is_sample_topic, local_block_file, may_have_samples,
 };
 use super::topics::{TopicIndex, TopicsCheckpoint};
-use super::transactions::{PartitionTransactions, TransactionMarker, TransactionsCheckpoint};
+use super::transactions::{PartitionTransactions, TransactionsCheckpoint};
 use crate::base::{BaseBounds, BaseDir, BaseManifest, PartitionBase};
 use crate::streams::StreamTable;
 use crate::timestamp::TimestampGenerator;
@@ -51,20 +51,6 @@ pub struct PartitionContext {
     pub series: Arc<SharedSeriesState>,
 }
 
-/// An entry of a partition's log that holds no records. It is stored as JSON.
-#[derive(Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub(super) enum PartitionCommand {
-    /// Later records were checked against at least this version of the table of streams.
-    Fence { version: u64 },
-    /// Removes retained records that have a newer one in another partition: topic, and offset.
-    ReleaseRetained(Vec<(String, u64)>),
-    /// Records an upload to the object store, or a deletion from it.
-    Remote(RemoteLogChange),
-    /// Commits and aborts transactions.
-    Marker(TransactionMarker),
-}
-
 /// How far the records of a partition can be read.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct EndOffsets {
@@ -72,14 +58,6 @@ pub(crate) struct EndOffsets {
     pub high_watermark: Offset,
     /// No record before this offset belongs to an open transaction.
     pub last_stable: Offset,
-}
-
-impl PartitionCommand {
-    pub(super) fn encode(&self) -> Bytes {
-        serde_json::to_vec(self)
-            .expect("numbers and strings can be encoded")
-            .into()
-    }
 }
 
 /// The state that is derived from a partition's committed records. The leader needs it to accept new records.

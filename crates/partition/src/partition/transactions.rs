@@ -26,10 +26,7 @@ use aklight_common::{Offset, RaftIndex};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use super::Partition;
 use super::offset_ranges::OffsetRanges;
-use super::query::PartitionQuery;
-use crate::error::StoreError;
 
 /// Above this number of ranges of aborted offsets, retention removes the aborted records from the log. The ranges then
 /// take 256 KiB of memory, and twice as much of each checkpoint.
@@ -51,15 +48,6 @@ impl TransactionMarker {
     /// Whether the transaction of a branch has ended.
     pub(crate) fn has_ended(&self, branch: u64) -> bool {
         branch <= self.version && self.ongoing.binary_search(&branch).is_err()
-    }
-}
-
-impl PartitionQuery for TransactionMarker {
-    const NAME: &'static str = "transaction_marker";
-    type Output = ();
-
-    async fn run(&self, replica: &Arc<Partition>) -> Result<(), StoreError> {
-        replica.write_marker(self.clone()).await
     }
 }
 

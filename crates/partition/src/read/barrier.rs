@@ -14,11 +14,11 @@ use std::time::Duration;
 use aklight_common::{PartitionId, Pattern, boxed};
 use aklight_raft::{ProposeError, confirm_current};
 use futures_util::future::{join, join_all, try_join};
+use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::queries::BarrierQuery;
 use crate::error::StoreError;
-use crate::partition::query::query_remote;
+use crate::partition::query::{PartitionQuery, query_remote};
 use crate::partition::{Partition, PartitionProxy, Partitions};
 use crate::streams::StreamTable;
 
@@ -215,4 +215,23 @@ pub async fn confirm_replicas(
         });
     }
     join_all(barriers).await
+}
+
+/// Brings the state of a proxy up to date.
+#[derive(Serialize, Deserialize)]
+pub struct BarrierQuery;
+
+impl PartitionQuery for BarrierQuery {
+    const NAME: &'static str = "barrier";
+    const IS_LINEARIZABLE: bool = true;
+    type Output = ();
+
+    fn timeout(&self) -> Duration {
+        // A broker that hangs must leave time for another replica.
+        SHORT_READ_TIMEOUT * 5 / 4
+    }
+
+    async fn run(&self, _: &Arc<Partition>) -> Result<(), StoreError> {
+        Ok(())
+    }
 }

@@ -19,6 +19,7 @@ use crate::error::StoreError;
 use crate::partition::Partition;
 use crate::partition::query::{ByteString, PAGE_BYTES, PartitionQuery};
 use crate::partition::topics::TopicStats;
+use crate::partition::transactions::TransactionMarker;
 
 /// A [`BatchesQuery`] ends when it has found this many bytes, or has read `SCANNED_BYTES_MAX`.
 const BATCH_BYTES: usize = 256 << 10;
@@ -139,25 +140,6 @@ impl PartitionQuery for ReplicaStartQuery {
             day: day.unwrap_or(i64::MAX),
             offset: replica.start().0,
         })
-    }
-}
-
-/// Brings the state of a proxy up to date.
-#[derive(Serialize, Deserialize)]
-pub struct BarrierQuery;
-
-impl PartitionQuery for BarrierQuery {
-    const NAME: &'static str = "barrier";
-    const IS_LINEARIZABLE: bool = true;
-    type Output = ();
-
-    fn timeout(&self) -> Duration {
-        // A broker that hangs must leave time for another replica.
-        super::barrier::SHORT_READ_TIMEOUT * 5 / 4
-    }
-
-    async fn run(&self, _: &Arc<Partition>) -> Result<(), StoreError> {
-        Ok(())
     }
 }
 
@@ -498,5 +480,14 @@ impl PartitionQuery for ReleaseRetainedQuery {
 
     async fn run(&self, replica: &Arc<Partition>) -> Result<(), StoreError> {
         replica.release_retained(self.0.clone()).await
+    }
+}
+
+impl PartitionQuery for TransactionMarker {
+    const NAME: &'static str = "transaction_marker";
+    type Output = ();
+
+    async fn run(&self, replica: &Arc<Partition>) -> Result<(), StoreError> {
+        replica.write_marker(self.clone()).await
     }
 }

@@ -13,12 +13,11 @@ use aklight_common::{Offset, PartitionId, PartitionOffsets, Pattern, boxed};
 use aklight_partition::StoreError;
 use aklight_partition::blocking::block_on;
 use aklight_partition::partition::{Partition, PartitionProxy};
+use aklight_partition::read::barrier::BarrierQuery;
 use aklight_partition::read::barrier::ReadScope;
 use aklight_partition::read::latest::{self, LatestRecord, LatestRecords};
 use aklight_partition::read::pattern_watch::PatternWatch;
-use aklight_partition::read::queries::{
-    BarrierQuery, BatchesQuery, EncodedBatch, LossQuery, TimeRangeQuery,
-};
+use aklight_partition::read::queries::{BatchesQuery, EncodedBatch, LossQuery, TimeRangeQuery};
 use aklight_partition::read::scan::{TopicFilter, TopicScan, topic_filter};
 use aklight_partition::read::subscription::{DeliverFn, PushResult, SubscriptionSet};
 use aklight_partition::read::time_range::{self, TopicSet};
