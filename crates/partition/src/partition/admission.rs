@@ -13,10 +13,9 @@ use tokio::sync::watch;
 
 use super::append_result::ProduceError;
 use super::pending_batch::{BatchWaiter, PendingBatch, checked_records};
-use super::retained::RETAIN_HEADER;
+use super::retained::{RETAIN_HEADER, RetainedRecords};
 use super::sequences::{ProducerSequences, SequenceStatus};
-use super::state_machine::AppliedState;
-use super::transactions::TransactionMarker;
+use super::transactions::{PartitionTransactions, TransactionMarker};
 use crate::streams::StreamTable;
 
 /// The conditions under which a partition accepts records.
@@ -66,12 +65,13 @@ impl AdmissionControl {
 
     /// Fails the waiters whose records are not accepted, and returns the rest of the batch.
     #[inline]
-    pub(super) fn admit(&self, batch: PendingBatch, state: &AppliedState) -> Option<PendingBatch> {
-        let AppliedState {
-            sequences,
-            transactions,
-            ..
-        } = state;
+    pub(super) fn admit(
+        &self,
+        batch: PendingBatch,
+        sequences: &ProducerSequences,
+        transactions: &PartitionTransactions,
+        retained: &RetainedRecords,
+    ) -> Option<PendingBatch> {
         let is_stale = {
             let streams = self.streams.borrow();
             // A fence applies to the batches that are proposed after it, even before it is committed.
@@ -101,17 +101,17 @@ impl AdmissionControl {
         if take(&self.quota_bytes) || take(&self.shared_quota_bytes) || batch.is_command {
             return Some(batch);
         }
-        self.refuse_over_quota(batch, state)
+        self.refuse_over_quota(batch, transactions, retained)
     }
 
     /// Accepts only the leader's own records, tombstones, and records that clear a retained record.
     #[cold]
-    fn refuse_over_quota(&self, batch: PendingBatch, state: &AppliedState) -> Option<PendingBatch> {
-        let AppliedState {
-            retained,
-            transactions,
-            ..
-        } = state;
+    fn refuse_over_quota(
+        &self,
+        batch: PendingBatch,
+        transactions: &PartitionTransactions,
+        retained: &RetainedRecords,
+    ) -> Option<PendingBatch> {
         let clears = |record: Record<'_>| {
             record.payload.is_empty()
                 && record.attributes.header(RETAIN_HEADER).is_some()

@@ -200,11 +200,7 @@ impl LeaderState {
         let Some(batch) = batch.retain_ordered() else {
             return;
         };
-        let Some(batch) = self
-            .applied_state
-            .admission
-            .admit(batch, &self.applied_state)
-        else {
+        let Some(batch) = self.applied_state.admit(batch) else {
             return;
         };
         let batch = match self.proposer.check_free_space(batch.len()) {

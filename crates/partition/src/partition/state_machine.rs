@@ -20,6 +20,7 @@ use tokio::sync::watch;
 use super::MOVE_PRODUCER_PREFIX;
 use super::admission::AdmissionControl;
 use super::command::PartitionCommand;
+use super::pending_batch::PendingBatch;
 use super::queues::PartitionQueues;
 use super::remote_log::RemoteLog;
 use super::retained::{RetainedCheckpoint, RetainedRecords};
@@ -77,6 +78,13 @@ pub(crate) struct AppliedState {
 }
 
 impl AppliedState {
+    /// Fails the waiters whose records the partition does not accept in this state, and returns the rest of the batch.
+    #[inline]
+    pub(super) fn admit(&self, batch: PendingBatch) -> Option<PendingBatch> {
+        self.admission
+            .admit(batch, &self.sequences, &self.transactions, &self.retained)
+    }
+
     /// Returns the time of the newest record, in microseconds since the Unix epoch, or 0 if there is no record.
     pub fn latest_us(&self) -> u64 {
         self.latest_us.load(Ordering::Acquire)
