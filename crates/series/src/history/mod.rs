@@ -7,7 +7,6 @@
 
 mod chart;
 pub mod container_metrics;
-mod containers;
 mod promql;
 mod rows;
 mod topics;

@@ -8,6 +8,8 @@
 //! | `aklight_filesystem_used_percent{instance, mountpoint}` | the field `fs_used_percent` of the hosts' disks |
 //! | `ALERTS{alertname, alertstate, …}` | the changes in `alerts/…` |
 
+mod containers;
+
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -27,9 +29,9 @@ use aklight_promql::{
 use aklight_protocol::monitoring::topics::{ALERTS_PREFIX, METRICS_PREFIX, SAMPLES_PREFIX};
 use aklight_tsdb::{LabelMatcher, Samples, SelectRange, SelectedSeries, TsdbError};
 
+use self::containers::{ContainerView, is_container_topic};
 use super::HistoryReader;
 use super::container_metrics::{CONTAINER_METRICS, FieldSample, ValueSource};
-use super::containers::{ContainerView, is_container_topic};
 use super::topics::{is_sample_kind, public_labels};
 use crate::decode::AlertSample;
 use crate::queries::{LabelTextsQuery, SeriesQuery};

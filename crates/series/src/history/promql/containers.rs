@@ -1,4 +1,4 @@
-//! Presents the fields of containers as the series of [`container_metrics`](super::container_metrics).
+//! Presents the fields of containers as the series of [`container_metrics`](crate::history::container_metrics).
 //!
 //! A container has the labels of the description that was valid at the time of each sample. So a container that was
 //! created again under the same name is a new series, as in cAdvisor.
@@ -15,13 +15,13 @@ use aklight_protocol::monitoring::topics::{ALL_INFOS, ALL_SAMPLES, INFO_PREFIX, 
 use aklight_tsdb::{LabelMatcher, Samples, SelectRange, SelectedSeries};
 use foldhash::HashMap;
 
-use super::HistoryReader;
-use super::container_metrics::MetricNamingScheme::{Cadvisor, Otel};
-use super::container_metrics::{
+use super::{SeriesView, ViewSource, accepts};
+use crate::history::HistoryReader;
+use crate::history::container_metrics::MetricNamingScheme::{Cadvisor, Otel};
+use crate::history::container_metrics::{
     CONTAINER_METRICS, ContainerInfo, ContainerKey, ContainerMetric, INFO, ValueSource,
     container_of, labels,
 };
-use super::promql::{SeriesView, ViewSource, accepts};
 use crate::{CONTAINER_FIELD, FIELD, KIND, TOPIC, kind};
 
 /// The value of the label `job` in all series of containers. Their label `instance` names the producer.
