@@ -1,12 +1,11 @@
 //! The abstract syntax tree of a query. The parser builds only trees whose types are valid.
 
-use std::fmt;
-
 use aklight_common::labels::{Labels, NAME};
 
 use crate::functions::Function;
 use crate::matcher::Matcher;
 use crate::statistics::Statistic;
+use crate::value_type::ValueType;
 
 #[derive(Debug)]
 pub enum Expr {
@@ -131,25 +130,6 @@ impl Grouping {
         labels.filter(|name| match self {
             Self::Only(names) => names.iter().any(|listed| listed == name),
             Self::Without(names) => name != NAME && names.iter().all(|listed| listed != name),
-        })
-    }
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ValueType {
-    Scalar,
-    Vector,
-    Range,
-    Text,
-}
-
-impl fmt::Display for ValueType {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Scalar => "a scalar",
-            Self::Vector => "an instant vector",
-            Self::Range => "a range vector",
-            Self::Text => "a string",
         })
     }
 }

@@ -15,7 +15,8 @@ use crate::ast::Grouping::{Only, Without};
 use crate::ast::{BinaryExpr, Operator};
 use crate::data::{Annotations, Error, ResultSeries};
 use crate::functions::SeriesAccountingFn;
-use crate::histogram_functions::{add, trim};
+use crate::histogram_arithmetic::add;
+use crate::histogram_functions::trim;
 
 /// The series of one operand that agree in the labels by which the operands are matched. `by_step` records for each
 /// time step which of these series has a value.

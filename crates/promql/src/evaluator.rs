@@ -11,9 +11,7 @@ use aklight_common::sample::Value;
 use foldhash::HashMap;
 
 use crate::aggregate;
-use crate::ast::{
-    Aggregation, AtTime, BinaryExpr, DurationExpr, Expr, Grouping, TimeModifiers, ValueType,
-};
+use crate::ast::{Aggregation, AtTime, BinaryExpr, DurationExpr, Expr, Grouping, TimeModifiers};
 use crate::binary::scale;
 use crate::cursor::{CursorBuffers, SeriesCursor};
 use crate::data::{
@@ -25,6 +23,7 @@ use crate::histogram_functions::{self, HistogramEstimate};
 use crate::matcher::Matcher;
 use crate::range_functions::{RangeFunction, RangeWindow, seconds};
 use crate::statistics::{Statistic, out_of_range};
+use crate::value_type::ValueType;
 
 /// The memory that a series takes besides its labels and its values, in bytes.
 const SERIES_BYTES: usize = 96;

@@ -8,12 +8,12 @@ use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 
-use crate::ast::ValueType;
 use crate::bounded_regex::BoundedRegex;
 use crate::data::{Error, ResultSeries};
 use crate::histogram_functions::variance;
 use crate::range_functions::RangeFunction;
 use crate::statistics::Statistic;
+use crate::value_type::ValueType;
 
 /// The maximum length of a label that a function builds. Nested calls could otherwise grow it exponentially.
 const LABEL_BYTES_MAX: usize = 16 << 10;

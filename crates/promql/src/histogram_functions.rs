@@ -15,9 +15,6 @@ use crate::statistics::{ascending, out_of_range, sum};
 /// Two cumulative counts that differ by at most this part of their sum are equal except for rounding errors.
 const ROUNDING_TOLERANCE: f64 = 1e-12;
 
-pub const MIXED_SCHEMAS: &str =
-    "a result was left out, because it would combine exponential and custom buckets";
-
 /// What is estimated from each histogram.
 #[derive(Clone, Copy)]
 pub enum HistogramEstimate {
@@ -40,23 +37,6 @@ struct HistogramSeries<'a> {
     classic: Vec<(f64, &'a [Option<Value>])>,
     /// The native sample at each time step. It is empty if there are none.
     native: &'a [Option<Value>],
-}
-
-/// Returns `one + factor * other`, unless the histograms are not compatible.
-pub fn add(
-    one: &Histogram,
-    other: &Histogram,
-    factor: f64,
-    annotations: &mut Annotations,
-) -> Option<Histogram> {
-    if one.is_custom() != other.is_custom() {
-        annotations.warn(MIXED_SCHEMAS);
-    } else if one.bounds != other.bounds {
-        annotations.info(
-            "histograms with different custom buckets were reduced to the bounds that they share",
-        );
-    }
-    one.add(other, factor)
 }
 
 /// Evaluates `histogram_quantile` or `histogram_fraction`. `estimates` has an item for each time step.

@@ -26,19 +26,21 @@ mod cursor;
 mod data;
 mod evaluator;
 mod functions;
+mod histogram_arithmetic;
 mod histogram_functions;
 mod lexer;
 mod matcher;
 mod parser;
 mod range_functions;
 mod statistics;
+mod value_type;
 
 use std::collections::BTreeSet;
 
 use aklight_common::budget::Budget;
 use aklight_common::labels::NAME;
 
-use crate::ast::{Expr, TimeModifiers, ValueType};
+use crate::ast::{Expr, TimeModifiers};
 pub use crate::bounded_regex::{BoundedRegex, RegexError};
 pub use crate::data::{
     Annotations, DecodedChunk, Error, EvalSteps, LOOKBACK_MS, Querier, QueryResult, ResultSeries,
@@ -47,6 +49,7 @@ pub use crate::data::{
 use crate::evaluator::Evaluator;
 pub use crate::lexer::duration_ms;
 pub use crate::matcher::Matcher;
+use crate::value_type::ValueType;
 
 /// The maximum length of a query in bytes. It keeps every label that a query can create within the limit of `Labels`.
 const TEXT_BYTES_MAX: usize = 1 << 20;

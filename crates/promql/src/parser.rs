@@ -5,13 +5,14 @@ use aklight_common::labels::NAME;
 
 use crate::ast::{
     Aggregation, AtTime, BinaryExpr, DurationExpr, Expr, GroupModifier, Grouping, Operator,
-    TimeModifiers, ValueType,
+    TimeModifiers,
 };
 use crate::data::{Error, MS_MAX};
 use crate::functions::Function;
 use crate::lexer::{Token, tokenize};
 use crate::matcher::Matcher;
 use crate::statistics::Statistic;
+use crate::value_type::ValueType;
 
 /// The maximum number of operands in a query. It also limits the depth of the recursion, here and in the evaluator. For
 /// comparison, the longest query of Grafana's dashboard "Node Exporter Full" has fewer than 30.

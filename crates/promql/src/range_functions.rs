@@ -4,7 +4,7 @@ use aklight_common::histogram::{Histogram, ResetHint};
 use aklight_common::sample::{Summary, Value};
 
 use crate::data::{Annotations, Sample};
-use crate::histogram_functions::{MIXED_SCHEMAS, add};
+use crate::histogram_arithmetic::{MIXED_SCHEMAS, add};
 use crate::statistics::{IGNORED_HISTOGRAMS, MIXED_TYPES, Statistic, sum};
 
 /// A function of a range vector.

@@ -6,7 +6,7 @@ use aklight_common::histogram::{Histogram, ResetHint};
 use aklight_common::sample::{CompensatedSum, Summary, Value};
 
 use crate::data::Annotations;
-use crate::histogram_functions::add;
+use crate::histogram_arithmetic::add;
 
 pub const IGNORED_HISTOGRAMS: &str = "histograms were left out, because the function needs numbers";
 pub const MIXED_TYPES: &str =

@@ -9,8 +9,8 @@ use aklight_common::budget::Budget;
 use aklight_common::labels::Labels;
 
 use crate::block::{Block, BlockDir, BlockMeta, BlockWriter, SeriesCursor};
+use crate::conflicts::ConflictCounts;
 use crate::select::{SelectedSeries, SeriesPart};
-use crate::tsdb::ConflictCounts;
 use crate::{DAY_MS, TOPIC, TsdbError};
 
 const HOUR_MS: i64 = 3_600_000;

@@ -7,46 +7,16 @@
 //! sample = time (0 bits | 1 object)
 //! ```
 
-use std::io;
 use std::sync::Arc;
 
 use aklight_common::varint::{VarintReader, put_length_prefixed, put_signed, put_varint};
 use foldhash::HashMap;
 
-use crate::block::{Block, ChunkMeta, FrameRef, decode_chunk};
+use crate::block::{Block, ChunkMeta, FrameRef};
 use crate::head_chunk::HeadChunk;
+use crate::imported_chunks::{ImportedChunks, invalid};
 use crate::select::SeriesPart;
 use crate::{DAY_MS, Samples, SelectRange, SelectedSeries, SeriesSet, TsdbError};
-
-/// The chunks of a series that were in the blocks of another broker.
-pub struct ImportedChunks {
-    frames: Arc<[u8]>,
-    pub chunks: Vec<ChunkMeta>,
-}
-
-fn invalid() -> TsdbError {
-    io::Error::new(
-        io::ErrorKind::InvalidData,
-        "the series that another broker has sent are not valid",
-    )
-    .into()
-}
-
-impl ImportedChunks {
-    pub fn decode(&self, chunk: &ChunkMeta, out: &mut Samples) -> Result<(), TsdbError> {
-        let content = |frame: FrameRef| {
-            self.frames
-                .get(frame.position.try_into().ok()?..)?
-                .get(..frame.length as usize)
-        };
-        decode_chunk(
-            chunk,
-            out,
-            |frame, decode| content(frame).and_then(decode).ok_or_else(invalid),
-            invalid,
-        )
-    }
-}
 
 /// Identifies a frame among those of all blocks.
 #[derive(PartialEq, Eq, Hash)]

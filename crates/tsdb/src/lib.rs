@@ -19,9 +19,11 @@
 mod block;
 mod codec;
 mod compaction;
+mod conflicts;
 mod export;
 mod head;
 mod head_chunk;
+mod imported_chunks;
 mod index;
 mod samples;
 mod select;

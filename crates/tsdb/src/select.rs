@@ -12,8 +12,8 @@ use aklight_common::sample::ChunkInfo;
 use foldhash::HashMap;
 
 use crate::block::{Block, ChunkMeta};
-use crate::export::ImportedChunks;
 use crate::head_chunk::HeadChunk;
+use crate::imported_chunks::ImportedChunks;
 use crate::samples::Samples;
 use crate::{DAY_MS, TsdbError};
 

@@ -18,18 +18,19 @@ use aklight_common::budget::Budget;
 use aklight_common::labels::{self, Labels};
 use aklight_log::disk::remove_if_exists;
 use aklight_log::{Disk, DiskFile};
-use parking_lot::{Mutex, RwLock, RwLockReadGuard};
+use parking_lot::{RwLock, RwLockReadGuard};
 use serde::{Deserialize, Serialize};
 
 pub use self::appender::Appender;
 use crate::block::{BLOCK_SUFFIX, Block, BlockCache, BlockDir, BlockMeta, BlockWriter, ChunkMeta};
 use crate::compaction::{CompactedBlock, Compaction, check_cancelled, due_blocks};
+use crate::conflicts::ConflictCounts;
 use crate::head::{AppendedSeries, FrozenSeries, Head, IndexKey, SeriesSize};
 use crate::head_chunk::HeadChunk;
 use crate::index::{CandidateSeries, LabelMatcher};
 use crate::samples::{HashedSample, SampleValue, Samples};
 use crate::select::{SelectRange, SelectedSeries, SeriesPart, SeriesSet, days};
-use crate::{DAY_MS, TOPIC, TsdbError};
+use crate::{DAY_MS, TsdbError};
 
 /// The head is flushed when its oldest sample arrived this long ago. That limits what a start must append again.
 const FLUSH_INTERVAL_MS: i64 = 2 * 3_600_000;
@@ -49,19 +50,6 @@ const DAYS_AT_ONCE: i64 = 8;
 const PAGE_ENTRIES: usize = 512;
 
 const FLUSH_SUFFIX: &str = ".flush";
-
-/// The number of samples that were dropped because their series has another value at that time, by topic.
-#[derive(Default)]
-pub(crate) struct ConflictCounts(Mutex<BTreeMap<String, u64>>);
-
-impl ConflictCounts {
-    pub(crate) fn add(&self, encoded_labels: &str, count: usize) {
-        if count > 0 {
-            let topic = labels::value(encoded_labels, TOPIC);
-            *self.0.lock().entry(topic.to_owned()).or_default() += count as u64;
-        }
-    }
-}
 
 /// What a start needs besides the log.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

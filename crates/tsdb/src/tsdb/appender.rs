@@ -4,8 +4,9 @@ use std::ops::RangeInclusive;
 
 use parking_lot::RwLockWriteGuard;
 
-use super::{ConflictCounts, Tsdb, TsdbState, UnflushedRecord};
+use super::{Tsdb, TsdbState, UnflushedRecord};
 use crate::TsdbError;
+use crate::conflicts::ConflictCounts;
 use crate::samples::{SampleValue, Samples};
 use crate::select::{SelectRange, SelectedSeries};
 
