@@ -25,7 +25,7 @@ use serde::{Deserialize, Serialize};
 use crate::error::AuthError;
 use crate::host_scope::HostScope;
 use crate::ids::IdPattern;
-use crate::topic_writers::WriteScope;
+use crate::write_scope::WriteScope;
 
 /// The roles, and the permissions of each.
 const ROLES: [(&str, &[&str]); 4] = [

@@ -39,6 +39,7 @@ mod sigv4;
 mod state;
 mod token;
 mod topic_writers;
+mod write_scope;
 
 pub use account::{Account, AccountKind, AccountLimits, CONSUMER_KEY, PRODUCER_KEY, ROOT};
 pub use acl::{Acl, Permission, PermissionGrant};

@@ -3,6 +3,8 @@
 //! A principal stores the client's identity, but not its ACL. [`Principal::acl`] looks the ACL up each time, which
 //! costs about one map lookup. Code that serves a long-lived connection calls it once per batch.
 
+mod quota_check;
+
 use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;

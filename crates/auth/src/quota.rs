@@ -1,23 +1,15 @@
-//! The quotas of accounts on the resources that they share. [`QuotaUsage`] has the rule.
+//! The quotas of accounts on the resources that they share. [`aklight_common::quota::QuotaUsage`] has the rule.
 //!
-//! The owner of a resource reports its usage to [`Principal::check_quota`]. A refusal is audited, and is kept for the
-//! metric `aklight_quota_exceeded`, on which a built-in rule fires. `root`, and clients without authentication, have no
-//! quota.
+//! The owner of a resource reports its usage to [`crate::Principal::check_quota`]. A refusal is audited, and is kept
+//! for the metric `aklight_quota_exceeded`, on which a built-in rule fires. `root`, and clients without authentication,
+//! have no quota.
 
 use std::collections::BTreeMap;
 
-use aklight_common::quota::QuotaUsage;
 use parking_lot::Mutex;
-
-use crate::account::ROOT;
-use crate::error::AuthError;
-use crate::principal::Principal;
 
 /// How long an account counts as over its quota after a refusal, in milliseconds.
 const REFUSAL_TTL_MS: u64 = 300_000;
-
-/// The minimum time between two audit entries about one account and resource, in milliseconds.
-const AUDIT_INTERVAL_MS: u64 = 10_000;
 
 /// A resource that accounts share.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -51,17 +43,17 @@ pub enum SharedResource {
 }
 
 /// The texts with which messages refer to a [`SharedResource`].
-struct ResourceDescription {
+pub(crate) struct ResourceDescription {
     /// The value of the label `resource`.
-    name: &'static str,
+    pub name: &'static str,
     /// What the limit counts.
-    unit: &'static str,
+    pub unit: &'static str,
     /// What a client can do when it has used its quota.
-    remedy: &'static str,
+    pub remedy: &'static str,
 }
 
 impl SharedResource {
-    const fn describe(self) -> ResourceDescription {
+    pub(crate) const fn describe(self) -> ResourceDescription {
         const FINISH: &str = "let workers finish messages, or purge the queue";
         match self {
             Self::Topics => ResourceDescription {
@@ -141,7 +133,7 @@ impl SharedResource {
 
 /// The monotonic time of the last audited refusal of each account and resource.
 #[derive(Default)]
-pub(crate) struct QuotaRefusals(Mutex<BTreeMap<(String, SharedResource), u64>>);
+pub(crate) struct QuotaRefusals(pub(crate) Mutex<BTreeMap<(String, SharedResource), u64>>);
 
 impl QuotaRefusals {
     /// Returns the accounts and resources with a recent refusal.
@@ -149,54 +141,5 @@ impl QuotaRefusals {
         let mut refusals = self.0.lock();
         refusals.retain(|_, at_ms| now_ms.saturating_sub(*at_ms) < REFUSAL_TTL_MS);
         refusals.keys().cloned().collect()
-    }
-}
-
-impl Principal {
-    /// Returns the name of the account, if quotas apply to it.
-    #[must_use]
-    pub fn quota_account(&self) -> Option<&str> {
-        self.account_name().filter(|name| *name != ROOT)
-    }
-
-    /// Checks that the account may take `added` more of a resource.
-    ///
-    /// # Errors
-    /// A message for the client, which names the limit.
-    pub fn check_quota(
-        &self,
-        resource: SharedResource,
-        usage: QuotaUsage,
-        added: u64,
-    ) -> Result<(), String> {
-        if self.quota_account().is_none() || added <= usage.remaining() {
-            return Ok(());
-        }
-        Err(self.refuse_over_quota(resource, usage.limit))
-    }
-
-    /// Records that a request was refused for the account's quota. Returns a message for the client.
-    #[cold]
-    pub fn refuse_over_quota(&self, resource: SharedResource, limit: u64) -> String {
-        let ResourceDescription { name, unit, remedy } = resource.describe();
-        let text = format!(
-            "{} has used its quota of the {limit} {unit}: {remedy}",
-            self.name()
-        );
-        let key = (self.name().to_owned(), resource);
-        let now_ms = self.state.clock.monotonic_ms();
-        let mut refusals = self.state.quota_refusals.0.lock();
-        if refusals
-            .get(&key)
-            .is_none_or(|at_ms| now_ms.saturating_sub(*at_ms) >= AUDIT_INTERVAL_MS)
-        {
-            refusals.insert(key, now_ms);
-            drop(refusals);
-            drop(self.deny(
-                &format!("use more {name}"),
-                AuthError::Forbidden(text.clone()),
-            ));
-        }
-        text
     }
 }

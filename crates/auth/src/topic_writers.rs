@@ -4,39 +4,8 @@
 use std::cmp::Reverse;
 use std::collections::HashMap;
 
-use aklight_common::Pattern;
-
 use crate::directory::AccountDirectory;
-use crate::host_scope::HostScope;
-
-/// The topics that one permission allows to write.
-pub(crate) enum WriteScope {
-    Topics(Pattern),
-    HostSeries(HostScope),
-}
-
-impl WriteScope {
-    /// Returns a number that is higher for fewer topics.
-    fn narrowness(&self) -> usize {
-        match self {
-            Self::Topics(pattern) => {
-                2 * pattern
-                    .levels()
-                    .filter(|level| !matches!(*level, "+" | "#"))
-                    .count()
-            }
-            // Between `metrics/series/JOB/#` and `metrics/series/JOB/INSTANCE`.
-            Self::HostSeries(_) => 7,
-        }
-    }
-
-    fn contains(&self, topic: &str) -> bool {
-        match self {
-            Self::Topics(pattern) => pattern.matches(topic),
-            Self::HostSeries(host) => host.has_series_topic(topic.as_bytes()),
-        }
-    }
-}
+use crate::write_scope::WriteScope;
 
 /// The permissions to write of all accounts, at one point in time.
 #[derive(Default)]

@@ -27,7 +27,6 @@ mod fetch;
 mod forget;
 mod hosts;
 mod job;
-mod login_link;
 mod produce;
 mod progress;
 mod query;

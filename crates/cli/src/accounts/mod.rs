@@ -7,6 +7,7 @@
 //! redirected into a file. Other messages go to standard error.
 
 pub mod keys;
+mod login_link;
 mod password;
 pub mod users;
 

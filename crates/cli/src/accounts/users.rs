@@ -8,11 +8,11 @@ use aklight_protocol::api::Session;
 use clap::{Args, Subcommand};
 use serde_json::json;
 
+use super::login_link::{self, LoginLinkArgs, PublicUrlArgs};
 use super::{
     AdminArgs, NameArgs, PermissionArgs, RemoveArgs, SetAccountArgs, format_permissions, list,
     parse_name, password, remove, set,
 };
-use crate::login_link::{self, LoginLinkArgs, PublicUrlArgs};
 
 const EXAMPLES: &str = "\
 Examples:

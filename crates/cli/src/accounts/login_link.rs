@@ -16,7 +16,7 @@ use anyhow::Context;
 use clap::Args;
 use serde_json::json;
 
-use crate::accounts;
+use super::parse_name;
 
 pub const VALIDITY_NOTE: &str = "The link works once, within an hour.";
 
@@ -37,7 +37,7 @@ Examples:
 #[command(after_help = EXAMPLES)]
 pub struct LoginLinkArgs {
     /// The user whom the link logs in [default: root, who may do everything]
-    #[arg(long, value_name = "NAME", value_parser = accounts::parse_name)]
+    #[arg(long, value_name = "NAME", value_parser = parse_name)]
     user: Option<String>,
     #[command(flatten)]
     link: PublicUrlArgs,
