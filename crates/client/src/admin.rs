@@ -38,7 +38,8 @@ pub use self::queries::{HistoryOptions, OverviewOptions};
 pub use self::queues::QueueOptions;
 use super::config::{ClientConfig, default_http_address};
 use super::error::ClientError;
-use super::login::{Login, LoginError};
+use super::login::Login;
+use super::login_error::LoginError;
 use super::socket::error_text;
 
 /// The connect timeout. It is short, so that the client fails over quickly.

@@ -11,7 +11,8 @@ use aklight_protocol::wire::command::check_client_id;
 use backon::{BackoffBuilder, ExponentialBuilder};
 
 use super::error::ClientError;
-use super::login::{CaSource, Credentials, KeyOrToken, KeySource, Login, LoginError};
+use super::login::{CaSource, Credentials, KeyOrToken, KeySource, Login};
+use super::login_error::LoginError;
 
 /// The maximum length of a reply in bytes. The longest reply contains a record in which every byte is escaped, plus
 /// some numeric fields. Escaping turns one byte into at most three (`%XX` in a record's header).

@@ -23,7 +23,7 @@ use tokio::time::timeout;
 
 use super::config::{ClientConfig, REPLY_BYTES_MAX};
 use super::error::ClientError;
-use super::login::LoginError;
+use super::login_error::LoginError;
 use super::stream::{DialError, MaybeTlsStream, dial};
 use super::types::{
     BrokerInfo, ClusterInfo, FetchRequest, FetchResponse, Message, PartitionInfo, RecordMetadata,

@@ -168,7 +168,7 @@ impl ConnectionLog {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::login::LoginError;
+    use crate::login_error::LoginError;
 
     fn info(text: &str) -> Option<ConnectionEvent> {
         Some(ConnectionEvent::Info(text.to_owned()))

@@ -2,7 +2,7 @@
 
 use aklight_protocol::wire::{ErrorCode, WireError};
 
-use crate::login::LoginError;
+use crate::login_error::LoginError;
 
 /// The reason why a connection was lost, or an attempt to connect failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -6,7 +6,7 @@ use std::time::Duration;
 use aklight_common::PatternError;
 use aklight_protocol::wire::{BROKER_STARTING, ErrorCode, WireError};
 
-use super::login::LoginError;
+use super::login_error::LoginError;
 
 /// The reason why an operation of any client failed.
 ///

@@ -34,7 +34,6 @@
 //!
 //! The client supports only Linux. It does not support client certificates, and does not renew tokens.
 
-#[cfg(feature = "admin")]
 mod admin;
 #[doc(hidden)]
 pub mod blocking;
@@ -51,6 +50,8 @@ mod history;
 #[doc(hidden)]
 pub mod job_journal;
 mod login;
+#[cfg(feature = "admin")]
+mod login_error;
 mod offset_for_time;
 mod pipeline;
 mod pool;
@@ -80,9 +81,10 @@ pub use consumer::{Consumer, ConsumerEvent};
 pub use disconnect::DisconnectReason;
 pub use error::ClientError;
 pub use history::{HistoryRequest, QuerySample};
+pub use login::Login;
 #[cfg(feature = "clap")]
 pub use login::args::LoginArgs;
-pub use login::{Login, LoginError};
+pub use login_error::LoginError;
 pub use producer::{DeliveryHandle, Producer};
 pub use queue::{QueueClient, QueueMessage};
 #[cfg(feature = "admin")]

@@ -22,13 +22,13 @@ use std::net::IpAddr;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use aklight_protocol::wire::WireError;
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use nix::fcntl::OFlag;
 use nix::unistd::geteuid;
 use serde::{Deserialize, Serialize};
 
+use super::login_error::LoginError;
 use super::socket::error_text;
 use super::tls::TlsConfig;
 
@@ -260,23 +260,6 @@ impl Credentials {
     pub(super) fn key_id(&self) -> Option<&str> {
         let key = self.key.as_ref().filter(|key| !key.0.starts_with("eyJ"))?;
         key.0.rsplit_once('.').map(|(id, _)| id)
-    }
-}
-
-/// The reason why a client cannot log in, or which permission its account lacks. An operator must correct this.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("cannot log in: {0}")]
-pub struct LoginError(pub String);
-
-impl LoginError {
-    /// Returns the error for a request that a broker has rejected with `unauthorized` or `forbidden`.
-    pub(super) fn rejected(error: &WireError) -> Self {
-        Self(format!("the broker responds with {error}"))
-    }
-
-    /// Converts the error of a failed TLS handshake. Returns `None` if the cause was the network and not TLS.
-    pub(crate) fn from_tls_error(error: &(dyn std::error::Error + 'static)) -> Option<Self> {
-        super::tls::describe_error(error).map(Self)
     }
 }
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 use rustls::ClientConnection;
 use socket2::{SockRef, TcpKeepalive};
 
-use super::login::LoginError;
+use super::login_error::LoginError;
 use super::tls::TlsConfig;
 
 /// How long a connection is idle before TCP sends a keepalive probe. The time is short enough that the

@@ -17,7 +17,7 @@ use tokio_rustls::TlsConnector;
 
 use super::config::{ClientConfig, Handshake};
 use super::disconnect::DisconnectReason;
-use super::login::LoginError;
+use super::login_error::LoginError;
 use super::socket::{self, eof_error, error_text};
 
 /// A TCP stream or a TLS stream.

@@ -4,17 +4,15 @@
 //! fixed name [`BROKER_NAME`], and host names and port mappings do not matter. With any other CA, the client
 //! expects the broker's host name and verifies it, as a browser does.
 
-use std::error::Error;
-use std::io;
 use std::sync::Arc;
 
 use aklight_common::tls::{AUTHORITY_NAME, BROKER_NAME, CertificateVerifier};
+use rustls::ClientConfig;
 use rustls::client::Resumption;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName};
-use rustls::{CertificateError, ClientConfig};
 
-use super::login::LoginError;
+use super::login_error::LoginError;
 
 /// The TLS settings of a client: the certificate authorities that it trusts.
 #[derive(Debug, Clone)]
@@ -80,26 +78,4 @@ impl TlsConfig {
         ServerName::try_from(host.to_owned())
             .map_err(|_| LoginError(format!("no certificate can have the name {host}")))
     }
-}
-
-/// If a TLS error caused `error`, returns a message with the cause and a remedy.
-pub(super) fn describe_error(error: &(dyn Error + 'static)) -> Option<String> {
-    // `io::Error::source` skips the error that the `io::Error` wraps, so `get_ref` is used to reach that error.
-    let mut causes = std::iter::successors(Some(error), |&error| {
-        match error
-            .downcast_ref::<io::Error>()
-            .and_then(io::Error::get_ref)
-        {
-            Some(wrapped) => Some(wrapped as &(dyn Error + 'static)),
-            None => error.source(),
-        }
-    });
-    Some(match causes.find_map(|cause| cause.downcast_ref::<rustls::Error>())? {
-        rustls::Error::InvalidCertificate(
-            CertificateError::UnknownIssuer | CertificateError::BadSignature,
-        ) => "the broker's certificate is not from a trusted authority: is --ca or the secret that of another cluster?"
-            .to_owned(),
-        error @ rustls::Error::InvalidCertificate(_) => error.to_string(),
-        error => format!("TLS failed ({error}): is the broker still starting, or does it have no secret or certificate?"),
-    })
 }
