@@ -1,6 +1,7 @@
 //! Translates errors of the store into the error codes of the line protocol.
 
 use aklight_auth::AuthError;
+use aklight_common::Pattern;
 use aklight_protocol::wire::{ErrorCode, WireError};
 use aklight_store::StoreError;
 
@@ -56,4 +57,9 @@ pub(super) fn reject_http(start: &[u8]) -> Option<WireError> {
     }
     let text = "this port does not serve HTTP: use the port of --listen-http, 7070 by default";
     Some(ErrorCode::BadCommand.with_message(text))
+}
+
+/// Parses the pattern of a command.
+pub(super) fn parse_pattern(pattern: &str) -> Result<Pattern, WireError> {
+    Pattern::new(pattern).map_err(|error| ErrorCode::BadPattern.with_message(&error.to_string()))
 }

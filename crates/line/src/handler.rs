@@ -22,6 +22,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
+use super::errors::parse_pattern;
 use super::fetch::{self, CommandError, FetchRequest};
 use super::produce::{ProducePipeline, ReceivedBytes, ReplySlot, sequence_gap, sequence_too_old};
 use super::push::PushEncoder;
@@ -633,8 +634,4 @@ impl CommandHandler {
 fn unknown_outcome() -> WireError {
     ErrorCode::Internal
         .with_message("this record may or may not be stored: repeat it with PRODUCE_ONCE")
-}
-
-pub(super) fn parse_pattern(pattern: &str) -> Result<Pattern, WireError> {
-    Pattern::new(pattern).map_err(|error| ErrorCode::BadPattern.with_message(&error.to_string()))
 }

@@ -13,8 +13,8 @@ use aklight_store::history::HistoryReader;
 use aklight_store::{StoreError, StoreHandle};
 use tokio_util::sync::CancellationToken;
 
+use super::errors::parse_pattern;
 use super::fetch::CommandError;
-use super::handler::parse_pattern;
 use super::write_buffer::WriteBuffer;
 
 /// The maximum size of the reply to a QUERY, in bytes. PromQL over HTTP has the same limit.

@@ -4,13 +4,9 @@
 //! disconnects or ends its last subscription. They are written in the background, and only if they have changed.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use aklight_common::Pattern;
 use serde::{Deserialize, Serialize};
-use tokio::time::sleep;
-
-use super::{MetadataCommand, MetadataStore};
 
 /// The maximum number of patterns that are stored for a consumer.
 pub const CONSUMER_PATTERNS_MAX: usize = 128;
@@ -19,13 +15,6 @@ pub const CONSUMER_PATTERNS_MAX: usize = 128;
 /// one message between brokers.
 const CONSUMER_BYTES_MAX: usize = 4 << 10;
 const TOTAL_BYTES_MAX: usize = 2 << 20;
-
-/// The maximum number of consumers in one command, which then has at most about 1 MiB.
-const COMMAND_CONSUMERS_MAX: usize = 256;
-
-/// How long changes are collected. A client that reconnects has repeated all its subscriptions by then, so that nothing
-/// is written.
-const WRITE_DELAY: Duration = Duration::from_millis(250);
 
 /// What a persistent consumer subscribes to.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -72,46 +61,6 @@ pub(super) fn apply(
         }
         bytes += new.bytes();
         all.insert(id, new);
-    }
-}
-
-impl MetadataStore {
-    /// Queues the patterns of a persistent consumer for writing.
-    pub fn set_patterns(&self, id: &str, patterns: ConsumerPatterns) {
-        self.pending_patterns.lock().insert(id.to_owned(), patterns);
-        self.patterns_notify.notify_one();
-    }
-
-    /// Writes the queued patterns.
-    pub(super) async fn run_pattern_writer(&self) {
-        loop {
-            if self.pending_patterns.lock().is_empty() {
-                self.patterns_notify.notified().await;
-            }
-            sleep(WRITE_DELAY).await;
-            let state = &self.state_machine;
-            let changes: BTreeMap<_, _> = {
-                let mut pending = self.pending_patterns.lock();
-                pending.retain(|id, new| {
-                    state.has_consumer(id) && state.patterns(id).as_ref() != Some(&*new)
-                });
-                if pending.is_empty() {
-                    continue;
-                }
-                std::iter::from_fn(|| pending.pop_first())
-                    .take(COMMAND_CONSUMERS_MAX)
-                    .collect()
-            };
-
-            let command = MetadataCommand::SetPatterns(changes.clone());
-            if let Err(error) = self.write(&command).await {
-                tracing::debug!(%error, "the patterns of consumers cannot be stored yet");
-                let mut pending = self.pending_patterns.lock();
-                for (id, patterns) in changes {
-                    pending.entry(id).or_insert(patterns);
-                }
-            }
-        }
     }
 }
 

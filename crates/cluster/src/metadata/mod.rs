@@ -12,6 +12,7 @@ mod client_state;
 mod consumer_expiry;
 mod consumer_patterns;
 mod format_version;
+mod pattern_writer;
 mod settings;
 mod state_machine;
 mod topics;

@@ -121,7 +121,7 @@ impl SqsError {
         } else {
             "Sender"
         };
-        let text = super::query_protocol::escape(&self.text);
+        let text = super::xml::escape(&self.text);
         let xml = format!(
             "<ErrorResponse><Error><Type>{side}</Type><Code>{code}</Code><Message>{text}</Message></Error></ErrorResponse>"
         );

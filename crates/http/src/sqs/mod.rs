@@ -25,6 +25,7 @@ mod receive;
 mod request;
 mod send;
 mod settings;
+mod xml;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

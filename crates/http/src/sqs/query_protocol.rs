@@ -9,6 +9,7 @@ use std::fmt::Write as _;
 use serde_json::{Map, Value};
 
 use super::error::SqsError;
+use super::xml::escape;
 
 /// The maximum number of parameters. A batch of ten messages with ten attributes each has about 400.
 const PARAMETERS_MAX: usize = 2000;
@@ -201,19 +202,4 @@ fn put_element(out: &mut String, name: &str, value: &Value, action: &str) {
         other => out.push_str(&other.to_string()),
     }
     let _ = write!(out, "</{name}>");
-}
-
-/// Whether XML 1.0 can hold a character (section 2.2). SQS allows the same ones in a message.
-pub(super) fn is_xml_char(c: char) -> bool {
-    matches!(c, '\t' | '\n' | '\r' | ' '..='\u{fffd}' | '\u{10000}'..)
-}
-
-/// Escapes text. A parser would change a literal carriage return to a line feed.
-pub(super) fn escape(text: &str) -> String {
-    let text = text
-        .replace('&', "&amp;")
-        .replace('<', "&lt;")
-        .replace('>', "&gt;");
-    text.replace('\r', "&#xD;")
-        .replace(|c| !is_xml_char(c), "\u{fffd}")
 }

@@ -16,9 +16,9 @@ use super::attributes::{self, Attributes, Md5Digest, TRACE_NAME};
 use super::batch::ENTRIES_MAX;
 use super::error::{SqsError, check_range};
 use super::names::{self, MessageId, ReceiptHandle};
-use super::query_protocol::is_xml_char;
 use super::request::{SqsRequest, SqsResult, empty_response, json_response};
 use super::settings::{self, VISIBILITY_TIMEOUT_SECONDS, WAIT_SECONDS};
+use super::xml::is_xml_char;
 
 /// The maximum number of attribute names in a request. The names stay in memory while the request waits, and each is
 /// compared with the attributes of every message.

@@ -14,7 +14,7 @@ use object_store::{
     ObjectStore, PutMultipartOptions, PutOptions, PutPayload, PutResult, Result,
 };
 
-use super::stores::resolve_path;
+use super::paths::resolve_path;
 
 #[derive(Debug, Clone)]
 pub struct ConfinedFiles {

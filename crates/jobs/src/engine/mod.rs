@@ -10,6 +10,7 @@ mod confined_files;
 mod dialect;
 mod inference;
 mod limits;
+mod paths;
 mod session;
 mod stores;
 mod verify;

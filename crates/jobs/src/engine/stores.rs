@@ -1,7 +1,7 @@
 //! The storage that a job can access: the log, S3, and those local files that the process's settings permit.
 
 use std::collections::HashMap;
-use std::path::{Component, Path, PathBuf};
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock};
 
 use anyhow::{Context, Result, bail, ensure};
@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use url::Url;
 
 use super::confined_files::ConfinedFiles;
+use super::paths::resolve_path;
 use crate::log::LogStore;
 
 /// The clients of the S3 buckets used so far. They are cached, so that their connections and credentials are reused.
@@ -136,22 +137,6 @@ impl FileAccess {
         let slash = if location.ends_with('/') { "/" } else { "" };
         Ok(format!("{}{slash}", path.trim_end_matches('/')))
     }
-}
-
-/// Returns a path without `..` and without symbolic links. Its last components need not exist.
-pub(super) fn resolve_path(path: &Path) -> PathBuf {
-    let mut resolved = PathBuf::from("/");
-    for part in path.components() {
-        match part {
-            Component::ParentDir => {
-                resolved.pop();
-            }
-            Component::Normal(name) => resolved.push(name),
-            _ => {}
-        }
-        resolved = resolved.canonicalize().unwrap_or(resolved);
-    }
-    resolved
 }
 
 #[cfg(test)]
