@@ -9,8 +9,9 @@ use std::io::{self, IoSlice};
 use std::path::{Path, PathBuf};
 
 use crate::disk::{Disk, DiskFile, read_exact_at, read_if_exists, write_all_at};
+use crate::format::BatchStart;
 use crate::open_report::Corruption;
-use crate::scan::{BatchStart, next_valid_batch, read_rest};
+use crate::scan::{next_valid_batch, read_rest};
 
 /// The maximum number of quarantine files per position. A position may become corrupt again after a repair.
 const COPIES_MAX: u32 = 100;

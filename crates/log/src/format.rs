@@ -279,6 +279,29 @@ fn u64_at(bytes: &[u8; HEADER_BYTES], position: usize) -> u64 {
     u64::from(u32_at(bytes, position)) | u64::from(u32_at(bytes, position + 4)) << 32
 }
 
+/// The Raft index and the first offset that the next batch must have.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct BatchStart {
+    pub index: RaftIndex,
+    pub offset: Offset,
+}
+
+impl BatchStart {
+    pub(crate) const fn of(header: &BatchHeader) -> Self {
+        Self {
+            index: header.index,
+            offset: header.base_offset,
+        }
+    }
+
+    pub(crate) fn after(header: &BatchHeader) -> Self {
+        Self {
+            index: header.index.next(),
+            offset: header.end_offset(),
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -36,9 +36,8 @@ use bytes::Bytes;
 
 pub(crate) use self::sparse::SparseIndex;
 use self::topics::{Postings, TopicIndex};
-use crate::format::{Batch, BatchKind, HEADER_BYTES};
+use crate::format::{Batch, BatchKind, BatchStart, HEADER_BYTES};
 use crate::open_report::Corruption;
-use crate::scan::BatchStart;
 
 /// The minimum length of a block in bytes. A block is the part of a segment that one index entry describes. At this
 /// size, a block can be scanned with one disk read, and is a thousand times larger than its index entry.

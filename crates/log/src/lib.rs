@@ -82,5 +82,5 @@ pub use search::{TimestampRange, TopicCounts, TopicSearch};
 pub use state::{LogBounds, LogHealth};
 pub use verify::{EntryDigest, EntryScanner, LogProblem, LogProblemKind, VerifyReport, verify};
 pub use watermarks::LogPosition;
-pub use writer::DoneCallback;
-pub use writer_handle::{WakeFn, WriterDriver};
+pub use writer::{DoneCallback, WakeFn};
+pub use writer_handle::WriterDriver;

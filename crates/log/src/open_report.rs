@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use aklight_common::varint::{VarintReader, put_length_prefixed, put_varint};
 use aklight_common::{Offset, RaftIndex, Term};
 
-use crate::scan::BatchStart;
+use crate::format::BatchStart;
 
 /// A range of the log that can no longer be read, although it may have been acknowledged.
 ///

@@ -18,10 +18,10 @@ use aklight_common::{Offset, RaftIndex};
 use crate::corruption::CorruptRange;
 use crate::disk::DiskFile;
 use crate::error::ReadError;
-use crate::format::{Batch, BatchKind};
+use crate::format::{Batch, BatchKind, BatchStart};
 use crate::index::{IndexBlock, SegmentIndex, SegmentSummary};
 use crate::open_report::Corruption;
-use crate::scan::{BatchCursor, BatchStart, READ_CHUNK_BYTES, ScanStep};
+use crate::scan::{BatchCursor, READ_CHUNK_BYTES, ScanStep};
 use crate::segment::{IndexState, Segment, index_path};
 use crate::state::{LogState, SharedLog};
 

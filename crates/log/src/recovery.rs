@@ -44,9 +44,9 @@ pub(crate) use self::log_end::rewrite_range;
 use crate::disk::{Disk, DiskLock, remove_if_exists};
 use crate::double_write::{DoubleWriteFile, OpenedMetadata};
 use crate::error::OpenError;
+use crate::format::BatchStart;
 use crate::index::SegmentIndex;
 use crate::open_report::OpenReport;
-use crate::scan::BatchStart;
 use crate::segment::{Segment, SegmentName, index_path};
 use crate::watermarks::{CommitHint, LogPosition, decode_position};
 

@@ -13,42 +13,18 @@
 
 use std::io;
 
-use aklight_common::{Offset, RaftIndex};
 use bytes::Bytes;
 
 use crate::buffer::{BUFFER_BYTES, ReadBuffer};
 use crate::compressed;
 use crate::disk::{DiskFile, read_up_to};
-use crate::format::{Batch, BatchHeader, HEADER_BYTES, MAGIC, RawHeader};
+use crate::format::{Batch, BatchStart, HEADER_BYTES, MAGIC, RawHeader};
 use crate::index::SegmentSummary;
 use crate::open_report::Corruption;
 
 /// The number of bytes that are read at once, unless a single batch is larger. It equals the size of the reusable
 /// buffers. A larger read would need a new buffer, and allocating one takes longer than the read itself.
 pub(crate) const READ_CHUNK_BYTES: usize = BUFFER_BYTES;
-
-/// The Raft index and the first offset that the next batch must have.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct BatchStart {
-    pub index: RaftIndex,
-    pub offset: Offset,
-}
-
-impl BatchStart {
-    pub(crate) const fn of(header: &BatchHeader) -> Self {
-        Self {
-            index: header.index,
-            offset: header.base_offset,
-        }
-    }
-
-    pub(crate) fn after(header: &BatchHeader) -> Self {
-        Self {
-            index: header.index.next(),
-            offset: header.end_offset(),
-        }
-    }
-}
 
 /// The result of reading the next batch of a segment.
 pub(crate) enum ScanStep {

@@ -26,10 +26,9 @@ use aklight_common::{Offset, RaftIndex, Term};
 use crate::disk::{Disk, DiskFile};
 use crate::double_write::{DoubleWriteFile, OpenedMetadata};
 use crate::error::OpenError;
-use crate::format::{Batch, BatchKind};
+use crate::format::{Batch, BatchKind, BatchStart};
 use crate::scan::{
-    BatchCursor, BatchStart, READ_CHUNK_BYTES, ScanStep, is_known_synced, next_valid_batch,
-    read_rest,
+    BatchCursor, READ_CHUNK_BYTES, ScanStep, is_known_synced, next_valid_batch, read_rest,
 };
 use crate::segment::SegmentName;
 use crate::state::LogBounds;

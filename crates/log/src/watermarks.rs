@@ -12,8 +12,7 @@
 
 use aklight_common::{Offset, RaftIndex, Term};
 
-use crate::format::BatchHeader;
-use crate::scan::BatchStart;
+use crate::format::{BatchHeader, BatchStart};
 
 const POSITION_BYTES: usize = 25;
 

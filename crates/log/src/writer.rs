@@ -49,7 +49,10 @@ use crate::options::Fsync;
 use crate::segment::{IndexState, Segment};
 use crate::state::{PendingWrite, SharedLog};
 use crate::watermarks::{CommitHint, LogPosition};
-use crate::writer_handle::WakeFn;
+
+/// A callback that signals that a [`crate::WriterDriver`] has work to do. It runs in the thread that caused the work.
+/// It may wake a task, but must not call the log.
+pub type WakeFn = Arc<dyn Fn() + Send + Sync>;
 
 /// The size limit, in bytes, for a group of operations that the writer writes together. Once the limit
 /// is reached, no more operations are added. The limit is large enough to keep a disk busy between two syncs, and

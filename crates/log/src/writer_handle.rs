@@ -36,11 +36,7 @@ use parking_lot::{Mutex, MutexGuard};
 
 use self::pooled::PooledWriter;
 use crate::disk::DiskLock;
-use crate::writer::{LogWriter, PendingCallback, WriterOp};
-
-/// A callback that signals that a [`WriterDriver`] has work to do. It runs in the thread that caused the work.
-/// It may wake a task, but must not call the log.
-pub type WakeFn = Arc<dyn Fn() + Send + Sync>;
+use crate::writer::{LogWriter, PendingCallback, WakeFn, WriterOp};
 
 /// How the log's writer is run: by the pool, or step by step by the code that opened the log (the owner).
 pub(crate) enum WriterHandle {

@@ -10,12 +10,13 @@ use crate::compressed::{self, SegmentFile};
 use crate::corruption::CorruptRange;
 use crate::disk::DiskFile;
 use crate::error::OpenError;
+use crate::format::BatchStart;
 use crate::index::{SegmentIndex, SegmentSummary};
 use crate::index_file;
 use crate::open_report::Corruption;
 use crate::scan::{
-    BatchCursor, BatchStart, READ_CHUNK_BYTES, ScanStep, is_known_synced, is_zeroed,
-    next_valid_batch, read_rest,
+    BatchCursor, READ_CHUNK_BYTES, ScanStep, is_known_synced, is_zeroed, next_valid_batch,
+    read_rest,
 };
 use crate::segment::SegmentName;
 

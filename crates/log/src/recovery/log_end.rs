@@ -11,8 +11,9 @@ use crate::compressed::SegmentFile;
 use crate::corruption::{CorruptRange, quarantine};
 use crate::disk::{DiskFile, write_all_at};
 use crate::error::OpenError;
+use crate::format::BatchStart;
 use crate::open_report::{Corruption, MissingTail, TornTail};
-use crate::scan::{BatchStart, READ_CHUNK_BYTES, read_rest};
+use crate::scan::{READ_CHUNK_BYTES, read_rest};
 use crate::segment::{IndexState, Segment, SegmentName};
 use crate::watermarks::LogPosition;
 

@@ -13,10 +13,10 @@ use aklight_common::{Offset, RaftIndex, Term};
 
 use super::gaps::{MissingEntries, first_index};
 use super::{RepairError, io_error};
-use crate::format::{BODY_BYTES_MAX, Batch, BatchHeader, BatchKind};
+use crate::format::{BODY_BYTES_MAX, Batch, BatchHeader, BatchKind, BatchStart};
 use crate::open_report::Corruption;
 use crate::recovery::RecoveredLog;
-use crate::scan::{BatchCursor, BatchStart, READ_CHUNK_BYTES, ScanStep};
+use crate::scan::{BatchCursor, READ_CHUNK_BYTES, ScanStep};
 use crate::segment::Segment;
 use crate::watermarks::LogPosition;
 

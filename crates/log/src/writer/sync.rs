@@ -19,13 +19,13 @@ use std::time::Duration;
 use crossbeam_channel::{Receiver, Sender, bounded};
 use parking_lot::Mutex;
 
+use super::WakeFn;
 use super::{DoneCallback, LogWriter};
 use crate::disk::DiskFile;
 use crate::options::Fsync;
 use crate::pool::{IDLE_TIMEOUT, PoolTask, ThreadPool};
 use crate::recovery::rewrite_range;
 use crate::state::LogHealth;
-use crate::writer_handle::WakeFn;
 
 /// How long the writer continues to write while a background sync is running. After this time, the writer waits for the
 /// sync to finish. Otherwise, if the disk hangs, the log would keep accepting data that is never stored.
