@@ -19,10 +19,9 @@ use super::codec::request::{
 use super::codec::wire::{Encoder, List};
 use super::configs::{self, RESOURCE_TOPIC};
 use super::error::{
-    self, ErrorCode, INVALID_CONFIG, INVALID_PARTITIONS, INVALID_RECORD,
-    INVALID_REPLICA_ASSIGNMENT, INVALID_REPLICATION_FACTOR, INVALID_REQUEST, INVALID_TOPIC,
-    KafkaError, NONE, NOT_LEADER_OR_FOLLOWER, OFFSET_OUT_OF_RANGE, POLICY_VIOLATION,
-    REQUEST_TIMED_OUT, TOPIC_ALREADY_EXISTS, UNKNOWN_TOPIC_OR_PARTITION,
+    self, INVALID_CONFIG, INVALID_PARTITIONS, INVALID_REPLICA_ASSIGNMENT,
+    INVALID_REPLICATION_FACTOR, INVALID_REQUEST, INVALID_TOPIC, KafkaError, NONE,
+    OFFSET_OUT_OF_RANGE, POLICY_VIOLATION, TOPIC_ALREADY_EXISTS, UNKNOWN_TOPIC_OR_PARTITION,
 };
 use super::server::KafkaClient;
 use super::topic_names::to_pattern;
@@ -33,19 +32,6 @@ const DEFAULT_COUNT: i32 = -1;
 
 /// The offset in DeleteRecords that stands for the high watermark.
 const HIGH_WATERMARK: i64 = -1;
-
-/// Like [`error::code_and_message`], but with the codes that admin clients expect. They repeat a request only after a
-/// timeout. `invalid` is the code for a request that the store has found invalid.
-pub(super) fn code_and_message<T>(
-    result: &Result<T, KafkaError>,
-    invalid: ErrorCode,
-) -> (ErrorCode, Option<&str>) {
-    match error::code_and_message(result) {
-        (INVALID_RECORD, text) => (invalid, text),
-        (NOT_LEADER_OR_FOLLOWER, text) => (REQUEST_TIMED_OUT, text),
-        other => other,
-    }
-}
 
 fn to_topic(name: &str) -> Result<Topic, KafkaError> {
     Topic::new(to_pattern(name)?.as_str())
@@ -189,7 +175,7 @@ pub(super) async fn create_topics(
 
         let results = join_all(creations).await;
         for (name, created) in names.into_iter().zip(results) {
-            let (code, text) = code_and_message(&created, INVALID_PARTITIONS);
+            let (code, text) = error::admin_code_and_message(&created, INVALID_PARTITIONS);
             out.string(name).i16(code).since(1).nullable_string(text);
         }
         consume_budget().await;
@@ -248,7 +234,7 @@ pub(super) async fn delete_topics(
             let code = match deleted {
                 Ok(true) => NONE,
                 Ok(false) => UNKNOWN_TOPIC_OR_PARTITION,
-                Err(_) => code_and_message(&deleted, INVALID_TOPIC).0,
+                Err(_) => error::admin_code_and_message(&deleted, INVALID_TOPIC).0,
             };
             out.string(name).i16(code);
         }
@@ -275,7 +261,7 @@ pub(super) async fn create_partitions(
     for topic in topics {
         let name = topic.name;
         let added = add_partitions(client, topic, validate_only).await;
-        let (code, text) = code_and_message(&added, INVALID_PARTITIONS);
+        let (code, text) = error::admin_code_and_message(&added, INVALID_PARTITIONS);
         out.string(name).i16(code).nullable_string(text);
         consume_budget().await;
     }
@@ -381,7 +367,7 @@ pub(super) async fn alter_configs(
         let kind = resource.kind;
         let name = resource.name;
         let altered = alter_resource(client, resource, is_incremental, validate_only).await;
-        let (code, text) = code_and_message(&altered, INVALID_CONFIG);
+        let (code, text) = error::admin_code_and_message(&altered, INVALID_CONFIG);
         out.i16(code).nullable_string(text).i8(kind).string(name);
         consume_budget().await;
     }

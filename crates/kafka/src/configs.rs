@@ -13,9 +13,9 @@ use tokio::task::consume_budget;
 
 use super::codec::request::{ConfigChange, ConfigOperation, ConfigResource};
 use super::codec::wire::{Encoder, List};
-use super::error::{INVALID_CONFIG, INVALID_REQUEST, KafkaError};
+use super::error::{INVALID_CONFIG, INVALID_REQUEST, KafkaError, admin_code_and_message};
 use super::server::KafkaClient;
-use super::{admin, topics};
+use super::topics;
 
 /// Values of Kafka's `resource_type`.
 pub(super) const RESOURCE_TOPIC: i8 = 2;
@@ -422,7 +422,7 @@ pub(super) async fn describe(
         let found = refreshed
             .clone()
             .and_then(|()| resource_configs(client, kind, name));
-        let (code, text) = admin::code_and_message(&found, INVALID_REQUEST);
+        let (code, text) = admin_code_and_message(&found, INVALID_REQUEST);
         out.i16(code).nullable_string(text).i8(kind).string(name);
 
         let ResourceConfigs {

@@ -139,3 +139,16 @@ pub(super) fn code_and_message<T>(result: &Result<T, KafkaError>) -> (ErrorCode,
         (error.code, Some(error.message.as_str()))
     })
 }
+
+/// Like [`code_and_message`], but with the codes that admin clients expect. They repeat a request only after a
+/// timeout. `invalid` is the code for a request that the store has found invalid.
+pub(super) fn admin_code_and_message<T>(
+    result: &Result<T, KafkaError>,
+    invalid: ErrorCode,
+) -> (ErrorCode, Option<&str>) {
+    match code_and_message(result) {
+        (INVALID_RECORD, text) => (invalid, text),
+        (NOT_LEADER_OR_FOLLOWER, text) => (REQUEST_TIMED_OUT, text),
+        other => other,
+    }
+}

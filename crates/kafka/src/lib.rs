@@ -24,6 +24,7 @@ mod admin;
 pub mod codec;
 mod configs;
 mod connection;
+mod connection_order;
 mod consumer_group;
 mod coordinator;
 mod error;

@@ -12,10 +12,10 @@ use aklight_store::{CoordinatorEpoch, Store, StoreHandle};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use super::connection_order::{ConnectionOrder, ConnectionPosition};
 use super::coordinator::GroupCoordinator;
 use super::first_sequence::FirstSequences;
 use super::time_search::TimeIndexes;
-use super::transactions::{ConnectionOrder, ConnectionPosition};
 
 /// The memory that all connections may use for large Fetch responses, in bytes.
 const FETCH_BUDGET_BYTES: usize = 128 << 20;

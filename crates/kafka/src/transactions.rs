@@ -3,24 +3,21 @@
 //!
 //! EndTxn and TxnOffsetCommit do not say which of a producer's transactions they mean. A client that gets no response
 //! repeats the request on a new connection, and goes on. If the first request arrived after that, it would commit a
-//! part of the next transaction, or set its offsets back (KAFKA-17754). [`ConnectionOrder`] prevents that.
+//! part of the next transaction, or set its offsets back (KAFKA-17754). `ConnectionOrder` prevents that.
 
-use std::collections::HashMap;
 use std::io;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use aklight_common::PartitionId;
 use aklight_store::{
-    CoordinatorEpoch, ProducerEpoch, TRANSACTION_TIMEOUT_MS_MAX, TransactionError,
-    TransactionHandle,
+    ProducerEpoch, TRANSACTION_TIMEOUT_MS_MAX, TransactionError, TransactionHandle,
 };
-use parking_lot::Mutex;
 
 use super::codec::api::ApiKey;
 use super::codec::request::{
     MemberIdentity, OffsetCommitPartition, TopicList, TransactionIdentity,
 };
 use super::codec::wire::Encoder;
+use super::connection_order::{ConnectionPosition, OrderedRequest};
 use super::error::{
     CONCURRENT_TRANSACTIONS, COORDINATOR_NOT_AVAILABLE, ErrorCode, INVALID_PRODUCER_EPOCH,
     INVALID_TRANSACTION_TIMEOUT, KafkaError, NONE, NOT_COORDINATOR, NOT_LEADER_OR_FOLLOWER,
@@ -31,49 +28,8 @@ use super::server::KafkaClient;
 use super::topic_names::to_pattern;
 use super::{offsets, topics};
 
-/// After this many new entries of [`ConnectionOrder`], those of unknown and fenced producers are removed.
+/// After this many new entries of `ConnectionOrder`, those of unknown and fenced producers are removed.
 const ORDERED_REQUESTS_MAX: usize = 16 << 10;
-
-/// When a connection was accepted.
-#[derive(Clone, Copy)]
-pub(super) struct ConnectionPosition {
-    /// `None` if this broker was not the coordinator.
-    epoch: Option<CoordinatorEpoch>,
-    serial: u64,
-}
-
-/// Finds the requests that arrive on a connection which their client may have abandoned.
-#[derive(Default)]
-pub(super) struct ConnectionOrder {
-    next_serial: AtomicU64,
-    newest: Mutex<NewestConnections>,
-}
-
-#[derive(Default)]
-struct NewestConnections {
-    /// The serial number of the newest connection on which each request was sent.
-    serials: HashMap<OrderedRequest, u64>,
-    /// The number of entries that the last cleanup has left.
-    live: usize,
-}
-
-/// A type of request of one producer. Another account can send the same producer id.
-#[derive(PartialEq, Eq, Hash)]
-struct OrderedRequest {
-    account: String,
-    producer: ProducerEpoch,
-    api_key: i16,
-}
-
-impl ConnectionOrder {
-    /// Returns the position of a connection that is accepted now.
-    pub(super) fn next(&self, epoch: Option<CoordinatorEpoch>) -> ConnectionPosition {
-        ConnectionPosition {
-            epoch,
-            serial: self.next_serial.fetch_add(1, Ordering::Relaxed),
-        }
-    }
-}
 
 impl KafkaClient {
     /// Whether the producer may have repeated a request of this type on a newer connection: to this broker, or to
