@@ -35,8 +35,7 @@ use crate::options::{Fsync, LogOptions, Retention};
 use crate::recovery::recover;
 use crate::search::{TimestampRange, TopicCounts, TopicSearch};
 use crate::state::{LogBounds, LogHealth, SharedLog};
-use crate::writer::WakeFn;
-use crate::writer::{DoneCallback, OpSender, WriterOp};
+use crate::writer::{DoneCallback, OpSender, WakeFn, WriterOp};
 use crate::writer_handle::{WriterDriver, WriterHandle};
 
 /// The maximum length of a vote in bytes: two numbers and a flag, plus a margin.

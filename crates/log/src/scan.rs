@@ -331,8 +331,8 @@ mod tests {
     use std::io::IoSlice;
     use std::path::Path;
 
-    use aklight_common::Term;
     use aklight_common::record::RecordBatch;
+    use aklight_common::{Offset, RaftIndex, Term};
 
     use super::*;
     use crate::disk::MemoryDisk;

@@ -15,7 +15,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
 use aklight_common::budget::Budget;
-use aklight_common::labels::{self, Labels};
+use aklight_common::labels::Labels;
 use aklight_log::disk::remove_if_exists;
 use aklight_log::{Disk, DiskFile};
 use parking_lot::{RwLock, RwLockReadGuard};
