@@ -12,9 +12,9 @@ use datafusion::arrow::ipc::reader::StreamReader;
 use datafusion::arrow::ipc::writer::StreamWriter;
 use futures::StreamExt;
 
+use super::map_reduce::MapReduce;
 use crate::engine::{Engine, ExecutionTarget, Query, RunContext};
 use crate::output;
-use crate::programs::MapReduce;
 
 /// The maximum size of a run's output, in bytes. It is held in memory, and staged in the log.
 const OUTPUT_BYTES_MAX: usize = 256 << 20;

@@ -16,6 +16,7 @@
 //! removes it afterwards. A server that finds two other ids fails the job.
 
 mod compute;
+mod map_reduce;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
