@@ -467,7 +467,8 @@ pub(super) async fn list_offsets(
                 // A negative time stands for the start or the end. No record has any other time.
                 Ok(found) if found.is_deleted => Ok((-1, if time_ms < 0 { 0 } else { -1 })),
                 Ok(found) => offset_for_timestamp(
-                    client,
+                    &client.handle,
+                    &client.server.time_indexes,
                     &found.pattern,
                     found.id,
                     found.isolation(isolation),

@@ -17,7 +17,6 @@ use parking_lot::Mutex;
 
 use super::codec::batch::NO_TIMESTAMP;
 use super::error::{KafkaError, UNSUPPORTED_VERSION};
-use super::server::KafkaClient;
 
 /// The sentinel timestamps of ListOffsets.
 const LATEST: i64 = -1;
@@ -156,14 +155,13 @@ impl TimeIndexes {
 /// Returns the timestamp and the offset of the first record whose timestamp is at or after `time_ms`, or -1 twice if
 /// there is none.
 pub(super) async fn offset_for_timestamp(
-    client: &KafkaClient,
+    handle: &StoreHandle,
+    indexes: &TimeIndexes,
     pattern: &Pattern,
     partition: PartitionId,
     isolation: IsolationLevel,
     time_ms: i64,
 ) -> Result<(i64, i64), KafkaError> {
-    let handle = &client.handle;
-    let indexes = &client.server.time_indexes;
     indexes.remove_deleted(handle);
     let mut range = handle.offset_range(pattern, partition).await?;
     if isolation == IsolationLevel::ReadUncommitted {

@@ -12,36 +12,40 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
 
-use crate::state::SharedLog;
-
 /// The budget of the tail caches in bytes: enough for about twenty logs that write at full speed.
 const TAIL_BYTES_MAX: usize = 64 << 20;
 
 /// The budget of the index caches in bytes: enough for the indexes of about a hundred full segments.
 const INDEX_BYTES_MAX: usize = 64 << 20;
 
-pub(crate) static TAIL_BUDGET: CacheBudget = CacheBudget::new(TAIL_BYTES_MAX, |log| {
-    let mut state = log.state.write();
-    let written = state.written;
-    state.tail.evict_written(written);
-});
+pub(crate) static TAIL_BUDGET: CacheBudget =
+    CacheBudget::new(TAIL_BYTES_MAX, |log| log.evict_tail());
 
 pub(crate) static INDEX_BUDGET: CacheBudget =
-    CacheBudget::new(INDEX_BYTES_MAX, |log| log.indexes.clear());
+    CacheBudget::new(INDEX_BYTES_MAX, |log| log.evict_indexes());
+
+/// A log whose caches a budget can empty.
+pub(crate) trait CacheOwner: Send + Sync {
+    /// Removes the batches that are on disk from the tail cache.
+    fn evict_tail(&self);
+
+    /// Empties the index cache.
+    fn evict_indexes(&self);
+}
 
 /// The memory that the caches of one kind may take together.
 pub(crate) struct CacheBudget {
     bytes_max: usize,
     bytes: AtomicUsize,
     /// Empties a log's cache and sets its share to 0.
-    evict: fn(&SharedLog),
+    evict: fn(&dyn CacheOwner),
     /// The logs whose share is not 0, numbered in the order in which their caches began to fill.
-    logs: Mutex<BTreeMap<u64, Weak<SharedLog>>>,
+    logs: Mutex<BTreeMap<u64, Weak<dyn CacheOwner>>>,
     next_key: AtomicU64,
 }
 
 impl CacheBudget {
-    const fn new(bytes_max: usize, evict: fn(&SharedLog)) -> Self {
+    const fn new(bytes_max: usize, evict: fn(&dyn CacheOwner)) -> Self {
         Self {
             bytes_max,
             bytes: AtomicUsize::new(0),
@@ -52,10 +56,10 @@ impl CacheBudget {
     }
 
     /// Returns a share of 0 bytes for the cache of a log.
-    pub(crate) fn share(&'static self, log: &Weak<SharedLog>) -> BudgetShare {
+    pub(crate) fn share(&'static self, log: Weak<dyn CacheOwner>) -> BudgetShare {
         BudgetShare {
             budget: self,
-            log: log.clone(),
+            log,
             bytes: 0,
             key: None,
         }
@@ -68,7 +72,7 @@ impl CacheBudget {
                 return;
             };
             if let Some(log) = log.upgrade() {
-                (self.evict)(&log);
+                (self.evict)(&*log);
             }
         }
     }
@@ -77,7 +81,7 @@ impl CacheBudget {
 /// The part of a budget that one cache uses. It is returned when it is dropped.
 pub(crate) struct BudgetShare {
     budget: &'static CacheBudget,
-    log: Weak<SharedLog>,
+    log: Weak<dyn CacheOwner>,
     bytes: usize,
     /// The log's key in `budget.logs`.
     key: Option<u64>,

@@ -105,7 +105,7 @@ pub(crate) fn open_recovered(
         segment_bytes: AtomicU64::new(options.segment_bytes),
         state: RwLock::new(LogState::new(
             segments,
-            TailCache::new((!is_driven).then(|| TAIL_BUDGET.share(log))),
+            TailCache::new((!is_driven).then(|| TAIL_BUDGET.share(log.clone()))),
             recovered.purged,
             recovered.last,
             recovered.end_offset,
@@ -126,7 +126,7 @@ pub(crate) fn open_recovered(
         inline_misses: AtomicU64::new(0),
         shared_reserve_bytes: Default::default(),
         preallocated_bytes: AtomicU64::new(allocated.saturating_sub(size)),
-        indexes: IndexCache::new((!is_driven).then(|| INDEX_BUDGET.share(log))),
+        indexes: IndexCache::new((!is_driven).then(|| INDEX_BUDGET.share(log.clone()))),
         compressing: Mutex::default(),
         options,
         clock,

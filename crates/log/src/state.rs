@@ -25,6 +25,7 @@ use aklight_common::clock::SharedClock;
 use aklight_common::{Offset, RaftIndex, Term};
 use parking_lot::{Condvar, Mutex, RwLock};
 
+use crate::cache_budget::CacheOwner;
 use crate::disk::Disk;
 use crate::error::{DiskSpaceError, LogError};
 use crate::format::{BODY_BYTES_MAX, Batch, BatchKind, HEADER_BYTES};
@@ -110,6 +111,18 @@ pub(crate) struct SharedLog {
     pub indexes: IndexCache,
     /// Locked while a segment is compressed.
     pub compressing: Mutex<()>,
+}
+
+impl CacheOwner for SharedLog {
+    fn evict_tail(&self) {
+        let mut state = self.state.write();
+        let written = state.written;
+        state.tail.evict_written(written);
+    }
+
+    fn evict_indexes(&self) {
+        self.indexes.clear();
+    }
 }
 
 impl SharedLog {
