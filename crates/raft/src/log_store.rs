@@ -172,11 +172,11 @@ impl RaftLogReader<RaftTypes> for LogStore {
         &mut self,
         range: RB,
     ) -> io::Result<Vec<Entry>> {
-        let held = self.clamp(&range);
-        let mut from = held.start;
+        let stored = self.clamp(&range);
+        let mut from = stored.start;
         let mut entries = Vec::new();
-        while from < held.end {
-            let read = self.read(from, held.end, READ_BYTES_MAX)?;
+        while from < stored.end {
+            let read = self.read(from, stored.end, READ_BYTES_MAX)?;
             let Some(last) = read.last() else { break };
             from = last.log_id.index + 1;
             entries.extend(read);
@@ -195,11 +195,11 @@ impl RaftLogReader<RaftTypes> for LogStore {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
-        let held = self.clamp(&(start..end));
-        if held.is_empty() {
+        let stored = self.clamp(&(start..end));
+        if stored.is_empty() {
             return Ok(Vec::new());
         }
-        self.read(held.start, held.end, READ_BYTES_MAX)
+        self.read(stored.start, stored.end, READ_BYTES_MAX)
     }
 }
 
@@ -255,12 +255,13 @@ impl RaftLogStorage<RaftTypes> for LogStore {
             .into_iter()
             .map(codec::entry_to_batch)
             .collect::<io::Result<Vec<_>>>()?;
-        let done: aklight_log::DoneCallback = Box::new(move |result| callback.io_completed(result));
+        let on_flushed: aklight_log::DoneCallback =
+            Box::new(move |result| callback.io_completed(result));
         // A leader sends the entries only after this call, so it must not wait for its disk here.
         let appended = if self.is_follower {
-            self.log.append_inline(batches, done)
+            self.log.append_inline(batches, on_flushed)
         } else {
-            self.log.append(batches, done)
+            self.log.append(batches, on_flushed)
         };
         appended.map_err(io::Error::other)
     }
@@ -315,8 +316,8 @@ fn completion() -> (
 ) {
     let (sender, receiver) = oneshot::channel::<io::Result<()>>();
     // Sending fails only if the waiting task was cancelled. Then no task needs the result.
-    let done: aklight_log::DoneCallback = Box::new(move |result| drop(sender.send(result)));
-    (done, async move {
+    let on_flushed: aklight_log::DoneCallback = Box::new(move |result| drop(sender.send(result)));
+    (on_flushed, async move {
         receiver
             .await
             .map_err(|_| io::Error::other("the log was closed"))?

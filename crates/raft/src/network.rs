@@ -202,13 +202,13 @@ impl RaftNetworkV2<RaftTypes> for RaftClient {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<RaftTypes>, StreamingError<RaftTypes>> {
-        let data = snapshot.snapshot;
-        let header =
-            wire::encode_snapshot_header(&vote, &snapshot.meta, &data).map_err(streaming_error)?;
+        let content = snapshot.snapshot;
+        let header = wire::encode_snapshot_header(&vote, &snapshot.meta, &content)
+            .map_err(streaming_error)?;
         let chunks = stream::iter(
             (0..data.len())
                 .step_by(SNAPSHOT_CHUNK_BYTES)
-                .map(move |from| data.slice(from..data.len().min(from + SNAPSHOT_CHUNK_BYTES))),
+                .map(move |from| content.slice(from..data.len().min(from + SNAPSHOT_CHUNK_BYTES))),
         );
         let bodies = stream::iter([header]).chain(chunks).boxed();
 

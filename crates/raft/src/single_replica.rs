@@ -208,8 +208,8 @@ impl SingleReplica {
             is_inline: is_inline.clone(),
             result: None,
         };
-        let done = Box::new(move |result| guard.complete(result));
-        if self.log.append_inline(vec![batch], done).is_err() {
+        let on_flushed = Box::new(move |result| guard.complete(result));
+        if self.log.append_inline(vec![batch], on_flushed).is_err() {
             // The entry was not appended, and will not be.
             self.pending.lock().pop_back();
             return Err(ProposeError::NoLeader);
@@ -220,7 +220,7 @@ impl SingleReplica {
         drop(position);
 
         // If the entry is already synced, apply it here. Otherwise a background task applies it later. Setting
-        // `is_inline` to false makes the callback `done` wake that task when the sync ends.
+        // `is_inline` to false makes the callback wake that task when the sync ends.
         is_inline.store(false, Ordering::SeqCst);
         if self.first_unsynced_index.load(Ordering::SeqCst) > index {
             self.apply();

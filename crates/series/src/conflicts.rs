@@ -132,8 +132,8 @@ fn compare_page(
 
     for ((series, own_samples), stored) in page.iter().zip(result.series) {
         let differs = |sample: &&HashedSample| {
-            let found = own_samples.binary_search_by_key(&sample.ms, |own| own.ms);
-            found.is_ok_and(|index| own_samples[index].value_hash != sample.value_hash)
+            let position = own_samples.binary_search_by_key(&sample.ms, |own| own.ms);
+            position.is_ok_and(|index| own_samples[index].value_hash != sample.value_hash)
         };
         let count = stored.samples.iter().filter(differs).count() as u64;
         if count > 0 {

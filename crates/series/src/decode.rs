@@ -558,11 +558,13 @@ impl<'a, S: SampleSink> SampleDecoder<'a, S> {
         let id = f64::from(crc32c::crc32c(&identity));
 
         put_series_key(&mut self.key, labels, topic, kind::DELTA_ID);
-        let known = self.sink.samples(&self.key, ms..=ms + DELTAS_AT_ONCE);
-        if known.values.contains(&id) {
+        let stored_samples = self.sink.samples(&self.key, ms..=ms + DELTAS_AT_ONCE);
+        if stored_samples.values.contains(&id) {
             return;
         }
-        let unused_ms = (ms..).find(|ms| !known.times.contains(ms)).unwrap_or(ms);
+        let unused_ms = (ms..)
+            .find(|ms| !stored_samples.times.contains(ms))
+            .unwrap_or(ms);
         self.sink.number(&self.key, unused_ms, id);
 
         put_series_key(&mut self.key, labels, topic, kind_of(delta));

@@ -35,7 +35,7 @@ pub(crate) fn read_records(
     let mut next = offsets.start;
     let end = offsets.end;
     while next < end {
-        let found = if !partition.series().has_samples_from(next.0) {
+        let next_match = if !partition.series().has_samples_from(next.0) {
             end
         } else if reader::is_short_range(next, end) {
             next
@@ -48,8 +48,12 @@ pub(crate) fn read_records(
             }
         };
 
-        let batches =
-            reader::read_including_deleted(partition, found, end, read_ahead.next(next, found))?;
+        let batches = reader::read_including_deleted(
+            partition,
+            next_match,
+            end,
+            read_ahead.next(next, next_match),
+        )?;
         let covered_end = batches
             .last()
             .map_or(end, |batch| batch.header.end_offset());

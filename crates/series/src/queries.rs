@@ -276,16 +276,16 @@ impl SeriesQuery for RecentSamplesQuery {
     type Output = foldhash::HashMap<String, Vec<i64>>;
 
     fn read(&self, replica: &Partition, budget: &Budget) -> Result<Self::Output, StoreError> {
-        let mut found = Self::Output::default();
+        let mut times_by_key = Self::Output::default();
         let bytes = Cell::new(0);
         let mut sink = SampleVisitor(|key: &str, ms, _: SampleValue<'_>| {
             if self.times.contains(&ms) {
-                if !found.contains_key(key) {
+                if !times_by_key.contains_key(key) {
                     bytes.update(|bytes| bytes + size_of::<(String, Vec<i64>)>() + key.len());
-                    found.insert(key.to_owned(), Vec::new());
+                    times_by_key.insert(key.to_owned(), Vec::new());
                 }
                 bytes.update(|bytes| bytes + 2 * size_of::<i64>());
-                if let Some(times) = found.get_mut(key) {
+                if let Some(times) = times_by_key.get_mut(key) {
                     times.push(ms);
                 }
             }
@@ -321,7 +321,7 @@ impl SeriesQuery for RecentSamplesQuery {
             )),
             error => error,
         })?;
-        Ok(found)
+        Ok(times_by_key)
     }
 }
 

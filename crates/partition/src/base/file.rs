@@ -407,11 +407,13 @@ impl BaseFile {
 
         let first = from.max(Offset(block.first));
         let batches = self.read(first, Offset(block.end), 1)?;
-        let found = batches
+        let first_match = batches
             .iter()
             .flat_map(|batch| (batch.header.base_offset.0..).zip(batch.records()))
             .find(|(_, record)| record.is_ok_and(|record| record.time_us >= time_us));
-        Ok(Some(found.map_or(first, |(offset, _)| Offset(offset))))
+        Ok(Some(
+            first_match.map_or(first, |(offset, _)| Offset(offset)),
+        ))
     }
 }
 

@@ -204,10 +204,10 @@ fn is_highest(
         .iter()
         .map(|(_, accepted)| *accepted)
         .chain([accepted]);
-    let mut known = proposals
+    let mut highest_sequences = proposals
         .map(|proposal| proposal.highest(producer))
         .chain([stored.highest(producer)]);
-    known.all(|highest| highest < Some(sequence))
+    highest_sequences.all(|highest| highest < Some(sequence))
 }
 
 /// Checks that a `GAPLESS_SUFFIX` producer skips no sequence number. If this record skips one, returns the expected

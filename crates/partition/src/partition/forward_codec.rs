@@ -120,20 +120,20 @@ fn validate_batch(body: &RecordBatch, sequenced: u32) -> io::Result<()> {
         return Err(decode_error("it is too long"));
     }
 
-    let mut found = 0_u32;
+    let mut record_count = 0_u32;
     let mut found_sequenced = 0_u32;
     let mut last_us = body.first_time_us;
     for record in body.records() {
         let record = record.map_err(|_| decode_error("a record cannot be decoded"))?;
         check_topic(record.topic.as_bytes())
             .map_err(|_| decode_error("the name of a topic is invalid"))?;
-        let in_order = record.time_us >= last_us && (found > 0 || record.time_us == last_us);
+        let in_order = record.time_us >= last_us && (record_count > 0 || record.time_us == last_us);
         if !in_order {
             return Err(decode_error("the times of its records are not in order"));
         }
 
         last_us = record.time_us;
-        found += 1;
+        record_count += 1;
         if let Some(sequence) = record.sequence {
             found_sequenced += 1;
             if sequence.sequence == 0 || check_client_id(sequence.producer.as_bytes()).is_err() {
@@ -142,8 +142,8 @@ fn validate_batch(body: &RecordBatch, sequenced: u32) -> io::Result<()> {
         }
     }
 
-    if found == 0
-        || found != body.records
+    if record_count == 0
+        || record_count != body.records
         || found_sequenced != sequenced
         || last_us != body.last_time_us
     {
@@ -248,14 +248,14 @@ mod tests {
         proptest::collection::vec(record, 1..20).prop_map(|records| {
             let mut builder = RecordBatchBuilder::new();
             let mut time_us = 1_000;
-            let mut found = 0;
+            let mut sequenced_count = 0;
             for (pause, key, payload, sequence) in &records {
                 time_us += pause;
                 let sequence = sequence.map(|sequence| ProducerSequence {
                     producer: "p",
                     sequence,
                 });
-                found += u32::from(sequence.is_some());
+                sequenced_count += u32::from(sequence.is_some());
 
                 let record = Record::new("a/b", key.as_bytes(), payload);
                 builder.push(&Record {
@@ -267,7 +267,7 @@ mod tests {
 
             ForwardRequest::Batch {
                 body: builder.finish(),
-                sequenced: found,
+                sequenced: sequenced_count,
                 streams_version: 0,
                 timeout: Duration::ZERO,
             }

@@ -142,25 +142,25 @@ impl RetainedRecords {
 
     /// Returns the entries whose topic matches a pattern.
     pub(crate) fn matching(&self, pattern: &Pattern) -> Vec<(String, RetainedEntry)> {
-        let mut found = Vec::new();
+        let mut entries = Vec::new();
         self.0
             .read()
             .entries
             .matching(pattern, &mut |topic, entry| {
-                found.push((topic.to_owned(), *entry))
+                entries.push((topic.to_owned(), *entry))
             });
-        found
+        entries
     }
 
     /// Returns the entries whose record lies before an offset.
     pub fn before(&self, end: Offset) -> Vec<(String, RetainedEntry)> {
-        let mut found = Vec::new();
+        let mut entries = Vec::new();
         self.0.read().entries.for_each(&mut |topic, entry| {
             if entry.offset < end.0 {
-                found.push((topic.to_owned(), *entry));
+                entries.push((topic.to_owned(), *entry));
             }
         });
-        found
+        entries
     }
 
     /// Returns the table for a checkpoint, or `None` if no record was ever retained.

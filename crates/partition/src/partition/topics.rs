@@ -198,10 +198,10 @@ impl TopicIndex {
         std::iter::from_fn(move || {
             let from = next.take()?;
             let state = self.state.read();
-            let mut found = Vec::new();
+            let mut matched = Vec::new();
             let mut visit = |topic: &str, (): &()| {
                 if let Some(stats) = state.stats.get(topic.as_bytes()) {
-                    found.push((topic.to_owned(), *stats));
+                    matched.push((topic.to_owned(), *stats));
                 }
             };
             let rest =
@@ -209,7 +209,7 @@ impl TopicIndex {
                     .names
                     .matching_bounded(pattern, from.as_deref(), NODES_PER_STEP, &mut visit);
             next = rest.map(Some);
-            Some(found)
+            Some(matched)
         })
     }
 

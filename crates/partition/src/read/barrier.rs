@@ -102,20 +102,20 @@ pub async fn catch_up<'a>(
     wait: Duration,
 ) -> Result<(), ProposeError> {
     let deadline = Instant::now() + wait;
-    let known = scope.resolve(&partitions.streams());
-    if matches!(scope, ReadScope::Partitions(ids) if ids.len() == known.len()) {
-        return catch_up_with(partitions, &known, deadline).await;
+    let resolved = scope.resolve(&partitions.streams());
+    if matches!(scope, ReadScope::Partitions(ids) if ids.len() == resolved.len()) {
+        return catch_up_with(partitions, &resolved, deadline).await;
     }
 
     // The future is boxed because of its size: many connections keep space for the future of this function.
     Box::pin(try_join(
         partitions.metadata_group.barrier(wait),
-        catch_up_with(partitions, &known, deadline),
+        catch_up_with(partitions, &resolved, deadline),
     ))
     .await?;
 
     let mut new = scope.resolve(&partitions.streams());
-    let newest = known.iter().max();
+    let newest = resolved.iter().max();
     // Ids are never reused, so a new partition has a higher id than all known ones.
     new.retain(|id| Some(id) > newest);
     catch_up_with(partitions, &new, deadline).await

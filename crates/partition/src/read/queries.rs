@@ -184,7 +184,7 @@ impl PartitionQuery for BatchesQuery {
         };
 
         let mut search = replica.log.topic_search(&matches);
-        let mut found = Vec::new();
+        let mut encoded_batches = Vec::new();
         let mut found_bytes = 0;
         let mut scanned_bytes = 0;
         while next < end && found_bytes < BATCH_BYTES && scanned_bytes < SCANNED_BYTES_MAX {
@@ -209,7 +209,7 @@ impl PartitionQuery for BatchesQuery {
                 scanned_bytes += batch.body.len();
                 if has_match(&batch) {
                     found_bytes += batch.body.len();
-                    found.push(EncodedBatch::from_batch(&batch));
+                    encoded_batches.push(EncodedBatch::from_batch(&batch));
                 }
             }
 
@@ -217,7 +217,7 @@ impl PartitionQuery for BatchesQuery {
                 yield_now().await;
             }
         }
-        Ok((found, next.0))
+        Ok((encoded_batches, next.0))
     }
 }
 
@@ -295,10 +295,10 @@ impl PartitionQuery for TopicsQuery {
     type Output = Vec<TopicEntry>;
 
     async fn run(&self, replica: &Arc<Partition>) -> Result<Self::Output, StoreError> {
-        let mut found = Vec::new();
+        let mut topic_entries = Vec::new();
         let mut add = |topics: Vec<(String, TopicStats)>| {
             let times = IngestTimes::new(replica);
-            found.extend(topics.into_iter().map(|(topic, stats)| TopicEntry {
+            topic_entries.extend(topics.into_iter().map(|(topic, stats)| TopicEntry {
                 topic,
                 records: stats.records,
                 last: stats.last,
@@ -330,7 +330,7 @@ impl PartitionQuery for TopicsQuery {
                 }
             }
         }
-        Ok(found)
+        Ok(topic_entries)
     }
 }
 

@@ -272,7 +272,7 @@ impl<'a> TopicScan<'a> {
             return Ok(None);
         };
 
-        let found = if reader::is_short_range(*next, *end) {
+        let next_match = if reader::is_short_range(*next, *end) {
             *next
         } else if partition.topics.total() > SLOW_SEARCH_TOPICS {
             self.executor.run(|| search.next(*next, *end)).await
@@ -280,7 +280,7 @@ impl<'a> TopicScan<'a> {
             search.next(*next, *end)
         };
         let is_indexed = partition.is_indexed(*next);
-        self.from = if is_indexed { found } else { *next };
+        self.from = if is_indexed { next_match } else { *next };
 
         let bytes = self.read_ahead.next(*next, self.from);
         *next = self.from;

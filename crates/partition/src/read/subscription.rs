@@ -527,9 +527,9 @@ impl PendingRecords<'_> {
             // The search for the next matching record locks the log's index, so it must be short. If it takes too long,
             // `predicate` accepts any topic, which ends the search. Non-matching records are filtered out later.
             let predicate = |topic: &str| self.is_over_budget() || self.is_subscribed(topic);
-            let found = partition.log.next_with_topics(self.from, end, &predicate);
+            let next_match = partition.log.next_with_topics(self.from, end, &predicate);
             if partition.is_indexed(self.from) {
-                self.from = found;
+                self.from = next_match;
             }
         }
 

@@ -201,16 +201,16 @@ impl HistoryReader {
             bytes_max: self.budget.bytes_left(),
         };
         // Each partition returns one set of values for each matcher that has a predicate, in their order.
-        let mut found = Vec::new();
+        let mut partition_results = Vec::new();
         if !query.labels.is_empty() {
             let results = self.query_remote(partitions, &query)?;
-            found.extend(results.into_values().map(Vec::into_iter));
+            partition_results.extend(results.into_values().map(Vec::into_iter));
         }
 
         let mut resolved = Vec::new();
         for matcher in matchers {
             let values: BTreeSet<_> = if matcher.predicate.is_some() {
-                found
+                partition_results
                     .iter_mut()
                     .filter_map(Iterator::next)
                     .flatten()

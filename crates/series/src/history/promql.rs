@@ -619,12 +619,12 @@ impl HistoryReader {
     pub fn metadata(&self) -> Result<BTreeMap<String, MetricMetadata>, StoreError> {
         let from_ms = self.now_ms() - METADATA_MS;
         let mut reader = self.metadata_reader(&|_| true, from_ms)?;
-        let mut known = BTreeMap::new();
+        let mut by_family = BTreeMap::new();
         for source in reader.sources() {
             let new: Vec<_> = reader
                 .of_source(&source)?
                 .iter()
-                .filter(|(name, _)| !known.contains_key(*name))
+                .filter(|(name, _)| !by_family.contains_key(*name))
                 .map(|(name, metadata)| (name.clone(), metadata.clone()))
                 .collect();
             let bytes = new
@@ -632,13 +632,13 @@ impl HistoryReader {
                 .map(|(name, metadata)| name.len() + metadata.help.len() + metadata.unit.len())
                 .sum();
             self.charge(bytes)?;
-            known.extend(new);
+            by_family.extend(new);
         }
 
         let metadata = |name: String| {
             let container = CONTAINER_METRICS.iter().find(|metric| metric.name == name);
             if let Some((family, metadata)) =
-                series::family_names(&name).find_map(|family| known.get_key_value(family))
+                series::family_names(&name).find_map(|family| by_family.get_key_value(family))
             {
                 return (family.clone(), metadata.clone());
             }

@@ -278,7 +278,7 @@ impl HistoryReader {
         pattern: &Pattern,
         times: &RangeInclusive<i64>,
     ) -> Result<HashMap<Labels, Vec<i64>>, StoreError> {
-        let mut found = HashMap::<_, Vec<_>>::default();
+        let mut times_by_key = HashMap::<_, Vec<_>>::default();
         // Only the partitions that the selection has read can have added samples to it.
         let confirmed = self.confirmed.borrow().clone().unwrap_or_default();
         for partition in confirmed
@@ -302,16 +302,16 @@ impl HistoryReader {
 
             for (key, mut times) in samples? {
                 self.charge(size_of::<SelectedSeries>() + key.len() + 2 * size_of_val(&times[..]))?;
-                found
+                times_by_key
                     .entry(Labels::from_encoded(&key))
                     .or_default()
                     .append(&mut times);
             }
         }
 
-        for times in found.values_mut() {
+        for times in times_by_key.values_mut() {
             times.sort_unstable();
         }
-        Ok(found)
+        Ok(times_by_key)
     }
 }

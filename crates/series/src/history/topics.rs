@@ -222,13 +222,13 @@ impl MetadataReader {
         let metadata = self.of_source(&source)?;
 
         let name = labels.get(NAME);
-        let mut found = series::family_names(name)
+        let mut family_metadata = series::family_names(name)
             .find_map(|family| metadata.get(family))
             .cloned()
             .unwrap_or_default();
         if name.ends_with("_bucket") || name.ends_with("_count") {
-            found.unit.clear();
+            family_metadata.unit.clear();
         }
-        Ok(found)
+        Ok(family_metadata)
     }
 }

@@ -140,14 +140,14 @@ impl HistoryReader {
         containers: &[ContainerKey],
         times: &RangeInclusive<i64>,
     ) -> Result<HashMap<ContainerKey, ContainerVersions>, StoreError> {
-        let mut found = HashMap::default();
+        let mut versions_by_container = HashMap::default();
         let margin_ms = 10 * INFO_INTERVAL_MS;
         for times in [
             times.start().saturating_sub(margin_ms)..=times.end().saturating_add(margin_ms),
             i64::MIN..=i64::MAX,
         ] {
             let is_missing = |key: &ContainerKey| {
-                containers.binary_search(key).is_ok() && !found.contains_key(key)
+                containers.binary_search(key).is_ok() && !versions_by_container.contains_key(key)
             };
             if !containers.iter().any(is_missing) {
                 break;
@@ -164,11 +164,11 @@ impl HistoryReader {
                 if !versions.is_empty()
                     && let Some((key, _)) = parse_topic(series.labels.get(TOPIC))
                 {
-                    found.insert(key, versions);
+                    versions_by_container.insert(key, versions);
                 }
             }
         }
-        Ok(found)
+        Ok(versions_by_container)
     }
 
     /// Selects the stored series from which `metrics` are derived.
