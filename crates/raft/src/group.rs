@@ -84,6 +84,15 @@ pub enum BootstrapMode {
     Join,
 }
 
+/// Whether a replica that starts has a claim to lead its group.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Candidacy {
+    /// The replica has just created the group, and is the first of its members.
+    InitialLeader,
+    /// The replica campaigns at once only if it is the only voter.
+    Ordinary,
+}
+
 /// A proposal whose result is not known yet.
 pub struct PendingProposal(ProposalReceiver);
 
@@ -190,16 +199,20 @@ impl RaftGroup {
             .finish_install()
             .await
             .map_err(|cause| failed("cannot be recovered", cause))?;
-        let is_initial_leader = match bootstrap {
+        let candidacy = match bootstrap {
             BootstrapMode::Members(members) => {
                 let is_first = members.first().is_some_and(|first| first.id == peers.me());
                 let is_created = store
                     .bootstrap(members)
                     .await
                     .map_err(|cause| failed("cannot be created", cause))?;
-                is_created && is_first
+                if is_created && is_first {
+                    Candidacy::InitialLeader
+                } else {
+                    Candidacy::Ordinary
+                }
             }
-            BootstrapMode::Join => false,
+            BootstrapMode::Join => Candidacy::Ordinary,
         };
 
         // The Raft group runs without openraft only if this broker knows no other replica. If it knows any, it must not
@@ -239,9 +252,9 @@ impl RaftGroup {
 
         group.follow_roles();
         if is_single {
-            group.checkpoint_membership(is_initial_leader);
+            group.checkpoint_membership(candidacy);
         } else {
-            let started = group.campaign(is_initial_leader).await;
+            let started = group.campaign(candidacy).await;
             started.map_err(|cause| failed("does not become the leader", cause))?;
         }
         Ok(group)
@@ -300,13 +313,14 @@ impl RaftGroup {
         // can still be read. Writing to the log requires a restart.
         closed.inspect_err(|_| self.follow_roles())?;
 
+        let is_electable = true;
         let raft = start_raft(
             self.id,
             &self.peers,
             self.log_store(),
             &self.state,
             &self.terms,
-            true,
+            is_electable,
         );
         let raft = match raft.await {
             Ok(raft) => raft,
@@ -317,7 +331,7 @@ impl RaftGroup {
         };
         *self.consensus.write() = Consensus::Raft(raft.clone());
         self.follow_roles();
-        self.campaign(false).await?;
+        self.campaign(Candidacy::Ordinary).await?;
         Ok(raft)
     }
 
@@ -343,9 +357,8 @@ impl RaftGroup {
         )
     }
 
-    /// Starts an election immediately if this broker is the only voter or is chosen to be the group's first leader
-    /// (`is_initial_leader`).
-    async fn campaign(&self, is_initial_leader: bool) -> io::Result<()> {
+    /// Starts an election immediately if this broker is the only voter or is chosen to be the group's first leader.
+    async fn campaign(&self, candidacy: Candidacy) -> io::Result<()> {
         let Some(raft) = self.raft() else {
             return Ok(());
         };
@@ -354,8 +367,8 @@ impl RaftGroup {
         if !raft.is_initialized().await.map_err(io::Error::other)? || self.is_below_floor() {
             Ok(())
         } else if self.voters() == [self.peers.me()] {
-            self.elect_sole_voter(&raft, is_initial_leader).await
-        } else if is_initial_leader {
+            self.elect_sole_voter(&raft, candidacy).await
+        } else if candidacy == Candidacy::InitialLeader {
             elect(&raft).await
         } else {
             Ok(())
@@ -379,7 +392,7 @@ impl RaftGroup {
     async fn elect_sole_voter(
         &self,
         raft: &Raft<RaftTypes, StateMachineAdapter>,
-        is_new: bool,
+        candidacy: Candidacy,
     ) -> io::Result<()> {
         if raft.current_leader().await.is_none() {
             elect(raft).await?;
@@ -390,15 +403,17 @@ impl RaftGroup {
             .await
             .map_err(|_| io::Error::other("it took too long"))?
             .map_err(io::Error::other)?;
-        self.checkpoint_membership(is_new);
+        self.checkpoint_membership(candidacy);
         Ok(())
     }
 
     /// Writes a checkpoint if the group is new or has no checkpoint. The checkpoint is a backup of the membership,
     /// which is otherwise only in the log's first entry. Without the backup, corruption to that entry could mean that
     /// no broker can become the leader.
-    fn checkpoint_membership(&self, is_new: bool) {
-        if is_new || !matches!(self.log.read_checkpoint(), Ok(Some(_))) {
+    fn checkpoint_membership(&self, candidacy: Candidacy) {
+        if candidacy == Candidacy::InitialLeader
+            || !matches!(self.log.read_checkpoint(), Ok(Some(_)))
+        {
             self.request_checkpoint();
         }
     }

@@ -22,6 +22,9 @@ use crate::transport::{
     Envelope, GroupId, Peer, PeerError, PeerTransport, ResponseStream, RpcKind, WIRE_VERSION,
 };
 
+/// The transfer rate until one is set, in bytes per second.
+const UNLIMITED_RATE: u64 = u64::MAX;
+
 /// How far transfers may be ahead of their rate.
 const THROTTLE_BURST: Duration = Duration::from_millis(10);
 
@@ -51,7 +54,7 @@ impl Peers {
             transport,
             election_timeout: ElectionTimeout::default(),
             directory: RwLock::default(),
-            transfer_rate: u64::MAX.into(),
+            transfer_rate: UNLIMITED_RATE.into(),
             transfers_until: Mutex::new(Instant::now()),
         }
     }

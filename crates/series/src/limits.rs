@@ -154,6 +154,13 @@ pub struct StoredState {
     pub has_conflict: bool,
 }
 
+/// Whether a reservation fails if it exceeds a limit.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum LimitCheck {
+    Enforce,
+    Skip,
+}
+
 /// Whether the history will have a sample whose series is within the limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SampleOutcome {
@@ -697,7 +704,12 @@ impl SeriesReservation {
             if has_reserved_name(sample.series) {
                 return Err(SeriesLimit::ReservedName);
             }
-            self.count(sample.series, &source(), stored.is_active, true)?;
+            self.count(
+                sample.series,
+                &source(),
+                stored.is_active,
+                LimitCheck::Enforce,
+            )?;
         }
 
         if stored.has_conflict {
@@ -722,7 +734,12 @@ impl SeriesReservation {
     #[inline]
     pub fn add_auxiliary(&mut self, series: &str, source: &SeriesSource<'_>) {
         // Only a check of the limits can fail.
-        let _ = self.count(series, source, is_active(source.partitions, series), false);
+        let _ = self.count(
+            series,
+            source,
+            is_active(source.partitions, series),
+            LimitCheck::Skip,
+        );
     }
 
     /// Makes a series count for the account.
@@ -731,7 +748,7 @@ impl SeriesReservation {
         series: &str,
         source: &SeriesSource<'_>,
         is_active: bool,
-        checks_limits: bool,
+        limit_check: LimitCheck,
     ) -> Result<(), SeriesLimit> {
         let hash = self.limiter.hasher.hash_one(series);
         let size = SeriesSize::of(series);
@@ -748,7 +765,7 @@ impl SeriesReservation {
         }
 
         if !is_active {
-            if checks_limits {
+            if limit_check == LimitCheck::Enforce {
                 self.check_limits(usage, source, &account, size)?;
             }
             *self.reserved_by_topic.entry(topic.clone()).or_default() += size;

@@ -149,6 +149,12 @@ impl PartitionProxy {
         }
     }
 
+    /// Makes the proxy work without a local replica.
+    pub(super) fn clear_replica(&self) {
+        let is_complete = false;
+        self.set_replica(None, is_complete);
+    }
+
     /// Returns the local replica, if it is complete.
     #[inline]
     pub fn local(&self) -> Option<Arc<Partition>> {

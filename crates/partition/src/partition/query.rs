@@ -30,6 +30,9 @@ use tokio::time::{Instant, sleep};
 use super::{Partition, PartitionProxy, PartitionState};
 use crate::error::{LogGap, StoreError};
 
+/// The minimum end in a linearizable query. No replica has reached it, so each must confirm that it is up to date.
+const LINEARIZABLE_END: u64 = u64::MAX;
+
 /// How long a query looks for a replica that responds. It allows for an election.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -127,7 +130,7 @@ fn downcast<Q: PartitionQuery>(output: ErasedOutput) -> Q::Output {
 fn minimum_ends(proxies: &[&PartitionProxy], is_linearizable: bool) -> Vec<(u32, u64)> {
     let end_min = |proxy: &PartitionProxy| {
         if is_linearizable {
-            u64::MAX
+            LINEARIZABLE_END
         } else {
             proxy.end().0
         }

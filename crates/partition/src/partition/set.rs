@@ -297,7 +297,7 @@ impl Partitions {
     /// Stops using a local replica for clients. It stays in [`Self::all`] until it is removed.
     pub fn detach(&self, replica: &Partition) {
         if let Some(proxy) = self.get(replica.id) {
-            proxy.set_replica(None, false);
+            proxy.clear_replica();
         }
         replica.stop.cancel();
     }
@@ -322,7 +322,7 @@ impl Partitions {
             for proxy in deleted {
                 proxy.stop.cancel();
                 // Whoever still has the proxy must not keep the files of the replica open.
-                proxy.set_replica(None, false);
+                proxy.clear_replica();
             }
         }
 

@@ -16,6 +16,9 @@ use crate::error::StoreError;
 use crate::partition::query::{ByteString, PartitionQuery};
 use crate::partition::{Partition, is_remote_command, marker_version};
 
+/// How long a read for a backup may take. A file may have to be read from the object store.
+const FILE_READ_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// The size of a response, in bytes. One with entries may be larger by an entry.
 const CHUNK_BYTES: usize = 4 << 20;
 
@@ -140,9 +143,8 @@ impl PartitionQuery for BackupQuery {
 
     type Output = ByteString;
 
-    /// A file may have to be read from the object store.
     fn timeout(&self) -> Duration {
-        Duration::from_secs(30)
+        FILE_READ_TIMEOUT
     }
 
     async fn run(&self, replica: &Arc<Partition>) -> Result<ByteString, StoreError> {

@@ -24,8 +24,9 @@ use tokio::time::{Instant, timeout};
 
 use super::RaftGroup;
 use crate::campaign_limiter::{CampaignLimiter, QuorumStatus};
+use crate::peers::Peers;
 use crate::role::Role;
-use crate::transport::{GroupId, Peer, RpcKind};
+use crate::transport::{GroupId, RpcKind};
 
 /// How long a group must have no new entry before its leader announces it.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -76,22 +77,13 @@ pub async fn confirm_current(groups: &[&RaftGroup], wait: Duration) -> Vec<bool>
         .collect();
     let numbers: Vec<_> = groups.iter().map(|group| group.id.number()).collect();
     let body = Bytes::from(serde_json::to_vec(&numbers).unwrap_or_default());
-    let request = |peer: Peer| {
-        let body = body.clone();
-        async move {
-            let response = peers
-                .call(peer.id, GroupId::Metadata, RpcKind::LastIndexes, body, wait)
-                .await
-                .ok();
-            let last_indexes: Vec<Option<u64>> = response
-                .and_then(|body| serde_json::from_slice(&body).ok())
-                .unwrap_or_default();
-            (peer.id, last_indexes)
-        }
-    };
 
     let own: Vec<_> = groups.iter().map(|group| group.last_index()).collect();
-    let others: FuturesUnordered<_> = peers.others().into_iter().map(request).collect();
+    let others: FuturesUnordered<_> = peers
+        .others()
+        .into_iter()
+        .map(|peer| request_last_indexes(peers, peer.id, body.clone(), wait))
+        .collect();
     let mut responses = stream::iter([(peers.me(), own)]).chain(others);
 
     let mut votes = vec![0; groups.len()];
@@ -110,6 +102,23 @@ pub async fn confirm_current(groups: &[&RaftGroup], wait: Duration) -> Vec<bool>
         }
     }
     confirmed
+}
+
+/// Asks a broker for the last index of each group that `body` names. The list is empty if the request fails.
+async fn request_last_indexes(
+    peers: &Peers,
+    broker: BrokerId,
+    body: Bytes,
+    wait: Duration,
+) -> (BrokerId, Vec<Option<u64>>) {
+    let response = peers
+        .call(broker, GroupId::Metadata, RpcKind::LastIndexes, body, wait)
+        .await
+        .ok();
+    let last_indexes = response
+        .and_then(|body| serde_json::from_slice(&body).ok())
+        .unwrap_or_default();
+    (broker, last_indexes)
 }
 
 impl RaftGroup {

@@ -83,31 +83,32 @@ struct LineSteps<'a> {
 impl Chart {
     /// Divides `range` into at most `points` steps.
     fn new(range: &Range<i64>, points: usize) -> Self {
-        let with_unit = |unit_ms: i64| {
-            let from = range.start - range.start.rem_euclid(unit_ms);
-            let step = (range.end - from)
-                .cast_unsigned()
-                .div_ceil(points as u64)
-                .next_multiple_of(unit_ms.cast_unsigned());
-            Self {
-                from,
-                to: range.end,
-                step: step.cast_signed(),
-                series: Vec::new(),
-            }
-        };
-
         if range.end - range.start <= SHORT_RANGE_MS {
-            return with_unit(1);
+            return Self::with_unit(range, points, 1);
         }
 
-        let mut chart = with_unit(MINUTE_MS);
+        let mut chart = Self::with_unit(range, points, MINUTE_MS);
         for unit_ms in STEP_UNITS_MS {
             if chart.step >= unit_ms {
-                chart = with_unit(unit_ms);
+                chart = Self::with_unit(range, points, unit_ms);
             }
         }
         chart
+    }
+
+    /// Divides `range` into at most `points` steps that are multiples of `unit_ms`.
+    fn with_unit(range: &Range<i64>, points: usize, unit_ms: i64) -> Self {
+        let from = range.start - range.start.rem_euclid(unit_ms);
+        let step = (range.end - from)
+            .cast_unsigned()
+            .div_ceil(points as u64)
+            .next_multiple_of(unit_ms.cast_unsigned());
+        Self {
+            from,
+            to: range.end,
+            step: step.cast_signed(),
+            series: Vec::new(),
+        }
     }
 }
 

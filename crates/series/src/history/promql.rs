@@ -635,33 +635,37 @@ impl HistoryReader {
             by_family.extend(new);
         }
 
-        let metadata = |name: String| {
-            let container = CONTAINER_METRICS.iter().find(|metric| metric.name == name);
-            if let Some((family, metadata)) =
-                series::family_names(&name).find_map(|family| by_family.get_key_value(family))
-            {
-                return (family.clone(), metadata.clone());
-            }
-
-            let r#type = match container {
-                Some(_) if name.ends_with("_total") => MetricType::Counter,
-                None if ![CUSTOM_METRIC, FILESYSTEM_METRIC, ALERTS].contains(&&*name) => {
-                    MetricType::Unknown
-                }
-                _ => MetricType::Gauge,
-            };
-            let metadata = MetricMetadata {
-                r#type,
-                unit: String::new(),
-                help: container.map_or("", |metric| metric.help).to_owned(),
-            };
-            (name, metadata)
-        };
-
         Ok(self
             .label_texts(Some(NAME), &[], from_ms..=i64::MAX)?
             .into_iter()
-            .map(metadata)
+            .map(|name| metadata_of(name, &by_family))
             .collect())
     }
+}
+
+/// Returns the family of a metric and its stored metadata. Without any, returns the metric's name and a default.
+fn metadata_of(
+    name: String,
+    by_family: &BTreeMap<String, MetricMetadata>,
+) -> (String, MetricMetadata) {
+    let container = CONTAINER_METRICS.iter().find(|metric| metric.name == name);
+    if let Some((family, metadata)) =
+        series::family_names(&name).find_map(|family| by_family.get_key_value(family))
+    {
+        return (family.clone(), metadata.clone());
+    }
+
+    let r#type = match container {
+        Some(_) if name.ends_with("_total") => MetricType::Counter,
+        None if ![CUSTOM_METRIC, FILESYSTEM_METRIC, ALERTS].contains(&&*name) => {
+            MetricType::Unknown
+        }
+        _ => MetricType::Gauge,
+    };
+    let metadata = MetricMetadata {
+        r#type,
+        unit: String::new(),
+        help: container.map_or("", |metric| metric.help).to_owned(),
+    };
+    (name, metadata)
 }

@@ -10,7 +10,7 @@ use std::rc::Rc;
 use aklight_common::Pattern;
 use aklight_common::labels::{Labels, NAME};
 use aklight_partition::StoreError;
-use aklight_promql::{LOOKBACK_MS, SelectRequest};
+use aklight_promql::{LOOKBACK_MS, Matcher, SelectRequest};
 use aklight_protocol::monitoring::topics::{ALL_INFOS, ALL_SAMPLES, INFO_PREFIX, SAMPLES_PREFIX};
 use aklight_tsdb::{LabelMatcher, Samples, SelectRange, SelectedSeries};
 use foldhash::HashMap;
@@ -249,18 +249,7 @@ impl HistoryReader {
             return Ok(());
         }
 
-        let is_selected = |topic: &str| {
-            parse_topic(topic).is_some_and(|((producer, name), source)| {
-                metrics.iter().any(|metric| metric.source == source)
-                    && ["instance", "host", "host_name"]
-                        .iter()
-                        .all(|label| accepts(matchers, label, &producer))
-                    && (name.contains('%')
-                        || ["name", "container_name"]
-                            .iter()
-                            .all(|label| accepts(matchers, label, &name)))
-            })
-        };
+        let is_selected = |topic: &str| may_match(topic, &metrics, matchers);
         let topic = LabelMatcher::satisfies(TOPIC, "", &is_selected);
         let range = SelectRange {
             times: request.range.clone(),
@@ -343,4 +332,18 @@ pub(crate) struct ContainerView {
     pub periods: Vec<RangeInclusive<i64>>,
     pub versions: ContainerVersions,
     pub lookback_ms: i64,
+}
+
+/// Whether a topic can yield one of `metrics` with labels that the matchers accept.
+fn may_match(topic: &str, metrics: &[&ContainerMetric], matchers: &[Matcher]) -> bool {
+    parse_topic(topic).is_some_and(|((producer, name), source)| {
+        metrics.iter().any(|metric| metric.source == source)
+            && ["instance", "host", "host_name"]
+                .iter()
+                .all(|label| accepts(matchers, label, &producer))
+            && (name.contains('%')
+                || ["name", "container_name"]
+                    .iter()
+                    .all(|label| accepts(matchers, label, &name)))
+    })
 }
