@@ -206,9 +206,11 @@ impl RaftNetworkV2<RaftTypes> for RaftClient {
         let header = wire::encode_snapshot_header(&vote, &snapshot.meta, &content)
             .map_err(streaming_error)?;
         let chunks = stream::iter(
-            (0..data.len())
+            (0..content.len())
                 .step_by(SNAPSHOT_CHUNK_BYTES)
-                .map(move |from| content.slice(from..data.len().min(from + SNAPSHOT_CHUNK_BYTES))),
+                .map(move |from| {
+                    content.slice(from..content.len().min(from + SNAPSHOT_CHUNK_BYTES))
+                }),
         );
         let bodies = stream::iter([header]).chain(chunks).boxed();
 
