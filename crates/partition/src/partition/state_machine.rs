@@ -13,22 +13,23 @@ use aklight_log::{BatchKind, TopicCounts};
 use aklight_queue::QueueTable;
 use aklight_raft::{CommittedEntry, ReplicatedStateMachine, SnapshotFile};
 use aklight_tsdb::Manifest;
-use bytes::Bytes;
 use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use super::MOVE_PRODUCER_PREFIX;
 use super::admission::AdmissionControl;
+use super::command::PartitionCommand;
+use super::pending_batch::PendingBatch;
 use super::queues::PartitionQueues;
-use super::remote_log::{RemoteLog, RemoteLogChange};
+use super::remote_log::RemoteLog;
 use super::retained::{RetainedCheckpoint, RetainedRecords};
 use super::sequences::{ProducerCheckpoint, ProducerSequences};
 use super::series::{
     PartitionSeries, SharedSeriesState, is_sample_topic, local_block_file, may_have_samples,
 };
 use super::topics::{TopicIndex, TopicsCheckpoint};
-use super::transactions::{PartitionTransactions, TransactionMarker, TransactionsCheckpoint};
+use super::transactions::{PartitionTransactions, TransactionsCheckpoint};
 use crate::base::{BaseBounds, BaseDir, BaseManifest, PartitionBase};
 use crate::streams::StreamTable;
 use crate::timestamp::TimestampGenerator;
@@ -51,20 +52,6 @@ pub struct PartitionContext {
     pub series: Arc<SharedSeriesState>,
 }
 
-/// An entry of a partition's log that holds no records. It is stored as JSON.
-#[derive(Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub(super) enum PartitionCommand {
-    /// Later records were checked against at least this version of the table of streams.
-    Fence { version: u64 },
-    /// Removes retained records that have a newer one in another partition: topic, and offset.
-    ReleaseRetained(Vec<(String, u64)>),
-    /// Records an upload to the object store, or a deletion from it.
-    Remote(RemoteLogChange),
-    /// Commits and aborts transactions.
-    Marker(TransactionMarker),
-}
-
 /// How far the records of a partition can be read.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct EndOffsets {
@@ -72,14 +59,6 @@ pub(crate) struct EndOffsets {
     pub high_watermark: Offset,
     /// No record before this offset belongs to an open transaction.
     pub last_stable: Offset,
-}
-
-impl PartitionCommand {
-    pub(super) fn encode(&self) -> Bytes {
-        serde_json::to_vec(self)
-            .expect("numbers and strings can be encoded")
-            .into()
-    }
 }
 
 /// The state that is derived from a partition's committed records. The leader needs it to accept new records.
@@ -99,6 +78,13 @@ pub(crate) struct AppliedState {
 }
 
 impl AppliedState {
+    /// Fails the waiters whose records the partition does not accept in this state, and returns the rest of the batch.
+    #[inline]
+    pub(super) fn admit(&self, batch: PendingBatch) -> Option<PendingBatch> {
+        self.admission
+            .admit(batch, &self.sequences, &self.transactions, &self.retained)
+    }
+
     /// Returns the time of the newest record, in microseconds since the Unix epoch, or 0 if there is no record.
     pub fn latest_us(&self) -> u64 {
         self.latest_us.load(Ordering::Acquire)

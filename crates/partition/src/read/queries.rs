@@ -19,6 +19,7 @@ use crate::error::StoreError;
 use crate::partition::Partition;
 use crate::partition::query::{ByteString, PAGE_BYTES, PartitionQuery};
 use crate::partition::topics::TopicStats;
+use crate::partition::transactions::TransactionMarker;
 
 /// A [`BatchesQuery`] ends when it has found this many bytes, or has read `SCANNED_BYTES_MAX`.
 const BATCH_BYTES: usize = 256 << 10;
@@ -142,25 +143,6 @@ impl PartitionQuery for ReplicaStartQuery {
     }
 }
 
-/// Brings the state of a proxy up to date.
-#[derive(Serialize, Deserialize)]
-pub struct BarrierQuery;
-
-impl PartitionQuery for BarrierQuery {
-    const NAME: &'static str = "barrier";
-    const IS_LINEARIZABLE: bool = true;
-    type Output = ();
-
-    fn timeout(&self) -> Duration {
-        // A broker that hangs must leave time for another replica.
-        super::barrier::SHORT_READ_TIMEOUT * 5 / 4
-    }
-
-    async fn run(&self, _: &Arc<Partition>) -> Result<(), StoreError> {
-        Ok(())
-    }
-}
-
 /// Returns the first batches in a range of offsets that have a record on a matching topic, and the offset up to which
 /// there is no other such batch.
 #[derive(Serialize, Deserialize)]
@@ -202,7 +184,7 @@ impl PartitionQuery for BatchesQuery {
         };
 
         let mut search = replica.log.topic_search(&matches);
-        let mut found = Vec::new();
+        let mut encoded_batches = Vec::new();
         let mut found_bytes = 0;
         let mut scanned_bytes = 0;
         while next < end && found_bytes < BATCH_BYTES && scanned_bytes < SCANNED_BYTES_MAX {
@@ -227,7 +209,7 @@ impl PartitionQuery for BatchesQuery {
                 scanned_bytes += batch.body.len();
                 if has_match(&batch) {
                     found_bytes += batch.body.len();
-                    found.push(EncodedBatch::from_batch(&batch));
+                    encoded_batches.push(EncodedBatch::from_batch(&batch));
                 }
             }
 
@@ -235,7 +217,7 @@ impl PartitionQuery for BatchesQuery {
                 yield_now().await;
             }
         }
-        Ok((found, next.0))
+        Ok((encoded_batches, next.0))
     }
 }
 
@@ -313,10 +295,10 @@ impl PartitionQuery for TopicsQuery {
     type Output = Vec<TopicEntry>;
 
     async fn run(&self, replica: &Arc<Partition>) -> Result<Self::Output, StoreError> {
-        let mut found = Vec::new();
+        let mut topic_entries = Vec::new();
         let mut add = |topics: Vec<(String, TopicStats)>| {
             let times = IngestTimes::new(replica);
-            found.extend(topics.into_iter().map(|(topic, stats)| TopicEntry {
+            topic_entries.extend(topics.into_iter().map(|(topic, stats)| TopicEntry {
                 topic,
                 records: stats.records,
                 last: stats.last,
@@ -348,7 +330,7 @@ impl PartitionQuery for TopicsQuery {
                 }
             }
         }
-        Ok(found)
+        Ok(topic_entries)
     }
 }
 
@@ -498,5 +480,14 @@ impl PartitionQuery for ReleaseRetainedQuery {
 
     async fn run(&self, replica: &Arc<Partition>) -> Result<(), StoreError> {
         replica.release_retained(self.0.clone()).await
+    }
+}
+
+impl PartitionQuery for TransactionMarker {
+    const NAME: &'static str = "transaction_marker";
+    type Output = ();
+
+    async fn run(&self, replica: &Arc<Partition>) -> Result<(), StoreError> {
+        replica.write_marker(self.clone()).await
     }
 }

@@ -8,6 +8,8 @@
 //! | `aklight_filesystem_used_percent{instance, mountpoint}` | the field `fs_used_percent` of the hosts' disks |
 //! | `ALERTS{alertname, alertstate, …}` | the changes in `alerts/…` |
 
+mod containers;
+
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -27,9 +29,9 @@ use aklight_promql::{
 use aklight_protocol::monitoring::topics::{ALERTS_PREFIX, METRICS_PREFIX, SAMPLES_PREFIX};
 use aklight_tsdb::{LabelMatcher, Samples, SelectRange, SelectedSeries, TsdbError};
 
+use self::containers::{ContainerView, is_container_topic};
 use super::HistoryReader;
 use super::container_metrics::{CONTAINER_METRICS, FieldSample, ValueSource};
-use super::containers::{ContainerView, is_container_topic};
 use super::topics::{is_sample_kind, public_labels};
 use crate::decode::AlertSample;
 use crate::queries::{LabelTextsQuery, SeriesQuery};
@@ -617,12 +619,12 @@ impl HistoryReader {
     pub fn metadata(&self) -> Result<BTreeMap<String, MetricMetadata>, StoreError> {
         let from_ms = self.now_ms() - METADATA_MS;
         let mut reader = self.metadata_reader(&|_| true, from_ms)?;
-        let mut known = BTreeMap::new();
+        let mut by_family = BTreeMap::new();
         for source in reader.sources() {
             let new: Vec<_> = reader
                 .of_source(&source)?
                 .iter()
-                .filter(|(name, _)| !known.contains_key(*name))
+                .filter(|(name, _)| !by_family.contains_key(*name))
                 .map(|(name, metadata)| (name.clone(), metadata.clone()))
                 .collect();
             let bytes = new
@@ -630,36 +632,40 @@ impl HistoryReader {
                 .map(|(name, metadata)| name.len() + metadata.help.len() + metadata.unit.len())
                 .sum();
             self.charge(bytes)?;
-            known.extend(new);
+            by_family.extend(new);
         }
-
-        let metadata = |name: String| {
-            let container = CONTAINER_METRICS.iter().find(|metric| metric.name == name);
-            if let Some((family, metadata)) =
-                series::family_names(&name).find_map(|family| known.get_key_value(family))
-            {
-                return (family.clone(), metadata.clone());
-            }
-
-            let r#type = match container {
-                Some(_) if name.ends_with("_total") => MetricType::Counter,
-                None if ![CUSTOM_METRIC, FILESYSTEM_METRIC, ALERTS].contains(&&*name) => {
-                    MetricType::Unknown
-                }
-                _ => MetricType::Gauge,
-            };
-            let metadata = MetricMetadata {
-                r#type,
-                unit: String::new(),
-                help: container.map_or("", |metric| metric.help).to_owned(),
-            };
-            (name, metadata)
-        };
 
         Ok(self
             .label_texts(Some(NAME), &[], from_ms..=i64::MAX)?
             .into_iter()
-            .map(metadata)
+            .map(|name| metadata_of(name, &by_family))
             .collect())
     }
+}
+
+/// Returns the family of a metric and its stored metadata. Without any, returns the metric's name and a default.
+fn metadata_of(
+    name: String,
+    by_family: &BTreeMap<String, MetricMetadata>,
+) -> (String, MetricMetadata) {
+    let container = CONTAINER_METRICS.iter().find(|metric| metric.name == name);
+    if let Some((family, metadata)) =
+        series::family_names(&name).find_map(|family| by_family.get_key_value(family))
+    {
+        return (family.clone(), metadata.clone());
+    }
+
+    let r#type = match container {
+        Some(_) if name.ends_with("_total") => MetricType::Counter,
+        None if ![CUSTOM_METRIC, FILESYSTEM_METRIC, ALERTS].contains(&&*name) => {
+            MetricType::Unknown
+        }
+        _ => MetricType::Gauge,
+    };
+    let metadata = MetricMetadata {
+        r#type,
+        unit: String::new(),
+        help: container.map_or("", |metric| metric.help).to_owned(),
+    };
+    (name, metadata)
 }

@@ -1,4 +1,4 @@
-//! Presents the fields of containers as the series of [`container_metrics`](super::container_metrics).
+//! Presents the fields of containers as the series of [`container_metrics`](crate::history::container_metrics).
 //!
 //! A container has the labels of the description that was valid at the time of each sample. So a container that was
 //! created again under the same name is a new series, as in cAdvisor.
@@ -10,18 +10,18 @@ use std::rc::Rc;
 use aklight_common::Pattern;
 use aklight_common::labels::{Labels, NAME};
 use aklight_partition::StoreError;
-use aklight_promql::{LOOKBACK_MS, SelectRequest};
+use aklight_promql::{LOOKBACK_MS, Matcher, SelectRequest};
 use aklight_protocol::monitoring::topics::{ALL_INFOS, ALL_SAMPLES, INFO_PREFIX, SAMPLES_PREFIX};
 use aklight_tsdb::{LabelMatcher, Samples, SelectRange, SelectedSeries};
 use foldhash::HashMap;
 
-use super::HistoryReader;
-use super::container_metrics::MetricNamingScheme::{Cadvisor, Otel};
-use super::container_metrics::{
+use super::{SeriesView, ViewSource, accepts};
+use crate::history::HistoryReader;
+use crate::history::container_metrics::MetricNamingScheme::{Cadvisor, Otel};
+use crate::history::container_metrics::{
     CONTAINER_METRICS, ContainerInfo, ContainerKey, ContainerMetric, INFO, ValueSource,
     container_of, labels,
 };
-use super::promql::{SeriesView, ViewSource, accepts};
 use crate::{CONTAINER_FIELD, FIELD, KIND, TOPIC, kind};
 
 /// The value of the label `job` in all series of containers. Their label `instance` names the producer.
@@ -140,14 +140,14 @@ impl HistoryReader {
         containers: &[ContainerKey],
         times: &RangeInclusive<i64>,
     ) -> Result<HashMap<ContainerKey, ContainerVersions>, StoreError> {
-        let mut found = HashMap::default();
+        let mut versions_by_container = HashMap::default();
         let margin_ms = 10 * INFO_INTERVAL_MS;
         for times in [
             times.start().saturating_sub(margin_ms)..=times.end().saturating_add(margin_ms),
             i64::MIN..=i64::MAX,
         ] {
             let is_missing = |key: &ContainerKey| {
-                containers.binary_search(key).is_ok() && !found.contains_key(key)
+                containers.binary_search(key).is_ok() && !versions_by_container.contains_key(key)
             };
             if !containers.iter().any(is_missing) {
                 break;
@@ -164,11 +164,11 @@ impl HistoryReader {
                 if !versions.is_empty()
                     && let Some((key, _)) = parse_topic(series.labels.get(TOPIC))
                 {
-                    found.insert(key, versions);
+                    versions_by_container.insert(key, versions);
                 }
             }
         }
-        Ok(found)
+        Ok(versions_by_container)
     }
 
     /// Selects the stored series from which `metrics` are derived.
@@ -249,18 +249,7 @@ impl HistoryReader {
             return Ok(());
         }
 
-        let is_selected = |topic: &str| {
-            parse_topic(topic).is_some_and(|((producer, name), source)| {
-                metrics.iter().any(|metric| metric.source == source)
-                    && ["instance", "host", "host_name"]
-                        .iter()
-                        .all(|label| accepts(matchers, label, &producer))
-                    && (name.contains('%')
-                        || ["name", "container_name"]
-                            .iter()
-                            .all(|label| accepts(matchers, label, &name)))
-            })
-        };
+        let is_selected = |topic: &str| may_match(topic, &metrics, matchers);
         let topic = LabelMatcher::satisfies(TOPIC, "", &is_selected);
         let range = SelectRange {
             times: request.range.clone(),
@@ -343,4 +332,18 @@ pub(crate) struct ContainerView {
     pub periods: Vec<RangeInclusive<i64>>,
     pub versions: ContainerVersions,
     pub lookback_ms: i64,
+}
+
+/// Whether a topic can yield one of `metrics` with labels that the matchers accept.
+fn may_match(topic: &str, metrics: &[&ContainerMetric], matchers: &[Matcher]) -> bool {
+    parse_topic(topic).is_some_and(|((producer, name), source)| {
+        metrics.iter().any(|metric| metric.source == source)
+            && ["instance", "host", "host_name"]
+                .iter()
+                .all(|label| accepts(matchers, label, &producer))
+            && (name.contains('%')
+                || ["name", "container_name"]
+                    .iter()
+                    .all(|label| accepts(matchers, label, &name)))
+    })
 }
