@@ -42,7 +42,7 @@ pub use heartbeat::{
     BrokerStatus, FailureDetector, GroupStatus, current_status, request_status,
     request_streams_version,
 };
-pub use messages::{TransferLeaderRequest, short_name, to_json};
+pub use messages::{FaultResponse, TransferLeaderRequest, from_json, short_name, to_json};
 pub use quiescence::QuiescenceMonitor;
 pub use repair::ReplicaRepair;
-pub use rpc_handler::{PeerRpcHandler, SharedPeerRpcHandler, faults_disabled_message};
+pub use rpc_handler::{PeerRpcHandler, SharedPeerRpcHandler};

@@ -24,6 +24,15 @@ pub struct TransferLeaderRequest {
     pub to: u64,
 }
 
+/// The response to a request to inject or clear a fault.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum FaultResponse {
+    /// The broker has injected or cleared the fault.
+    Applied,
+    /// The broker was started without `--allow-faults`.
+    Disabled,
+}
+
 /// Returns the short name of a cluster, which is the first digits of its id. Users and brokers outside the
 /// cluster see only this name. The whole id is secret, because it serves as the password for messages between
 /// brokers.
@@ -38,7 +47,8 @@ pub fn to_json(value: &impl Serialize) -> Result<Bytes, PeerError> {
         .map_err(PeerError::refused)
 }
 
-pub(crate) fn from_json<T: for<'a> Deserialize<'a>>(bytes: &[u8]) -> Result<T, PeerError> {
+/// Decodes a message of another broker from JSON.
+pub fn from_json<T: for<'a> Deserialize<'a>>(bytes: &[u8]) -> Result<T, PeerError> {
     serde_json::from_slice(bytes)
         .map_err(|error| PeerError::Refused(format!("a message cannot be decoded: {error}")))
 }

@@ -36,7 +36,9 @@ use tokio::time::timeout;
 use crate::faults::{FaultInjector, InjectedFault, injected_error};
 use crate::handshake::{ClusterInfo, HandshakeHandler};
 use crate::heartbeat::{BrokerStatus, FailureDetector};
-use crate::messages::{FetchEntriesRequest, TransferLeaderRequest, from_json, to_json};
+use crate::messages::{
+    FaultResponse, FetchEntriesRequest, TransferLeaderRequest, from_json, to_json,
+};
 use crate::metadata::{MemberStatus, MetadataStore};
 use crate::query_handler::{forward_check, serve_query};
 use crate::quiescence::QuiescenceMonitor;
@@ -291,14 +293,14 @@ impl PeerRpcHandler {
     fn set_fault(&self, body: &[u8]) -> Result<Bytes, PeerError> {
         let fault: Option<InjectedFault> = from_json(body)?;
         if !self.faults.is_enabled() {
-            return Err(PeerError::Refused(faults_disabled_message(self.me)));
+            return to_json(&FaultResponse::Disabled);
         }
         match fault {
             Some(fault) => tracing::warn!(%fault, "fault injected"),
             None => tracing::warn!("injected fault cleared"),
         }
         self.faults.set(fault);
-        Ok(Bytes::new())
+        to_json(&FaultResponse::Applied)
     }
 
     async fn dispatch(self: Arc<Self>, message: Envelope) -> Result<Bytes, PeerError> {
@@ -491,10 +493,4 @@ impl PeerHandler for SharedPeerRpcHandler {
         };
         responses.flatten_stream().boxed()
     }
-}
-
-/// Returns the error message for an attempt to inject a fault into a broker that does not allow faults.
-#[must_use]
-pub fn faults_disabled_message(broker: BrokerId) -> String {
-    format!("fault injection is disabled on broker {broker}: start it with --allow-faults")
 }

@@ -67,6 +67,8 @@ pub struct KafkaError {
     pub(super) message: String,
     /// The indexes of the records of a produced batch that have caused the error, if others have not (KIP-467).
     pub(super) records: Vec<i32>,
+    /// Whether the request's size limit has caused the error. A record that is too large has the same code.
+    pub(super) exceeds_request_limit: bool,
 }
 
 impl KafkaError {
@@ -75,6 +77,7 @@ impl KafkaError {
             code,
             message: message.into(),
             records: Vec::new(),
+            exceeds_request_limit: false,
         }
     }
 }

@@ -444,7 +444,10 @@ impl BatchAppender<'_> {
         let remaining = self.remaining;
         let mut added = destination.and_then(|destination| self.add_records(&destination, bytes));
         self.bytes += remaining - self.remaining;
-        if remaining < STORED_BYTES_MAX && added.as_ref().is_err_and(|error| *error == too_large())
+        if remaining < STORED_BYTES_MAX
+            && added
+                .as_ref()
+                .is_err_and(|error| error.exceeds_request_limit)
         {
             added = Err(retriable(
                 "other batches of the request have used up its size limit",

@@ -65,7 +65,10 @@ pub(super) fn decompress_cost(codec: i16, compressed: &[u8]) -> usize {
 /// Returns the error for a request with too many records.
 pub(crate) fn too_large() -> KafkaError {
     let text = "the request is too large without compression: lower batch.size";
-    KafkaError::new(MESSAGE_TOO_LARGE, text)
+    KafkaError {
+        exceeds_request_limit: true,
+        ..KafkaError::new(MESSAGE_TOO_LARGE, text)
+    }
 }
 
 /// Decompresses snappy data into `decompressed`, and returns its size. Stops early if the size exceeds `bytes_max`.

@@ -15,13 +15,13 @@ use std::time::Duration;
 
 use aklight_cluster::metadata::{BrokerInfo, MemberStatus, MetadataCommand};
 use aklight_cluster::{
-    FAULT_DELAY_MS_MAX, GroupStatus, InjectedFault, TransferLeaderRequest, faults_disabled_message,
-    to_json,
+    FAULT_DELAY_MS_MAX, FaultResponse, GroupStatus, InjectedFault, TransferLeaderRequest,
+    from_json, to_json,
 };
 use aklight_common::{BrokerId, PartitionId};
 use aklight_partition::StoreError;
 use aklight_partition::streams::{Assignment, Liveness};
-use aklight_raft::{GroupId, PeerError, RpcKind};
+use aklight_raft::{GroupId, RpcKind};
 use tokio::time::{sleep, timeout};
 
 use super::consumer_positions::delete_consumer;
@@ -379,7 +379,7 @@ async fn inject_fault(
     let fault = parse_fault(fault, ms)?;
     if broker == store.broker {
         if !store.faults.is_enabled() {
-            return Err(StoreError::Forbidden(faults_disabled_message(broker)));
+            return Err(faults_disabled_error(broker));
         }
         store.faults.set(fault);
     } else {
@@ -388,14 +388,18 @@ async fn inject_fault(
         let call = store
             .peers
             .call(broker, GroupId::Metadata, RpcKind::Fault, body, RPC_TIMEOUT);
-        call.await.map_err(|error| match error {
-            PeerError::Refused(text) if text == faults_disabled_message(broker) => {
-                StoreError::Forbidden(text)
+        let response = call
+            .await
+            .and_then(|body| from_json::<FaultResponse>(&body));
+        match response {
+            Ok(FaultResponse::Applied) => {}
+            Ok(FaultResponse::Disabled) => return Err(faults_disabled_error(broker)),
+            Err(error) => {
+                return Err(StoreError::Unavailable(format!(
+                    "broker {broker} {error}: send the request to that broker's own HTTP port"
+                )));
             }
-            error => StoreError::Unavailable(format!(
-                "broker {broker} {error}: send the request to that broker's own HTTP port"
-            )),
-        })?;
+        }
     }
 
     let text = match fault {
@@ -636,6 +640,12 @@ async fn wait_for_leadership(store: &Store, id: GroupId, to: BrokerId, wait: Dur
         }
     };
     timeout(wait, leads).await.is_ok()
+}
+
+fn faults_disabled_error(broker: BrokerId) -> StoreError {
+    StoreError::Forbidden(format!(
+        "fault injection is disabled on broker {broker}: start it with --allow-faults"
+    ))
 }
 
 fn parse_group(store: &Store, name: &str) -> Result<GroupId, StoreError> {
