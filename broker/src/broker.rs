@@ -31,8 +31,8 @@ use aklight_net::{ClientLimits, host_of, malloc};
 use aklight_store::events::EventLog;
 use aklight_store::transport::{NoPeers, PeerTransport};
 use aklight_store::{
-    AdvertisedAddresses, FaultInjector, Node, NodeEnvironment, NodeError, PeerRpcHandler,
-    SharedPeerRpcHandler, ShutdownReason, Store, StoreConfig, Telemetry, data_dir,
+    AdvertisedAddresses, FaultInjector, Node, NodeEnvironment, NodeError, ObjectStorage,
+    PeerRpcHandler, SharedPeerRpcHandler, ShutdownReason, Store, StoreConfig, Telemetry, data_dir,
 };
 use futures_util::FutureExt as _;
 use futures_util::future::join;
@@ -133,21 +133,11 @@ impl Broker {
         // The limit is raised first, because the node opens the files of all partitions.
         let fd_budget = FdBudget::raise_limit(config.replicas_max)?;
 
-        let listener = listen("--listen", config.listen)?;
-        let http_listener = listen("--listen-http", config.listen_http)?;
-        let peer_listener = match config.listen_peer {
-            Some(address) => Some(listen("--listen-peer", address)?),
-            None => None,
-        };
-        let protocols = ProtocolListeners::listen(&config)?;
-        let address = bound_address(&listener);
-        let http_address = bound_address(&http_listener);
-        let advertised = advertised_address(config.advertise.as_deref(), address);
-        let addresses = AdvertisedAddresses {
-            http: advertised_http_address(&advertised, http_address),
-            client: advertised,
-            kafka: protocols.advertised.clone(),
-        };
+        let listeners = Listeners::open(&config)?;
+        let addresses = listeners.advertised_addresses(&config);
+        let address = bound_address(&listeners.line);
+        let http_address = bound_address(&listeners.http);
+        let protocols = listeners.protocols;
 
         let events = telemetry.events.clone();
         let auth_mode = AuthMode::from_config(&config, &addresses.client, clock.clone())?;
@@ -161,12 +151,7 @@ impl Broker {
 
         let ui_url = web_ui_url(&config, http_address, &addresses.http);
         let stopping = CancellationToken::new();
-        let object_storage = match &config.object_store {
-            Some(url) => Some(Arc::new(
-                ObjectStoreClient::new(url, stopping.clone()).map_err(StartError::ObjectStore)?,
-            ) as _),
-            None => None,
-        };
+        let object_store = open_object_store(&config, &stopping)?;
 
         let store = Arc::new(OnceLock::new());
         let http_handler = http::HttpServer::new(
@@ -177,78 +162,49 @@ impl Broker {
             stopping.clone(),
             authenticator.clone(),
         );
-        let http_server = http::serve(
-            http_listener,
-            acceptor.clone(),
-            http_handler.clone(),
-            clock.clone(),
-        );
-        let http_server = tokio::spawn(http_server.map(Ok));
+        let http_server = start_http_server(listeners.http, &acceptor, &http_handler, &clock);
 
         let faults = Arc::new(FaultInjector::new(config.allow_faults));
         let handler = Arc::new(PeerRpcHandler::new(config.store.broker, faults));
-        let (peers, transport) = start_peer_server(peer_listener, tls, &handler, &stopping, &clock);
+        let (peers, transport) =
+            start_peer_server(listeners.peer, tls, &handler, &stopping, &clock);
 
-        let environment = NodeEnvironment {
-            object_storage,
-            ..build_environment(clock.clone(), transport, authenticator)
-        };
-        let config = match disk_bytes(&config.store.data_dir) {
-            Ok(bytes) => config.with_disk_size(bytes),
-            // If the size of the disk cannot be read, the reason is reported later, when the directory is opened.
-            Err(_) => config,
-        };
-        let BrokerConfig {
-            store: config,
-            limits,
-            client_keys_dir,
-            self_scrape_interval,
-            ..
-        } = config;
+        let environment = build_environment(clock.clone(), transport, authenticator, object_store);
+        let config = fit_to_disk(config);
 
-        let id = config.broker;
-        let dir = config.data_dir.display().to_string();
-        let segments = segments_max(&config);
-        let listener = Arc::new(listener);
+        let id = config.store.broker;
+        let dir = config.store.data_dir.display().to_string();
+        let segments = segments_max(&config.store);
+        let listener = Arc::new(listeners.line);
         // Starting the node may take long, because the node reads the logs. Meanwhile, a separate task refuses clients.
         let reject_task =
             AbortOnDropHandle::new(tokio::spawn(line::reject_while_starting(listener.clone())));
-        let node = Node::start(config, addresses, environment, handler, telemetry).await?;
+        let node = Node::start(config.store, addresses, environment, handler, telemetry).await?;
         drop(reject_task);
 
         let partitions = node.store().default_partitions();
         let allowed = fd_budget.limit_connections(
-            limits.connections_max,
+            config.limits.connections_max,
             protocols.protocol_count(),
             segments * partitions as u64,
             node.store(),
             &events,
         );
         http_handler.set_messaging_fd_budget(allowed.messaging);
-        let connections_max = allowed.per_protocol;
         let limits = ClientLimits {
-            connections_max,
-            ..limits
+            connections_max: allowed.per_protocol,
+            ..config.limits
         };
 
         // Setting the `OnceLock` cannot fail, because `store` is set only here.
         let _ = store.set(node.store().clone());
-        let self_scrape = self_scrape_interval.map(|interval| {
+        let self_scrape = config.self_scrape_interval.map(|interval| {
             tokio::spawn(http_handler.store_own_metrics(node.store().clone(), interval))
         });
-        node.start_maintenance(RealDisk::shared(), client_keys_dir);
+        node.start_maintenance(RealDisk::shared(), config.client_keys_dir);
 
-        let handler = LineServer::new(node.store().clone(), limits, clock.clone());
-        let protocols = protocols.serve(node.store(), limits, &acceptor, &clock);
-        let listener = ClientListener {
-            listeners: vec![listener],
-            acceptor,
-            connections_max,
-            clock: clock.clone(),
-        };
-        let line_server = line::serve(listener, handler);
-        let client_servers = tokio::spawn(join(line_server, protocols).map(drop));
-
+        let client_servers =
+            start_client_servers(listener, protocols, node.store(), limits, acceptor, &clock);
         let text = format!(
             "broker {id} serves clients on {address} and HTTP on {http_address}, {partitions} partitions in {dir}"
         );
@@ -257,9 +213,7 @@ impl Broker {
 
         let trim_task = AbortOnDropHandle::new(tokio::spawn(malloc::trim_periodically()));
         let mut background = vec![reload_task, trim_task];
-        if let Some(task) = self_scrape {
-            background.push(AbortOnDropHandle::new(task));
-        }
+        background.extend(self_scrape.map(AbortOnDropHandle::new));
         Ok(Self {
             node,
             events,
@@ -292,6 +246,57 @@ impl Broker {
     }
 }
 
+fn open_object_store(
+    config: &BrokerConfig,
+    stopping: &CancellationToken,
+) -> Result<Option<Arc<ObjectStoreClient>>, StartError> {
+    let Some(url) = &config.object_store else {
+        return Ok(None);
+    };
+    let client = ObjectStoreClient::new(url, stopping.clone()).map_err(StartError::ObjectStore)?;
+    Ok(Some(Arc::new(client)))
+}
+
+/// Completes the settings whose defaults depend on the size of the disk.
+fn fit_to_disk(config: BrokerConfig) -> BrokerConfig {
+    match disk_bytes(&config.store.data_dir) {
+        Ok(bytes) => config.with_disk_size(bytes),
+        // If the size of the disk cannot be read, the reason is reported later, when the directory is opened.
+        Err(_) => config,
+    }
+}
+
+fn start_http_server(
+    listener: TcpListener,
+    acceptor: &MaybeTlsAcceptor,
+    handler: &http::HttpServer,
+    clock: &SharedClock,
+) -> JoinHandle<io::Result<()>> {
+    let server = http::serve(listener, acceptor.clone(), handler.clone(), clock.clone());
+    tokio::spawn(server.map(Ok))
+}
+
+/// Serves the clients of the line protocol, Kafka and MQTT in one task.
+fn start_client_servers(
+    listener: Arc<TcpListener>,
+    protocols: ProtocolListeners,
+    store: &Arc<Store>,
+    limits: ClientLimits,
+    acceptor: MaybeTlsAcceptor,
+    clock: &SharedClock,
+) -> JoinHandle<()> {
+    let handler = LineServer::new(store.clone(), limits, clock.clone());
+    let protocols = protocols.serve(store, limits, &acceptor, clock);
+    let listener = ClientListener {
+        listeners: vec![listener],
+        acceptor,
+        connections_max: limits.connections_max,
+        clock: clock.clone(),
+    };
+    let line_server = line::serve(listener, handler);
+    tokio::spawn(join(line_server, protocols).map(drop))
+}
+
 /// The task of the server for other brokers.
 type PeerServerTask = JoinHandle<io::Result<()>>;
 
@@ -310,6 +315,37 @@ fn start_peer_server(
     let server = peer::PeerRpcServer::new(rpc_handler, stopping.clone());
     let task = tokio::spawn(peer::serve(listener, tls.clone(), server, clock.clone()));
     (Some(task), Arc::new(peer::GrpcTransport::with_tls(tls)))
+}
+
+/// All ports of a broker.
+struct Listeners {
+    line: TcpListener,
+    http: TcpListener,
+    peer: Option<TcpListener>,
+    protocols: ProtocolListeners,
+}
+
+impl Listeners {
+    fn open(config: &BrokerConfig) -> Result<Self, StartError> {
+        Ok(Self {
+            line: listen("--listen", config.listen)?,
+            http: listen("--listen-http", config.listen_http)?,
+            peer: match config.listen_peer {
+                Some(address) => Some(listen("--listen-peer", address)?),
+                None => None,
+            },
+            protocols: ProtocolListeners::listen(config)?,
+        })
+    }
+
+    fn advertised_addresses(&self, config: &BrokerConfig) -> AdvertisedAddresses {
+        let client = advertised_address(config.advertise.as_deref(), bound_address(&self.line));
+        AdvertisedAddresses {
+            http: advertised_http_address(&client, bound_address(&self.http)),
+            client,
+            kafka: self.protocols.advertised.clone(),
+        }
+    }
 }
 
 /// The listeners for the clients of Kafka and MQTT.
@@ -422,11 +458,12 @@ fn http_config(
     }
 }
 
-/// Returns an environment with the real disk and the given clock, network and authenticator.
+/// Returns an environment with the real disk and the given clock, network, authenticator and object store.
 fn build_environment(
     clock: SharedClock,
     transport: Arc<dyn PeerTransport>,
     authenticator: Arc<Authenticator>,
+    object_store: Option<Arc<ObjectStoreClient>>,
 ) -> NodeEnvironment {
     let log_clock = clock.clone();
     let open_log = Arc::new(move |dir: &Path, options: LogOptions| {
@@ -438,7 +475,7 @@ fn build_environment(
         clock,
         transport,
         authenticator,
-        object_storage: None,
+        object_storage: object_store.map(|client| client as Arc<dyn ObjectStorage>),
     }
 }
 

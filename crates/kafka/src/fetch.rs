@@ -281,27 +281,10 @@ impl FetchScanState {
         let report = |start, end| reported_offsets(found, isolation, &partition, start, end);
 
         let is_pattern = pattern.as_literal().is_none();
-        let from = match self.scanned.get(&(pattern.clone(), id)) {
-            Some(scanned) if scanned.start == offset => scanned.end,
-            _ => offset,
-        };
-
-        // For a pattern, the bounds of the whole partition are used unless retention may have deleted requested
-        // records. Computing the exact range would visit every matching topic.
-        let range = if found.is_exclusive {
-            OffsetRange {
-                start: partition.start,
-                end: partition_end,
-                lost_before: partition.start,
-            }
-        } else if is_pattern && from >= partition.start {
-            OffsetRange {
-                start: partition.start,
-                end: partition_end,
-                lost_before: Offset(0),
-            }
-        } else {
-            handle.offset_range(pattern, id).await?
+        let from = self.scan_start(pattern, id, offset);
+        let range = match range_without_search(found, &partition, from, partition_end) {
+            Some(range) => range,
+            None => handle.offset_range(pattern, id).await?,
         };
 
         if from < range.lost_before {
@@ -361,6 +344,14 @@ impl FetchScanState {
         Ok(report(start, end))
     }
 
+    /// Returns where a read continues for a client at `offset`: after the range that is known to have no match.
+    fn scan_start(&self, pattern: &Pattern, id: PartitionId, offset: Offset) -> Offset {
+        match self.scanned.get(&(pattern.clone(), id)) {
+            Some(scanned) if scanned.start == offset => scanned.end,
+            _ => offset,
+        }
+    }
+
     /// Records that a range of offsets has no record that matches `pattern`, so that the next fetch skips it.
     fn remember_scan(&mut self, pattern: &Pattern, id: PartitionId, range: Range<Offset>) {
         if self.scanned.len() >= SCANNED_MAX {
@@ -368,6 +359,32 @@ impl FetchScanState {
         }
         self.scanned.insert((pattern.clone(), id), range);
     }
+}
+
+/// Returns the offsets of a topic if the bounds of its partition can stand for them. For a pattern they do, unless
+/// retention may have deleted requested records. Computing the exact range would visit every matching topic.
+fn range_without_search(
+    found: &TopicPartition,
+    partition: &PartitionView,
+    from: Offset,
+    end: Offset,
+) -> Option<OffsetRange> {
+    let start = partition.start;
+    if found.is_exclusive {
+        return Some(OffsetRange {
+            start,
+            end,
+            lost_before: start,
+        });
+    }
+    if found.pattern.as_literal().is_none() && from >= start {
+        return Some(OffsetRange {
+            start,
+            end,
+            lost_before: Offset(0),
+        });
+    }
+    None
 }
 
 /// Returns the offsets for a response. `end` is where the topic ends for this client. It may be beyond the offsets in

@@ -10,7 +10,6 @@ use parking_lot::{Condvar, Mutex, RwLock};
 
 use crate::cache_budget::{INDEX_BUDGET, TAIL_BUDGET};
 use crate::disk::{Disk, DiskLock};
-use crate::double_write::DoubleWriteFile;
 use crate::error::OpenError;
 use crate::index_cache::IndexCache;
 use crate::open_report::OpenReport;
@@ -18,7 +17,7 @@ use crate::options::LogOptions;
 use crate::recovery::RecoveredLog;
 use crate::state::{CommitPosition, LogState, SharedLog, WriterStatus};
 use crate::tail_cache::TailCache;
-use crate::watermarks::{CommitHint, LogPosition};
+use crate::watermarks::LogPosition;
 use crate::writer::{LogWriter, OpSender, op_queue};
 
 /// The parts of a log whose writer is not running yet.
@@ -42,33 +41,14 @@ pub(crate) enum WriterMode {
 /// Creates the shared state and the writer from what recovery found on disk. A driven log does not share
 /// the budgets of the process.
 pub(crate) fn open_recovered(
-    recovered: RecoveredLog,
+    mut recovered: RecoveredLog,
     disk: Arc<dyn Disk>,
     dir: &Path,
     options: LogOptions,
     clock: SharedClock,
     mode: WriterMode,
 ) -> Result<OpenedLog, OpenError> {
-    let is_driven = mode == WriterMode::Driven;
-    let end = recovered.last.map(|(term, index)| LogPosition {
-        term,
-        index,
-        end_offset: recovered.end_offset,
-    });
-    let RecoveredLog {
-        lock,
-        vote,
-        purge,
-        mut hint_file,
-        mut hint,
-        segments,
-        allocated,
-        synced,
-        report,
-        ..
-    } = recovered;
-
-    let Some(open) = segments.last().cloned() else {
+    let Some(open) = recovered.segments.last().cloned() else {
         return Err(OpenError::Io {
             operation: "find a segment in",
             path: dir.to_owned(),
@@ -76,71 +56,27 @@ pub(crate) fn open_recovered(
         });
     };
     let size = open.summary().size;
-    let is_dirty = synced < size;
+    let is_dirty = recovered.synced < size;
+    advance_hint(&mut recovered, size, dir);
 
-    if report.missing_tail.is_none() && end > hint.acknowledged {
-        // The commit hint is rarely synced, so it may be stale. Advance it to the last recovered entry, so that a later
-        // loss of any recovered entry is detected.
-        hint.acknowledged = end;
-        save_hint(&mut hint_file, &hint, is_dirty, dir);
-    }
-
-    let saved_vote = if vote.value().is_empty() {
-        None
-    } else {
-        Some(vote.value().to_vec())
-    };
-    let flushed = recovered.last.map(|(_, index)| index);
     // `WriterHandle::drain_excess` limits the queue of a driven log.
-    let queue_ops_max = if is_driven {
+    let queue_ops_max = if mode == WriterMode::Driven {
         usize::MAX
     } else {
         options.queue_ops_max
     };
     let (sender, queue) = op_queue(queue_ops_max);
 
-    let shared = Arc::new_cyclic(|log: &Weak<SharedLog>| SharedLog {
-        disk,
-        dir: dir.to_owned(),
-        segment_bytes: AtomicU64::new(options.segment_bytes),
-        state: RwLock::new(LogState::new(
-            segments,
-            TailCache::new((!is_driven).then(|| TAIL_BUDGET.share(log))),
-            recovered.purged,
-            recovered.last,
-            recovered.end_offset,
-        )),
-        status: Mutex::new(WriterStatus {
-            flushed,
-            failed: None,
-            vote: saved_vote,
-        }),
-        status_changed: Condvar::new(),
-        committed: Mutex::new(CommitPosition {
-            bytes: hint.committed.clone(),
-            is_dirty: false,
-        }),
-        found_corruption: AtomicBool::new(false),
-        queued_bytes: AtomicU64::new(0),
-        inline_hits: AtomicU64::new(0),
-        inline_misses: AtomicU64::new(0),
-        shared_reserve_bytes: Default::default(),
-        preallocated_bytes: AtomicU64::new(allocated.saturating_sub(size)),
-        indexes: IndexCache::new((!is_driven).then(|| INDEX_BUDGET.share(log))),
-        compressing: Mutex::default(),
-        options,
-        clock,
-    });
-
+    let shared = new_shared_log(&mut recovered, size, disk, dir, options, clock, mode);
     let writer = LogWriter {
         queue,
-        vote: vote.close(dir.join("vote")),
-        purge: purge.close(dir.join("purged")),
-        hint_file,
-        hint,
+        vote: recovered.vote.close(dir.join("vote")),
+        purge: recovered.purge.close(dir.join("purged")),
+        hint_file: recovered.hint_file,
+        hint: recovered.hint,
         open,
-        allocated,
-        synced,
+        allocated: recovered.allocated,
+        synced: recovered.synced,
         recovered_bytes: size,
         cannot_preallocate: false,
         follows_full_segment: false,
@@ -161,17 +97,81 @@ pub(crate) fn open_recovered(
         shared,
         writer,
         queue: sender,
-        report,
-        lock,
+        report: recovered.report,
+        lock: recovered.lock,
     })
 }
 
-/// Writes the commit hint. A failure is only logged. `is_dirty` says whether the log has entries that are not synced.
-fn save_hint(hint_file: &mut DoubleWriteFile, hint: &CommitHint, is_dirty: bool, dir: &Path) {
+/// Creates the state that the readers and the writer share, and moves the recovered segments into it. `open_bytes` is
+/// the size of the last segment.
+fn new_shared_log(
+    recovered: &mut RecoveredLog,
+    open_bytes: u64,
+    disk: Arc<dyn Disk>,
+    dir: &Path,
+    options: LogOptions,
+    clock: SharedClock,
+    mode: WriterMode,
+) -> Arc<SharedLog> {
+    let is_driven = mode == WriterMode::Driven;
+    let saved_vote = if recovered.vote.value().is_empty() {
+        None
+    } else {
+        Some(recovered.vote.value().to_vec())
+    };
+    let flushed = recovered.last.map(|(_, index)| index);
+
+    Arc::new_cyclic(|log: &Weak<SharedLog>| SharedLog {
+        disk,
+        dir: dir.to_owned(),
+        segment_bytes: AtomicU64::new(options.segment_bytes),
+        state: RwLock::new(LogState::new(
+            std::mem::take(&mut recovered.segments),
+            TailCache::new((!is_driven).then(|| TAIL_BUDGET.share(log))),
+            recovered.purged,
+            recovered.last,
+            recovered.end_offset,
+        )),
+        status: Mutex::new(WriterStatus {
+            flushed,
+            failed: None,
+            vote: saved_vote,
+        }),
+        status_changed: Condvar::new(),
+        committed: Mutex::new(CommitPosition {
+            bytes: recovered.hint.committed.clone(),
+            is_dirty: false,
+        }),
+        found_corruption: AtomicBool::new(false),
+        queued_bytes: AtomicU64::new(0),
+        inline_hits: AtomicU64::new(0),
+        inline_misses: AtomicU64::new(0),
+        shared_reserve_bytes: Default::default(),
+        preallocated_bytes: AtomicU64::new(recovered.allocated.saturating_sub(open_bytes)),
+        indexes: IndexCache::new((!is_driven).then(|| INDEX_BUDGET.share(log))),
+        compressing: Mutex::default(),
+        options,
+        clock,
+    })
+}
+
+/// Advances the commit hint to the last recovered entry, so that a later loss of any recovered entry is detected. The
+/// hint is rarely synced, so it may be stale. `open_bytes` is the size of the last segment. A failure is only logged.
+fn advance_hint(recovered: &mut RecoveredLog, open_bytes: u64, dir: &Path) {
+    let end = recovered.last.map(|(term, index)| LogPosition {
+        term,
+        index,
+        end_offset: recovered.end_offset,
+    });
+    if recovered.report.missing_tail.is_some() || end <= recovered.hint.acknowledged {
+        return;
+    }
+    recovered.hint.acknowledged = end;
+
     // The hint must not become durable before the entries that it names.
-    let mut result = hint_file.write(&hint.encode());
-    if result.is_ok() && !is_dirty {
-        result = hint_file.sync();
+    let mut result = recovered.hint_file.write(&recovered.hint.encode());
+    if result.is_ok() && recovered.synced >= open_bytes {
+        result = recovered.hint_file.sync();
     }
     if let Err(error) = result {
         tracing::warn!(dir = %dir.display(), %error, "cannot record where the log ends");

@@ -387,14 +387,6 @@ impl SampleBatch {
             .each_ref()
             .map(|hasher| hasher.hash_one((*current, &*field)));
         let source = &mut self.sources[*current];
-        let hash_float = |value: f64| {
-            if value.is_nan() && !is_stale(value) {
-                f64::NAN
-            } else {
-                value
-            }
-            .to_bits()
-        };
 
         for Point {
             ms,
@@ -406,7 +398,7 @@ impl SampleBatch {
             let encoded = value.histogram().map(Histogram::encode);
             let sample_value = match &encoded {
                 Some(histogram) => SampleValue::Object(histogram),
-                None => SampleValue::Number(hash_float(value.float().unwrap_or_default())),
+                None => SampleValue::Number(canonical_bits(value.float().unwrap_or_default())),
             };
             let hash = sample_value.stable_hash();
             let known_hash = stored
@@ -551,6 +543,15 @@ impl SampleBatch {
             }
         }
         records
+    }
+}
+
+/// Returns the bits of a value, which are the same for all NaNs other than the staleness marker.
+fn canonical_bits(value: f64) -> u64 {
+    if value.is_nan() && !is_stale(value) {
+        f64::NAN.to_bits()
+    } else {
+        value.to_bits()
     }
 }
 

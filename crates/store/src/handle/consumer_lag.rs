@@ -379,6 +379,13 @@ impl ConsumersHandle<'_> {
         view
     }
 
+    /// Returns the ACL of a consumer's account. If the account is unknown or deleted, another one with any permissions
+    /// may continue the consumer.
+    fn consumer_acl(&self, consumer: &StoredConsumer) -> Acl {
+        let acl = self.handle.store.authenticator.acl_of(&consumer.account);
+        acl.ok().flatten().unwrap_or_default()
+    }
+
     /// Fills in the subscriptions and the lag of `view`.
     fn count_lag(
         &self,
@@ -390,16 +397,7 @@ impl ConsumersHandle<'_> {
     ) -> Result<(), StoreError> {
         counter.check_deadline()?;
         let positions = self.load_positions(consumer)?;
-
-        // If the account is unknown or deleted, another one with any permissions may continue the consumer.
-        let own_acl = self
-            .handle
-            .store
-            .authenticator
-            .acl_of(&consumer.account)
-            .ok()
-            .flatten()
-            .unwrap_or_default();
+        let own_acl = self.consumer_acl(consumer);
 
         let partitions = &self.handle.store.partitions;
         let streams = partitions.streams();

@@ -91,36 +91,18 @@ impl NodeContext {
         let count = self.wait_for_partition_count(&metadata, &own_info, existing_partitions);
         let count = self.unless_removed(count).await?;
 
-        // All partitions start in parallel, so that a partition that waits for a repair does not delay the others.
         let changes = self.wait_for_streams(&metadata, count).await;
         let streams = changes.borrow().clone();
-        let mut opened_logs = opened_logs.into_iter();
-
-        // The logs that may not exist yet are created later, because that can fail on a full disk.
-        let mut starting = Vec::new();
-        let ids = streams.partitions();
-        for id in ids.filter(|id| id.0 < count || self.is_saved_replica(&streams, *id)) {
-            self.check_partition_log(&streams, id)?;
-
-            let (opened, bootstrap) = if id.0 < count {
-                (
-                    opened_logs.next(),
-                    partition_bootstrap_mode(id, &bootstrap, &metadata.group().voters()),
-                )
-            } else {
-                (None, self.bootstrap_mode(&streams, id))
-            };
-            starting.push(self.start_partition(id, opened, bootstrap, changes.clone()));
-        }
-
-        for (log, _) in opened_logs {
-            log.close();
-        }
-        let partitions = futures_util::future::try_join_all(starting)
-            .await?
-            .into_iter()
-            .flatten()
-            .collect();
+        let partitions = self
+            .start_partitions(
+                &metadata,
+                &bootstrap,
+                &streams,
+                &changes,
+                count,
+                opened_logs,
+            )
+            .await?;
         logs::mark_complete(data_dir, !peers.others().is_empty())?;
 
         let partitions = Partitions::new(
@@ -148,6 +130,43 @@ impl NodeContext {
             own_info,
             is_new_cluster,
         })
+    }
+
+    /// Starts the local replicas in parallel, so that a partition that waits for a repair does not delay the others.
+    /// The first `count` partitions are those of the stream `default`, and `opened_logs` begins with their logs.
+    async fn start_partitions(
+        &self,
+        metadata: &MetadataStore,
+        metadata_bootstrap: &BootstrapMode,
+        streams: &StreamTable,
+        changes: &watch::Receiver<Arc<StreamTable>>,
+        count: u32,
+        opened_logs: Vec<(Log, OpenReport)>,
+    ) -> Result<Vec<(PartitionId, RaftGroup, Arc<PartitionStateMachine>)>, NodeError> {
+        let mut opened_logs = opened_logs.into_iter();
+
+        // The logs that may not exist yet are created later, because that can fail on a full disk.
+        let mut starting = Vec::new();
+        let ids = streams.partitions();
+        for id in ids.filter(|id| id.0 < count || self.is_saved_replica(streams, *id)) {
+            self.check_partition_log(streams, id)?;
+
+            let (opened, bootstrap) = if id.0 < count {
+                (
+                    opened_logs.next(),
+                    partition_bootstrap_mode(id, metadata_bootstrap, &metadata.group().voters()),
+                )
+            } else {
+                (None, self.bootstrap_mode(streams, id))
+            };
+            starting.push(self.start_partition(id, opened, bootstrap, changes.clone()));
+        }
+
+        for (log, _) in opened_logs {
+            log.close();
+        }
+        let started = futures_util::future::try_join_all(starting).await?;
+        Ok(started.into_iter().flatten().collect())
     }
 
     /// Publishes the saved streams, if any, and waits until the table of streams has `count` partitions.

@@ -1,10 +1,15 @@
 //! Passes the batches of a writer to their partitions, and waits for the results.
 
+use std::sync::Arc;
+
 use aklight_auth::Principal;
 use aklight_common::PartitionId;
 use aklight_common::record::RecordBatch;
 use aklight_partition::StoreError;
-use aklight_partition::partition::{AppendResult, FirstFailure, PendingBatch, ProduceError};
+use aklight_partition::partition::{
+    AppendResult, FirstFailure, PartitionProxy, PendingBatch, ProduceError,
+};
+use aklight_partition::streams::StreamTable;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::{Instant, timeout_at};
 
@@ -105,28 +110,13 @@ impl BatchWriter {
             .iter_mut()
             .filter(|batch| !batch.body.is_empty())
         {
-            let next = OpenBatch {
-                partition: batch.partition,
-                size_hint: batch.body.len(),
-                ..OpenBatch::default()
-            };
-            let OpenBatch {
-                partition: id,
-                body,
-                sequenced,
-                first_sequence,
-                last_sequence,
-                has_messages,
-                has_samples,
-                dedup_ids,
-                ..
-            } = std::mem::replace(batch, next);
-
-            let body = body.finish();
+            let batch = batch.take();
+            let id = batch.partition;
+            let body = batch.body.finish();
             inspect(&body);
             let order = match &mut self.order {
-                Some(order) if sequenced > 0 => {
-                    Some(order.next_batch(id, first_sequence, last_sequence))
+                Some(order) if batch.sequenced > 0 => {
+                    Some(order.next_batch(id, batch.first_sequence, batch.last_sequence))
                 }
                 _ => None,
             };
@@ -136,16 +126,7 @@ impl BatchWriter {
                 continue;
             }
 
-            let is_fenced = self
-                .router
-                .streams
-                .range_of(id)
-                .is_some_and(|range| range.is_fenced());
-            let mut partition = if is_fenced {
-                store.partitions.get(id)
-            } else {
-                None
-            };
+            let mut partition = fenced_partition(store, &self.router.streams, id);
             if partition.is_none() {
                 partition = Box::pin(timeout_at(
                     deadline,
@@ -160,18 +141,11 @@ impl BatchWriter {
                 continue;
             };
 
-            if let Some(account) = self.principal.as_ref().and_then(Principal::quota_account)
-                && store.partitions.is_default(id)
-            {
-                store.write_quotas.add_batch(
-                    account,
-                    &store.partitions.default[id.0 as usize],
-                    body.bytes.len(),
-                    dedup_ids,
-                );
+            if let Some(account) = self.principal.as_ref().and_then(Principal::quota_account) {
+                charge_write_quota(store, account, id, body.bytes.len(), batch.dedup_ids);
             }
 
-            if has_samples
+            if batch.has_samples
                 && let Some(local) = partition.local()
                 && local.series().is_lagging()
                 && Box::pin(timeout_at(deadline, local.series().wait_for_capacity()))
@@ -190,9 +164,9 @@ impl BatchWriter {
                 continue;
             };
 
-            let (pending, receiver) = PendingBatch::new(body, sequenced, permit);
+            let (pending, receiver) = PendingBatch::new(body, batch.sequenced, permit);
             let pending = pending
-                .with_messages(has_messages)
+                .with_messages(batch.has_messages)
                 .with_timeout(self.timeout)
                 .with_order(order.clone())
                 .with_streams_version(self.router.streams.version());
@@ -207,6 +181,41 @@ impl BatchWriter {
             appends.push(handle);
         }
         appends
+    }
+}
+
+impl OpenBatch {
+    /// Returns the batch, and leaves an empty one for the same partition.
+    fn take(&mut self) -> Self {
+        let next = Self {
+            partition: self.partition,
+            size_hint: self.body.len(),
+            ..Self::default()
+        };
+        std::mem::replace(self, next)
+    }
+}
+
+/// Returns a partition if it accepts records without a wait: its range is fenced, and this broker has opened it.
+fn fenced_partition(
+    store: &Store,
+    streams: &StreamTable,
+    id: PartitionId,
+) -> Option<Arc<PartitionProxy>> {
+    if streams.range_of(id).is_some_and(|range| range.is_fenced()) {
+        store.partitions.get(id)
+    } else {
+        None
+    }
+}
+
+/// Counts a batch against the account's quota, if its partition belongs to the stream `default`.
+fn charge_write_quota(store: &Store, account: &str, id: PartitionId, bytes: usize, dedup_ids: u64) {
+    if store.partitions.is_default(id) {
+        let partition = &store.partitions.default[id.0 as usize];
+        store
+            .write_quotas
+            .add_batch(account, partition, bytes, dedup_ids);
     }
 }
 
