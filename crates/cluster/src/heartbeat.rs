@@ -204,15 +204,17 @@ impl FailureDetector {
         }
     }
 
-    /// Returns the last status of each other broker, and whether the broker is alive.
-    pub fn heartbeats(&self) -> BTreeMap<BrokerId, (LastHeartbeat, bool)> {
+    /// Returns the last status of each other broker, alive or not.
+    pub fn last_heartbeats(&self) -> BTreeMap<BrokerId, LastHeartbeat> {
+        self.heartbeats.lock().clone()
+    }
+
+    /// Returns the last status of each other broker that is alive.
+    pub fn live_heartbeats(&self) -> BTreeMap<BrokerId, LastHeartbeat> {
         let now = Instant::now();
-        let alive = |last: &LastHeartbeat| now.duration_since(last.received_at) < FAILURE_TIMEOUT;
-        let heartbeats = self.heartbeats.lock();
+        let mut heartbeats = self.last_heartbeats();
+        heartbeats.retain(|_, last| now.duration_since(last.received_at) < FAILURE_TIMEOUT);
         heartbeats
-            .iter()
-            .map(|(id, last)| (*id, (last.clone(), alive(last))))
-            .collect()
     }
 
     /// Returns whether `broker` is alive. Always returns true for this broker itself.
@@ -276,7 +278,7 @@ impl FailureDetector {
     /// Returns this broker's status, followed by those of the other live brokers.
     fn live_statuses(&self, local: Arc<BrokerStatus>) -> Vec<Arc<BrokerStatus>> {
         std::iter::once(local)
-            .chain(self.live_heartbeats().map(|last| last.status))
+            .chain(self.live_heartbeats().into_values().map(|last| last.status))
             .collect()
     }
 
@@ -306,12 +308,6 @@ impl FailureDetector {
         }
     }
 
-    fn live_heartbeats(&self) -> impl Iterator<Item = LastHeartbeat> {
-        self.heartbeats()
-            .into_values()
-            .filter_map(|(last, alive)| alive.then_some(last))
-    }
-
     /// Returns whether another broker reports that this broker was removed from the cluster. A removed broker may be
     /// the last to learn of its removal.
     pub fn is_reported_removed(&self) -> bool {
@@ -327,6 +323,7 @@ impl FailureDetector {
             group.voters.contains(&broker.0) || group.learners.contains(&broker.0)
         };
         self.live_heartbeats()
+            .into_values()
             .any(|last| last.status.groups.iter().any(is_member))
     }
 
@@ -356,10 +353,9 @@ impl FailureDetector {
     }
 
     fn series_reports(&self) -> BTreeMap<BrokerId, SeriesReport> {
-        self.heartbeats()
+        self.live_heartbeats()
             .into_iter()
-            .filter(|(_, (_, is_alive))| *is_alive)
-            .map(|(broker, (last, _))| (broker, last.status.series.clone()))
+            .map(|(broker, last)| (broker, last.status.series.clone()))
             .collect()
     }
 
@@ -368,6 +364,7 @@ impl FailureDetector {
     fn compare_clocks(&self, was_skewed: bool) -> bool {
         let clocks: Vec<_> = self
             .live_heartbeats()
+            .into_values()
             .map(|last| (last.status.clock_us, last.monotonic_us))
             .collect();
         let skew_us = self.timestamps.sync_with_peers(&clocks);

@@ -65,6 +65,14 @@ impl ConfigEntry {
             is_set,
         }
     }
+
+    fn set_by_user(value: impl Into<String>) -> Self {
+        Self::new(value, true)
+    }
+
+    fn by_default(value: impl Into<String>) -> Self {
+        Self::new(value, false)
+    }
 }
 
 /// The facts that decide which settings a topic can have.
@@ -292,7 +300,7 @@ fn stream_configs(client: &KafkaClient, topic: &str) -> BTreeMap<String, ConfigE
         Some(0) => ConfigEntry::new(UNLIMITED.to_string(), given.is_some()),
         _ => number(given, effective),
     };
-    let default = |value: &str| ConfigEntry::new(value, false);
+    let default = |value: &str| ConfigEntry::by_default(value);
 
     let has_cleanup = given.cleanup != CleanupPolicy::default();
     let entries = [
@@ -349,7 +357,7 @@ fn stream_configs(client: &KafkaClient, topic: &str) -> BTreeMap<String, ConfigE
     }
 
     for (name, value) in given.kafka_configs {
-        entries.insert(name, ConfigEntry::new(value, true));
+        entries.insert(name, ConfigEntry::set_by_user(value));
     }
     entries
 }
@@ -378,7 +386,7 @@ fn broker_configs(client: &KafkaClient) -> BTreeMap<String, ConfigEntry> {
     defaults
         .into_iter()
         .chain(others)
-        .map(|(name, value)| (name.to_owned(), ConfigEntry::new(value, false)))
+        .map(|(name, value)| (name.to_owned(), ConfigEntry::by_default(value)))
         .collect()
 }
 

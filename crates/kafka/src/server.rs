@@ -116,7 +116,7 @@ impl KafkaClient {
     /// Returns the live brokers that serve Kafka clients, ordered by id. Each address is that of the listener with the
     /// same index as the client's listener. So a client outside a container network gets the outside addresses.
     pub(super) fn nodes(&self) -> Vec<KafkaNode> {
-        self.to_nodes(self.handle.cluster().kafka_addresses(false))
+        self.to_nodes(self.handle.cluster().live_kafka_addresses())
     }
 
     /// Returns the brokers for a Metadata response. An account with transactional ids also gets dead and removed ones:
@@ -124,11 +124,11 @@ impl KafkaClient {
     /// listed (its issue 5511). Other accounts do not, because tools that ask all brokers, as for a list of groups,
     /// wait for the dead ones.
     pub(super) fn listed_nodes(&self) -> Vec<KafkaNode> {
-        self.to_nodes(
-            self.handle
-                .cluster()
-                .kafka_addresses(self.handle.transactions().has_transactional_ids()),
-        )
+        if self.handle.transactions().has_transactional_ids() {
+            self.to_nodes(self.handle.cluster().all_kafka_addresses())
+        } else {
+            self.nodes()
+        }
     }
 
     fn to_nodes(&self, mut brokers: BTreeMap<BrokerId, Vec<String>>) -> Vec<KafkaNode> {
@@ -153,7 +153,7 @@ impl KafkaClient {
     /// Returns the coordinator of all groups and transactions.
     pub(super) fn coordinator(&self) -> Option<KafkaNode> {
         let id = node_id(self.server.shared.store.coordinator()?);
-        self.to_nodes(self.handle.cluster().kafka_addresses(true))
+        self.to_nodes(self.handle.cluster().all_kafka_addresses())
             .into_iter()
             .find(|node| node.id == id)
     }

@@ -76,19 +76,33 @@ pub(crate) fn recover(
     dir: &Path,
     defers_sync: bool,
 ) -> Result<RecoveredLog, OpenError> {
-    recover_with(disk, dir, true, defers_sync)
+    let options = RecoveryOptions {
+        trusts_index_files: true,
+        defers_sync,
+    };
+    recover_with(disk, dir, options)
 }
 
 /// Opens a log's directory like `recover`, but scans every segment instead of relying on its index file.
 pub(crate) fn recover_full_scan(disk: &dyn Disk, dir: &Path) -> Result<RecoveredLog, OpenError> {
-    recover_with(disk, dir, false, false)
+    let options = RecoveryOptions {
+        trusts_index_files: false,
+        defers_sync: false,
+    };
+    recover_with(disk, dir, options)
+}
+
+/// In what `recover` and `recover_full_scan` differ.
+#[derive(Clone, Copy)]
+struct RecoveryOptions {
+    trusts_index_files: bool,
+    defers_sync: bool,
 }
 
 fn recover_with(
     disk: &dyn Disk,
     dir: &Path,
-    trusts_index_files: bool,
-    defers_sync: bool,
+    options: RecoveryOptions,
 ) -> Result<RecoveredLog, OpenError> {
     disk.create_dir_all(dir).map_err(io_error("create", dir))?;
     let lock = disk
@@ -128,8 +142,8 @@ fn recover_with(
     let mut recovery = LogRecovery {
         disk,
         dir,
-        trusts_index_files,
-        defers_sync,
+        trusts_index_files: options.trusts_index_files,
+        defers_sync: options.defers_sync,
         acknowledged,
         purged,
         report,

@@ -105,6 +105,11 @@ impl<'a> BatchCursor<'a> {
         )
     }
 
+    /// Returns a cursor over the first `size` bytes of a file, whose first batch may have any index and offset.
+    pub(crate) fn with_any_start(file: &'a dyn DiskFile, size: u64) -> Self {
+        Self::new(file, 0, size, None, READ_CHUNK_BYTES)
+    }
+
     pub(crate) const fn position(&self) -> u64 {
         self.position
     }

@@ -28,8 +28,7 @@ use crate::double_write::{DoubleWriteFile, OpenedMetadata};
 use crate::error::OpenError;
 use crate::format::{Batch, BatchKind};
 use crate::scan::{
-    BatchCursor, BatchStart, READ_CHUNK_BYTES, ScanStep, is_known_synced, next_valid_batch,
-    read_rest,
+    BatchCursor, BatchStart, ScanStep, is_known_synced, next_valid_batch, read_rest,
 };
 use crate::segment::SegmentName;
 use crate::state::LogBounds;
@@ -368,7 +367,7 @@ impl<'a> EntryScanner<'a> {
             },
         };
 
-        let mut cursor = BatchCursor::new(file, 0, size, None, READ_CHUNK_BYTES);
+        let mut cursor = BatchCursor::with_any_start(file, size);
         loop {
             match cursor.read_next()? {
                 ScanStep::Batch(position, batch) => {

@@ -13,6 +13,22 @@ use aklight_common::queue::QueueCounts;
 
 use crate::range::{ClockReading, MessageMeta, MessageRange, MessageState, Visibility};
 
+/// What happens to the entries of a range in the indexes.
+#[derive(Clone, Copy)]
+enum IndexChange {
+    Insert,
+    Remove,
+}
+
+impl IndexChange {
+    fn apply<T: Ord>(self, index: &mut BTreeSet<T>, key: T) {
+        match self {
+            Self::Insert => index.insert(key),
+            Self::Remove => index.remove(&key),
+        };
+    }
+}
+
 /// A queue's limits on delivery attempts and on the age of messages. They decide in which indexes of `RangeIndex` a
 /// range of messages is listed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -142,7 +158,7 @@ impl RangeIndex {
             return;
         }
 
-        self.update_indexes(id, &range.meta, true);
+        self.update_indexes(id, &range.meta, IndexChange::Insert);
         let group = range.meta.group;
         let mut is_first = true;
         if group != 0 {
@@ -164,7 +180,7 @@ impl RangeIndex {
         let range = self.by_id.remove(&id)?;
         *self.counter_mut(range.meta.visibility) -= u64::from(range.count);
         self.bytes -= u64::from(range.bytes);
-        self.update_indexes(id, &range.meta, false);
+        self.update_indexes(id, &range.meta, IndexChange::Remove);
         self.ready.remove(&id);
 
         // The next range of the group may now be the first one.
@@ -181,27 +197,19 @@ impl RangeIndex {
 
     /// Adds a range to the indexes `timers`, `moving`, `exhausted` and `expiries` as needed, or removes it from them.
     /// The caller updates `ready` and `groups`.
-    fn update_indexes(&mut self, id: u64, meta: &MessageMeta, is_added: bool) {
-        fn set<T: Ord>(index: &mut BTreeSet<T>, key: T, is_added: bool) {
-            if is_added {
-                index.insert(key);
-            } else {
-                index.remove(&key);
-            }
-        }
-
+    fn update_indexes(&mut self, id: u64, meta: &MessageMeta, change: IndexChange) {
         if let Visibility::DelayedUntil(until) | Visibility::InFlightUntil(until) = meta.visibility
         {
-            set(&mut self.timers, (until, id), is_added);
+            change.apply(&mut self.timers, (until, id));
         }
         if let MessageState::Moving(moving) = &meta.state {
-            set(&mut self.moving, (moving.sequence(id), id), is_added);
+            change.apply(&mut self.moving, (moving.sequence(id), id));
         } else if self.limits.is_exhausted(meta) {
-            set(&mut self.exhausted, id, is_added);
+            change.apply(&mut self.exhausted, id);
         } else if let Some(expiry) = self.limits.expiry(meta)
             && !matches!(meta.visibility, Visibility::InFlightUntil(_))
         {
-            set(&mut self.expiries, (expiry, id), is_added);
+            change.apply(&mut self.expiries, (expiry, id));
         }
     }
 

@@ -127,6 +127,11 @@ impl BatchWriter {
         }
     }
 
+    /// Creates a writer for the broker's own records, which need no permission.
+    pub(crate) fn without_principal(store: Arc<Store>) -> Self {
+        Self::new(store, None)
+    }
+
     /// Stores one record in the given partition if that belongs to the record's stream, or else in the one that its key
     /// selects. Returns its offset once a majority has it on disk.
     pub(crate) async fn write(

@@ -428,8 +428,7 @@ fn decode_body<'a>(key: ApiKey, r: &mut Decoder<'a>) -> Option<Request<'a>> {
             Request::OffsetForLeaderEpoch(topics)
         }
         ApiKey::DescribeConfigs => Request::DescribeConfigs(r.list(config_resource)?),
-        ApiKey::AlterConfigs => decode_alter_configs(r, false)?,
-        ApiKey::IncrementalAlterConfigs => decode_alter_configs(r, true)?,
+        ApiKey::AlterConfigs | ApiKey::IncrementalAlterConfigs => decode_alter_configs(key, r)?,
         ApiKey::SaslAuthenticate => Request::SaslAuthenticate(r.bytes()?),
         ApiKey::DeleteGroups => Request::DeleteGroups(r.list(Decoder::string)?),
     })
@@ -701,7 +700,7 @@ fn config_change<'a>(r: &mut Decoder<'a>) -> Option<ConfigChange<'a>> {
     })
 }
 
-fn decode_alter_configs<'a>(r: &mut Decoder<'a>, is_incremental: bool) -> Option<Request<'a>> {
+fn decode_alter_configs<'a>(key: ApiKey, r: &mut Decoder<'a>) -> Option<Request<'a>> {
     fn resource<'a>(
         r: &mut Decoder<'a>,
         change: fn(&mut Decoder<'a>) -> Option<ConfigChange<'a>>,
@@ -713,6 +712,7 @@ fn decode_alter_configs<'a>(r: &mut Decoder<'a>, is_incremental: bool) -> Option
         })
     }
 
+    let is_incremental = matches!(key, ApiKey::IncrementalAlterConfigs);
     let resources = if is_incremental {
         r.list(|r| resource(r, config_change))?
     } else {

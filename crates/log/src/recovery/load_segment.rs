@@ -14,8 +14,7 @@ use crate::index::{SegmentIndex, SegmentSummary};
 use crate::index_file;
 use crate::open_report::Corruption;
 use crate::scan::{
-    BatchCursor, BatchStart, READ_CHUNK_BYTES, ScanStep, is_known_synced, is_zeroed,
-    next_valid_batch, read_rest,
+    BatchCursor, BatchStart, ScanStep, is_known_synced, is_zeroed, next_valid_batch, read_rest,
 };
 use crate::segment::SegmentName;
 
@@ -149,7 +148,7 @@ impl LogRecovery<'_> {
         let mut index = SegmentIndex::new(start.index, start.offset);
         let mut leftover = 0;
         let mut leftover_holds_batches = false;
-        let mut cursor = BatchCursor::new(&*file, 0, size, None, READ_CHUNK_BYTES);
+        let mut cursor = BatchCursor::with_any_start(&*file, size);
         loop {
             match cursor.read_next()? {
                 ScanStep::Batch(position, batch) => {

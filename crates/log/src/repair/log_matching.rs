@@ -16,7 +16,7 @@ use super::{RepairError, io_error};
 use crate::format::{BODY_BYTES_MAX, Batch, BatchHeader, BatchKind};
 use crate::open_report::Corruption;
 use crate::recovery::RecoveredLog;
-use crate::scan::{BatchCursor, BatchStart, READ_CHUNK_BYTES, ScanStep};
+use crate::scan::{BatchCursor, BatchStart, ScanStep};
 use crate::segment::Segment;
 use crate::watermarks::LogPosition;
 
@@ -360,7 +360,7 @@ fn read_entries(
             continue;
         }
 
-        let mut cursor = BatchCursor::new(&**file, 0, summary.size, None, READ_CHUNK_BYTES);
+        let mut cursor = BatchCursor::with_any_start(&**file, summary.size);
         loop {
             match cursor
                 .read_next()

@@ -184,10 +184,11 @@ impl<'a> PacketBody<'a> {
         Ok((reason.unwrap_or(SUCCESS), properties))
     }
 
-    fn filters(&mut self, has_options: bool) -> Result<TopicFilters<'a>, Reason> {
+    /// Reads the filters of a packet of the type `SUBSCRIBE` or `UNSUBSCRIBE`.
+    fn filters(&mut self, packet_type: u8) -> Result<TopicFilters<'a>, Reason> {
         let filters = TopicFilters {
             rest: std::mem::take(&mut self.r),
-            has_options,
+            has_options: packet_type == SUBSCRIBE,
         };
         let reserved = if self.is_v5 { 0b1100_0000 } else { 0b1111_1100 };
         let mut rest = filters.clone();
@@ -339,7 +340,7 @@ pub fn decode(frame: &[u8], is_v5: bool) -> Result<Packet<'_>, Reason> {
             Packet::Subscribe {
                 id,
                 subscription_id,
-                filters: body.filters(true)?,
+                filters: body.filters(SUBSCRIBE)?,
             }
         }
         UNSUBSCRIBE => {
@@ -347,7 +348,7 @@ pub fn decode(frame: &[u8], is_v5: bool) -> Result<Packet<'_>, Reason> {
             let _properties = body.properties(&[])?;
             Packet::Unsubscribe {
                 id,
-                filters: body.filters(false)?,
+                filters: body.filters(UNSUBSCRIBE)?,
             }
         }
         PINGREQ => Packet::Ping,

@@ -43,7 +43,7 @@ pub async fn run_audit_writer(store: Arc<Store>) {
 }
 
 async fn write(store: &Arc<Store>, entries: &[AuditEntry]) -> Result<(), StoreError> {
-    let mut writer = BatchWriter::new(store.clone(), None);
+    let mut writer = BatchWriter::without_principal(store.clone());
     for entry in entries {
         let payload = serde_json::to_vec(&AuditPayload {
             entry,

@@ -106,14 +106,10 @@ struct ReplicaHealth {
 
 impl ReplicaHealth {
     fn new(store: &Store, own: Arc<BrokerStatus>) -> Self {
-        let alive = store
-            .failure_detector
-            .heartbeats()
-            .into_iter()
-            .filter(|(_, (_, is_alive))| *is_alive);
+        let alive = store.failure_detector.live_heartbeats().into_iter();
         let own = (store.broker.0, own);
         let statuses = alive
-            .map(|(id, (last, _))| (id.0, last.status))
+            .map(|(id, last)| (id.0, last.status))
             .chain([own])
             .collect();
         Self {

@@ -92,7 +92,7 @@ async fn move_batch(
     wait_for_backup(store).await?;
 
     let producer = format!("{MOVE_PRODUCER_PREFIX}{}.{created}", partition.id);
-    let mut writer = BatchWriter::new(store.clone(), None);
+    let mut writer = BatchWriter::without_principal(store.clone());
     let mut messages = Vec::new();
     let mut added = Ok(());
     let reading = queues::read(partition, queue, slices, |slice, id, record| {

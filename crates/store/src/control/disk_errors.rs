@@ -77,7 +77,7 @@ async fn try_store_sample(store: &Arc<Store>, error: Option<&str>) -> Result<(),
     let ts = store.timestamps.now_ms();
     let value = u8::from(error.is_some());
     let payload = json!({ "ts": ts, "value": value, "error": error }).to_string();
-    let mut writer = BatchWriter::new(store.clone(), None);
+    let mut writer = BatchWriter::without_principal(store.clone());
     writer.add(&Record::new(&topic, topic.as_bytes(), payload.as_bytes()))?;
     writer.flush().await
 }

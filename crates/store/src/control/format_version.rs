@@ -30,7 +30,7 @@ pub(super) async fn raise_format_version(store: &Store) -> Result<(), StoreError
     let groups = store.failure_detector.groups().into_iter();
     let readers = required_readers(state.brokers().into_keys(), groups);
     let mut reported = BTreeMap::from([(store.broker, FORMAT_VERSION)]);
-    for (id, (heartbeat, _)) in store.failure_detector.heartbeats() {
+    for (id, heartbeat) in store.failure_detector.last_heartbeats() {
         reported.insert(id, heartbeat.status.format_version);
     }
 

@@ -129,10 +129,8 @@ pub async fn apply_change(store: &Store, change: ClusterChange) -> ChangeResult 
     match change {
         ClusterChange::AddBroker { broker, peer } => add(store, broker, &peer).await,
         ClusterChange::RemoveBroker(broker) => remove(store, broker).await,
-        ClusterChange::DecommissionBroker(broker) => set_decommissioning(store, broker, true).await,
-        ClusterChange::CancelDecommission(broker) => {
-            set_decommissioning(store, broker, false).await
-        }
+        ClusterChange::DecommissionBroker(broker) => decommission(store, broker).await,
+        ClusterChange::CancelDecommission(broker) => cancel_decommission(store, broker).await,
         ClusterChange::ReplaceBroker { dead, broker, peer } => {
             replace(store, dead, broker, &peer).await
         }
@@ -210,71 +208,86 @@ fn check_replication_factors(store: &Store, without: BrokerId) -> Result<(), Sto
     Ok(())
 }
 
-/// Begins or cancels moving all replicas away from a broker. The leader of the metadata removes it when it has none.
+/// Begins moving all replicas away from a broker. The leader of the metadata removes it when it has none.
 ///
 /// # Errors
 /// When the other brokers are too few, or no majority replies.
-async fn set_decommissioning(
-    store: &Store,
-    broker: BrokerId,
-    is_decommissioning: bool,
-) -> ChangeResult {
+async fn decommission(store: &Store, broker: BrokerId) -> ChangeResult {
     metadata_barrier(store).await?;
-    if is_decommissioning && store.is_removed(broker) {
+    if store.is_removed(broker) {
         remove_and_wait(store, broker).await?;
         return Ok(removed_message(broker));
     }
-    if find_broker(store, broker)?.incarnation.is_empty() {
-        return Err(StoreError::Refused(format!(
-            "broker {broker} has not joined yet: remove it instead"
-        )));
-    }
+    check_joined(store, broker)?;
+    check_replication_factors(store, broker)?;
+    check_replicas_movable(store, broker)?;
 
-    if is_decommissioning {
-        check_replication_factors(store, broker)?;
-        let brokers = placement_brokers(store);
-        let streams = store.partitions.streams();
-        let is_alive = |id: &u64| {
-            brokers
-                .get(id)
-                .is_some_and(|member| member.liveness == Liveness::Alive)
-        };
-        let has_no_majority = |assignment: &Assignment| {
-            let alive = assignment.replicas.iter().filter(|id| is_alive(id)).count();
-            2 * alive <= assignment.replicas.len()
-        };
-        if let Some((id, stream, assignment)) = streams.assignments().find(|(.., assignment)| {
-            assignment.replicas.contains(&broker.0) && has_no_majority(assignment)
-        }) {
-            return Err(StoreError::Refused(format!(
-                "partition {id} cannot be moved, because no majority of its brokers {} is alive: start them, or delete the stream {}",
-                format_ids(&assignment.replicas),
-                stream.name
-            )));
-        }
-    } else if !store.metadata.state().is_decommissioning(broker) {
+    let command = MetadataCommand::SetDecommissioning {
+        broker: broker.0,
+        is_decommissioning: true,
+    };
+    store.metadata.write(&command).await?;
+    Ok(format!(
+        "the replicas of broker {broker} are being moved to other brokers, and it is then removed"
+    ))
+}
+
+/// Stops moving the replicas away from a broker.
+///
+/// # Errors
+/// When the broker is not being decommissioned, or no majority replies.
+async fn cancel_decommission(store: &Store, broker: BrokerId) -> ChangeResult {
+    metadata_barrier(store).await?;
+    check_joined(store, broker)?;
+    if !store.metadata.state().is_decommissioning(broker) {
         return Err(StoreError::Refused(format!(
             "broker {broker} is not being decommissioned"
         )));
     }
 
-    store
-        .metadata
-        .write(&MetadataCommand::SetDecommissioning {
-            broker: broker.0,
-            is_decommissioning,
-        })
-        .await?;
-
-    if is_decommissioning {
-        return Ok(format!(
-            "the replicas of broker {broker} are being moved to other brokers, and it is then removed"
-        ));
-    }
+    let command = MetadataCommand::SetDecommissioning {
+        broker: broker.0,
+        is_decommissioning: false,
+    };
+    store.metadata.write(&command).await?;
     find_broker(store, broker)?;
     Ok(format!(
         "broker {broker} stays in the cluster, and gets replicas again"
     ))
+}
+
+fn check_joined(store: &Store, broker: BrokerId) -> Result<(), StoreError> {
+    if find_broker(store, broker)?.incarnation.is_empty() {
+        return Err(StoreError::Refused(format!(
+            "broker {broker} has not joined yet: remove it instead"
+        )));
+    }
+    Ok(())
+}
+
+/// Checks that each partition with a replica on `broker` has a majority of live brokers, which a move needs.
+fn check_replicas_movable(store: &Store, broker: BrokerId) -> Result<(), StoreError> {
+    let brokers = placement_brokers(store);
+    let streams = store.partitions.streams();
+    let is_alive = |id: &u64| {
+        brokers
+            .get(id)
+            .is_some_and(|member| member.liveness == Liveness::Alive)
+    };
+    let has_no_majority = |assignment: &Assignment| {
+        let alive = assignment.replicas.iter().filter(|id| is_alive(id)).count();
+        2 * alive <= assignment.replicas.len()
+    };
+    if let Some((id, stream, assignment)) = streams.assignments().find(|(.., assignment)| {
+        assignment.replicas.contains(&broker.0) && has_no_majority(assignment)
+    }) {
+        return Err(StoreError::Refused(format!(
+            "partition {id} cannot be moved, because no majority of its brokers {} is alive: start them, or delete the stream {}",
+            format_ids(&assignment.replicas),
+            stream.name
+        )));
+    }
+    Ok(())
 }
 
 fn removed_message(broker: BrokerId) -> String {

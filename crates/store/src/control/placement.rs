@@ -25,7 +25,7 @@ const PLAN_INTERVAL_MIN: Duration = Duration::from_millis(200);
 /// Returns the members of the cluster, as this broker sees them.
 pub(super) fn placement_brokers(store: &Store) -> PlacementBrokers {
     let state = store.metadata.state();
-    let heartbeats = store.failure_detector.heartbeats();
+    let heartbeats = store.failure_detector.last_heartbeats();
     let members = state
         .brokers()
         .into_iter()
@@ -37,7 +37,7 @@ pub(super) fn placement_brokers(store: &Store) -> PlacementBrokers {
             Some(_) => Liveness::Lost,
         };
         let bytes = match heartbeats.get(&id) {
-            Some((last, _)) => last.status.groups.iter().map(|group| group.bytes).sum(),
+            Some(last) => last.status.groups.iter().map(|group| group.bytes).sum(),
             None => store
                 .partitions
                 .all()

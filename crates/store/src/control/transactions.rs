@@ -200,11 +200,17 @@ pub async fn finish_transactions(store: Arc<Store>) {
     join(checks, searches).await;
 }
 
-/// `first_seen` maps the number of each unfinished transaction, and whether it is prepared, to the time at which this
-/// broker has first seen it so.
+/// An unfinished transaction, before or after it is prepared.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct TransactionPhase {
+    number: u64,
+    is_prepared: bool,
+}
+
+/// `first_seen` has the time at which this broker has first seen each unfinished transaction in its current phase.
 async fn check_unfinished(
     store: &Store,
-    first_seen: &mut BTreeMap<(u64, bool), Instant>,
+    first_seen: &mut BTreeMap<TransactionPhase, Instant>,
 ) -> Result<(), StoreError> {
     // The marks are read first: a later one can belong to a transaction that `unfinished` shows as ongoing.
     let marked: Vec<_> = store.marked_transactions.lock().iter().copied().collect();
@@ -220,9 +226,12 @@ async fn check_unfinished(
     let mut overdue = Vec::new();
     for (key, producer) in &unfinished {
         let is_prepared = producer.transaction.state.is_prepared();
-        let seen = (producer.transaction.number, is_prepared);
-        let since = previously_seen.get(&seen).copied();
-        first_seen.insert(seen, since.unwrap_or(now));
+        let phase = TransactionPhase {
+            number: producer.transaction.number,
+            is_prepared,
+        };
+        let since = previously_seen.get(&phase).copied();
+        first_seen.insert(phase, since.unwrap_or(now));
 
         // The request that has prepared a transaction gets the time until the next check to write its markers.
         let (account, _) = split_key(key);
@@ -239,9 +248,12 @@ async fn check_unfinished(
         }
     }
 
-    let (marked, completed): (BTreeSet<_>, BTreeSet<_>) = marked
-        .into_iter()
-        .partition(|number| first_seen.contains_key(&(*number, true)));
+    let (marked, completed): (BTreeSet<_>, BTreeSet<_>) = marked.into_iter().partition(|number| {
+        first_seen.contains_key(&TransactionPhase {
+            number: *number,
+            is_prepared: true,
+        })
+    });
     store
         .marked_transactions
         .lock()

@@ -65,25 +65,31 @@ impl ClusterHandle<'_> {
         2 * alive > voters.len()
     }
 
-    /// Returns the addresses of the live brokers that serve Kafka clients. `includes_dead` adds the dead ones, and the
-    /// recent coordinators that have been removed or have lost their listener.
+    /// Returns the addresses of the live brokers that serve Kafka clients.
     #[must_use]
-    pub fn kafka_addresses(&self, includes_dead: bool) -> BTreeMap<BrokerId, Vec<String>> {
-        let mut recent = self.handle.store.recent_coordinators.lock().clone();
-        if !includes_dead {
-            recent.clear();
-        }
+    pub fn live_kafka_addresses(&self) -> BTreeMap<BrokerId, Vec<String>> {
+        let store = &self.handle.store;
+        let mut brokers = store.metadata.state().brokers();
+        brokers
+            .retain(|id, broker| !broker.kafka.is_empty() && store.failure_detector.is_alive(*id));
+        brokers
+            .into_iter()
+            .map(|(id, broker)| (id, broker.kafka))
+            .collect()
+    }
 
+    /// Like [`Self::live_kafka_addresses`], but adds the dead brokers, and the recent coordinators that have been
+    /// removed or have lost their listener.
+    #[must_use]
+    pub fn all_kafka_addresses(&self) -> BTreeMap<BrokerId, Vec<String>> {
+        let recent = self.handle.store.recent_coordinators.lock().clone();
         let mut brokers = self.handle.store.metadata.state().brokers();
-        brokers.retain(|id, info| {
-            !info.kafka.is_empty()
-                && (includes_dead || self.handle.store.failure_detector.is_alive(*id))
-        });
+        brokers.retain(|_, broker| !broker.kafka.is_empty());
 
         recent
             .into_iter()
             .map(|(id, (addresses, _))| (id, addresses))
-            .chain(brokers.into_iter().map(|(id, info)| (id, info.kafka)))
+            .chain(brokers.into_iter().map(|(id, broker)| (id, broker.kafka)))
             .collect()
     }
 

@@ -76,6 +76,20 @@ impl ConsumerPositions {
     }
 }
 
+/// How far the view of a consumer breaks down its lag.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum LagDetail {
+    PerSubscription,
+    PerPartition,
+}
+
+/// Whether a consumer is connected.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ConnectionStatus {
+    Connected,
+    Disconnected,
+}
+
 /// A subscription that has records to get from a partition.
 struct PartitionLag {
     from: Offset,
@@ -99,7 +113,7 @@ impl ConsumersHandle<'_> {
             let view = |consumer: StoredConsumer| {
                 // One expensive consumer must leave time for those after it.
                 counter.deadline = deadline - deadline.duration_since(Instant::now()) / 2;
-                self.consumer_view(consumer, &acl, &mut counter, false)
+                self.consumer_view(consumer, &acl, &mut counter, LagDetail::PerSubscription)
             };
             self.stored_consumers(&acl).into_iter().map(view).collect()
         }))
@@ -128,7 +142,7 @@ impl ConsumersHandle<'_> {
         let mut cache = self.handle.store.lag_cache.lock().await;
         Ok(run_blocking(|| {
             let mut counter = LagCounter::new(&mut cache, Instant::now() + COUNT_TIMEOUT);
-            self.consumer_view(consumer, &acl, &mut counter, true)
+            self.consumer_view(consumer, &acl, &mut counter, LagDetail::PerPartition)
         }))
     }
 
@@ -243,13 +257,16 @@ impl ConsumersHandle<'_> {
             .collect()
     }
 
-    /// Whether a consumer is connected, or `None` if that is not known without asking other brokers.
-    pub(super) fn is_connected(&self, consumer: &StoredConsumer) -> Option<bool> {
+    /// Returns whether a consumer is connected, or `None` if that is not known without asking other brokers.
+    pub(super) fn connection_status(&self, consumer: &StoredConsumer) -> Option<ConnectionStatus> {
         let state = consumer.state.as_ref().map(|(_, state)| state);
-        match consumer.kind {
+        let is_connected = match consumer.kind {
             ConsumerKind::Native => {
                 let is_local = self.handle.store.metadata.is_connected(&consumer.id);
-                (is_local || self.handle.store.peers.others().is_empty()).then_some(is_local)
+                if !is_local && !self.handle.store.peers.others().is_empty() {
+                    return None;
+                }
+                is_local
             }
             ConsumerKind::Kafka => {
                 let members =
@@ -257,16 +274,22 @@ impl ConsumersHandle<'_> {
                         .client_states()
                         .saved_state(KAFKA_MEMBERS, "", &consumer.id);
                 match members {
-                    None => Some(false),
-                    Some(members) => has_kafka_members(&members, self.handle.now_ms()).ok(),
+                    None => false,
+                    Some(members) => has_kafka_members(&members, self.handle.now_ms()).ok()?,
                 }
             }
-            ConsumerKind::Mqtt => Some(state?.owner.is_some()),
+            ConsumerKind::Mqtt => state?.owner.is_some(),
             ConsumerKind::MqttShared => {
                 let group: MqttSharedGroup = parse(state?).ok()?;
                 let sessions = self.member_sessions(&consumer.account, &group);
-                Some(sessions.iter().any(|session| session.owner.is_some()))
+                sessions.iter().any(|session| session.owner.is_some())
             }
+        };
+
+        if is_connected {
+            Some(ConnectionStatus::Connected)
+        } else {
+            Some(ConnectionStatus::Disconnected)
         }
     }
 
@@ -345,7 +368,7 @@ impl ConsumersHandle<'_> {
         consumer: StoredConsumer,
         acl: &Acl,
         counter: &mut LagCounter<'_>,
-        has_partitions: bool,
+        detail: LagDetail,
     ) -> ConsumerView {
         let stored = match consumer.kind {
             ConsumerKind::Native => self.handle.store.metadata.state().positions(&consumer.id),
@@ -364,7 +387,9 @@ impl ConsumersHandle<'_> {
             kind: consumer.kind,
             id: consumer.id.clone(),
             account: consumer.account.clone(),
-            connected: self.is_connected(&consumer),
+            connected: self
+                .connection_status(&consumer)
+                .map(|status| status == ConnectionStatus::Connected),
             lag: None,
             lag_unknown_reason: None,
             in_flight: 0,
@@ -372,7 +397,7 @@ impl ConsumersHandle<'_> {
             subscriptions: Vec::new(),
         };
 
-        if let Err(error) = self.count_lag(&consumer, acl, counter, has_partitions, &mut view) {
+        if let Err(error) = self.count_lag(&consumer, acl, counter, detail, &mut view) {
             view.lag_unknown_reason = Some(error.to_string());
             view.subscriptions = Vec::new();
         }
@@ -392,7 +417,7 @@ impl ConsumersHandle<'_> {
         consumer: &StoredConsumer,
         acl: &Acl,
         counter: &mut LagCounter<'_>,
-        has_partitions: bool,
+        detail: LagDetail,
         view: &mut ConsumerView,
     ) -> Result<(), StoreError> {
         counter.check_deadline()?;
@@ -451,7 +476,7 @@ impl ConsumersHandle<'_> {
                 let has_all = topic.is_some_and(|topic| selection.matches(topic));
                 let records = counter.count(&partition, &selection, from, has_all)?;
                 shown.lag += records;
-                if has_partitions {
+                if detail == LagDetail::PerPartition {
                     shown.partitions.push(PositionView {
                         id: id.0,
                         offset: offset.0,

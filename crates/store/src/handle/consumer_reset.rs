@@ -18,7 +18,7 @@ use aklight_partition::streams::StreamTable;
 use aklight_protocol::api::{ConsumerKind, ConsumerSelector, ConsumerView};
 
 use super::client_state::can_view;
-use super::consumer_lag::StoredConsumer;
+use super::consumer_lag::{ConnectionStatus, StoredConsumer};
 use super::{ConsumersHandle, OffsetRange, StartPosition};
 use crate::client_formats::{
     KAFKA_MEMBERS, KAFKA_OFFSETS, KafkaOffsets, MqttSession, MqttSharedGroup, kafka_positions,
@@ -330,15 +330,17 @@ impl ConsumersHandle<'_> {
             .principal
             .authorize(format!("{action} {name}"), required, allows)?;
 
-        let text = match (consumer.kind, self.is_connected(&consumer)) {
-            (ConsumerKind::Kafka, Some(false))
+        let text = match (consumer.kind, self.connection_status(&consumer)) {
+            (ConsumerKind::Kafka, Some(ConnectionStatus::Disconnected))
                 if self.handle.transactions().has_pending_offsets(&consumer.id) =>
             {
                 format!(
                     "an open transaction has offsets of {name}: wait for it, or use `aklight transactions abort`"
                 )
             }
-            (_, Some(false)) | (ConsumerKind::Native, None) => return Ok(consumer),
+            (_, Some(ConnectionStatus::Disconnected)) | (ConsumerKind::Native, None) => {
+                return Ok(consumer);
+            }
             (ConsumerKind::Kafka, _) => format!(
                 "{name} has members: stop them first. A member that has crashed counts for up to twice its session timeout"
             ),

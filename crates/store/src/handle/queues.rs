@@ -529,8 +529,13 @@ impl QueueHandle {
         receipts: &[Receipt],
         visibility_timeout_ms: u32,
     ) -> Result<Vec<bool>, StoreError> {
-        self.change_visibility(receipts, visibility_timeout_ms, false)
-            .await
+        check_visibility_timeout(visibility_timeout_ms)?;
+        let event = |messages| QueueEvent::ChangeVisibility {
+            messages,
+            visibility_timeout_ms,
+            any_attempt: false,
+        };
+        self.apply_to_receipts(receipts, event).await
     }
 
     /// Like [`Self::set_visibility_timeout`], but also accepts the receipt of an earlier delivery attempt, unless that
@@ -544,25 +549,11 @@ impl QueueHandle {
         receipts: &[Receipt],
         visibility_timeout_ms: u32,
     ) -> Result<Vec<bool>, StoreError> {
-        self.change_visibility(receipts, visibility_timeout_ms, true)
-            .await
-    }
-
-    async fn change_visibility(
-        &self,
-        receipts: &[Receipt],
-        visibility_timeout_ms: u32,
-        any_attempt: bool,
-    ) -> Result<Vec<bool>, StoreError> {
-        check_max_ms(
-            "a visibility timeout",
-            visibility_timeout_ms,
-            VISIBILITY_TIMEOUT_MS_MAX,
-        )?;
+        check_visibility_timeout(visibility_timeout_ms)?;
         let event = |messages| QueueEvent::ChangeVisibility {
             messages,
             visibility_timeout_ms,
-            any_attempt,
+            any_attempt: true,
         };
         self.apply_to_receipts(receipts, event).await
     }
@@ -648,6 +639,14 @@ impl QueueHandle {
             }
         }
     }
+}
+
+fn check_visibility_timeout(timeout_ms: u32) -> Result<(), StoreError> {
+    check_max_ms(
+        "a visibility timeout",
+        timeout_ms,
+        VISIBILITY_TIMEOUT_MS_MAX,
+    )
 }
 
 /// Returns how many of the receipts fit into one [`QueueEvent`], at least one. The size is limited because every

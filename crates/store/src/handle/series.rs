@@ -342,7 +342,7 @@ impl Store {
         payloads: &[Vec<u8>],
     ) -> Result<(), StoreError> {
         let topic = format!("{}{instance}", series::OWN_PREFIX);
-        let mut writer = BatchWriter::new(self.clone(), None);
+        let mut writer = BatchWriter::without_principal(self.clone());
         if !self.partitions.streams().for_topic(&topic).is_series() {
             return Err(StoreError::Unavailable(
                 "the stream for series is not created yet".to_owned(),
