@@ -5,6 +5,7 @@
 
 use aklight_common::{Offset, PartitionId};
 use aklight_protocol::api::{NewStream, StreamSettings, StreamView};
+use aklight_store::{ChangeMode, HistoryPolicy};
 use axum::Json;
 use axum::extract::{Path, Query, Request};
 use axum::http::StatusCode;
@@ -113,7 +114,7 @@ pub(crate) async fn create(
     let mut new: NewStream = parse(Value::Object(fields))?;
     apply_patch(&mut new.settings, parse(settings)?)?;
     let name = new.name.clone();
-    store.streams().create(new, false).await?;
+    store.streams().create(new, ChangeMode::Apply).await?;
     Ok((StatusCode::CREATED, Json(store.streams().get(&name).await?)))
 }
 
@@ -140,7 +141,10 @@ pub(crate) async fn update(
     JsonBody(patch): JsonBody<JsonObject>,
 ) -> Result<Json<StreamView>, Problem> {
     let apply = move |settings: &mut StreamSettings| apply_patch(settings, patch);
-    store.streams().alter(&name, apply, false).await?;
+    store
+        .streams()
+        .alter(&name, apply, ChangeMode::Apply)
+        .await?;
     Ok(Json(store.streams().get(&name).await?))
 }
 
@@ -163,7 +167,10 @@ pub(crate) async fn add_partitions(
     _: Query<NoQuery>,
     JsonBody(PartitionCount { count }): JsonBody<PartitionCount>,
 ) -> Result<Json<StreamView>, Problem> {
-    store.streams().add_partitions(&name, count, false).await?;
+    store
+        .streams()
+        .add_partitions(&name, count, ChangeMode::Apply)
+        .await?;
     Ok(Json(store.streams().get(&name).await?))
 }
 
@@ -231,6 +238,11 @@ pub(crate) async fn delete(
     request: Request,
 ) -> Result<StatusCode, Problem> {
     check_no_body(request).await?;
-    store.streams().delete(&name, delete_history).await?;
+    let history = if delete_history {
+        HistoryPolicy::Delete
+    } else {
+        HistoryPolicy::Protect
+    };
+    store.streams().delete(&name, history).await?;
     Ok(StatusCode::NO_CONTENT)
 }

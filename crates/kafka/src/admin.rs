@@ -8,7 +8,7 @@ use std::collections::{BTreeSet, HashMap};
 
 use aklight_common::{Offset, Topic};
 use aklight_protocol::api::{NewStream, StreamSettings};
-use aklight_store::TopicLayout;
+use aklight_store::{ChangeMode, TopicLayout};
 use futures_util::future::join_all;
 use tokio::task::consume_budget;
 
@@ -214,12 +214,11 @@ async fn create_topic(
     // their topics were created for them, for example with fewer replicas than they request.
     let definition = stream.clone().unwrap_or_default();
     let validate_only = validate_only || stream.is_err();
-    let is_new = Box::pin(
-        client
-            .handle
-            .topics()
-            .create(&topic, definition, validate_only),
-    )
+    let is_new = Box::pin(client.handle.topics().create(
+        &topic,
+        definition,
+        change_mode(validate_only),
+    ))
     .await?;
     if !is_new {
         let text = format!("the topic {topic} exists");
@@ -302,7 +301,7 @@ async fn add_partitions(
         client
             .handle
             .streams()
-            .add_partitions(&stream, total, validate_only),
+            .add_partitions(&stream, total, change_mode(validate_only)),
     )
     .await?)
 }
@@ -418,7 +417,16 @@ async fn alter_resource(
         client
             .handle
             .streams()
-            .alter(&stream, update, validate_only),
+            .alter(&stream, update, change_mode(validate_only)),
     )
     .await
+}
+
+/// Translates the field `validate_only` of a request.
+const fn change_mode(validate_only: bool) -> ChangeMode {
+    if validate_only {
+        ChangeMode::ValidateOnly
+    } else {
+        ChangeMode::Apply
+    }
 }

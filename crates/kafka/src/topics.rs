@@ -12,7 +12,7 @@ use aklight_auth::{Acl, Permission};
 use aklight_common::{PartitionId, Pattern, Topic};
 use aklight_protocol::api::NewStream;
 use aklight_store::reading::ReadScope;
-use aklight_store::{StoreError, TopicLayout};
+use aklight_store::{ChangeMode, StoreError, TopicLayout};
 use futures_util::future::join_all;
 use tokio::task::consume_budget;
 
@@ -280,7 +280,13 @@ async fn create_with_defaults(client: &KafkaClient, pattern: Pattern) -> (Patter
         partitions: Some(default_partitions(client)),
         ..NewStream::default()
     };
-    let created = Box::pin(client.handle.topics().create(&topic, stream, false)).await;
+    let created = Box::pin(
+        client
+            .handle
+            .topics()
+            .create(&topic, stream, ChangeMode::Apply),
+    )
+    .await;
     let Err(error) = created else {
         return (pattern, NONE);
     };

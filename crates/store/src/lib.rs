@@ -52,11 +52,12 @@ pub use aklight_series::decode::TIME_WINDOW_MS;
 pub use config::{PlacementConfig, StoreConfig, TieringConfig};
 pub use control::{AlertingCheck, ClusterChange, CoordinatorEpoch, ReadinessFailure};
 pub use handle::{
-    AccountsHandle, ClientStateHandle, ClientStateWatch, ClientStatesHandle, ClusterHandle,
-    ConsumersHandle, CreateTimeRange, OffsetRange, OutgoingMessage, PartitionView,
-    PartitionsHandle, QueueHandle, RegisteredConsumer, SeriesHandle, SettingsHandle, StartPosition,
-    StateOwnerGuard, StoreHandle, StreamsHandle, TRANSACTION_TIMEOUT_MS_MAX, TimeRangeReader,
-    TopicLayout, TopicsHandle, TransactionError, TransactionHandle, TransactionsHandle,
+    AccountsHandle, ChangeMode, ClientStateHandle, ClientStateWatch, ClientStatesHandle,
+    ClusterHandle, ConsumersHandle, CreateTimeRange, HistoryPolicy, OffsetRange, OutgoingMessage,
+    PartitionView, PartitionsHandle, QueueHandle, RegisteredConsumer, SeriesHandle, SettingsHandle,
+    StartPosition, StateOwnerGuard, StoreHandle, StreamsHandle, TRANSACTION_TIMEOUT_MS_MAX,
+    TimeRangeReader, TopicLayout, TopicsHandle, TransactionError, TransactionHandle,
+    TransactionsHandle,
 };
 pub use node::{AdvertisedAddresses, Node, NodeEnvironment, NodeError, OpenLogFn};
 pub use store::{PERMIT_BYTES, ShutdownReason, Store, permits};

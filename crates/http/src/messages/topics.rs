@@ -8,6 +8,7 @@ use aklight_common::limits::HEADERS_MAX;
 use aklight_common::record::Record;
 use aklight_common::{Pattern, Topic};
 use aklight_protocol::api::{DoneResponse, Encoding, NewStream};
+use aklight_store::ChangeMode;
 use axum::Json;
 use axum::body::Bytes;
 use axum::extract::{Path, Query};
@@ -117,7 +118,11 @@ pub(crate) async fn create(
         partitions: Some(store.streams().default_partition_count()),
         ..NewStream::default()
     };
-    if !store.topics().create(&topic, stream, false).await? {
+    if !store
+        .topics()
+        .create(&topic, stream, ChangeMode::Apply)
+        .await?
+    {
         let text = format!("the topic '{name}' exists already");
         return Err(Problem::new(StatusCode::CONFLICT, text));
     }

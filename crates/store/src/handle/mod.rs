@@ -62,7 +62,7 @@ pub use queues::{OutgoingMessage, QueueHandle};
 pub use read::TimeRangeReader;
 pub use series::SeriesHandle;
 pub use settings::SettingsHandle;
-pub use streams::StreamsHandle;
+pub use streams::{ChangeMode, HistoryPolicy, StreamsHandle};
 pub use topics::{StartPosition, TopicLayout, TopicsHandle};
 pub use transactions::{
     TRANSACTION_TIMEOUT_MS_MAX, TransactionError, TransactionHandle, TransactionsHandle,

@@ -51,6 +51,24 @@ pub(super) fn can_view(acl: &Acl, stream: &Stream) -> bool {
         })
 }
 
+/// Whether a change of a stream is made, or only checked.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ChangeMode {
+    /// The change is checked and made.
+    Apply,
+    /// The change is checked, and nothing changes.
+    ValidateOnly,
+}
+
+/// What happens when a stream that has samples is to be deleted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum HistoryPolicy {
+    /// The request is refused.
+    Protect,
+    /// The samples are deleted with the stream.
+    Delete,
+}
+
 /// The operations of a [`StoreHandle`] on streams.
 #[derive(Clone, Copy)]
 pub struct StreamsHandle<'a> {
@@ -319,13 +337,13 @@ impl StreamsHandle<'_> {
         Ok(())
     }
 
-    /// Creates a stream, and waits until it accepts records. With `validate_only`, only checks that it could.
+    /// Creates a stream, and waits until it accepts records. `ChangeMode::ValidateOnly` only checks that it could.
     ///
     /// # Errors
     /// `Invalid` for invalid settings. `Refused` if the name exists, a claim conflicts with another stream, or a quota
     /// is exceeded. `Denied` if a permission is missing. In these cases nothing has changed.
     #[boxed]
-    pub async fn create(&self, new: NewStream, validate_only: bool) -> Result<(), StoreError> {
+    pub async fn create(&self, new: NewStream, mode: ChangeMode) -> Result<(), StoreError> {
         let parse = |text: &String| {
             Pattern::new(text)
                 .map_err(|error| StoreError::Invalid(format!("'{}': {error}", text.escape_debug())))
@@ -382,7 +400,7 @@ impl StreamsHandle<'_> {
             .consumers()
             .check_no_kafka_offsets(&changed, id)
             .await?;
-        if validate_only {
+        if mode == ChangeMode::ValidateOnly {
             return Ok(());
         }
 
@@ -442,7 +460,7 @@ impl StreamsHandle<'_> {
         &self,
         name: &str,
         update: impl FnOnce(&mut StreamSettings) -> Result<(), E>,
-        validate_only: bool,
+        mode: ChangeMode,
     ) -> Result<(), E> {
         let stream = self.find_own_stream(name, "change").await?;
         let old = Box::new(stream.settings.clone());
@@ -493,7 +511,7 @@ impl StreamsHandle<'_> {
             old,
             new,
         };
-        Ok(self.change_stream(change, &action, validate_only).await?)
+        Ok(self.change_stream(change, &action, mode).await?)
     }
 
     /// Raises the number of a stream's partitions to `total`, and waits until the new ones accept records.
@@ -505,7 +523,7 @@ impl StreamsHandle<'_> {
         &self,
         name: &str,
         total: u32,
-        validate_only: bool,
+        mode: ChangeMode,
     ) -> Result<(), StoreError> {
         let stream = self.find_own_stream(name, "change").await?;
         let added = total.saturating_sub(stream.partition_count());
@@ -518,8 +536,8 @@ impl StreamsHandle<'_> {
         };
 
         let action = format!("give the stream {name} {total} partitions");
-        self.change_stream(change, &action, validate_only).await?;
-        if validate_only {
+        self.change_stream(change, &action, mode).await?;
+        if mode == ChangeMode::ValidateOnly {
             Ok(())
         } else {
             control::wait_until_writable(&self.handle.store, stream.id).await
@@ -562,8 +580,12 @@ impl StreamsHandle<'_> {
             let action = format!("delete the records of partition {id} before offset {before}");
             let is_already_deleted =
                 before <= self.handle.store.partitions.streams().deleted_before(*id);
-            self.change_stream(change, &action, is_already_deleted)
-                .await?;
+            let mode = if is_already_deleted {
+                ChangeMode::ValidateOnly
+            } else {
+                ChangeMode::Apply
+            };
+            self.change_stream(change, &action, mode).await?;
         }
         Ok(())
     }
@@ -595,15 +617,14 @@ impl StreamsHandle<'_> {
     /// Deletes a stream with its records. Its topics then belong to the stream with the next most specific claim.
     ///
     /// # Errors
-    /// `Refused` if the stream is built in, or has samples and `deletes_history` is not set. Otherwise as for
-    /// [`Self::alter`].
+    /// `Refused` if the stream is built in, or has samples that `history` protects. Otherwise as for [`Self::alter`].
     #[boxed]
-    pub async fn delete(&self, name: &str, deletes_history: bool) -> Result<(), StoreError> {
+    pub async fn delete(&self, name: &str, history: HistoryPolicy) -> Result<(), StoreError> {
         let stream = self.find_own_stream(name, "delete").await?;
         let change = StreamChange::Delete { stream: stream.id };
         let partitions = &self.handle.store.partitions;
         partitions.streams().apply(&change)?;
-        if has_sample_topics(&stream) && !deletes_history {
+        if has_sample_topics(&stream) && history == HistoryPolicy::Protect {
             self.check_no_history(&stream).await?;
         }
 
@@ -619,8 +640,12 @@ impl StreamsHandle<'_> {
         release_older(related, stream.topics.clone()).await?;
 
         let before = partitions.streams();
-        self.change_stream(change, &format!("delete the stream {name}"), false)
-            .await?;
+        self.change_stream(
+            change,
+            &format!("delete the stream {name}"),
+            ChangeMode::Apply,
+        )
+        .await?;
         control::wait_until_closed(&self.handle.store, &before, &stream).await
     }
 
@@ -697,10 +722,10 @@ impl StreamsHandle<'_> {
         &self,
         change: StreamChange,
         action: &str,
-        validate_only: bool,
+        mode: ChangeMode,
     ) -> Result<(), StoreError> {
         self.check_change(&change)?;
-        if validate_only {
+        if mode == ChangeMode::ValidateOnly {
             return Ok(());
         }
         control::change_streams(&self.handle.store, change).await?;

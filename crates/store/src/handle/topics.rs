@@ -18,7 +18,7 @@ use aklight_partition::read::queries::{
 };
 use aklight_protocol::api::{NewStream, StreamView};
 
-use super::StoreHandle;
+use super::{ChangeMode, HistoryPolicy, StoreHandle};
 
 /// Where a reader begins.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -362,7 +362,7 @@ impl TopicsHandle<'_> {
         &self,
         topic: &Topic,
         stream: NewStream,
-        validate_only: bool,
+        mode: ChangeMode,
     ) -> Result<bool, StoreError> {
         self.handle.authorize_write(topic.as_str())?;
         let pattern = literal_pattern(topic)?;
@@ -395,7 +395,7 @@ impl TopicsHandle<'_> {
             topics: vec![topic.to_string()],
             ..stream
         };
-        match self.handle.streams().create(stream, validate_only).await {
+        match self.handle.streams().create(stream, mode).await {
             Ok(()) => Ok(true),
             // Another request has created it at the same time.
             Err(StoreError::Refused(_)) if is_claimed() => Ok(false),
@@ -425,7 +425,10 @@ impl TopicsHandle<'_> {
             None
         };
         if let Some(name) = &own_stream {
-            self.handle.streams().delete(name, false).await?;
+            self.handle
+                .streams()
+                .delete(name, HistoryPolicy::Protect)
+                .await?;
         } else {
             self.handle.authorize_read(std::slice::from_ref(&pattern))?;
             // Such a claim keeps the topic listed, and prevents its creation.

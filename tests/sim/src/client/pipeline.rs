@@ -13,7 +13,7 @@ use aklight_oracle::{Event, Rule};
 use aklight_protocol::api::{NewStream, StreamSettings};
 use aklight_protocol::wire::{Command, Reply};
 use aklight_store::reading::ReadScope;
-use aklight_store::{StoreError, StoreHandle};
+use aklight_store::{ChangeMode, StoreError, StoreHandle};
 use aklight_workloads::{Connection, ConnectionError, Environment, Recorder, parse_number};
 use tokio::runtime::Runtime;
 
@@ -112,7 +112,7 @@ pub async fn set_up(store: StoreHandle, features: Features) -> Result<(), StoreE
         },
         ..NewStream::default()
     };
-    store.streams().create(stream, false).await
+    store.streams().create(stream, ChangeMode::Apply).await
 }
 
 /// Starts the clients, after [`set_up`]. `context` returns the context of the client with a given name.
@@ -255,7 +255,10 @@ async fn lift_retention(mut ctx: ClientContext) {
                 settings.retention_ms = Some(0);
                 Ok::<(), StoreError>(())
             };
-            store.streams().alter(STREAM, update, false).await
+            store
+                .streams()
+                .alter(STREAM, update, ChangeMode::Apply)
+                .await
         };
         if request(&ctx, broker, lift).await.is_ok() {
             ctx.progress.pipeline.lock().unlimited_since_us = Some(ctx.recorder.now_us());

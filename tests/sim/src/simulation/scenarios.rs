@@ -9,7 +9,9 @@ use std::time::Duration;
 use aklight_common::BrokerId;
 use aklight_common::record::{Record, RecordAttributesBuf};
 use aklight_protocol::api::{CleanupPolicy, NewStream, RaftGroupView, StreamSettings};
-use aklight_store::{ClusterChange, ClusterView, ElectionTimeout, StoreError, StoreHandle};
+use aklight_store::{
+    ChangeMode, ClusterChange, ClusterView, ElectionTimeout, StoreError, StoreHandle,
+};
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::ValueEnum;
 use tokio::sync::oneshot;
@@ -355,7 +357,7 @@ async fn write_tombstones(store: StoreHandle, name: &str, lag_ms: u64) -> Result
         settings,
         ..NewStream::default()
     };
-    store.streams().create(stream, false).await?;
+    store.streams().create(stream, ChangeMode::Apply).await?;
 
     let mut attributes = RecordAttributesBuf::default();
     attributes.set_nulls(false, true);
@@ -523,7 +525,7 @@ impl Simulation {
             ..NewStream::default()
         };
         let pending = self.send(1, |store| async move {
-            store.streams().create(stream, false).await
+            store.streams().create(stream, ChangeMode::Apply).await
         })?;
         self.response(pending)
     }

@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use aklight_protocol::api::{NewStream, StreamSettings, StreamView};
-use aklight_store::{StoreError, StoreHandle};
+use aklight_store::{ChangeMode, HistoryPolicy, StoreError, StoreHandle};
 use aklight_workloads::Recorder;
 use aklight_workloads::streams::{StreamAdmin, StreamChange, StreamRequest};
 
@@ -64,17 +64,23 @@ async fn send(
                 partitions,
                 ..NewStream::default()
             };
-            store.streams().create(new, false).await
+            store.streams().create(new, ChangeMode::Apply).await
         }
         StreamRequest::Alter { retention_ms } => {
             let update = move |settings: &mut StreamSettings| {
                 settings.retention_ms = Some(retention_ms);
                 Ok::<(), StoreError>(())
             };
-            store.streams().alter(&name, update, false).await
+            store
+                .streams()
+                .alter(&name, update, ChangeMode::Apply)
+                .await
         }
         StreamRequest::AddPartitions { total } => {
-            store.streams().add_partitions(&name, total, false).await
+            store
+                .streams()
+                .add_partitions(&name, total, ChangeMode::Apply)
+                .await
         }
         StreamRequest::DeleteRecords { partition, before } => {
             store
@@ -82,6 +88,6 @@ async fn send(
                 .delete_records(&name, Some(partition), Some(before))
                 .await
         }
-        StreamRequest::Delete => store.streams().delete(&name, false).await,
+        StreamRequest::Delete => store.streams().delete(&name, HistoryPolicy::Protect).await,
     }
 }

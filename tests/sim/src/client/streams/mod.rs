@@ -6,7 +6,7 @@ mod admin;
 mod auditor;
 
 use aklight_protocol::api::{CleanupPolicy, NewStream, StreamSettings};
-use aklight_store::{StoreError, StoreHandle};
+use aklight_store::{ChangeMode, StoreError, StoreHandle};
 use aklight_workloads::streams::{COMPACTED, CONSUMERS, PRODUCERS, administer, consume, produce};
 pub use auditor::{audit, read_as_of};
 use tokio::runtime::Runtime;
@@ -38,7 +38,7 @@ pub async fn set_up(store: StoreHandle, replicas: Option<u32>) -> Result<(), Sto
             settings,
             ..NewStream::default()
         };
-        store.streams().create(new, false).await?;
+        store.streams().create(new, ChangeMode::Apply).await?;
     }
 
     for consumer in CONSUMERS {

@@ -14,7 +14,7 @@ use aklight_common::{Offset, PartitionId, Pattern};
 use aklight_oracle::{Event, Rule};
 use aklight_protocol::api::{CleanupPolicy, NewStream, StreamSettings};
 use aklight_store::reading::ReadScope;
-use aklight_store::{StoreError, StoreHandle};
+use aklight_store::{ChangeMode, StoreError, StoreHandle};
 use aklight_workloads::{Environment, Recorder};
 use connections::KafkaConnections;
 use history::WorkloadRecord;
@@ -69,7 +69,7 @@ pub async fn set_up(store: StoreHandle) -> Result<(), StoreError> {
                         settings,
                         ..NewStream::default()
                     },
-                    false,
+                    ChangeMode::Apply,
                 )
                 .await?;
         }
