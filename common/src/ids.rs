@@ -59,3 +59,13 @@ numeric_id!(
     /// The id of a broker in the cluster. Ids start at 1.
     BrokerId(u64)
 );
+
+impl Offset {
+    /// An offset after every record. As the end of a range, it sets no limit.
+    pub const MAX: Self = Self(u64::MAX);
+}
+
+impl RaftIndex {
+    /// An index after every entry. As the end of a range, it sets no limit.
+    pub const MAX: Self = Self(u64::MAX);
+}

@@ -106,7 +106,10 @@ pub(super) fn apply(
         })?;
     }
 
-    if settings.compaction_lag_ms_min > settings.compaction_lag_ms_max.or(Some(u64::MAX)) {
+    if let Some(min_ms) = settings.compaction_lag_ms_min
+        && let Some(max_ms) = settings.compaction_lag_ms_max
+        && min_ms > max_ms
+    {
         let text = "min.compaction.lag.ms must not exceed max.compaction.lag.ms";
         return Err(KafkaError::new(INVALID_CONFIG, text));
     }

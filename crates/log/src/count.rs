@@ -91,7 +91,7 @@ impl SharedLog {
             next = next.max(range.start);
             while next < range.end {
                 // The read has no upper limit, because it would leave out a batch that extends past the limit.
-                let batches = self.read_offsets(next, Offset(u64::MAX), READ_BYTES)?;
+                let batches = self.read_offsets(next, Offset::MAX, READ_BYTES)?;
                 // Nothing is read if the log was truncated during the count.
                 let Some(last) = batches.last() else {
                     return Ok(count);

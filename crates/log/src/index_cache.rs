@@ -160,7 +160,7 @@ impl IndexCache {
         let stored = index_file::read(disk, &segment.path)?;
         let index = match stored.filter(|index| *index.summary() == summary) {
             Some(index) => Arc::new(index),
-            None => Arc::new(build_index(segment, Some(RaftIndex(u64::MAX)))?),
+            None => Arc::new(build_index(segment, Some(RaftIndex::MAX))?),
         };
         self.put(segment, index.clone());
         Ok(index)

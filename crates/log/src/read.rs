@@ -159,7 +159,7 @@ impl SharedLog {
 
         let limit = ReadLimit {
             to_index: to,
-            to_offset: Offset(u64::MAX),
+            to_offset: Offset::MAX,
             bytes_max,
             records_only: false,
         };
@@ -193,7 +193,7 @@ impl SharedLog {
         }
 
         let limit = ReadLimit {
-            to_index: RaftIndex(u64::MAX),
+            to_index: RaftIndex::MAX,
             to_offset: to,
             bytes_max,
             records_only: true,

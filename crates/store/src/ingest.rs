@@ -408,22 +408,22 @@ impl SampleBatch {
             let reason = match (value, known_hash) {
                 _ if self.bytes > RECORDS_BYTES_MAX => return,
                 _ if *ms > *times.end() || *ms <= 0 => {
-                    "their time is missing, or over a day ahead of the broker's clock"
+                    Some("their time is missing, or over a day ahead of the broker's clock")
                 }
-                _ if *ms < *times.start() => {
-                    "they are older than the retention (--series-retention, or `aklight retention`)"
-                }
+                _ if *ms < *times.start() => Some(
+                    "they are older than the retention (--series-retention, or `aklight retention`)",
+                ),
                 (Value::Float(value), _) if delta.is_some() && !value.is_finite() => {
-                    "a delta must be a finite number"
+                    Some("a delta must be a finite number")
                 }
                 (Value::Histogram(histogram), _) if let Err(reason) = histogram.validate() => {
-                    reason
+                    Some(reason)
                 }
-                (_, Some(known)) if delta.is_none() && known == hash => continue,
-                (_, Some(_)) if delta.is_none() => CONFLICT,
-                _ => "",
+                (_, Some(earlier)) if delta.is_none() && earlier == hash => continue,
+                (_, Some(_)) if delta.is_none() => Some(CONFLICT),
+                _ => None,
             };
-            if !reason.is_empty() {
+            if let Some(reason) = reason {
                 self.rejections.add(reason, name, [*ordinal]);
                 continue;
             }

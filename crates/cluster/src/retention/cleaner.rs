@@ -223,7 +223,7 @@ fn last_purged_entry(
             Some(stable)
         } else {
             let batches = log
-                .read_offsets(Offset(offset.0 - 1), Offset(u64::MAX), 1)
+                .read_offsets(Offset(offset.0 - 1), Offset::MAX, 1)
                 .map_err(io::Error::other)?;
             batches.first().map(|batch| batch.header.index)
         };
@@ -364,7 +364,7 @@ impl Cleaner {
     ) -> io::Result<bool> {
         let mut next = Offset(file.stored.first);
         while next.0 < file.stored.end {
-            match file.read(next, Offset(u64::MAX), READ_BYTES) {
+            match file.read(next, Offset::MAX, READ_BYTES) {
                 Ok(batches) => {
                     for batch in &batches {
                         if !visit(ScanItem::Batch(batch))? {
@@ -373,7 +373,7 @@ impl Cleaner {
                     }
                     next = batches
                         .last()
-                        .map_or(Offset(u64::MAX), |batch| batch.header.end_offset());
+                        .map_or(Offset::MAX, |batch| batch.header.end_offset());
                 }
                 Err(error) => match reader::base_error(&self.partition, &error) {
                     StoreError::Gap(gap) => {

@@ -225,10 +225,7 @@ fn split_by_segment<'a>(
             .find(|segment| segment.path == range.segment);
         segment.map_or(range.from, |segment| segment.name.offset)
     };
-    let ends = gap.ranges[1..]
-        .iter()
-        .map(base_offset)
-        .chain([Offset(u64::MAX)]);
+    let ends = gap.ranges[1..].iter().map(base_offset).chain([Offset::MAX]);
 
     let mut rest = run;
     let mut matches = Vec::new();
