@@ -37,18 +37,25 @@ pub fn escape(name: &str) -> Cow<'_, str> {
     if !name.contains(['%', '|']) && !name.split('/').any(str::is_empty) {
         return Cow::Borrowed(name);
     }
-    let level = |level: &str| {
-        let mut text = String::from(if level.is_empty() { "%" } else { "" });
-        for (index, character) in level.char_indices() {
-            match character {
-                '|' => text.push_str("%7C"),
-                '%' if is_escape(&level[index + 1..], index == 0) => text.push_str("%25"),
-                character => text.push(character),
-            }
+
+    Cow::Owned(
+        name.split('/')
+            .map(escape_level)
+            .collect::<Vec<_>>()
+            .join("/"),
+    )
+}
+
+fn escape_level(level: &str) -> String {
+    let mut text = String::from(if level.is_empty() { "%" } else { "" });
+    for (index, character) in level.char_indices() {
+        match character {
+            '|' => text.push_str("%7C"),
+            '%' if is_escape(&level[index + 1..], index == 0) => text.push_str("%25"),
+            character => text.push(character),
         }
-        text
-    };
-    Cow::Owned(name.split('/').map(level).collect::<Vec<_>>().join("/"))
+    }
+    text
 }
 
 /// Returns the MQTT name of an AKLight topic.
@@ -57,22 +64,30 @@ pub fn to_mqtt_name(topic: &str) -> Cow<'_, str> {
     if !topic.contains('%') {
         return Cow::Borrowed(topic);
     }
-    let level = |level: &str| {
-        let mut parts = level.split('%');
-        let mut text = parts.next().unwrap_or_default().to_owned();
-        for after in parts {
-            match (after.strip_prefix("7C"), after.strip_prefix("25")) {
-                (Some(rest), _) => text.extend(["|", rest]),
-                (_, Some(rest)) if is_escape(rest, after.len() + 1 == level.len()) => {
-                    text.extend(["%", rest])
-                }
-                _ if level == "%" => {}
-                _ => text.extend(["%", after]),
+
+    Cow::Owned(
+        topic
+            .split('/')
+            .map(unescape_level)
+            .collect::<Vec<_>>()
+            .join("/"),
+    )
+}
+
+fn unescape_level(level: &str) -> String {
+    let mut parts = level.split('%');
+    let mut text = parts.next().unwrap_or_default().to_owned();
+    for after in parts {
+        match (after.strip_prefix("7C"), after.strip_prefix("25")) {
+            (Some(rest), _) => text.extend(["|", rest]),
+            (_, Some(rest)) if is_escape(rest, after.len() + 1 == level.len()) => {
+                text.extend(["%", rest])
             }
+            _ if level == "%" => {}
+            _ => text.extend(["%", after]),
         }
-        text
-    };
-    Cow::Owned(topic.split('/').map(level).collect::<Vec<_>>().join("/"))
+    }
+    text
 }
 
 /// Returns the kind and the pattern of a topic filter.

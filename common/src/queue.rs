@@ -308,22 +308,37 @@ impl QueueSettings {
     /// # Errors
     /// When a value is out of its range.
     pub fn check(&self, name: &QueueName) -> Result<(), QueueError> {
-        let text = if self.visibility_timeout_ms > VISIBILITY_TIMEOUT_MS_MAX {
-            format!("a visibility timeout must be at most {VISIBILITY_TIMEOUT_MS_MAX} ms")
-        } else if self.delay_ms > DELAY_MS_MAX {
-            format!("a delay must be at most {DELAY_MS_MAX} ms")
-        } else if self.ttl_ms == Some(0) {
-            "a time to live must be at least 1 ms".to_owned()
-        } else if self.max_attempts == Some(0) {
-            "a message needs at least one attempt".to_owned()
-        } else if self.dead_letter_queue.as_ref() == Some(name) {
-            "a queue cannot be its own dead-letter queue: specify another queue".to_owned()
-        } else if self.labels_bytes() > LABELS_BYTES_MAX {
-            format!("the labels of a queue must have at most {LABELS_BYTES_MAX} bytes in total")
-        } else {
-            return Ok(());
-        };
-        Err(QueueError(text))
+        if self.visibility_timeout_ms > VISIBILITY_TIMEOUT_MS_MAX {
+            return Err(QueueError(format!(
+                "a visibility timeout must be at most {VISIBILITY_TIMEOUT_MS_MAX} ms"
+            )));
+        }
+        if self.delay_ms > DELAY_MS_MAX {
+            return Err(QueueError(format!(
+                "a delay must be at most {DELAY_MS_MAX} ms"
+            )));
+        }
+        if self.ttl_ms == Some(0) {
+            return Err(QueueError(
+                "a time to live must be at least 1 ms".to_owned(),
+            ));
+        }
+        if self.max_attempts == Some(0) {
+            return Err(QueueError(
+                "a message needs at least one attempt".to_owned(),
+            ));
+        }
+        if self.dead_letter_queue.as_ref() == Some(name) {
+            return Err(QueueError(
+                "a queue cannot be its own dead-letter queue: specify another queue".to_owned(),
+            ));
+        }
+        if self.labels_bytes() > LABELS_BYTES_MAX {
+            return Err(QueueError(format!(
+                "the labels of a queue must have at most {LABELS_BYTES_MAX} bytes in total"
+            )));
+        }
+        Ok(())
     }
 
     /// Returns the size of the labels. Each label counts eight bytes besides its name and value.

@@ -482,24 +482,30 @@ impl Authenticator {
         from: IpAddr,
         token: &str,
     ) -> Result<(Principal, RedeemedLoginLink), AuthError> {
-        let redeem = || {
-            let snapshot = self.state.snapshot();
-            let identity = self.token_identity(&snapshot, token, TokenPurpose::Link)?;
-            let link = identity.token.as_ref().map(|token| RedeemedLoginLink {
-                id: token.id.clone(),
-                until: token.until,
-            });
-            let directory = snapshot.directory()?;
-            let link = link
-                .filter(|link| !directory.is_link_used(&link.id))
-                .ok_or_else(RedeemedLoginLink::already_used)?;
-            let identity = Identity {
-                token: None,
-                ..identity
-            };
-            Ok((self.new_principal(identity, from)?, link))
+        self.check_link(from, token)
+            .inspect_err(|error| self.record_denial(from, "log in with a link", error))
+    }
+
+    fn check_link(
+        &self,
+        from: IpAddr,
+        token: &str,
+    ) -> Result<(Principal, RedeemedLoginLink), AuthError> {
+        let snapshot = self.state.snapshot();
+        let identity = self.token_identity(&snapshot, token, TokenPurpose::Link)?;
+        let link = identity.token.as_ref().map(|token| RedeemedLoginLink {
+            id: token.id.clone(),
+            until: token.until,
+        });
+        let directory = snapshot.directory()?;
+        let link = link
+            .filter(|link| !directory.is_link_used(&link.id))
+            .ok_or_else(RedeemedLoginLink::already_used)?;
+        let identity = Identity {
+            token: None,
+            ..identity
         };
-        redeem().inspect_err(|error| self.record_denial(from, "log in with a link", error))
+        Ok((self.new_principal(identity, from)?, link))
     }
 
     /// Checks a join token. Returns its principal, the change that gives its key a new secret, and that new key. The
@@ -512,34 +518,40 @@ impl Authenticator {
         from: IpAddr,
         token: &str,
     ) -> Result<(Principal, DirectoryChange, String), AuthError> {
-        let redeem = || {
-            let snapshot = self.state.snapshot();
-            let identity = self.token_identity(&snapshot, token, TokenPurpose::Join)?;
-            let old = snapshot
-                .directory()?
-                .account(&identity.name)
-                .filter(|account| account.generation == identity.generation);
-            let Some(old) = old else {
-                return Err(AuthError::unauthorized(
-                    "the join token was used, or its key was deleted: `aklight hosts add` prints a new one",
-                ));
-            };
+        self.check_join_token(from, token)
+            .inspect_err(|error| self.record_denial(from, "JOIN", error))
+    }
 
-            let mut account = old.revised();
-            account.rotate_credentials();
-            let key = snapshot.secrets.key(&account.name, account.generation);
-            let change = DirectoryChange::Put {
-                account,
-                replaces: Some(old.revision),
-            };
-
-            let identity = Identity {
-                token: None,
-                ..identity
-            };
-            Ok((self.new_principal(identity, from)?, change, key))
+    fn check_join_token(
+        &self,
+        from: IpAddr,
+        token: &str,
+    ) -> Result<(Principal, DirectoryChange, String), AuthError> {
+        let snapshot = self.state.snapshot();
+        let identity = self.token_identity(&snapshot, token, TokenPurpose::Join)?;
+        let old = snapshot
+            .directory()?
+            .account(&identity.name)
+            .filter(|account| account.generation == identity.generation);
+        let Some(old) = old else {
+            return Err(AuthError::unauthorized(
+                "the join token was used, or its key was deleted: `aklight hosts add` prints a new one",
+            ));
         };
-        redeem().inspect_err(|error| self.record_denial(from, "JOIN", error))
+
+        let mut account = old.revised();
+        account.rotate_credentials();
+        let key = snapshot.secrets.key(&account.name, account.generation);
+        let change = DirectoryChange::Put {
+            account,
+            replaces: Some(old.revision),
+        };
+
+        let identity = Identity {
+            token: None,
+            ..identity
+        };
+        Ok((self.new_principal(identity, from)?, change, key))
     }
 }
 

@@ -260,11 +260,15 @@ async fn resolve_missing(
             .is_some_and(|acl| acl.can_write(pattern.as_str().as_bytes()));
         if is_current && may_create && creations.len() < CONCURRENT_CHANGES_MAX {
             creations.push(create_with_defaults(client, pattern));
-        } else if is_current && !may_create {
-            codes.insert(pattern, UNKNOWN_TOPIC_OR_PARTITION);
-        } else {
-            codes.insert(pattern, LEADER_NOT_AVAILABLE);
+            continue;
         }
+
+        let code = if is_current && !may_create {
+            UNKNOWN_TOPIC_OR_PARTITION
+        } else {
+            LEADER_NOT_AVAILABLE
+        };
+        codes.insert(pattern, code);
     }
 
     let created = join_all(creations).await;

@@ -17,7 +17,7 @@ use tokio::io::AsyncReadExt;
 use tokio::time::timeout;
 use tokio_tungstenite::accept_hdr_async_with_config;
 use tokio_tungstenite::tungstenite::handshake::server::{ErrorResponse, Request, Response};
-use tokio_tungstenite::tungstenite::http::{HeaderValue, StatusCode, header};
+use tokio_tungstenite::tungstenite::http::{HeaderName, HeaderValue, StatusCode, header};
 use tokio_tungstenite::tungstenite::protocol::WebSocketConfig;
 use tokio_tungstenite::tungstenite::{Error, Message};
 use tokio_util::io::{CopyToBytes, ReaderStream, SinkWriter, StreamReader};
@@ -74,42 +74,16 @@ async fn upgrade(
         .write_buffer_size(0)
         .max_message_size(message_bytes_max)
         .max_frame_size(message_bytes_max);
-    let authenticator = server.shared.store.authenticator();
     #[expect(clippy::result_large_err, reason = "the library defines the type")]
     let respond = |request: &Request, mut response: Response| {
-        let text = |name| {
-            request
-                .headers()
-                .get(name)
-                .map(|header| header.to_str().unwrap_or_default())
-        };
-        let host = text(header::HOST).unwrap_or_default();
-        if let Some(origin) = text(header::ORIGIN)
-            && !is_allowed(
-                origin,
-                host,
-                &server.config.origins,
-                authenticator.allows_anonymous(),
-            )
-        {
-            let error =
-                AuthError::Forbidden("the origin of the page is not in --mqtt-origins".into());
+        if let Err(error) = check_origin(request, server) {
+            let authenticator = server.shared.store.authenticator();
             authenticator.record_denial(connection.permit.peer_ip(), "open a WebSocket", &error);
             let mut refusal = ErrorResponse::new(Some(error.to_string()));
             *refusal.status_mut() = StatusCode::FORBIDDEN;
             return Err(refusal);
         }
-
-        let offered = text(header::SEC_WEBSOCKET_PROTOCOL)
-            .unwrap_or_default()
-            .split(',');
-        let is_offered = |name: &&str| offered.clone().any(|protocol| protocol.trim() == *name);
-        if let Some(name) = ["mqtt", "mqttv3.1"].into_iter().find(is_offered) {
-            response.headers_mut().insert(
-                header::SEC_WEBSOCKET_PROTOCOL,
-                HeaderValue::from_static(name),
-            );
-        }
+        choose_subprotocol(request, &mut response);
         Ok(response)
     };
 
@@ -137,6 +111,38 @@ async fn upgrade(
         writer: Box::new(writer),
         ..connection
     })
+}
+
+/// Returns the value of a header. It is empty if it is not visible ASCII.
+fn header_text(request: &Request, name: HeaderName) -> Option<&str> {
+    let value = request.headers().get(name)?;
+    Some(value.to_str().unwrap_or_default())
+}
+
+fn check_origin(request: &Request, server: &MqttServer) -> Result<(), AuthError> {
+    let Some(origin) = header_text(request, header::ORIGIN) else {
+        return Ok(());
+    };
+    let host = header_text(request, header::HOST).unwrap_or_default();
+    let allows_anonymous = server.shared.store.authenticator().allows_anonymous();
+    if is_allowed(origin, host, &server.config.origins, allows_anonymous) {
+        return Ok(());
+    }
+    Err(AuthError::Forbidden(
+        "the origin of the page is not in --mqtt-origins".into(),
+    ))
+}
+
+/// Names MQTT as the subprotocol in `response`, if the client has offered it.
+fn choose_subprotocol(request: &Request, response: &mut Response) {
+    let offered = header_text(request, header::SEC_WEBSOCKET_PROTOCOL).unwrap_or_default();
+    let is_offered = |name: &&str| offered.split(',').any(|protocol| protocol.trim() == *name);
+    if let Some(name) = ["mqtt", "mqttv3.1"].into_iter().find(is_offered) {
+        response.headers_mut().insert(
+            header::SEC_WEBSOCKET_PROTOCOL,
+            HeaderValue::from_static(name),
+        );
+    }
 }
 
 /// Whether the page at `origin` may connect to `host`. Without authentication, the name of the host must be one that no

@@ -30,7 +30,8 @@ pub(super) fn placement_brokers(store: &Store) -> PlacementBrokers {
         .brokers()
         .into_iter()
         .filter(|(_, info)| !info.incarnation.is_empty());
-    let describe = |(id, info): (BrokerId, aklight_cluster::metadata::BrokerInfo)| {
+    let mut brokers = PlacementBrokers::new();
+    for (id, info) in members {
         let liveness = match store.failure_detector.dead_for(id) {
             None => Liveness::Alive,
             Some(time) if time < store.rebuild_delay => Liveness::Dead,
@@ -45,17 +46,15 @@ pub(super) fn placement_brokers(store: &Store) -> PlacementBrokers {
                 .map(|partition| partition.bytes())
                 .sum(),
         };
-        (
-            id.0,
-            PlacementBroker {
-                rack: info.rack,
-                liveness,
-                is_decommissioning: state.is_decommissioning(id),
-                bytes,
-            },
-        )
-    };
-    members.map(describe).collect()
+        let broker = PlacementBroker {
+            rack: info.rack,
+            liveness,
+            is_decommissioning: state.is_decommissioning(id),
+            bytes,
+        };
+        brokers.insert(id.0, broker);
+    }
+    brokers
 }
 
 /// Returns the number of members that are not being decommissioned.

@@ -370,17 +370,7 @@ impl TopicsHandle<'_> {
             .catch_up(ReadScope::Patterns(std::slice::from_ref(&pattern)))
             .await?;
 
-        let is_claimed = || {
-            let stream = self
-                .handle
-                .store
-                .partitions
-                .streams()
-                .for_topic(topic.as_str())
-                .clone();
-            stream.topics.contains(&pattern) || stream.is_built_in() && !stream.is_default()
-        };
-        if is_claimed() || self.shared_records(&pattern).await?.is_some() {
+        if self.is_claimed(topic, &pattern) || self.shared_records(&pattern).await?.is_some() {
             return Ok(false);
         }
 
@@ -398,9 +388,17 @@ impl TopicsHandle<'_> {
         match self.handle.streams().create(stream, mode).await {
             Ok(()) => Ok(true),
             // Another request has created it at the same time.
-            Err(StoreError::Refused(_)) if is_claimed() => Ok(false),
+            Err(StoreError::Refused(_)) if self.is_claimed(topic, &pattern) => Ok(false),
             Err(error) => Err(error),
         }
+    }
+
+    /// Whether a stream claims a topic by name, or the topic belongs to a built-in stream other than `default`.
+    /// `pattern` matches only this topic.
+    fn is_claimed(&self, topic: &Topic, pattern: &Pattern) -> bool {
+        let streams = self.handle.store.partitions.streams();
+        let stream = streams.for_topic(topic.as_str());
+        stream.topics.contains(pattern) || stream.is_built_in() && !stream.is_default()
     }
 
     /// Deletes a topic. If it has a stream of its own, deletes that stream. Otherwise its current records count as
