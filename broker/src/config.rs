@@ -50,6 +50,15 @@ const RACK_BYTES_MAX: usize = 63;
 /// One query may take the host's memory divided by this. Up to four run at a time.
 const QUERY_MEMORY_DIVISOR: u64 = 16;
 
+/// The lowest value of `--series-retention`, because whole days are deleted.
+const SERIES_RETENTION_MIN: Duration = Duration::from_hours(24);
+
+/// The lowest value of `--consumer-expiry`. A consumer needs some time to reconnect.
+const CONSUMER_EXPIRY_MIN: Duration = Duration::from_secs(1);
+
+/// The default of `--local-series-retention`. Queries of the last month then need no object store.
+const LOCAL_SERIES_RETENTION_DEFAULT: Duration = Duration::from_hours(30 * 24);
+
 /// Which names `/metrics` uses for container metrics.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
 pub enum MetricNamesArg {
@@ -452,7 +461,7 @@ impl BrokerArgs {
             "--retention must be at least 1s, or 0 for no limit",
         );
         check(
-            self.series_retention.is_zero() || self.series_retention >= Duration::from_hours(24),
+            self.series_retention.is_zero() || self.series_retention >= SERIES_RETENTION_MIN,
             "--series-retention must be at least 1d, because whole days are deleted, or 0 for no limit",
         );
         check(
@@ -462,7 +471,7 @@ impl BrokerArgs {
         );
         check(
             self.expiry()
-                .is_some_and(|time| time.is_zero() || time >= Duration::from_secs(1)),
+                .is_some_and(|time| time.is_zero() || time >= CONSUMER_EXPIRY_MIN),
             "--consumer-expiry must be a time of at least 1s, such as 12h or 30d, or 0 for no expiry",
         );
         errors
@@ -587,7 +596,7 @@ impl BrokerArgs {
                 local_bytes: self.local_retention_size.unwrap_or(ByteSize::gib(1)).0,
                 local_series_retention: self
                     .local_series_retention
-                    .unwrap_or(Duration::from_hours(30 * 24)),
+                    .unwrap_or(LOCAL_SERIES_RETENTION_DEFAULT),
                 cache_bytes: self.object_store_cache_size.unwrap_or(ByteSize::mib(128)).0,
             },
         };

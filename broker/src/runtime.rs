@@ -19,6 +19,9 @@ use tokio::runtime::Runtime;
 /// are then delayed by this interval at most.
 const WAKE_INTERVAL: Duration = Duration::from_millis(500);
 
+/// The size of the waking thread's stack. It is small, because the thread only sleeps and spawns empty tasks.
+const WAKER_STACK_BYTES: usize = 64 << 10;
+
 pub fn start() -> io::Result<Runtime> {
     let threads = available_parallelism().map_or(2, |cores| cores.get().max(2));
     // The main thread and the workers allocate first, so each gets an arena of its own.
@@ -30,7 +33,7 @@ pub fn start() -> io::Result<Runtime> {
     let handle = runtime.handle().clone();
     Builder::new()
         .name("runtime waker".to_owned())
-        .stack_size(64 << 10)
+        .stack_size(WAKER_STACK_BYTES)
         .spawn(move || {
             loop {
                 sleep(WAKE_INTERVAL);

@@ -15,6 +15,9 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 /// The label that holds the name of a metric.
 pub const NAME: &str = "__name__";
 
+/// The maximum length of a deserialized name or value. The encoded form writes a length as one character.
+const DESERIALIZED_BYTES_MAX: usize = 1 << 20;
+
 /// Precedes the labels in an error about duplicate series. The consumer redacts what follows before it publishes the
 /// error, which it receives only as text.
 pub const DUPLICATE_SERIES_PHRASE: &str = " have the labels ";
@@ -196,7 +199,7 @@ impl<'de> Deserialize<'de> for Labels {
         let labels = BTreeMap::<String, String>::deserialize(deserializer)?;
         if labels
             .iter()
-            .any(|(name, value)| name.len().max(value.len()) > 1 << 20)
+            .any(|(name, value)| name.len().max(value.len()) > DESERIALIZED_BYTES_MAX)
         {
             return Err(serde::de::Error::custom("a label has over 1 MiB"));
         }

@@ -7,6 +7,12 @@ use aklight_mqtt::MqttConfig;
 use aklight_net::host_of;
 use clap::Args;
 
+/// The lowest limit on the size of an MQTT packet, which is about the size of MQTT's longest string.
+const PACKET_BYTES_MIN: usize = 64 << 10;
+
+/// The highest limit on the size of an MQTT packet. A connection holds a whole packet in memory.
+const PACKET_BYTES_MAX: usize = 16 << 20;
+
 /// The settings for Kafka and MQTT clients.
 #[derive(Debug, Clone, Default, Args)]
 pub struct ListenerArgs {
@@ -115,7 +121,7 @@ fn parse_packet_size(text: &str) -> Result<usize, &'static str> {
         .ok()
         .and_then(|size| usize::try_from(size.0).ok());
     bytes
-        .filter(|bytes| (64 << 10..=16 << 20).contains(bytes))
+        .filter(|bytes| (PACKET_BYTES_MIN..=PACKET_BYTES_MAX).contains(bytes))
         .ok_or("write a size from 64KiB to 16MiB")
 }
 

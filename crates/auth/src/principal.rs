@@ -21,6 +21,9 @@ use crate::state::{AuthState, Identity};
 /// How often [`Principal::revoked`] checks whether a token has expired. It polls because the system clock may be set.
 const EXPIRY_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
+/// How long a client is told to wait if it has too many connections. It is short, because one may close at any time.
+const CONNECT_RETRY_DELAY: Duration = Duration::from_secs(1);
+
 /// The client that makes a request. Only the [`Authenticator`](crate::Authenticator) creates one.
 #[derive(Clone)]
 pub struct Principal {
@@ -242,7 +245,7 @@ impl Principal {
             .map_or(u64::MAX, |max| max.get().into());
         let refuse = |text| AuthError::RateLimited {
             text,
-            retry_after: Duration::from_secs(1),
+            retry_after: CONNECT_RETRY_DELAY,
         };
         self.state.limiters.connect(self.name(), port, limit, |count, usage| {
             if count >= max {

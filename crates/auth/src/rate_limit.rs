@@ -21,6 +21,9 @@ use crate::account::{ACCOUNTS_MAX, AccountLimits};
 /// The maximum number of names or addresses that one keyed limiter tracks, about 100 bytes each.
 const KEYS_MAX: usize = 20_000;
 
+/// How long a key must wait while the table is full. A cleanup may make room in the meantime.
+const FULL_TABLE_DELAY: Duration = Duration::from_secs(1);
+
 #[derive(Clone)]
 struct MonotonicClock(SharedClock);
 
@@ -82,7 +85,7 @@ impl<K: Hash + Eq + Clone> KeyedRateLimiter<K> {
             self.limiter.retain_recent();
         }
         if self.limiter.len() >= KEYS_MAX {
-            return Err(Duration::from_secs(1));
+            return Err(FULL_TABLE_DELAY);
         }
         self.limiter
             .check_key(key)

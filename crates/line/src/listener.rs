@@ -40,6 +40,9 @@ use super::write_buffer::{BoxedWriter, WriteBuffer};
 /// closed at once with unread input, the kernel could discard the last reply.
 const LINGER: Duration = Duration::from_secs(1);
 
+/// The size of the buffer for input that is discarded. It is small, because it is part of a connection's future.
+const DRAIN_BUFFER_BYTES: usize = 1024;
+
 /// A refused connection stays open briefly, so that the client can read the error message. At most this many stay open
 /// at once. Any others are closed as soon as the message is sent.
 const LINGERING_MAX: usize = 64;
@@ -383,7 +386,7 @@ fn send_error_and_close(socket: TcpStream, error: WireError) -> io::Result<TcpSt
 
 /// Reads and discards everything that a client still sends.
 async fn drain(mut socket: impl AsyncRead + Unpin) -> io::Result<()> {
-    let mut rest = [0; 1024];
+    let mut rest = [0; DRAIN_BUFFER_BYTES];
     while socket.read(&mut rest).await? > 0 {}
     Ok(())
 }

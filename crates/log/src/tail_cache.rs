@@ -12,6 +12,9 @@ use aklight_common::{Offset, RaftIndex};
 use crate::cache_budget::BudgetShare;
 use crate::format::{Batch, HEADER_BYTES};
 
+/// Up to this capacity, the queue of batches is not shrunk, because that would free little memory.
+const KEPT_CAPACITY: usize = 1024;
+
 /// The newest batches of a log, which are kept in memory.
 pub(crate) struct TailCache {
     batches: VecDeque<Batch>,
@@ -57,7 +60,9 @@ impl TailCache {
         }
 
         // Free memory if the queue was much longer before.
-        if self.batches.capacity() > 1024 && self.batches.len() < self.batches.capacity() / 4 {
+        if self.batches.capacity() > KEPT_CAPACITY
+            && self.batches.len() < self.batches.capacity() / 4
+        {
             self.batches.shrink_to(self.batches.len() * 2);
         }
         // Batches beyond the limit wait to be written. They do not count, because no eviction can free them.

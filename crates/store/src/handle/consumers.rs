@@ -19,6 +19,9 @@ use crate::writer::APPEND_TIMEOUT;
 /// could register so many that the cluster accepts no more.
 const OWN_CONSUMERS_MAX: usize = 16;
 
+/// Each wait of a registration ends this much before the whole request does, so that the error names its cause.
+const WAIT_MARGIN: Duration = Duration::from_millis(500);
+
 /// A consumer that is registered on a connection.
 pub struct RegisteredConsumer {
     handle: StoreHandle,
@@ -89,8 +92,7 @@ impl ConsumersHandle<'_> {
             return Ok(positions);
         }
 
-        // Each wait ends before the whole request does, so that the error names its cause.
-        let wait = APPEND_TIMEOUT - Duration::from_millis(500);
+        let wait = APPEND_TIMEOUT - WAIT_MARGIN;
         metadata.barrier(wait).await.map_err(unknown_end)?;
 
         // In a partition that is offline, the consumer begins at the last known end, so it misses nothing.
