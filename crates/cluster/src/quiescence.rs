@@ -72,9 +72,9 @@ impl QuiescenceMonitor {
     /// Handles a poll, whose body is the generation that the other broker knows. The response is null if that is
     /// current.
     pub(crate) fn handle_poll(&self, body: &[u8]) -> Result<Bytes, PeerError> {
-        let known: Option<u64> = from_json(body)?;
+        let seen_generation: Option<u64> = from_json(body)?;
         let own = self.own.lock().clone();
-        let changed = (known != Some(own.generation)).then_some(own);
+        let changed = (seen_generation != Some(own.generation)).then_some(own);
         to_json(&changed)
     }
 
@@ -152,7 +152,7 @@ impl QuiescenceMonitor {
         let wait = self.peers.election_timeout().leader_timeout();
 
         loop {
-            let known = self
+            let seen_generation = self
                 .others
                 .lock()
                 .get(&broker)
@@ -162,7 +162,7 @@ impl QuiescenceMonitor {
                 let kind = RpcKind::IdleGroups;
                 let body = self
                     .peers
-                    .call(broker, group, kind, to_json(&known)?, wait)
+                    .call(broker, group, kind, to_json(&seen_generation)?, wait)
                     .await?;
                 from_json(&body)
             };

@@ -461,13 +461,13 @@ fn find_partition(
     partitions: Option<&Partitions>,
     id: GroupId,
 ) -> Result<Arc<Partition>, PeerError> {
-    let found = match id {
+    let target = match id {
         GroupId::Partition(partition) => {
             partitions.and_then(|partitions| partitions.replica(partition))
         }
         GroupId::Metadata => None,
     };
-    found.ok_or_else(|| {
+    target.ok_or_else(|| {
         PeerError::Refused(format!("this broker does not accept records for {id} yet"))
     })
 }

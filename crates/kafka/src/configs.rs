@@ -214,11 +214,13 @@ fn normalize(name: &str, value: &str, limits: TopicLimits) -> Option<Result<Stri
     let integer =
         |range: RangeInclusive<i64>| parse_integer(value, range).map(|number| number.to_string());
     let one_of = |allowed: &[&str]| {
-        let found = allowed
+        let matching = allowed
             .iter()
             .find(|choice| choice.eq_ignore_ascii_case(value));
         let invalid = || format!("the value must be {}", allowed.join(" or "));
-        found.map(|choice| (*choice).to_owned()).ok_or_else(invalid)
+        matching
+            .map(|choice| (*choice).to_owned())
+            .ok_or_else(invalid)
     };
     let because = |checked: Result<String, String>, reason: &str| {
         checked.map_err(|error| format!("{error}, because {reason}"))
@@ -430,16 +432,16 @@ pub(super) async fn describe(
     let refreshed = topics::refresh(client).await;
     out.throttle(0).count(resources.len());
     for ConfigResource { kind, name, keys } in resources {
-        let found = refreshed
+        let described = refreshed
             .clone()
             .and_then(|()| resource_configs(client, kind, name));
-        let (code, text) = admin::code_and_message(&found, INVALID_REQUEST);
+        let (code, text) = admin::code_and_message(&described, INVALID_REQUEST);
         out.i16(code).nullable_string(text).i8(kind).string(name);
 
         let ResourceConfigs {
             mut entries,
             is_read_only,
-        } = found.unwrap_or_default();
+        } = described.unwrap_or_default();
         if let Some(keys) = keys.filter(|keys| keys.len() > 0) {
             entries = keys.filter_map(|key| entries.remove_entry(key)).collect();
         }

@@ -130,7 +130,7 @@ impl FetchScanState {
             .map(|(_, partitions)| 1 + partitions.len())
             .sum();
         loop {
-            let found =
+            let resolved =
                 readable_partitions(client, fetch.topics.clone(), |partition| partition.index)
                     .await;
             let permit = client
@@ -146,7 +146,7 @@ impl FetchScanState {
             };
             let remaining = to_usize(fetch.bytes_max).clamp(1, bytes_max);
 
-            let mut found = found.into_iter();
+            let mut resolved = resolved.into_iter();
             let mut attempt = FetchAttempt {
                 client,
                 isolation: fetch.isolation,
@@ -157,8 +157,8 @@ impl FetchScanState {
             };
             for (name, requested) in fetch.topics.clone() {
                 out.string(name).count(requested.len());
-                for (requested, found) in requested.zip(&mut found) {
-                    self.fetch_partition(&mut attempt, found, requested, out)
+                for (requested, resolved) in requested.zip(&mut resolved) {
+                    self.fetch_partition(&mut attempt, resolved, requested, out)
                         .await;
                     consume_budget().await;
                 }
@@ -202,7 +202,7 @@ impl FetchScanState {
     async fn fetch_partition(
         &mut self,
         attempt: &mut FetchAttempt<'_>,
-        found: Result<TopicPartition, ErrorCode>,
+        resolved: Result<TopicPartition, ErrorCode>,
         requested: FetchPartition,
         out: &mut Encoder,
     ) {
@@ -224,10 +224,10 @@ impl FetchScanState {
             .unwrap_or_default()
             .max(1)
             .min(attempt.remaining);
-        let read = match &found {
-            Ok(found) => {
+        let read = match &resolved {
+            Ok(resolved) => {
                 let read = self
-                    .read(attempt, found, offset, remaining, &mut out.bytes)
+                    .read(attempt, resolved, offset, remaining, &mut out.bytes)
                     .await;
                 read.map_err(|error| error.code)
             }
@@ -249,17 +249,17 @@ impl FetchScanState {
     async fn read(
         &mut self,
         attempt: &mut FetchAttempt<'_>,
-        found: &TopicPartition,
+        resolved: &TopicPartition,
         offset: i64,
         remaining: usize,
         out: &mut Vec<u8>,
     ) -> Result<ReportedOffsets, KafkaError> {
         let handle = &attempt.client.handle;
-        let pattern = &found.pattern;
-        let id = found.id;
+        let pattern = &resolved.pattern;
+        let id = resolved.id;
         let out_of_range = || KafkaError::new(OFFSET_OUT_OF_RANGE, "the topic has no such offset");
         let offset = Offset(u64::try_from(offset).map_err(|_| out_of_range())?);
-        if found.is_deleted {
+        if resolved.is_deleted {
             return Ok(ReportedOffsets::stable(Offset(0), offset));
         }
 
@@ -274,15 +274,15 @@ impl FetchScanState {
             }
         }
 
-        let isolation = found.isolation(attempt.isolation);
+        let isolation = resolved.isolation(attempt.isolation);
         let partition_end = partition.end_for(isolation);
         attempt.ends.entry(id).or_insert((isolation, partition_end));
 
-        let report = |start, end| reported_offsets(found, isolation, &partition, start, end);
+        let report = |start, end| reported_offsets(resolved, isolation, &partition, start, end);
 
         let is_pattern = pattern.as_literal().is_none();
         let from = self.scan_start(pattern, id, offset);
-        let range = match range_without_search(found, &partition, from, partition_end) {
+        let range = match range_without_search(resolved, &partition, from, partition_end) {
             Some(range) => range,
             None => handle.offset_range(pattern, id).await?,
         };
@@ -300,7 +300,7 @@ impl FetchScanState {
         let mut scanned_to = partition_end.max(from);
         let mut is_truncated = false;
         if from < range.end {
-            let mut batches = BatchEncoder::new(found.uses_log_append_time);
+            let mut batches = BatchEncoder::new(resolved.uses_log_append_time);
             let limit = out.len() + remaining;
             let filter = handle.filter(pattern)?.with_isolation(isolation);
             let initial_len = out.len();
@@ -318,12 +318,12 @@ impl FetchScanState {
             batches.close(out);
 
             // The read skips records that retention has deleted in the meantime.
-            if found.is_exclusive && local_replica(handle, id)?.start > offset {
+            if resolved.is_exclusive && local_replica(handle, id)?.start > offset {
                 return Err(out_of_range());
             }
 
             // The last records are aborted or compacted, and the client must still reach the end.
-            if found.is_exclusive && !is_truncated && end < scanned_to {
+            if resolved.is_exclusive && !is_truncated && end < scanned_to {
                 put_gap_batch(
                     out,
                     scanned_to.0 - 1,
@@ -364,20 +364,20 @@ impl FetchScanState {
 /// Returns the offsets of a topic if the bounds of its partition can stand for them. For a pattern they do, unless
 /// retention may have deleted requested records. Computing the exact range would visit every matching topic.
 fn range_without_search(
-    found: &TopicPartition,
+    resolved: &TopicPartition,
     partition: &PartitionView,
     from: Offset,
     end: Offset,
 ) -> Option<OffsetRange> {
     let start = partition.start;
-    if found.is_exclusive {
+    if resolved.is_exclusive {
         return Some(OffsetRange {
             start,
             end,
             lost_before: start,
         });
     }
-    if found.pattern.as_literal().is_none() && from >= start {
+    if resolved.pattern.as_literal().is_none() && from >= start {
         return Some(OffsetRange {
             start,
             end,
@@ -390,14 +390,14 @@ fn range_without_search(
 /// Returns the offsets for a response. `end` is where the topic ends for this client. It may be beyond the offsets in
 /// `partition`, which were read earlier.
 fn reported_offsets(
-    found: &TopicPartition,
+    resolved: &TopicPartition,
     isolation: IsolationLevel,
     partition: &PartitionView,
     start: Offset,
     end: Offset,
 ) -> ReportedOffsets {
     match isolation {
-        _ if !found.is_exclusive => ReportedOffsets::stable(start, end),
+        _ if !resolved.is_exclusive => ReportedOffsets::stable(start, end),
         IsolationLevel::ReadUncommitted => ReportedOffsets {
             start,
             last_stable: partition.end.min(end),
@@ -432,9 +432,9 @@ fn put_partition_header(
 /// Replaces the partitions that are on other brokers by the error that sends a client to their leaders.
 fn on_this_broker(
     client: &KafkaClient,
-    found: Vec<Result<TopicPartition, ErrorCode>>,
+    resolved: Vec<Result<TopicPartition, ErrorCode>>,
 ) -> Vec<Result<TopicPartition, ErrorCode>> {
-    found
+    resolved
         .into_iter()
         .map(|result| match result {
             Ok(partition) if client.handle.partitions().is_remote(partition.id) => {
@@ -446,8 +446,8 @@ fn on_this_broker(
 }
 
 /// Returns the distinct partitions among the results of [`readable_partitions`].
-fn partition_ids(found: &[Result<TopicPartition, ErrorCode>]) -> Vec<PartitionId> {
-    let mut ids: Vec<_> = found
+fn partition_ids(resolved: &[Result<TopicPartition, ErrorCode>]) -> Vec<PartitionId> {
+    let mut ids: Vec<_> = resolved
         .iter()
         .flatten()
         .map(|partition| partition.id)
@@ -463,7 +463,7 @@ pub(super) async fn list_offsets(
     topics: TopicList<'_, ListOffsetsPartition>,
     out: &mut Encoder,
 ) {
-    let found = on_this_broker(
+    let resolved = on_this_broker(
         client,
         readable_partitions(client, topics.clone(), |partition| partition.index).await,
     );
@@ -471,23 +471,23 @@ pub(super) async fn list_offsets(
     // This broker catches up with the log first. An outdated end offset would make a new consumer begin too early.
     let caught_up = client
         .handle
-        .read_barrier(ReadScope::Partitions(&partition_ids(&found)))
+        .read_barrier(ReadScope::Partitions(&partition_ids(&resolved)))
         .await;
-    let mut found = found.into_iter();
+    let mut resolved = resolved.into_iter();
     out.throttle(2).count(topics.len());
 
     for (name, requested) in topics {
         out.string(name).count(requested.len());
-        for (ListOffsetsPartition { index, time_ms }, found) in requested.zip(&mut found) {
-            let result = match found {
+        for (ListOffsetsPartition { index, time_ms }, resolved) in requested.zip(&mut resolved) {
+            let result = match resolved {
                 Ok(_) if caught_up.is_err() => Err(NOT_LEADER_OR_FOLLOWER),
                 // A negative time stands for the start or the end. No record has any other time.
-                Ok(found) if found.is_deleted => Ok((-1, if time_ms < 0 { 0 } else { -1 })),
-                Ok(found) => offset_for_timestamp(
+                Ok(resolved) if resolved.is_deleted => Ok((-1, if time_ms < 0 { 0 } else { -1 })),
+                Ok(resolved) => offset_for_timestamp(
                     client,
-                    &found.pattern,
-                    found.id,
-                    found.isolation(isolation),
+                    &resolved.pattern,
+                    resolved.id,
+                    resolved.isolation(isolation),
                     time_ms,
                 )
                 .await
@@ -508,25 +508,25 @@ pub(super) async fn offset_for_leader_epoch(
     topics: TopicList<'_, i32>,
     out: &mut Encoder,
 ) {
-    let found = on_this_broker(
+    let resolved = on_this_broker(
         client,
         readable_partitions(client, topics.clone(), |index| index).await,
     );
-    let ids = partition_ids(&found);
+    let ids = partition_ids(&resolved);
     let caught_up = client
         .handle
         .strict_read_barrier(ReadScope::Partitions(&ids))
         .await;
     let caught_up = caught_up.map_err(|error| KafkaError::from(error).code);
-    let mut found = found.into_iter();
+    let mut resolved = resolved.into_iter();
     out.throttle(2).count(topics.len());
 
     for (name, requested) in topics {
         out.string(name).count(requested.len());
-        for (index, found) in requested.zip(&mut found) {
-            let end = found.and_then(|found| {
+        for (index, resolved) in requested.zip(&mut resolved) {
+            let end = resolved.and_then(|resolved| {
                 caught_up?;
-                let replica = client.handle.partitions().get(found.id);
+                let replica = client.handle.partitions().get(resolved.id);
                 Ok(replica.map_or(0, |replica| replica.high_watermark.0.cast_signed()))
             });
             out.i16(end.err().unwrap_or(NONE))

@@ -118,8 +118,8 @@ impl KafkaClient {
     ) -> Result<T, ErrorCode> {
         loop {
             let changed = self.server.coordinator.changed.notified();
-            if let Some(found) = self.with_group(id, &mut poll)? {
-                return Ok(found);
+            if let Some(outcome) = self.with_group(id, &mut poll)? {
+                return Ok(outcome);
             }
             // The result is ignored, because the group is checked again after both a change and a timeout.
             let _ = timeout(POLL_INTERVAL, changed).await;
@@ -213,7 +213,7 @@ pub(super) async fn find_coordinator(
         error => TransactionError::from(error).into(),
     });
 
-    let found = allowed.and_then(|()| {
+    let coordinator_node = allowed.and_then(|()| {
         let electing = || {
             KafkaError::new(
                 COORDINATOR_NOT_AVAILABLE,
@@ -222,9 +222,9 @@ pub(super) async fn find_coordinator(
         };
         client.coordinator().ok_or_else(electing)
     });
-    let (code, text) = error::code_and_message(&found);
+    let (code, text) = error::code_and_message(&coordinator_node);
     out.throttle(1).i16(code).since(1).nullable_string(text);
-    match &found {
+    match &coordinator_node {
         Ok(node) => out.i32(node.id).string(&node.host).i32(node.port),
         Err(_) => out.i32(-1).string("").i32(-1),
     };

@@ -100,9 +100,9 @@ pub(super) async fn resolve_commit(
 ) -> (GroupOffsets<u32>, Vec<ErrorCode>) {
     let mut new = GroupOffsets::<u32>::new();
     let mut codes = Vec::new();
-    let found = readable_partitions(client, topics.clone(), |partition| partition.index).await;
-    for (requested, found) in topics.flat_map(|(_, partitions)| partitions).zip(found) {
-        codes.push(match found {
+    let resolved = readable_partitions(client, topics.clone(), |partition| partition.index).await;
+    for (requested, resolved) in topics.flat_map(|(_, partitions)| partitions).zip(resolved) {
+        codes.push(match resolved {
             // This is the code after which clients repeat a commit.
             Err(NOT_LEADER_OR_FOLLOWER) => COORDINATOR_NOT_AVAILABLE,
             Err(code) => code,
@@ -244,7 +244,7 @@ fn put_offsets(
     out: &mut Encoder,
 ) {
     let put = |out: &mut Encoder, topic: Result<&str, ErrorCode>, index| {
-        let found = match topic {
+        let lookup = match topic {
             Ok(topic) if unstable.contains(&(topic.to_owned(), index)) => {
                 Err(UNSTABLE_OFFSET_COMMIT)
             }
@@ -253,12 +253,12 @@ fn put_offsets(
                 .and_then(|partitions| partitions.get(&index))),
             Err(code) => Err(code),
         };
-        let (offset, metadata) = match found {
+        let (offset, metadata) = match lookup {
             Ok(Some((offset, metadata))) => (*offset, metadata.as_str()),
             _ => (-1, ""),
         };
         out.i32(index).i64(offset).since(5).i32(-1).string(metadata);
-        out.i16(found.err().unwrap_or(NONE)).tagged_fields();
+        out.i16(lookup.err().unwrap_or(NONE)).tagged_fields();
     };
 
     out.throttle(3);

@@ -122,11 +122,11 @@ impl TimeIndexes {
             .get(id)
             .map_or(Offset(0), |partition| partition.start);
         while !offsets.is_empty() {
-            let (found, end) = self.with_index(id, |index| {
+            let (candidate, end) = self.with_index(id, |index| {
                 (index.find(offsets.start, time_ms), index.end())
             });
-            if let Some(found) = found {
-                return Ok((found.start < offsets.end).then_some(found));
+            if let Some(candidate) = candidate {
+                return Ok((candidate.start < offsets.end).then_some(candidate));
             }
 
             offsets.start = offsets.start.max(end);
@@ -188,8 +188,8 @@ pub(super) async fn offset_for_timestamp(
 
     let filter = handle.filter(pattern)?.with_isolation(isolation);
     let mut from = range.start;
-    let mut found = None;
-    while found.is_none() && from < range.end {
+    let mut first_match = None;
+    while first_match.is_none() && from < range.end {
         let candidates = indexes
             .find(handle, partition, from..range.end, time_ms)
             .await?;
@@ -198,12 +198,12 @@ pub(super) async fn offset_for_timestamp(
         };
         let reading = handle.read_from(partition, start, &filter, |offset, record| {
             let record_ms = record.create_time_ms();
-            found = (record_ms >= time_ms).then_some((record_ms, offset.0.cast_signed()));
-            found.is_none() && offset < end
+            first_match = (record_ms >= time_ms).then_some((record_ms, offset.0.cast_signed()));
+            first_match.is_none() && offset < end
         });
         from = reading.await?.max(end);
     }
-    Ok(found.unwrap_or((NO_TIMESTAMP, -1)))
+    Ok(first_match.unwrap_or((NO_TIMESTAMP, -1)))
 }
 
 #[cfg(test)]

@@ -94,13 +94,13 @@ pub(super) async fn readable_partitions<T>(
     topics: TopicList<'_, T>,
     index_of: fn(T) -> i32,
 ) -> Vec<Result<TopicPartition, ErrorCode>> {
-    let mut found: Vec<Result<TopicPartition, ErrorCode>> = Vec::new();
+    let mut resolved: Vec<Result<TopicPartition, ErrorCode>> = Vec::new();
     let mut refreshed: Option<Result<(), ErrorCode>> = None;
     for (name, requested) in topics {
         let pattern = authorize_read(client, name);
-        let first = found.len();
-        found.extend(look_up(client, &pattern, requested.clone().map(index_of)));
-        if found[first..]
+        let first = resolved.len();
+        resolved.extend(look_up(client, &pattern, requested.clone().map(index_of)));
+        if resolved[first..]
             .iter()
             .any(|result| matches!(result, Err(UNKNOWN_TOPIC_OR_PARTITION)))
         {
@@ -108,12 +108,12 @@ pub(super) async fn readable_partitions<T>(
                 refreshed = Some(refresh(client).await.map_err(|error| error.code));
             }
             let pattern = refreshed.unwrap_or(Ok(())).and(pattern);
-            found.truncate(first);
-            found.extend(look_up(client, &pattern, requested.map(index_of)));
+            resolved.truncate(first);
+            resolved.extend(look_up(client, &pattern, requested.map(index_of)));
         }
         consume_budget().await;
     }
-    found
+    resolved
 }
 
 fn look_up(

@@ -199,12 +199,13 @@ pub(super) async fn add_partitions(
             .flat_map(|(name, indexes)| writable_partitions(client, name, indexes))
             .collect()
     };
-    let mut found = look_up();
-    if found.contains(&Err(UNKNOWN_TOPIC_OR_PARTITION)) && topics::refresh(client).await.is_ok() {
-        found = look_up();
+    let mut resolved = look_up();
+    if resolved.contains(&Err(UNKNOWN_TOPIC_OR_PARTITION)) && topics::refresh(client).await.is_ok()
+    {
+        resolved = look_up();
     }
 
-    let added = match found.iter().copied().collect::<Result<Vec<_>, _>>() {
+    let added = match resolved.iter().copied().collect::<Result<Vec<_>, _>>() {
         Ok(ids) => {
             client
                 .coordinate(
@@ -217,12 +218,12 @@ pub(super) async fn add_partitions(
         Err(_) => Err(OPERATION_NOT_ATTEMPTED),
     };
 
-    let mut found = found.into_iter();
+    let mut resolved = resolved.into_iter();
     out.throttle(0).count(topics.len());
     for (name, indexes) in topics {
         out.string(name).count(indexes.len());
-        for (index, found) in indexes.zip(&mut found) {
-            let code = code(found.and(added), 2, out);
+        for (index, resolved) in indexes.zip(&mut resolved) {
+            let code = code(resolved.and(added), 2, out);
             out.i32(index).i16(code).tagged_fields();
         }
         out.tagged_fields();

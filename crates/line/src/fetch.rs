@@ -123,8 +123,8 @@ pub(crate) async fn fetch(
             let scanned = scan(store, &filter, partition, &mut cursor, max - sent, out).await;
             next.set(partition, cursor);
             match scanned {
-                Ok(found) => {
-                    sent += found;
+                Ok(record_count) => {
+                    sent += record_count;
                     if sent < max && !is_caught_up {
                         // The scan reached the end of this broker's replica, but other brokers may have more
                         // records. So wait until the replica is up to date, and scan again.

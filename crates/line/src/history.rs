@@ -182,16 +182,16 @@ pub(crate) async fn handle(
         } => {
             let after = after.map(|(topic, ms)| (topic.to_owned(), ms.min(MS_MAX).cast_signed()));
             let page = read(store, input_closed, move |reader, rows| {
-                let mut found = match scope {
+                let mut row_reader = match scope {
                     HistoryScope::Before(ends) => reader.rows(&pattern, signed(times), &ends)?,
                     HistoryScope::Last => {
                         reader.last_rows(&pattern, signed(times), &|_, _| true)?
                     }
                 };
                 if let Some((topic, ms)) = after {
-                    found.skip_to(&topic, ms);
+                    row_reader.skip_to(&topic, ms);
                 }
-                Ok(found.read(&mut |topic, ms, payload| {
+                Ok(row_reader.read(&mut |topic, ms, payload| {
                     rows.push(topic, ms, payload);
                     rows.bytes.len() < HISTORY_PAGE_BYTES
                 })?)
@@ -226,8 +226,8 @@ pub(crate) async fn handle(
 }
 
 /// Sends the rows, and then the end of the reply.
-async fn send_rows(found: Rows, out: &mut WriteBuffer) -> Result<(), CommandError> {
-    let Rows { bytes, rows } = found;
+async fn send_rows(encoded: Rows, out: &mut WriteBuffer) -> Result<(), CommandError> {
+    let Rows { bytes, rows } = encoded;
     let count = rows.len() as u64;
     let mut rest = &bytes[..];
     for Row {

@@ -86,10 +86,10 @@ impl Log {
                 bytes: segment.summary().size,
                 compressed_bytes: staged.bytes(),
             };
-            self.submit_and_wait(|done| WriterOp::SwapCompressed {
+            self.submit_and_wait(|on_done| WriterOp::SwapCompressed {
                 segment: segment.clone(),
                 staged,
-                done,
+                on_done,
             })
             .inspect_err(|_| skip())?;
             if !segment.skip_compression.load(Ordering::Relaxed) {

@@ -166,15 +166,15 @@ impl Log {
             .store(bytes, Ordering::Relaxed);
     }
 
-    /// Appends batches and assigns them the next offsets. The batches can be read when the call returns. `done` is
+    /// Appends batches and assigns them the next offsets. The batches can be read when the call returns. `on_done` is
     /// called when they are as durable as the log's options require. If the write queue is full, the call waits for the
     /// writer to drain it. If the log is driven, the call performs queued writes itself.
     ///
     /// # Errors
     /// When the batches do not follow the last entry, or the log accepts no writes. Then nothing was appended, and
-    /// `done` is not called.
-    pub fn append(&self, batches: Vec<Batch>, done: DoneCallback) -> Result<(), LogError> {
-        self.append_in_order(batches, done, Some)
+    /// `on_done` is not called.
+    pub fn append(&self, batches: Vec<Batch>, on_done: DoneCallback) -> Result<(), LogError> {
+        self.append_in_order(batches, on_done, Some)
     }
 
     /// Like [`Self::append`], but may wait for the disk. If the disk has been fast, a short append is written in the
@@ -182,8 +182,12 @@ impl Log {
     ///
     /// # Errors
     /// Fails in the same cases as [`Self::append`].
-    pub fn append_inline(&self, batches: Vec<Batch>, done: DoneCallback) -> Result<(), LogError> {
-        self.append_in_order(batches, done, |op| {
+    pub fn append_inline(
+        &self,
+        batches: Vec<Batch>,
+        on_done: DoneCallback,
+    ) -> Result<(), LogError> {
+        self.append_in_order(batches, on_done, |op| {
             let rest = self.inner.writer_handle.try_run_inline(op);
             let counter = match rest {
                 Some(WriterOp::Append { .. }) => &self.inner.shared.inline_misses,
@@ -208,7 +212,7 @@ impl Log {
     fn append_in_order(
         &self,
         batches: Vec<Batch>,
-        done: DoneCallback,
+        on_done: DoneCallback,
         try_inline: impl FnOnce(WriterOp) -> Option<WriterOp>,
     ) -> Result<(), LogError> {
         let submit = self.inner.submit.lock();
@@ -230,7 +234,7 @@ impl Log {
             .map(|write| write.batch.header.stored_len())
             .sum();
         shared.queued_bytes.fetch_add(bytes, Ordering::Relaxed);
-        if let Some(op) = try_inline(WriterOp::Append { writes, done }) {
+        if let Some(op) = try_inline(WriterOp::Append { writes, on_done }) {
             self.enqueue(*submit, op).map_err(|_| LogError::Closed)?;
         }
 
@@ -239,21 +243,21 @@ impl Log {
         Ok(())
     }
 
-    /// Saves Raft's vote, at most `VOTE_BYTES_MAX` bytes. `done` is called when the vote is durable. Earlier
+    /// Saves Raft's vote, at most `VOTE_BYTES_MAX` bytes. `on_done` is called when the vote is durable. Earlier
     /// operations finish before that, and are as durable as the log's options require.
-    pub fn save_vote(&self, vote: Vec<u8>, done: DoneCallback) {
+    pub fn save_vote(&self, vote: Vec<u8>, on_done: DoneCallback) {
         if vote.len() > VOTE_BYTES_MAX {
             let message = format!(
                 "a vote must have at most {VOTE_BYTES_MAX} bytes, not {}",
                 vote.len()
             );
-            done(Err(io::Error::new(io::ErrorKind::InvalidInput, message)));
+            on_done(Err(io::Error::new(io::ErrorKind::InvalidInput, message)));
             return;
         }
 
         let queued = {
             let submit = self.inner.submit.lock();
-            self.enqueue(*submit, WriterOp::Vote { vote, done })
+            self.enqueue(*submit, WriterOp::Vote { vote, on_done })
         };
         self.finish_submit(queued);
     }
@@ -300,7 +304,7 @@ impl Log {
     /// Returns the file system's error. The previous checkpoint then remains.
     pub fn save_checkpoint(&self, index: RaftIndex, bytes: Vec<u8>) -> io::Result<()> {
         let _guard = self.inner.checkpoint.lock();
-        self.submit_and_wait(|done| WriterOp::Sync { done })?;
+        self.submit_and_wait(|on_done| WriterOp::Sync { on_done })?;
         let shared = &self.inner.shared;
         checkpoint::write(&*shared.disk, &shared.dir, index, &bytes)
     }
@@ -318,15 +322,15 @@ impl Log {
     }
 
     /// Removes every entry after `last`; their offsets will be assigned again. The call returns when the entries are no
-    /// longer visible and everything queued before is written. The caller may then append at once. `done` is called
+    /// longer visible and everything queued before is written. The caller may then append at once. `on_done` is called
     /// when the truncation is durable.
-    pub fn truncate_after(&self, last: Option<RaftIndex>, done: DoneCallback) {
+    pub fn truncate_after(&self, last: Option<RaftIndex>, on_done: DoneCallback) {
         let (applied_tx, applied_rx) = bounded(0);
         let queued = {
             let submit = self.inner.submit.lock();
             let op = WriterOp::Truncate {
                 last,
-                done,
+                on_done,
                 applied_tx,
             };
             let queued = self.enqueue(*submit, op);
@@ -339,9 +343,9 @@ impl Log {
     }
 
     /// Removes every entry up to and including `upto`, which the log must hold. The log then starts after `upto`, but
-    /// only whole segments are deleted. `done` is called when the purge is durable.
-    pub fn purge(&self, upto: RaftIndex, done: DoneCallback) {
-        self.purge_with(upto, None, None, done);
+    /// only whole segments are deleted. `on_done` is called when the purge is durable.
+    pub fn purge(&self, upto: RaftIndex, on_done: DoneCallback) {
+        self.purge_with(upto, None, None, on_done);
     }
 
     /// Like `purge`, but `upto` may be past the log's end, as happens when a snapshot replaces the entries. In that
@@ -352,9 +356,9 @@ impl Log {
         term: Term,
         upto: RaftIndex,
         end_offset: Option<Offset>,
-        done: DoneCallback,
+        on_done: DoneCallback,
     ) {
-        self.purge_with(upto, Some(term), end_offset, done);
+        self.purge_with(upto, Some(term), end_offset, on_done);
     }
 
     /// Seals the open segment if it holds a batch, and begins an empty one. Returns when that is durable. Appends need
@@ -369,9 +373,9 @@ impl Log {
         if let LogHealth::Failed(reason) = shared.health() {
             return Err(io::Error::other(LogError::Failed(reason)));
         }
-        self.submit_and_wait(|done| {
+        self.submit_and_wait(|on_done| {
             let next = shared.state.write().plan_roll(&shared.dir);
-            WriterOp::Roll { next, done }
+            WriterOp::Roll { next, on_done }
         })
     }
 
@@ -394,7 +398,7 @@ impl Log {
         upto: RaftIndex,
         term: Option<Term>,
         end_offset: Option<Offset>,
-        done: DoneCallback,
+        on_done: DoneCallback,
     ) {
         let submit = self.inner.submit.lock();
         let last = self.inner.shared.state.read().last;
@@ -405,7 +409,7 @@ impl Log {
                 "cannot purge up to entry {upto}: the log ends before it, \
                  and its term and offset were not supplied"
             );
-            done(Err(io::Error::new(io::ErrorKind::InvalidInput, message)));
+            on_done(Err(io::Error::new(io::ErrorKind::InvalidInput, message)));
             return;
         }
 
@@ -417,7 +421,7 @@ impl Log {
             upto,
             term,
             end_offset,
-            done,
+            on_done,
             applied_tx,
         };
         let queued = self.enqueue(*submit, op);
@@ -603,14 +607,14 @@ impl Log {
         op: impl FnOnce(DoneCallback) -> WriterOp,
     ) -> io::Result<()> {
         let (sender, receiver) = bounded(1);
-        let done = Box::new(move |result| drop(sender.send(result)));
+        let on_done = Box::new(move |result| drop(sender.send(result)));
 
         let queued = {
             let submit = self.inner.submit.lock();
             if *submit == SubmitState::Closed {
                 return Err(io::Error::other(LogError::Closed));
             }
-            self.enqueue(*submit, op(done))
+            self.enqueue(*submit, op(on_done))
         };
         self.finish_submit(queued);
         self.inner.writer_handle.drain();

@@ -151,82 +151,82 @@ impl LogWriter {
             .unwrap_or_default()
     }
 
-    fn complete(&mut self, done: DoneCallback, result: io::Result<()>) {
+    fn complete(&mut self, on_done: DoneCallback, result: io::Result<()>) {
         match &mut self.deferred {
-            Some(deferred) => deferred.push((done, result)),
-            None => done(result),
+            Some(deferred) => deferred.push((on_done, result)),
+            None => on_done(result),
         }
     }
 
     fn complete_all(&mut self, waiters: Vec<DoneCallback>, result: &io::Result<()>) {
-        for done in waiters {
-            self.complete(done, result.as_ref().copied().map_err(clone_error));
+        for on_done in waiters {
+            self.complete(on_done, result.as_ref().copied().map_err(clone_error));
         }
     }
 
     /// Handles an operation. Returns `true` if it closes the log.
     fn handle_op(&mut self, op: WriterOp) -> bool {
         match op {
-            WriterOp::Append { writes, done } => {
+            WriterOp::Append { writes, on_done } => {
                 self.writes.extend(writes);
-                self.append_waiters.push(done);
+                self.append_waiters.push(on_done);
             }
             WriterOp::Wake => {}
             WriterOp::Close => {
                 self.flush();
                 return true;
             }
-            WriterOp::Vote { vote, done } => {
+            WriterOp::Vote { vote, on_done } => {
                 self.flush();
                 let saved = self.try_or_fail("save the vote", |writer| writer.save_vote(&vote));
                 if saved.is_ok() {
                     self.shared.status.lock().vote = Some(vote);
                 }
-                self.complete(done, saved);
+                self.complete(on_done, saved);
             }
             WriterOp::Truncate {
                 last,
-                done,
+                on_done,
                 applied_tx,
             } => {
                 self.flush();
                 let truncated = self.truncate(last);
                 drop(applied_tx);
-                self.complete(done, truncated);
+                self.complete(on_done, truncated);
             }
             WriterOp::Purge {
                 upto,
                 term,
                 end_offset,
-                done,
+                on_done,
                 applied_tx,
             } => {
                 self.flush();
                 let purged = self.purge(upto, term, end_offset);
                 drop(applied_tx);
-                self.complete(done, purged);
+                self.complete(on_done, purged);
             }
-            WriterOp::Sync { done } if self.wake_after_sync.is_some() => {
+            WriterOp::Sync { on_done } if self.wake_after_sync.is_some() => {
                 self.flush();
-                self.sync_waiters.push(done);
+                self.sync_waiters.push(on_done);
             }
-            WriterOp::Sync { done } => {
+            WriterOp::Sync { on_done } => {
                 self.flush();
                 let synced = self.try_or_fail("sync", Self::sync);
-                self.complete(done, synced);
+                self.complete(on_done, synced);
             }
-            WriterOp::Roll { next, done } => {
+            WriterOp::Roll { next, on_done } => {
                 self.flush();
                 let rolled = self.roll(&next);
-                self.complete(done, rolled);
+                self.complete(on_done, rolled);
             }
             WriterOp::SwapCompressed {
                 segment,
                 staged,
-                done,
+                on_done,
             } => {
                 let swapped = self.swap_compressed(&segment, staged);
-                self.complete(done, swapped);
+                self.complete(on_done, swapped);
             }
         }
         false

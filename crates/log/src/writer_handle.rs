@@ -243,8 +243,10 @@ impl WriterCell {
     fn run_callbacks(&self) {
         loop {
             let next = self.completions.lock().pop_front();
-            let Some((done, result)) = next else { return };
-            done(result);
+            let Some((on_done, result)) = next else {
+                return;
+            };
+            on_done(result);
         }
     }
 }

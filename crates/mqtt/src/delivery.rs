@@ -338,19 +338,19 @@ impl MessageSender {
         };
 
         // `found` maps each position to its record, or to `None` if the record exists but exceeds the memory budget.
-        let mut found = HashMap::new();
+        let mut read_by_position = HashMap::new();
         let mut bytes = 0;
         let reading = handle.read_at(&positions, |partition, offset, record| {
             let fits = bytes < READ_AHEAD_BYTES || (partition, offset) == *first;
             let read = fits
                 .then(|| LoadedRecord::new(Delivery::new((0, 0), DeliverySource::Plain), record));
-            found.insert((partition, offset), read);
+            read_by_position.insert((partition, offset), read);
             bytes += LoadedRecord::bytes(record);
         });
         reading.await?;
 
         for position in &positions {
-            let read = found.get_mut(position).map(Option::take);
+            let read = read_by_position.get_mut(position).map(Option::take);
             let Some((reason, delivery)) = list.pop_front_if(|_| !matches!(read, Some(None)))
             else {
                 break;

@@ -530,11 +530,11 @@ impl Queue {
         ids: Range<u64>,
         predicate: impl Fn(&MessageMeta) -> bool,
     ) -> impl Iterator<Item = MessageSlice> {
-        let found = self
+        let matching_ranges = self
             .ranges
             .overlapping(ids.clone())
             .filter(move |(_, range)| predicate(&range.meta));
-        found.map(move |(first, range)| {
+        matching_ranges.map(move |(first, range)| {
             let id = first.max(ids.start);
             let end = (first + u64::from(range.count)).min(ids.end);
             MessageSlice {

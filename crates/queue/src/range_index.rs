@@ -118,14 +118,14 @@ impl RangeIndex {
         ids: Range<u64>,
         predicate: impl Fn(&MessageMeta) -> bool,
     ) -> Vec<(u64, MessageRange)> {
-        let found = self
+        let matching_ids = self
             .overlapping(ids.clone())
             .filter(|(_, range)| predicate(&range.meta))
             .map(|(id, _)| id)
             .collect::<Vec<_>>();
 
-        let mut extracted = Vec::with_capacity(found.len());
-        for mut id in found {
+        let mut extracted = Vec::with_capacity(matching_ids.len());
+        for mut id in matching_ids {
             let Some(mut range) = self.remove(id) else {
                 continue;
             };

@@ -115,21 +115,21 @@ impl<'a> CandidateSeries<'a> {
                 continue;
             }
 
-            let mut found = Vec::new();
+            let mut matching_ids = Vec::new();
             scan(&matcher, &mut |value, postings| {
-                let start = found.len();
+                let start = matching_ids.len();
                 match &ids {
-                    Some(ids) => found.extend(intersection(ids, postings)),
-                    None => found.extend(postings.iter().take_while(|id| **id < count)),
+                    Some(ids) => matching_ids.extend(intersection(ids, postings)),
+                    None => matching_ids.extend(postings.iter().take_while(|id| **id < count)),
                 }
-                if found.len() > start && !matcher.accepts(value) {
-                    found.truncate(start);
+                if matching_ids.len() > start && !matcher.accepts(value) {
+                    matching_ids.truncate(start);
                 }
                 matcher.may_accept_after(value) && budget.check().is_ok()
             })?;
             budget.check()?;
-            found.sort_unstable();
-            ids = Some(found);
+            matching_ids.sort_unstable();
+            ids = Some(matching_ids);
         }
 
         Ok(Self {

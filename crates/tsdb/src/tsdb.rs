@@ -365,7 +365,7 @@ impl Tsdb {
         let series = self.find(labels, &range)?;
         let chunks = series.chunks(&range)?;
 
-        let mut found = Vec::new();
+        let mut hashed_samples = Vec::new();
         let mut decoded = Samples::default();
         for (index, info) in chunks.infos.iter().enumerate() {
             let start = times.partition_point(|ms| *ms < info.first_ms);
@@ -378,9 +378,9 @@ impl Tsdb {
             let indexes = times[start..end]
                 .iter()
                 .filter_map(|ms| decoded.times.binary_search(ms).ok());
-            found.extend(indexes.map(|index| decoded.hashed(index)));
+            hashed_samples.extend(indexes.map(|index| decoded.hashed(index)));
         }
-        Ok(found)
+        Ok(hashed_samples)
     }
 
     /// Returns the first `count_max` samples that a series has in a range.
@@ -397,19 +397,19 @@ impl Tsdb {
         let series = self.find(labels, times)?;
         let chunks = series.chunks(times)?;
 
-        let mut found = Vec::new();
+        let mut hashed_samples = Vec::new();
         let mut decoded = Samples::default();
         for index in 0..chunks.infos.len() {
-            if found.len() == count_max {
+            if hashed_samples.len() == count_max {
                 break;
             }
             budget.check()?;
             chunks.decode(index, &mut decoded)?;
             decoded.retain(times);
-            let count = decoded.times.len().min(count_max - found.len());
-            found.extend((0..count).map(|index| decoded.hashed(index)));
+            let count = decoded.times.len().min(count_max - hashed_samples.len());
+            hashed_samples.extend((0..count).map(|index| decoded.hashed(index)));
         }
-        Ok(found)
+        Ok(hashed_samples)
     }
 
     fn find(&self, labels: &str, times: &RangeInclusive<i64>) -> Result<SelectedSeries, TsdbError> {

@@ -113,17 +113,18 @@ pub async fn release_older(
     partitions: Vec<Arc<PartitionProxy>>,
     patterns: Vec<Pattern>,
 ) -> Result<BTreeMap<String, (u64, PartitionId)>, StoreError> {
-    let found = query_all(partitions, &RetainedQuery(patterns)).await?;
+    let retained_by_partition = query_all(partitions, &RetainedQuery(patterns)).await?;
 
     let mut newest = BTreeMap::new();
-    for (proxy, entries) in &found {
+    for (proxy, entries) in &retained_by_partition {
         for entry in entries {
-            let known: &mut (u64, PartitionId) = newest.entry(entry.topic.clone()).or_default();
-            *known = (*known).max((entry.time_us, proxy.id));
+            let newest_of_topic: &mut (u64, PartitionId) =
+                newest.entry(entry.topic.clone()).or_default();
+            *newest_of_topic = (*newest_of_topic).max((entry.time_us, proxy.id));
         }
     }
 
-    for (proxy, entries) in found {
+    for (proxy, entries) in retained_by_partition {
         let superseded: Vec<_> = entries
             .into_iter()
             .filter(|entry| newest[&entry.topic].1 != proxy.id)

@@ -123,12 +123,12 @@ mod tests {
         let kind = BatchKind::Command;
         let batch = Batch::new(index, Term(1), kind, RecordBatch::opaque("x"));
         let (sender, receiver) = bounded(1);
-        let done = move |_| {
+        let on_done = move |_| {
             sender
                 .send(std::thread::current().id())
                 .expect("the test waits")
         };
-        log.append_inline(vec![batch], Box::new(done))
+        log.append_inline(vec![batch], Box::new(on_done))
             .expect("appended");
         receiver.recv().expect("completed") == std::thread::current().id()
     }

@@ -25,17 +25,17 @@ pub(crate) type PendingCallback = (DoneCallback, io::Result<()>);
 pub(crate) enum WriterOp {
     Append {
         writes: Vec<PendingWrite>,
-        done: DoneCallback,
+        on_done: DoneCallback,
     },
     Vote {
         vote: Vec<u8>,
-        done: DoneCallback,
+        on_done: DoneCallback,
     },
     /// Removes every entry after `last`. The writer drops `applied_tx` to signal that the truncation is visible in the
     /// log's state.
     Truncate {
         last: Option<RaftIndex>,
-        done: DoneCallback,
+        on_done: DoneCallback,
         applied_tx: Sender<()>,
     },
     /// Removes every entry up to `upto`. The writer drops the sender `applied_tx` to signal that the purge is visible
@@ -44,23 +44,23 @@ pub(crate) enum WriterOp {
         upto: RaftIndex,
         term: Option<Term>,
         end_offset: Option<Offset>,
-        done: DoneCallback,
+        on_done: DoneCallback,
         applied_tx: Option<Sender<()>>,
     },
     /// Makes all earlier operations durable, regardless of the log's fsync option.
     Sync {
-        done: DoneCallback,
+        on_done: DoneCallback,
     },
     /// Seals the open segment and creates the file of `next`, unless `next` is the open segment.
     Roll {
         next: Arc<Segment>,
-        done: DoneCallback,
+        on_done: DoneCallback,
     },
     /// Replaces a sealed segment by its compressed copy, which is already written under a temporary name.
     SwapCompressed {
         segment: Arc<Segment>,
         staged: StagedSegment,
-        done: DoneCallback,
+        on_done: DoneCallback,
     },
     /// Wakes the writer for work that is not in the queue, such as writing the position that was passed to
     /// `Log::save_committed`.
@@ -72,13 +72,15 @@ impl WriterOp {
     /// Completes an operation with the error that the log is closed.
     pub(crate) fn fail_closed(self) {
         match self {
-            Self::Append { done, .. }
-            | Self::Vote { done, .. }
-            | Self::Truncate { done, .. }
-            | Self::Purge { done, .. }
-            | Self::Sync { done }
-            | Self::Roll { done, .. }
-            | Self::SwapCompressed { done, .. } => done(Err(io::Error::other("the log is closed"))),
+            Self::Append { on_done, .. }
+            | Self::Vote { on_done, .. }
+            | Self::Truncate { on_done, .. }
+            | Self::Purge { on_done, .. }
+            | Self::Sync { on_done }
+            | Self::Roll { on_done, .. }
+            | Self::SwapCompressed { on_done, .. } => {
+                on_done(Err(io::Error::other("the log is closed")))
+            }
             Self::Wake | Self::Close => {}
         }
     }

@@ -151,13 +151,13 @@ impl ConsumersHandle<'_> {
         ConsumerSelector { id, kind, account }: &ConsumerSelector,
     ) -> Result<StoredConsumer, StoreError> {
         let acl = self.handle.principal.acl()?;
-        let mut found = self
+        let mut candidates = self
             .handle
             .store
             .blocking_executor
             .run(|| self.stored_consumers(&acl))
             .await;
-        found.retain(|consumer| {
+        candidates.retain(|consumer| {
             consumer.id == *id
                 && kind.is_none_or(|kind| kind == consumer.kind)
                 && account
@@ -166,14 +166,14 @@ impl ConsumersHandle<'_> {
         });
 
         let id = id.escape_debug();
-        if found.len() > 1 {
+        if candidates.len() > 1 {
             return Err(StoreError::Invalid(format!(
                 "{} consumers are called '{id}': give the kind, and for MQTT the account",
-                found.len()
+                candidates.len()
             )));
         }
 
-        found.pop().ok_or_else(|| {
+        candidates.pop().ok_or_else(|| {
             let text = format!("there is no consumer '{id}': `aklight consumers list` shows all");
             StoreError::NoConsumer(text)
         })

@@ -375,7 +375,7 @@ impl ConsumersHandle<'_> {
         }
 
         let query = TopicsQuery::including_emptied(pattern);
-        let Ok(found) = block_on(query_all(partitions, &query)) else {
+        let Ok(topics_by_partition) = block_on(query_all(partitions, &query)) else {
             // The offsets count as being in use if a partition cannot be reached.
             return true;
         };
@@ -384,7 +384,7 @@ impl ConsumersHandle<'_> {
                 entry.last >= self.handle.topics().deleted_before(topic, partition.id).0
             })
         };
-        found.iter().any(has_had_records)
+        topics_by_partition.iter().any(has_had_records)
     }
 
     /// Refuses a new stream that takes over a topic for which a Kafka group has committed offsets. The topic gets other

@@ -287,8 +287,9 @@ impl StoreHandle {
     ) -> Result<Vec<(PartitionId, Offset)>, StoreError> {
         let query = RetainedQuery(vec![pattern.clone()]);
         let mut newest = BTreeMap::new();
-        let found = query_all(self.store.partitions.covering(&query.0), &query).await?;
-        for (partition, entries) in found {
+        let retained_by_partition =
+            query_all(self.store.partitions.covering(&query.0), &query).await?;
+        for (partition, entries) in retained_by_partition {
             for RetainedPosition {
                 topic,
                 offset,

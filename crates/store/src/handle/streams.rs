@@ -657,8 +657,11 @@ impl StreamsHandle<'_> {
                 .strict_read_barrier(ReadScope::Partitions(&ids))
                 .await?;
             let partitions = self.handle.store.partitions.select(stream.partitions());
-            let found = query_all(partitions, &DaysQuery).await?;
-            let days: BTreeSet<_> = found.into_iter().flat_map(|(_, days)| days).collect();
+            let days_by_partition = query_all(partitions, &DaysQuery).await?;
+            let days: BTreeSet<_> = days_by_partition
+                .into_iter()
+                .flat_map(|(_, days)| days)
+                .collect();
             Ok::<_, StoreError>(days.len())
         };
 

@@ -173,8 +173,8 @@ impl TopicsHandle<'_> {
         let patterns = std::slice::from_ref(pattern);
         let acl = self.handle.authorize_read(patterns)?;
         let covering = self.handle.store.partitions.covering(patterns);
-        let found = query_all(covering, &TopicsQuery::new(patterns.to_vec())).await?;
-        for (partition, entries) in found {
+        let topics_by_partition = query_all(covering, &TopicsQuery::new(patterns.to_vec())).await?;
+        for (partition, entries) in topics_by_partition {
             for entry in entries {
                 if acl.can_read(entry.topic.as_bytes()) {
                     visit(&partition, entry);
@@ -237,13 +237,15 @@ impl TopicsHandle<'_> {
     ) -> Result<Option<String>, StoreError> {
         let query = TopicsQuery::new(vec![pattern.clone()]);
         let covering = self.handle.store.partitions.covering(&query.patterns);
-        let found = query_all(covering, &query).await?;
-        Ok(found.into_iter().find_map(|(partition, topics)| {
-            let is_live = |entry: &TopicEntry| {
-                predicate(&entry.topic) && self.live_record_count(&partition, entry) > 0
-            };
-            topics.into_iter().find(is_live).map(|entry| entry.topic)
-        }))
+        let topics_by_partition = query_all(covering, &query).await?;
+        Ok(topics_by_partition
+            .into_iter()
+            .find_map(|(partition, topics)| {
+                let is_live = |entry: &TopicEntry| {
+                    predicate(&entry.topic) && self.live_record_count(&partition, entry) > 0
+                };
+                topics.into_iter().find(is_live).map(|entry| entry.topic)
+            }))
     }
 
     /// Returns the offset before which the records of a topic in a partition count as deleted.
@@ -332,10 +334,11 @@ impl TopicsHandle<'_> {
             .store
             .partitions
             .covering(std::slice::from_ref(topic));
-        let found = query_all(partitions, &TopicsQuery::including_emptied(topic)).await?;
+        let topics_by_partition =
+            query_all(partitions, &TopicsQuery::including_emptied(topic)).await?;
 
         let mut ranges = Vec::new();
-        for (partition, entries) in &found {
+        for (partition, entries) in &topics_by_partition {
             let Some(stats) = entries.first() else {
                 continue;
             };

@@ -455,15 +455,16 @@ impl TransactionsHandle<'_> {
             .authorize("abort a transaction", "admin #", is_admin)?;
 
         self.handle.client_states().refresh().await?;
-        let mut found = self.list()?;
-        found.retain(|view| view.id == id && account.is_none_or(|account| view.account == account));
-        let key = match &found[..] {
+        let mut candidates = self.list()?;
+        candidates
+            .retain(|view| view.id == id && account.is_none_or(|account| view.account == account));
+        let key = match &candidates[..] {
             [] => return Ok(false),
-            [found] => producer_key(&found.account, id),
+            [view] => producer_key(&view.account, id),
             _ => {
                 return Err(StoreError::Invalid(format!(
                     "{} accounts have a transaction with this id: give the account",
-                    found.len()
+                    candidates.len()
                 )));
             }
         };

@@ -32,15 +32,15 @@ fn remote_partitions(
     key: Option<&str>,
 ) -> Vec<Arc<PartitionProxy>> {
     let streams = partitions.streams();
-    let mut found = partitions.select(streams.for_topic(topic).related_partitions());
+    let mut proxies = partitions.select(streams.for_topic(topic).related_partitions());
     let has_key = |id, key: &str| {
         streams.for_partition(id).is_some_and(|stream| {
             let hash = stream.key_hash(key.as_bytes());
             stream.partitions_for(hash).any(|candidate| candidate == id)
         })
     };
-    found.retain(|proxy| !proxy.is_local() && key.is_none_or(|key| has_key(proxy.id, key)));
-    found
+    proxies.retain(|proxy| !proxy.is_local() && key.is_none_or(|key| has_key(proxy.id, key)));
+    proxies
 }
 
 impl RemoteSeries {
@@ -88,10 +88,10 @@ impl RemoteSeries {
         let results =
             try_join_all(queries.values().map(|(proxy, query)| proxy.query(query))).await?;
         for ((_, query), result) in queries.into_values().zip(results) {
-            for (key, found) in query.times_by_series.into_keys().zip(result.series) {
+            for (key, remote_series) in query.times_by_series.into_keys().zip(result.series) {
                 let stored = self.stored.entry(key).or_default();
-                stored.is_active |= found.is_active;
-                stored.samples.extend(found.samples);
+                stored.is_active |= remote_series.is_active;
+                stored.samples.extend(remote_series.samples);
                 stored.samples.sort_by_key(|sample| sample.ms);
                 stored.samples.dedup_by_key(|sample| sample.ms);
             }

@@ -329,12 +329,12 @@ impl Block {
     pub fn find(&self, encoded: &str) -> Result<Option<u32>, TsdbError> {
         let footer = self.load_footer()?;
         let pages = self.or_mark_corrupt(parse_tables(&footer))?.series;
-        let mut found = None;
+        let mut matching_id = None;
         self.scan(pages, encoded.as_bytes(), |id, key, _| {
-            found = (key == encoded.as_bytes()).then_some(id);
+            matching_id = (key == encoded.as_bytes()).then_some(id);
             Some(ControlFlow::Break(()))
         })?;
-        Ok(found)
+        Ok(matching_id)
     }
 
     /// Passes the values of a label to `visit`, or the names of all labels if there is no `name`.

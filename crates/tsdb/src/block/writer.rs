@@ -402,11 +402,11 @@ fn chunk_length(samples: &Samples, values: &[f64]) -> usize {
 
 /// Appends a byte that sets the column apart from one of numbers, the distinct objects, and the index of each sample.
 fn put_objects<'a>(objects: impl Iterator<Item = &'a [u8]>, out: &mut Vec<u8>) {
-    let mut known = HashMap::default();
+    let mut object_indexes = HashMap::default();
     let mut distinct = Vec::new();
     let index = |object| {
-        let count = known.len() as i64;
-        *known.entry(object).or_insert_with(|| {
+        let count = object_indexes.len() as i64;
+        *object_indexes.entry(object).or_insert_with(|| {
             put_length_prefixed(&mut distinct, object);
             count
         })
@@ -414,9 +414,9 @@ fn put_objects<'a>(objects: impl Iterator<Item = &'a [u8]>, out: &mut Vec<u8>) {
     let indexes: Vec<_> = objects.map(index).collect();
 
     out.push(1);
-    put_varint(out, known.len() as u64);
+    put_varint(out, object_indexes.len() as u64);
     out.extend(distinct);
-    if known.len() > 1 {
+    if object_indexes.len() > 1 {
         put_integers(&indexes, out);
     }
 }
