@@ -25,7 +25,7 @@ use super::codec::request::{FetchPartition, FetchRequest, ListOffsetsPartition, 
 use super::codec::wire::Encoder;
 use super::error::{ErrorCode, KafkaError, NONE, NOT_LEADER_OR_FOLLOWER, OFFSET_OUT_OF_RANGE};
 use super::server::KafkaClient;
-use super::time_search::offset_for_timestamp;
+use super::time_search::{ListedOffset, offset_for_timestamp};
 use super::topics::{TopicPartition, readable_partitions};
 
 /// The maximum size of the records in a response, in bytes. The last record may exceed it.
@@ -482,7 +482,10 @@ pub(super) async fn list_offsets(
             let result = match resolved {
                 Ok(_) if caught_up.is_err() => Err(NOT_LEADER_OR_FOLLOWER),
                 // A negative time stands for the start or the end. No record has any other time.
-                Ok(resolved) if resolved.is_deleted => Ok((-1, if time_ms < 0 { 0 } else { -1 })),
+                Ok(resolved) if resolved.is_deleted && time_ms < 0 => {
+                    Ok(ListedOffset::bound(Offset(0)))
+                }
+                Ok(resolved) if resolved.is_deleted => Ok(ListedOffset::NONE),
                 Ok(resolved) => offset_for_timestamp(
                     client,
                     &resolved.pattern,
@@ -494,7 +497,7 @@ pub(super) async fn list_offsets(
                 .map_err(|error| error.code),
                 Err(code) => Err(code),
             };
-            let (time_ms, offset) = result.unwrap_or((-1, -1));
+            let ListedOffset { time_ms, offset } = result.unwrap_or(ListedOffset::NONE);
             out.i32(index).i16(result.err().unwrap_or(NONE));
             out.i64(time_ms).i64(offset).since(4).i32(-1);
             consume_budget().await;

@@ -134,7 +134,7 @@ impl KafkaClient {
     fn to_nodes(&self, mut brokers: BTreeMap<BrokerId, Vec<String>>) -> Vec<KafkaNode> {
         // The metadata may not have this broker's current addresses yet.
         brokers.insert(
-            self.handle.cluster().broker_and_leader().0,
+            self.handle.cluster().own_id(),
             self.server.advertised.clone(),
         );
 
@@ -159,7 +159,7 @@ impl KafkaClient {
     }
 
     pub(super) fn own_node_id(&self) -> i32 {
-        node_id(self.handle.cluster().broker_and_leader().0)
+        node_id(self.handle.cluster().own_id())
     }
 
     /// Returns the time in Unix milliseconds.

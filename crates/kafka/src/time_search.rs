@@ -153,15 +153,37 @@ impl TimeIndexes {
     }
 }
 
-/// Returns the timestamp and the offset of the first record whose timestamp is at or after `time_ms`, or -1 twice if
-/// there is none.
+/// The result of ListOffsets for one partition, with the values of the protocol.
+#[derive(Clone, Copy)]
+pub(super) struct ListedOffset {
+    pub(super) time_ms: i64,
+    pub(super) offset: i64,
+}
+
+impl ListedOffset {
+    /// The result if no record matches.
+    pub(super) const NONE: Self = Self {
+        time_ms: NO_TIMESTAMP,
+        offset: -1,
+    };
+
+    /// Returns the result for the start or the end of a partition, which has no time.
+    pub(super) const fn bound(offset: Offset) -> Self {
+        Self {
+            time_ms: NO_TIMESTAMP,
+            offset: offset.0.cast_signed(),
+        }
+    }
+}
+
+/// Returns the first record whose timestamp is at or after `time_ms`, or `ListedOffset::NONE` if there is none.
 pub(super) async fn offset_for_timestamp(
     client: &KafkaClient,
     pattern: &Pattern,
     partition: PartitionId,
     isolation: IsolationLevel,
     time_ms: i64,
-) -> Result<(i64, i64), KafkaError> {
+) -> Result<ListedOffset, KafkaError> {
     let handle = &client.handle;
     let indexes = &client.server.time_indexes;
     indexes.remove_deleted(handle);
@@ -174,8 +196,8 @@ pub(super) async fn offset_for_timestamp(
     }
 
     match time_ms {
-        LATEST => return Ok((NO_TIMESTAMP, range.end.0.cast_signed())),
-        EARLIEST => return Ok((NO_TIMESTAMP, range.start.0.cast_signed())),
+        LATEST => return Ok(ListedOffset::bound(range.end)),
+        EARLIEST => return Ok(ListedOffset::bound(range.start)),
         // Later versions of ListOffsets define more sentinels, which some clients send in any version.
         ..0 => {
             return Err(KafkaError::new(
@@ -198,12 +220,15 @@ pub(super) async fn offset_for_timestamp(
         };
         let reading = handle.read_from(partition, start, &filter, |offset, record| {
             let record_ms = record.create_time_ms();
-            first_match = (record_ms >= time_ms).then_some((record_ms, offset.0.cast_signed()));
+            first_match = (record_ms >= time_ms).then_some(ListedOffset {
+                time_ms: record_ms,
+                offset: offset.0.cast_signed(),
+            });
             first_match.is_none() && offset < end
         });
         from = reading.await?.max(end);
     }
-    Ok(first_match.unwrap_or((NO_TIMESTAMP, -1)))
+    Ok(first_match.unwrap_or(ListedOffset::NONE))
 }
 
 #[cfg(test)]

@@ -94,17 +94,28 @@ impl PushEncoder {
 /// is assigned when MESSAGE lines are encoded.
 #[derive(Default)]
 struct MatchCache {
-    /// The id of the topic table and the generation of the subscriptions for which `results` is valid.
-    state: Option<(u64, u64)>,
+    /// What `results` is valid for.
+    version: Option<MatchVersion>,
     results: Vec<Option<bool>>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct MatchVersion {
+    /// The id of the topic table.
+    table_id: u64,
+    /// The generation of the subscriptions.
+    generation: u64,
 }
 
 impl MatchCache {
     fn validate(&mut self, table_id: u64, generation: u64) {
-        let state = Some((table_id, generation));
-        if self.state != state {
+        let version = Some(MatchVersion {
+            table_id,
+            generation,
+        });
+        if self.version != version {
             *self = Self {
-                state,
+                version,
                 results: Vec::new(),
             };
         }

@@ -62,9 +62,15 @@ struct LimiterState {
     connections: HashMap<u64, Arc<ConnectionState>>,
     next_id: u64,
     closing: usize,
-    /// The address of the client that was refused most recently, and a deadline. Until the deadline, new connections
-    /// from that address are refused too.
-    last_rejection: Option<(IpAddr, u64)>,
+    last_rejection: Option<CachedRejection>,
+}
+
+/// The address of the client that was refused most recently. Until the entry expires, new connections from that address
+/// are refused too.
+#[derive(Debug, Clone, Copy)]
+struct CachedRejection {
+    ip: IpAddr,
+    expires_us: u64,
 }
 
 struct ConnectionState {
@@ -129,7 +135,7 @@ impl ConnectionLimiter {
         if state.connections.len() >= self.limit() {
             if state
                 .last_rejection
-                .is_some_and(|(ip, expires_us)| ip == peer_ip && now_us < expires_us)
+                .is_some_and(|cached| cached.ip == peer_ip && now_us < cached.expires_us)
             {
                 return None;
             }
@@ -142,7 +148,10 @@ impl ConnectionLimiter {
                 _ => {
                     // On an overloaded host, the search itself can take longer than its result is cached.
                     let expires_us = self.clock.monotonic_us() + REJECTION_CACHE_US;
-                    state.last_rejection = Some((peer_ip, expires_us));
+                    state.last_rejection = Some(CachedRejection {
+                        ip: peer_ip,
+                        expires_us,
+                    });
                     return None;
                 }
             };

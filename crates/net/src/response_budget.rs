@@ -58,10 +58,15 @@ pub struct ResponseBudget {
 
 #[derive(Default)]
 struct BudgetState {
-    /// Maps the id of each unread response to its length and to the permit of its connection.
-    responses: BTreeMap<u64, (usize, Arc<ConnectionPermit>)>,
+    /// The unread responses, by id.
+    responses: BTreeMap<u64, UnreadResponse>,
     next_id: u64,
     bytes: usize,
+}
+
+struct UnreadResponse {
+    bytes: usize,
+    connection: Arc<ConnectionPermit>,
 }
 
 /// One response's share of the budget. It is released when this value is dropped.
@@ -126,7 +131,13 @@ impl ResponseBudget {
         let id = state.next_id;
         state.next_id += 1;
         state.bytes += bytes;
-        state.responses.insert(id, (bytes, connection.clone()));
+        state.responses.insert(
+            id,
+            UnreadResponse {
+                bytes,
+                connection: connection.clone(),
+            },
+        );
         BudgetPermit {
             budget: self.clone(),
             id,
@@ -142,7 +153,7 @@ impl BudgetState {
             let longest = self
                 .responses
                 .iter()
-                .filter_map(|(id, (_, connection))| Some((connection.stalled_for()?, *id)))
+                .filter_map(|(id, response)| Some((response.connection.stalled_for()?, *id)))
                 .max()
                 .filter(|(stall, _)| *stall >= stall_timeout);
             let Some(connection) = longest.and_then(|(_, id)| self.remove(id)) else {
@@ -154,7 +165,7 @@ impl BudgetState {
     }
 
     fn remove(&mut self, id: u64) -> Option<Arc<ConnectionPermit>> {
-        let (bytes, connection) = self.responses.remove(&id)?;
+        let UnreadResponse { bytes, connection } = self.responses.remove(&id)?;
         self.bytes -= bytes;
         Some(connection)
     }
@@ -164,9 +175,9 @@ impl BudgetPermit {
     /// Sets the length of the response.
     pub fn resize(&self, bytes: usize) {
         let state = &mut *self.budget.state.lock();
-        if let Some((length, _)) = state.responses.get_mut(&self.id) {
-            state.bytes = state.bytes - *length + bytes;
-            *length = bytes;
+        if let Some(response) = state.responses.get_mut(&self.id) {
+            state.bytes = state.bytes - response.bytes + bytes;
+            response.bytes = bytes;
         }
         state.shrink_to(HARD_LIMIT_BYTES, Duration::ZERO);
     }

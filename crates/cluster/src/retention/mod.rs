@@ -66,9 +66,14 @@ pub struct RetentionTask {
 /// Confirms with the monotonic clock that records are as old as the wall clock says.
 #[derive(Default)]
 struct GracePeriod {
-    /// The records before this offset have been old enough by the wall clock since this time.
-    pending: Option<(Offset, Instant)>,
+    pending: Option<UnconfirmedAge>,
     confirmed: Offset,
+}
+
+/// The records before `end` have been old enough by the wall clock since the time `since`.
+struct UnconfirmedAge {
+    end: Offset,
+    since: Instant,
 }
 
 impl GracePeriod {
@@ -77,18 +82,19 @@ impl GracePeriod {
     fn confirm(&mut self, end: Offset, age: Duration, now: Instant) -> Offset {
         let grace = (age / GRACE_DIVISOR).min(GRACE_MAX);
         self.confirmed = self.confirmed.min(end);
-        self.pending = self
+        if let Some(pending) = &mut self.pending {
+            pending.end = pending.end.min(end);
+        }
+        if let Some(pending) = self
             .pending
-            .map(|(pending, since)| (pending.min(end), since));
-        if let Some((pending, _)) = self
-            .pending
-            .take_if(|(pending, since)| *pending <= self.confirmed || now >= *since + grace)
+            .take_if(|pending| pending.end <= self.confirmed || now >= pending.since + grace)
         {
-            self.confirmed = self.confirmed.max(pending);
+            self.confirmed = self.confirmed.max(pending.end);
         }
 
         if end > self.confirmed {
-            self.pending.get_or_insert((end, now));
+            self.pending
+                .get_or_insert(UnconfirmedAge { end, since: now });
         }
         self.confirmed
     }

@@ -55,7 +55,7 @@ const QUOTA: Family = Family::new(
 
 /// Adds the metrics of all partitions. The caller checks the permissions.
 pub(super) fn collect(store: &StoreHandle, snapshot: &mut ScrapeSnapshot) {
-    let (broker, _) = store.cluster().broker_and_leader();
+    let broker = store.cluster().own_id();
     let own_id = broker.get();
     let cluster = store.cluster().view();
     snapshot.add(

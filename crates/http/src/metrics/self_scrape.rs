@@ -138,7 +138,8 @@ impl HttpServer {
             let ms = (now_ms + 1).next_multiple_of(interval_ms);
             tokio::time::sleep(Duration::from_millis(ms - now_ms)).await;
 
-            let (id, leader) = handle.cluster().broker_and_leader();
+            let id = handle.cluster().own_id();
+            let leader = handle.cluster().metadata_leader();
             let scrape = async {
                 // With thousands of partitions, this would delay heartbeats.
                 let text = run_blocking(|| broker_text(metrics, &handle))?;

@@ -181,8 +181,14 @@ pub struct FrameReader {
     read_bytes: usize,
     budget: Arc<Semaphore>,
     frame_timeout: Duration,
-    /// The memory reserved for the large frame that is being read, and the time by which the frame must be complete.
-    large_frame: Option<(OwnedSemaphorePermit, Instant)>,
+    /// The reservation for the large frame that is being read.
+    large_frame: Option<FrameReservation>,
+}
+
+/// The memory that is reserved for a large frame, and the time by which the frame must be complete.
+struct FrameReservation {
+    permit: OwnedSemaphorePermit,
+    deadline: Instant,
 }
 
 impl FrameReader {
@@ -212,7 +218,10 @@ impl FrameReader {
             .ok()?
             .filter(|length| *length <= self.buffer.len())?;
         let bytes = self.buffer.split_to(length).freeze();
-        let permit = self.large_frame.take().map(|(permit, _)| permit);
+        let permit = self
+            .large_frame
+            .take()
+            .map(|reservation| reservation.permit);
         if permit.is_some() {
             // The remaining bytes are copied to a new buffer. Otherwise they would keep the large frame's memory
             // allocated.
@@ -267,7 +276,10 @@ impl FrameReader {
                     .acquire_many_owned(bytes)
                     .await
                     .map_err(io::Error::other)?;
-                self.large_frame = Some((permit, Instant::now() + self.frame_timeout));
+                self.large_frame = Some(FrameReservation {
+                    permit,
+                    deadline: Instant::now() + self.frame_timeout,
+                });
             }
 
             if self.buffer.is_empty() && self.read_bytes == READ_BYTES_MIN {
@@ -282,7 +294,7 @@ impl FrameReader {
 
             let read = self.reader.read_buf(&mut self.buffer);
             let read = match self.large_frame {
-                Some((_, deadline)) => timeout_at(deadline, read).await??,
+                Some(FrameReservation { deadline, .. }) => timeout_at(deadline, read).await??,
                 None => read.await?,
             };
             if read == 0 {

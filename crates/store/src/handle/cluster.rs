@@ -46,11 +46,17 @@ impl ClusterHandle<'_> {
         cluster
     }
 
-    /// Returns this broker's id, and the id of the broker that leads the metadata's Raft group, if it is known.
+    /// Returns this broker's id.
     #[must_use]
-    pub fn broker_and_leader(&self) -> (BrokerId, Option<BrokerId>) {
-        let me = self.handle.store.broker;
-        (me, self.handle.store.metadata.group().role().leader(me))
+    pub fn own_id(&self) -> BrokerId {
+        self.handle.store.broker
+    }
+
+    /// Returns the id of the broker that leads the metadata's Raft group, if it is known.
+    #[must_use]
+    pub fn metadata_leader(&self) -> Option<BrokerId> {
+        let store = &self.handle.store;
+        store.metadata.group().role().leader(store.broker)
     }
 
     /// Whether a majority of the voting brokers has responded to this broker within the last few seconds. If not, the
