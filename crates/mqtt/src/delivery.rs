@@ -238,11 +238,11 @@ impl MessageSender {
         if !self.listed.is_empty() {
             return Ok(());
         }
-        if let Some(done) = self.listing.take() {
+        if let Some(listed_filter) = self.listing.take() {
             if self.unlisted.is_some() {
-                self.pending_retained.insert(done.clone());
+                self.pending_retained.insert(listed_filter.clone());
             }
-            if let Some(subscription) = session.subscriptions.get_mut(&done)
+            if let Some(subscription) = session.subscriptions.get_mut(&listed_filter)
                 && let Some(rest) = subscription.pending_retained.take()
                 && let Some(from) = self.unlisted
             {

@@ -305,7 +305,7 @@ impl StoreHandle {
                 };
                 newest
                     .entry(topic)
-                    .and_modify(|known| *known = candidate.max(*known))
+                    .and_modify(|newest| *newest = candidate.max(*newest))
                     .or_insert(candidate);
                 tokio::task::consume_budget().await;
             }

@@ -354,8 +354,8 @@ impl Block {
         let pages = self.or_mark_corrupt(parse_tables(&footer))?.postings;
         let mut from = Some(Vec::new());
         while let Some(key) = from.take() {
-            self.scan(pages, &key, |_, found, _| {
-                let name = found.split(|byte| *byte == SEPARATOR).next()?;
+            self.scan(pages, &key, |_, next_key, _| {
+                let name = next_key.split(|byte| *byte == SEPARATOR).next()?;
                 visit(std::str::from_utf8(name).ok()?);
                 let next = [name, &[SEPARATOR; 2]].concat();
                 if next > key {
