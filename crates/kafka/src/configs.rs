@@ -65,6 +65,14 @@ impl ConfigEntry {
             is_set,
         }
     }
+
+    fn set_by_user(value: impl Into<String>) -> Self {
+        Self::new(value, true)
+    }
+
+    fn by_default(value: impl Into<String>) -> Self {
+        Self::new(value, false)
+    }
 }
 
 /// The facts that decide which settings a topic can have.
@@ -98,7 +106,10 @@ pub(super) fn apply(
         })?;
     }
 
-    if settings.compaction_lag_ms_min > settings.compaction_lag_ms_max.or(Some(u64::MAX)) {
+    if let Some(min_ms) = settings.compaction_lag_ms_min
+        && let Some(max_ms) = settings.compaction_lag_ms_max
+        && min_ms > max_ms
+    {
         let text = "min.compaction.lag.ms must not exceed max.compaction.lag.ms";
         return Err(KafkaError::new(INVALID_CONFIG, text));
     }
@@ -203,11 +214,13 @@ fn normalize(name: &str, value: &str, limits: TopicLimits) -> Option<Result<Stri
     let integer =
         |range: RangeInclusive<i64>| parse_integer(value, range).map(|number| number.to_string());
     let one_of = |allowed: &[&str]| {
-        let found = allowed
+        let matching = allowed
             .iter()
             .find(|choice| choice.eq_ignore_ascii_case(value));
         let invalid = || format!("the value must be {}", allowed.join(" or "));
-        found.map(|choice| (*choice).to_owned()).ok_or_else(invalid)
+        matching
+            .map(|choice| (*choice).to_owned())
+            .ok_or_else(invalid)
     };
     let because = |checked: Result<String, String>, reason: &str| {
         checked.map_err(|error| format!("{error}, because {reason}"))
@@ -292,7 +305,7 @@ fn stream_configs(client: &KafkaClient, topic: &str) -> BTreeMap<String, ConfigE
         Some(0) => ConfigEntry::new(UNLIMITED.to_string(), given.is_some()),
         _ => number(given, effective),
     };
-    let default = |value: &str| ConfigEntry::new(value, false);
+    let default = |value: &str| ConfigEntry::by_default(value);
 
     let has_cleanup = given.cleanup != CleanupPolicy::default();
     let entries = [
@@ -349,7 +362,7 @@ fn stream_configs(client: &KafkaClient, topic: &str) -> BTreeMap<String, ConfigE
     }
 
     for (name, value) in given.kafka_configs {
-        entries.insert(name, ConfigEntry::new(value, true));
+        entries.insert(name, ConfigEntry::set_by_user(value));
     }
     entries
 }
@@ -378,7 +391,7 @@ fn broker_configs(client: &KafkaClient) -> BTreeMap<String, ConfigEntry> {
     defaults
         .into_iter()
         .chain(others)
-        .map(|(name, value)| (name.to_owned(), ConfigEntry::new(value, false)))
+        .map(|(name, value)| (name.to_owned(), ConfigEntry::by_default(value)))
         .collect()
 }
 
@@ -419,16 +432,16 @@ pub(super) async fn describe(
     let refreshed = topics::refresh(client).await;
     out.throttle(0).count(resources.len());
     for ConfigResource { kind, name, keys } in resources {
-        let found = refreshed
+        let described = refreshed
             .clone()
             .and_then(|()| resource_configs(client, kind, name));
-        let (code, text) = admin_code_and_message(&found, INVALID_REQUEST);
+let (code, text) = admin_code_and_message(&described, INVALID_REQUEST);
         out.i16(code).nullable_string(text).i8(kind).string(name);
 
         let ResourceConfigs {
             mut entries,
             is_read_only,
-        } = found.unwrap_or_default();
+        } = described.unwrap_or_default();
         if let Some(keys) = keys.filter(|keys| keys.len() > 0) {
             entries = keys.filter_map(|key| entries.remove_entry(key)).collect();
         }

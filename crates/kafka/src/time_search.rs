@@ -121,11 +121,11 @@ impl TimeIndexes {
             .get(id)
             .map_or(Offset(0), |partition| partition.start);
         while !offsets.is_empty() {
-            let (found, end) = self.with_index(id, |index| {
+            let (candidate, end) = self.with_index(id, |index| {
                 (index.find(offsets.start, time_ms), index.end())
             });
-            if let Some(found) = found {
-                return Ok((found.start < offsets.end).then_some(found));
+            if let Some(candidate) = candidate {
+                return Ok((candidate.start < offsets.end).then_some(candidate));
             }
 
             offsets.start = offsets.start.max(end);
@@ -152,8 +152,30 @@ impl TimeIndexes {
     }
 }
 
-/// Returns the timestamp and the offset of the first record whose timestamp is at or after `time_ms`, or -1 twice if
-/// there is none.
+/// The result of ListOffsets for one partition, with the values of the protocol.
+#[derive(Clone, Copy)]
+pub(super) struct ListedOffset {
+    pub(super) time_ms: i64,
+    pub(super) offset: i64,
+}
+
+impl ListedOffset {
+    /// The result if no record matches.
+    pub(super) const NONE: Self = Self {
+        time_ms: NO_TIMESTAMP,
+        offset: -1,
+    };
+
+    /// Returns the result for the start or the end of a partition, which has no time.
+    pub(super) const fn bound(offset: Offset) -> Self {
+        Self {
+            time_ms: NO_TIMESTAMP,
+            offset: offset.0.cast_signed(),
+        }
+    }
+}
+
+/// Returns the first record whose timestamp is at or after `time_ms`, or `ListedOffset::NONE` if there is none.
 pub(super) async fn offset_for_timestamp(
     handle: &StoreHandle,
     indexes: &TimeIndexes,
@@ -161,7 +183,7 @@ pub(super) async fn offset_for_timestamp(
     partition: PartitionId,
     isolation: IsolationLevel,
     time_ms: i64,
-) -> Result<(i64, i64), KafkaError> {
+) -> Result<ListedOffset, KafkaError> {
     indexes.remove_deleted(handle);
     let mut range = handle.offset_range(pattern, partition).await?;
     if isolation == IsolationLevel::ReadUncommitted {
@@ -172,8 +194,8 @@ pub(super) async fn offset_for_timestamp(
     }
 
     match time_ms {
-        LATEST => return Ok((NO_TIMESTAMP, range.end.0.cast_signed())),
-        EARLIEST => return Ok((NO_TIMESTAMP, range.start.0.cast_signed())),
+        LATEST => return Ok(ListedOffset::bound(range.end)),
+        EARLIEST => return Ok(ListedOffset::bound(range.start)),
         // Later versions of ListOffsets define more sentinels, which some clients send in any version.
         ..0 => {
             return Err(KafkaError::new(
@@ -186,8 +208,8 @@ pub(super) async fn offset_for_timestamp(
 
     let filter = handle.filter(pattern)?.with_isolation(isolation);
     let mut from = range.start;
-    let mut found = None;
-    while found.is_none() && from < range.end {
+    let mut first_match = None;
+    while first_match.is_none() && from < range.end {
         let candidates = indexes
             .find(handle, partition, from..range.end, time_ms)
             .await?;
@@ -196,12 +218,15 @@ pub(super) async fn offset_for_timestamp(
         };
         let reading = handle.read_from(partition, start, &filter, |offset, record| {
             let record_ms = record.create_time_ms();
-            found = (record_ms >= time_ms).then_some((record_ms, offset.0.cast_signed()));
-            found.is_none() && offset < end
+            first_match = (record_ms >= time_ms).then_some(ListedOffset {
+                time_ms: record_ms,
+                offset: offset.0.cast_signed(),
+            });
+            first_match.is_none() && offset < end
         });
         from = reading.await?.max(end);
     }
-    Ok(found.unwrap_or((NO_TIMESTAMP, -1)))
+    Ok(first_match.unwrap_or(ListedOffset::NONE))
 }
 
 #[cfg(test)]

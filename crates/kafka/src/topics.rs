@@ -12,7 +12,7 @@ use aklight_auth::{Acl, Permission};
 use aklight_common::{PartitionId, Pattern, Topic};
 use aklight_protocol::api::NewStream;
 use aklight_store::reading::ReadScope;
-use aklight_store::{StoreError, TopicLayout};
+use aklight_store::{ChangeMode, StoreError, TopicLayout};
 use futures_util::future::join_all;
 use tokio::task::consume_budget;
 
@@ -94,13 +94,13 @@ pub(super) async fn readable_partitions<T>(
     topics: TopicList<'_, T>,
     index_of: fn(T) -> i32,
 ) -> Vec<Result<TopicPartition, ErrorCode>> {
-    let mut found: Vec<Result<TopicPartition, ErrorCode>> = Vec::new();
+    let mut resolved: Vec<Result<TopicPartition, ErrorCode>> = Vec::new();
     let mut refreshed: Option<Result<(), ErrorCode>> = None;
     for (name, requested) in topics {
         let pattern = authorize_read(client, name);
-        let first = found.len();
-        found.extend(look_up(client, &pattern, requested.clone().map(index_of)));
-        if found[first..]
+        let first = resolved.len();
+        resolved.extend(look_up(client, &pattern, requested.clone().map(index_of)));
+        if resolved[first..]
             .iter()
             .any(|result| matches!(result, Err(UNKNOWN_TOPIC_OR_PARTITION)))
         {
@@ -108,12 +108,12 @@ pub(super) async fn readable_partitions<T>(
                 refreshed = Some(refresh(client).await.map_err(|error| error.code));
             }
             let pattern = refreshed.unwrap_or(Ok(())).and(pattern);
-            found.truncate(first);
-            found.extend(look_up(client, &pattern, requested.map(index_of)));
+            resolved.truncate(first);
+            resolved.extend(look_up(client, &pattern, requested.map(index_of)));
         }
         consume_budget().await;
     }
-    found
+    resolved
 }
 
 fn look_up(
@@ -260,11 +260,15 @@ async fn resolve_missing(
             .is_some_and(|acl| acl.can_write(pattern.as_str().as_bytes()));
         if is_current && may_create && creations.len() < CONCURRENT_CHANGES_MAX {
             creations.push(create_with_defaults(client, pattern));
-        } else if is_current && !may_create {
-            codes.insert(pattern, UNKNOWN_TOPIC_OR_PARTITION);
-        } else {
-            codes.insert(pattern, LEADER_NOT_AVAILABLE);
+            continue;
         }
+
+        let code = if is_current && !may_create {
+            UNKNOWN_TOPIC_OR_PARTITION
+        } else {
+            LEADER_NOT_AVAILABLE
+        };
+        codes.insert(pattern, code);
     }
 
     let created = join_all(creations).await;
@@ -280,7 +284,13 @@ async fn create_with_defaults(client: &KafkaClient, pattern: Pattern) -> (Patter
         partitions: Some(default_partitions(client)),
         ..NewStream::default()
     };
-    let created = Box::pin(client.handle.topics().create(&topic, stream, false)).await;
+    let created = Box::pin(
+        client
+            .handle
+            .topics()
+            .create(&topic, stream, ChangeMode::Apply),
+    )
+    .await;
     let Err(error) = created else {
         return (pattern, NONE);
     };

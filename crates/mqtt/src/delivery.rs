@@ -238,11 +238,11 @@ impl MessageSender {
         if !self.listed.is_empty() {
             return Ok(());
         }
-        if let Some(done) = self.listing.take() {
+        if let Some(listed_filter) = self.listing.take() {
             if self.unlisted.is_some() {
-                self.pending_retained.insert(done.clone());
+                self.pending_retained.insert(listed_filter.clone());
             }
-            if let Some(subscription) = session.subscriptions.get_mut(&done)
+            if let Some(subscription) = session.subscriptions.get_mut(&listed_filter)
                 && let Some(rest) = subscription.pending_retained.take()
                 && let Some(from) = self.unlisted
             {
@@ -338,19 +338,19 @@ impl MessageSender {
         };
 
         // `found` maps each position to its record, or to `None` if the record exists but exceeds the memory budget.
-        let mut found = HashMap::new();
+        let mut read_by_position = HashMap::new();
         let mut bytes = 0;
         let reading = handle.read_at(&positions, |partition, offset, record| {
             let fits = bytes < READ_AHEAD_BYTES || (partition, offset) == *first;
             let read = fits
                 .then(|| LoadedRecord::new(Delivery::new((0, 0), DeliverySource::Plain), record));
-            found.insert((partition, offset), read);
+            read_by_position.insert((partition, offset), read);
             bytes += LoadedRecord::bytes(record);
         });
         reading.await?;
 
         for position in &positions {
-            let read = found.get_mut(position).map(Option::take);
+            let read = read_by_position.get_mut(position).map(Option::take);
             let Some((reason, delivery)) = list.pop_front_if(|_| !matches!(read, Some(None)))
             else {
                 break;

@@ -387,14 +387,6 @@ impl SampleBatch {
             .each_ref()
             .map(|hasher| hasher.hash_one((*current, &*field)));
         let source = &mut self.sources[*current];
-        let hash_float = |value: f64| {
-            if value.is_nan() && !is_stale(value) {
-                f64::NAN
-            } else {
-                value
-            }
-            .to_bits()
-        };
 
         for Point {
             ms,
@@ -406,7 +398,7 @@ impl SampleBatch {
             let encoded = value.histogram().map(Histogram::encode);
             let sample_value = match &encoded {
                 Some(histogram) => SampleValue::Object(histogram),
-                None => SampleValue::Number(hash_float(value.float().unwrap_or_default())),
+                None => SampleValue::Number(canonical_bits(value.float().unwrap_or_default())),
             };
             let hash = sample_value.stable_hash();
             let known_hash = stored
@@ -416,22 +408,22 @@ impl SampleBatch {
             let reason = match (value, known_hash) {
                 _ if self.bytes > RECORDS_BYTES_MAX => return,
                 _ if *ms > *times.end() || *ms <= 0 => {
-                    "their time is missing, or over a day ahead of the broker's clock"
+                    Some("their time is missing, or over a day ahead of the broker's clock")
                 }
-                _ if *ms < *times.start() => {
-                    "they are older than the retention (--series-retention, or `aklight retention`)"
-                }
+                _ if *ms < *times.start() => Some(
+                    "they are older than the retention (--series-retention, or `aklight retention`)",
+                ),
                 (Value::Float(value), _) if delta.is_some() && !value.is_finite() => {
-                    "a delta must be a finite number"
+                    Some("a delta must be a finite number")
                 }
                 (Value::Histogram(histogram), _) if let Err(reason) = histogram.validate() => {
-                    reason
+                    Some(reason)
                 }
-                (_, Some(known)) if delta.is_none() && known == hash => continue,
-                (_, Some(_)) if delta.is_none() => CONFLICT,
-                _ => "",
+                (_, Some(earlier)) if delta.is_none() && earlier == hash => continue,
+                (_, Some(_)) if delta.is_none() => Some(CONFLICT),
+                _ => None,
             };
-            if !reason.is_empty() {
+            if let Some(reason) = reason {
                 self.rejections.add(reason, name, [*ordinal]);
                 continue;
             }
@@ -551,6 +543,15 @@ impl SampleBatch {
             }
         }
         records
+    }
+}
+
+/// Returns the bits of a value, which are the same for all NaNs other than the staleness marker.
+fn canonical_bits(value: f64) -> u64 {
+    if value.is_nan() && !is_stale(value) {
+        f64::NAN.to_bits()
+    } else {
+        value.to_bits()
     }
 }
 

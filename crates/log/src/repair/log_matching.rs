@@ -16,7 +16,7 @@ use super::{RepairError, io_error};
 use crate::format::{BODY_BYTES_MAX, Batch, BatchHeader, BatchKind, BatchStart};
 use crate::open_report::Corruption;
 use crate::recovery::RecoveredLog;
-use crate::scan::{BatchCursor, READ_CHUNK_BYTES, ScanStep};
+use crate::scan::{BatchCursor, ScanStep};
 use crate::segment::Segment;
 use crate::watermarks::LogPosition;
 
@@ -225,10 +225,7 @@ fn split_by_segment<'a>(
             .find(|segment| segment.path == range.segment);
         segment.map_or(range.from, |segment| segment.name.offset)
     };
-    let ends = gap.ranges[1..]
-        .iter()
-        .map(base_offset)
-        .chain([Offset(u64::MAX)]);
+    let ends = gap.ranges[1..].iter().map(base_offset).chain([Offset::MAX]);
 
     let mut rest = run;
     let mut matches = Vec::new();
@@ -360,7 +357,7 @@ fn read_entries(
             continue;
         }
 
-        let mut cursor = BatchCursor::new(&**file, 0, summary.size, None, READ_CHUNK_BYTES);
+        let mut cursor = BatchCursor::with_any_start(&**file, summary.size);
         loop {
             match cursor
                 .read_next()

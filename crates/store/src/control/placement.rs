@@ -25,19 +25,20 @@ const PLAN_INTERVAL_MIN: Duration = Duration::from_millis(200);
 /// Returns the members of the cluster, as this broker sees them.
 pub(super) fn placement_brokers(store: &Store) -> PlacementBrokers {
     let state = store.metadata.state();
-    let heartbeats = store.failure_detector.heartbeats();
+    let heartbeats = store.failure_detector.last_heartbeats();
     let members = state
         .brokers()
         .into_iter()
         .filter(|(_, info)| !info.incarnation.is_empty());
-    let describe = |(id, info): (BrokerId, aklight_cluster::metadata::BrokerInfo)| {
+    let mut brokers = PlacementBrokers::new();
+    for (id, info) in members {
         let liveness = match store.failure_detector.dead_for(id) {
             None => Liveness::Alive,
             Some(time) if time < store.rebuild_delay => Liveness::Dead,
             Some(_) => Liveness::Lost,
         };
         let bytes = match heartbeats.get(&id) {
-            Some((last, _)) => last.status.groups.iter().map(|group| group.bytes).sum(),
+            Some(last) => last.status.groups.iter().map(|group| group.bytes).sum(),
             None => store
                 .partitions
                 .all()
@@ -45,17 +46,15 @@ pub(super) fn placement_brokers(store: &Store) -> PlacementBrokers {
                 .map(|partition| partition.bytes())
                 .sum(),
         };
-        (
-            id.0,
-            PlacementBroker {
-                rack: info.rack,
-                liveness,
-                is_decommissioning: state.is_decommissioning(id),
-                bytes,
-            },
-        )
-    };
-    members.map(describe).collect()
+        let broker = PlacementBroker {
+            rack: info.rack,
+            liveness,
+            is_decommissioning: state.is_decommissioning(id),
+            bytes,
+        };
+        brokers.insert(id.0, broker);
+    }
+    brokers
 }
 
 /// Returns the number of members that are not being decommissioned.

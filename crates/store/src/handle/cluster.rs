@@ -46,11 +46,17 @@ impl ClusterHandle<'_> {
         cluster
     }
 
-    /// Returns this broker's id, and the id of the broker that leads the metadata's Raft group, if it is known.
+    /// Returns this broker's id.
     #[must_use]
-    pub fn broker_and_leader(&self) -> (BrokerId, Option<BrokerId>) {
-        let me = self.handle.store.broker;
-        (me, self.handle.store.metadata.group().role().leader(me))
+    pub fn own_id(&self) -> BrokerId {
+        self.handle.store.broker
+    }
+
+    /// Returns the id of the broker that leads the metadata's Raft group, if it is known.
+    #[must_use]
+    pub fn metadata_leader(&self) -> Option<BrokerId> {
+        let store = &self.handle.store;
+        store.metadata.group().role().leader(store.broker)
     }
 
     /// Whether a majority of the voting brokers has responded to this broker within the last few seconds. If not, the
@@ -65,25 +71,31 @@ impl ClusterHandle<'_> {
         2 * alive > voters.len()
     }
 
-    /// Returns the addresses of the live brokers that serve Kafka clients. `includes_dead` adds the dead ones, and the
-    /// recent coordinators that have been removed or have lost their listener.
+    /// Returns the addresses of the live brokers that serve Kafka clients.
     #[must_use]
-    pub fn kafka_addresses(&self, includes_dead: bool) -> BTreeMap<BrokerId, Vec<String>> {
-        let mut recent = self.handle.store.recent_coordinators.lock().clone();
-        if !includes_dead {
-            recent.clear();
-        }
+    pub fn live_kafka_addresses(&self) -> BTreeMap<BrokerId, Vec<String>> {
+        let store = &self.handle.store;
+        let mut brokers = store.metadata.state().brokers();
+        brokers
+            .retain(|id, broker| !broker.kafka.is_empty() && store.failure_detector.is_alive(*id));
+        brokers
+            .into_iter()
+            .map(|(id, broker)| (id, broker.kafka))
+            .collect()
+    }
 
+    /// Like [`Self::live_kafka_addresses`], but adds the dead brokers, and the recent coordinators that have been
+    /// removed or have lost their listener.
+    #[must_use]
+    pub fn all_kafka_addresses(&self) -> BTreeMap<BrokerId, Vec<String>> {
+        let recent = self.handle.store.recent_coordinators.lock().clone();
         let mut brokers = self.handle.store.metadata.state().brokers();
-        brokers.retain(|id, info| {
-            !info.kafka.is_empty()
-                && (includes_dead || self.handle.store.failure_detector.is_alive(*id))
-        });
+        brokers.retain(|_, broker| !broker.kafka.is_empty());
 
         recent
             .into_iter()
             .map(|(id, (addresses, _))| (id, addresses))
-            .chain(brokers.into_iter().map(|(id, info)| (id, info.kafka)))
+            .chain(brokers.into_iter().map(|(id, broker)| (id, broker.kafka)))
             .collect()
     }
 

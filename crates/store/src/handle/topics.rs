@@ -18,7 +18,7 @@ use aklight_partition::read::queries::{
 };
 use aklight_protocol::api::{NewStream, StreamView};
 
-use super::StoreHandle;
+use super::{ChangeMode, HistoryPolicy, StoreHandle};
 
 /// Where a reader begins.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -173,8 +173,8 @@ impl TopicsHandle<'_> {
         let patterns = std::slice::from_ref(pattern);
         let acl = self.handle.authorize_read(patterns)?;
         let covering = self.handle.store.partitions.covering(patterns);
-        let found = query_all(covering, &TopicsQuery::new(patterns.to_vec())).await?;
-        for (partition, entries) in found {
+        let topics_by_partition = query_all(covering, &TopicsQuery::new(patterns.to_vec())).await?;
+        for (partition, entries) in topics_by_partition {
             for entry in entries {
                 if acl.can_read(entry.topic.as_bytes()) {
                     visit(&partition, entry);
@@ -237,13 +237,15 @@ impl TopicsHandle<'_> {
     ) -> Result<Option<String>, StoreError> {
         let query = TopicsQuery::new(vec![pattern.clone()]);
         let covering = self.handle.store.partitions.covering(&query.patterns);
-        let found = query_all(covering, &query).await?;
-        Ok(found.into_iter().find_map(|(partition, topics)| {
-            let is_live = |entry: &TopicEntry| {
-                predicate(&entry.topic) && self.live_record_count(&partition, entry) > 0
-            };
-            topics.into_iter().find(is_live).map(|entry| entry.topic)
-        }))
+        let topics_by_partition = query_all(covering, &query).await?;
+        Ok(topics_by_partition
+            .into_iter()
+            .find_map(|(partition, topics)| {
+                let is_live = |entry: &TopicEntry| {
+                    predicate(&entry.topic) && self.live_record_count(&partition, entry) > 0
+                };
+                topics.into_iter().find(is_live).map(|entry| entry.topic)
+            }))
     }
 
     /// Returns the offset before which the records of a topic in a partition count as deleted.
@@ -332,10 +334,11 @@ impl TopicsHandle<'_> {
             .store
             .partitions
             .covering(std::slice::from_ref(topic));
-        let found = query_all(partitions, &TopicsQuery::including_emptied(topic)).await?;
+        let topics_by_partition =
+            query_all(partitions, &TopicsQuery::including_emptied(topic)).await?;
 
         let mut ranges = Vec::new();
-        for (partition, entries) in &found {
+        for (partition, entries) in &topics_by_partition {
             let Some(stats) = entries.first() else {
                 continue;
             };
@@ -362,7 +365,7 @@ impl TopicsHandle<'_> {
         &self,
         topic: &Topic,
         stream: NewStream,
-        validate_only: bool,
+        mode: ChangeMode,
     ) -> Result<bool, StoreError> {
         self.handle.authorize_write(topic.as_str())?;
         let pattern = literal_pattern(topic)?;
@@ -370,17 +373,7 @@ impl TopicsHandle<'_> {
             .catch_up(ReadScope::Patterns(std::slice::from_ref(&pattern)))
             .await?;
 
-        let is_claimed = || {
-            let stream = self
-                .handle
-                .store
-                .partitions
-                .streams()
-                .for_topic(topic.as_str())
-                .clone();
-            stream.topics.contains(&pattern) || stream.is_built_in() && !stream.is_default()
-        };
-        if is_claimed() || self.shared_records(&pattern).await?.is_some() {
+        if self.is_claimed(topic, &pattern) || self.shared_records(&pattern).await?.is_some() {
             return Ok(false);
         }
 
@@ -395,12 +388,20 @@ impl TopicsHandle<'_> {
             topics: vec![topic.to_string()],
             ..stream
         };
-        match self.handle.streams().create(stream, validate_only).await {
+        match self.handle.streams().create(stream, mode).await {
             Ok(()) => Ok(true),
             // Another request has created it at the same time.
-            Err(StoreError::Refused(_)) if is_claimed() => Ok(false),
+            Err(StoreError::Refused(_)) if self.is_claimed(topic, &pattern) => Ok(false),
             Err(error) => Err(error),
         }
+    }
+
+    /// Whether a stream claims a topic by name, or the topic belongs to a built-in stream other than `default`.
+    /// `pattern` matches only this topic.
+    fn is_claimed(&self, topic: &Topic, pattern: &Pattern) -> bool {
+        let streams = self.handle.store.partitions.streams();
+        let stream = streams.for_topic(topic.as_str());
+        stream.topics.contains(pattern) || stream.is_built_in() && !stream.is_default()
     }
 
     /// Deletes a topic. If it has a stream of its own, deletes that stream. Otherwise its current records count as
@@ -425,7 +426,10 @@ impl TopicsHandle<'_> {
             None
         };
         if let Some(name) = &own_stream {
-            self.handle.streams().delete(name, false).await?;
+            self.handle
+                .streams()
+                .delete(name, HistoryPolicy::Protect)
+                .await?;
         } else {
             self.handle.authorize_read(std::slice::from_ref(&pattern))?;
             // Such a claim keeps the topic listed, and prevents its creation.
