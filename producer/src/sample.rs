@@ -1,142 +1,88 @@
 //! Samples: single measurements, sent as flat JSON objects.
 //!
-//! A [`Sample`] contains the measured values and their time. [`Sample::to_json`] writes `ts`, `value` and `unit` first,
-//! so that they are easy to find. A collector writes exactly one such object and a newline into its pipe for each
-//! sample. The payload is sent unchanged, except for two fields that may be added. [`mark_interval`] adds the
-//! measurement interval. `mark_late` adds the information that no broker could accept the sample when it was
-//! measured.
+//! A [`Sample`] is the JSON of one of the payloads in [`aklight_protocol::monitoring`], or of a value with its unit. It
+//! begins with `ts`, `value` and `unit`, so that they are easy to find. A collector writes exactly one such object and
+//! a newline into its pipe for each sample. The payload is sent unchanged, except for two fields that may be added.
+//! [`mark_interval`] adds the measurement interval. `mark_late` adds the information that no broker could accept the
+//! sample when it was measured.
 //!
-//! Invariant: the JSON is one line and ends with `}`. There are no nested values except lists of numbers. NaN is
+//! Invariant: the JSON is one line and ends with `}`. There are no nested values except lists. NaN is
 //! written as 0.
 
-use std::borrow::Cow;
-use std::fmt::Write as _;
+use std::io;
 
-use aklight_common::metrics::number;
+use aklight_common::metrics::{VALUE, number};
+use aklight_protocol::monitoring::Payload;
+use serde::Serialize;
+use serde_json::ser::{Formatter, Serializer};
 
-/// The value of a field in a sample.
-#[derive(Debug, Clone, PartialEq)]
-pub enum FieldValue {
-    /// An integer, such as a size in bytes or a count.
-    Integer(u64),
-    /// Percentages and ratios; written with at most two decimals, as `docker stats` shows them.
-    Float(f64),
-    /// Text, such as the state of a container.
-    Text(String),
-    /// A list of numbers, such as the values of the last minute.
-    List(Vec<FieldValue>),
+/// The initial capacity of a sample's JSON, in bytes. It suffices for the frequent samples.
+const JSON_CAPACITY_BYTES: usize = 256;
+
+/// Writes JSON with the number formats of samples.
+struct SampleFormatter;
+
+impl Formatter for SampleFormatter {
+    /// Writes at most two decimals, as `docker stats` shows them, and none for a whole number.
+    fn write_f64<W: ?Sized + io::Write>(&mut self, out: &mut W, float: f64) -> io::Result<()> {
+        write!(out, "{}", rounded(float))
+    }
+
+    /// Writes 1 for true and 0 for false, because alert rules compare numbers.
+    fn write_bool<W: ?Sized + io::Write>(&mut self, out: &mut W, flag: bool) -> io::Result<()> {
+        out.write_all(if flag { b"1" } else { b"0" })
+    }
+
+    /// serde_json calls this for a number that is not finite. The payloads omit the fields that have no value.
+    fn write_null<W: ?Sized + io::Write>(&mut self, out: &mut W) -> io::Result<()> {
+        out.write_all(b"0")
+    }
 }
 
-impl FieldValue {
-    fn write(&self, out: &mut String) {
-        // Writing into a String cannot fail.
-        let _ = match self {
-            Self::Integer(integer) => write!(out, "{integer}"),
-            Self::Float(float) => write!(out, "{}", rounded(*float)),
-            Self::Text(text) => write!(out, "{}", serde_json::Value::from(text.as_str())),
-            Self::List(values) => {
-                out.push('[');
-                for (index, value) in values.iter().enumerate() {
-                    if index > 0 {
-                        out.push(',');
-                    }
-                    value.write(out);
-                }
-                out.push(']');
-                Ok(())
-            }
-        };
-    }
+fn write_json(out: &mut Vec<u8>, value: &impl Serialize) {
+    // Writing into a Vec cannot fail, and all keys are texts.
+    let _ = value.serialize(&mut Serializer::with_formatter(out, SampleFormatter));
 }
 
 /// Rounds to two decimals, because counters that are read once a second are not more precise.
 fn rounded(float: f64) -> f64 {
-    if float.is_finite() {
-        (float * 100.0).round() / 100.0
-    } else {
-        0.0
-    }
-}
-
-impl From<u64> for FieldValue {
-    fn from(integer: u64) -> Self {
-        Self::Integer(integer)
-    }
-}
-
-impl From<f64> for FieldValue {
-    fn from(float: f64) -> Self {
-        Self::Float(float)
-    }
-}
-
-impl From<i64> for FieldValue {
-    #[expect(clippy::cast_precision_loss, reason = "an exit code is small")]
-    fn from(integer: i64) -> Self {
-        u64::try_from(integer).map_or(Self::Float(integer as f64), Self::Integer)
-    }
-}
-
-impl From<bool> for FieldValue {
-    /// Returns 1 for true and 0 for false, because alert rules compare numbers.
-    fn from(flag: bool) -> Self {
-        Self::Integer(u64::from(flag))
-    }
-}
-
-impl From<&str> for FieldValue {
-    fn from(text: &str) -> Self {
-        Self::Text(text.to_owned())
-    }
+    (float * 100.0).round() / 100.0
 }
 
 /// One measurement.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Sample {
-    ts_ms: u64,
-    value: FieldValue,
-    unit: Cow<'static, str>,
-    fields: Vec<(Cow<'static, str>, FieldValue)>,
+    json: Vec<u8>,
 }
 
 impl Sample {
-    /// Creates a sample of `value`, measured at `ts_ms` (Unix time in milliseconds).
+    /// Creates a sample that has only a `value`, measured at `ts_ms` (Unix time in milliseconds).
     #[must_use]
-    pub fn new(
-        ts_ms: u64,
-        value: impl Into<FieldValue>,
-        unit: impl Into<Cow<'static, str>>,
-    ) -> Self {
-        Self {
-            ts_ms,
-            value: value.into(),
-            unit: unit.into(),
-            fields: Vec::new(),
-        }
+    pub fn new(ts_ms: u64, value: impl Serialize, unit: &str) -> Self {
+        let mut json = Vec::with_capacity(JSON_CAPACITY_BYTES);
+        json.extend_from_slice(b"{\"ts\":");
+        write_json(&mut json, &ts_ms);
+        json.push(b'}');
+        Self { json }.with(VALUE, value).with("unit", unit)
     }
 
-    /// Adds a further field.
+    /// Creates a sample with the fields of a payload, in the order of their declaration.
+    pub(crate) fn from_payload(payload: &impl Payload) -> Self {
+        let mut json = Vec::with_capacity(JSON_CAPACITY_BYTES);
+        write_json(&mut json, payload);
+        Self { json }
+    }
+
+    /// Adds a field that no payload declares, such as the temperature of a sensor.
     #[must_use]
-    pub fn with(
-        mut self,
-        name: impl Into<Cow<'static, str>>,
-        value: impl Into<FieldValue>,
-    ) -> Self {
-        self.fields.push((name.into(), value.into()));
+    pub fn with(mut self, name: &str, value: impl Serialize) -> Self {
+        self.json.pop();
+        self.json.push(b',');
+        write_json(&mut self.json, &name);
+        self.json.push(b':');
+        write_json(&mut self.json, &value);
+        self.json.push(b'}');
         self
-    }
-
-    /// Adds a further field if `value` is not `None`.
-    #[must_use]
-    pub(crate) fn with_some(
-        self,
-        name: &'static str,
-        value: Option<impl Into<FieldValue>>,
-    ) -> Self {
-        match value {
-            Some(value) => self.with(name, value),
-            None => self,
-        }
     }
 
     /// Adds the measurement interval to the sample. Used for metrics that are measured less often than the
@@ -148,45 +94,18 @@ impl Sample {
 
     /// Returns the main value, which alert rules check.
     pub(crate) fn value(&self) -> f64 {
-        as_f64(&self.value)
+        self.field(VALUE).unwrap_or(f64::NAN)
     }
 
+    /// Returns the number in a field, as it is written.
     pub(crate) fn field(&self, name: &str) -> Option<f64> {
-        self.fields
-            .iter()
-            .find(|(field, _)| *field == name)
-            .map(|(_, value)| as_f64(value))
+        number(&self.json, name)
     }
 
     /// Returns the payload: one line of JSON, without a newline.
     #[must_use]
     pub fn to_json(&self) -> String {
-        let mut out = String::with_capacity(32 * (3 + self.fields.len()));
-        let _ = write!(out, "{{\"ts\":{},\"value\":", self.ts_ms);
-        self.value.write(&mut out);
-        let _ = write!(out, ",\"unit\":\"{}\"", self.unit);
-        for (name, value) in &self.fields {
-            let _ = match name {
-                Cow::Borrowed(name) => write!(out, ",\"{name}\":"),
-                // The name of a container's label may contain any character, so it must be escaped.
-                Cow::Owned(name) => write!(out, ",{}:", serde_json::Value::from(name.as_str())),
-            };
-            value.write(&mut out);
-        }
-        out.push('}');
-        out
-    }
-}
-
-#[expect(
-    clippy::cast_precision_loss,
-    reason = "for comparing only; the JSON is written exactly"
-)]
-fn as_f64(value: &FieldValue) -> f64 {
-    match value {
-        FieldValue::Integer(integer) => *integer as f64,
-        FieldValue::Float(float) => rounded(*float),
-        FieldValue::Text(_) | FieldValue::List(_) => f64::NAN,
+        String::from_utf8_lossy(&self.json).into_owned()
     }
 }
 
@@ -224,7 +143,40 @@ fn append_field(payload: &mut Vec<u8>, field: &str) {
 
 #[cfg(test)]
 mod tests {
+    use aklight_protocol::monitoring::{ContainerDescription, CpuSample};
+
     use super::*;
+
+    #[test]
+    fn a_payload_is_written_in_the_order_of_its_fields_with_the_number_formats_of_samples() {
+        let cpu = CpuSample {
+            ts: 5,
+            value: 12.345_6,
+            unit: "percent",
+            cpus: 2,
+            limit_cpus: 2.0,
+            limit_percent: f64::NAN,
+            usage_us: 7,
+        };
+        assert_eq!(
+            Sample::from_payload(&cpu).to_json(),
+            r#"{"ts":5,"value":12.35,"unit":"percent","cpus":2,"limit_cpus":2,"limit_percent":0,"usage_us":7}"#
+        );
+
+        let description = ContainerDescription {
+            ts: 5,
+            is_present: Some(true),
+            unit: "present",
+            id: "ab".to_owned(),
+            aklight_labels: [("aklight.a".to_owned(), "b".to_owned())].into(),
+            project: Some("p".to_owned()),
+            ..ContainerDescription::default()
+        };
+        assert_eq!(
+            Sample::from_payload(&description).to_json(),
+            r#"{"ts":5,"value":1,"unit":"present","id":"ab","aklight.a":"b","com.docker.compose.project":"p"}"#
+        );
+    }
 
     #[test]
     fn a_sample_is_a_flat_json_object_with_the_required_fields_first() {
@@ -269,8 +221,8 @@ mod tests {
     fn texts_lists_and_labels_are_escaped() {
         let sample = Sample::new(1, true, "state")
             .with("state", "a \"word\"\n")
-            .with("aklight.\t\"x\"".to_owned(), "y")
-            .with("last_cpu", FieldValue::List(vec![1.5.into(), 2_u64.into()]))
+            .with("aklight.\t\"x\"", "y")
+            .with("last_cpu", [1.5, 2.0])
             .with("ended", false);
         let json = sample.to_json();
         assert!(!json.contains(['\t', '\n']), "{json}");

@@ -314,27 +314,27 @@ impl Supervisor {
             .filter_map(|slot| slot.child.as_ref())
             .map(|child| child.pid.as_raw());
         let reading = self.self_usage.read(now, children);
-        let Some(sample) = self.self_usage_log.observe(reading).flatten() else {
+        let Some(mut usage) = self.self_usage_log.observe(reading).flatten() else {
             return;
         };
 
         let stats = &self.pipeline.collector_stats;
-        let sample = match stats.engine_error.as_str() {
-            "" => sample.with("engine_lost", 0_u64),
+        if stats.engine_error.is_empty() {
+            usage.engine_lost = Some(false);
+        } else {
+            usage.engine_error = Some(stats.engine_error.clone());
             // A host without containers may have no engine at all.
-            error if stats.containers > 0 => sample
-                .with("engine_lost", 1_u64)
-                .with("engine_error", error),
-            error => sample.with("engine_error", error),
-        };
+            if stats.containers > 0 {
+                usage.engine_lost = Some(true);
+            }
+        }
+        usage.containers = stats.containers;
+        usage.dropped = stats.dropped;
+        usage.refused = self.pipeline.outbox.rejected();
+        usage.instance = Some(self.instance.clone());
 
         let interval_us = round_up_to_ticks(SELF_USAGE_INTERVAL_US, self.config.interval_us);
-        let sample = sample
-            .with("containers", stats.containers)
-            .with("dropped", stats.dropped)
-            .with("refused", self.pipeline.outbox.rejected())
-            .with("instance", self.instance.as_str())
-            .with_interval(interval_us);
+        let sample = Sample::from_payload(&usage).with_interval(interval_us);
         self.pipeline.on_sample(Metric::Cost, &sample);
     }
 

@@ -8,6 +8,7 @@ use std::io::{self, Write};
 use aklight_app::format::{format_time, format_value};
 use aklight_client::Message;
 use aklight_common::text::{escape_controls, one_line, shorten};
+use aklight_protocol::monitoring::{ContainerEventKind, ContainerEventRecord};
 use aklight_rules::alert::{Alert, describe};
 use aklight_rules::sample::{Sample, VALUE};
 use aklight_rules::{ChangeKind, Severity, TopicSubject};
@@ -95,7 +96,7 @@ impl Console {
 
         let text = match sample {
             Some(sample) if matches!(subject, Some(TopicSubject::Event(_))) => {
-                sanitize(&describe_event(sample))
+                sanitize(&describe_event(&sample.to_payload()))
             }
             Some(sample) => format_value(sample.value, &sample.unit),
             None => sanitize(&text),
@@ -159,15 +160,19 @@ impl Console {
 }
 
 /// Describes a container's event in words: `die, exit code 137, OOM-killed`.
-fn describe_event(event: &Sample) -> String {
-    let mut text = event.text("event").unwrap_or("event").to_owned();
-    if let Some(health) = event.text("health") {
+fn describe_event(event: &ContainerEventRecord) -> String {
+    let mut text = event
+        .kind
+        .as_ref()
+        .map_or("event", ContainerEventKind::as_str)
+        .to_owned();
+    if let Some(health) = &event.health {
         text = format!("{text} {health}");
     }
-    if let Some(code) = event.number("exit_code") {
+    if let Some(code) = event.exit_code {
         text = format!("{text}, exit code {code}");
     }
-    if event.flag("oom_killed") == Some(true) {
+    if event.oom_killed == Some(true) {
         text.push_str(", OOM-killed");
     }
     text

@@ -12,6 +12,9 @@ use std::collections::{HashMap, VecDeque};
 
 use aklight_common::Topic;
 use aklight_common::text::shorten;
+use aklight_protocol::monitoring::{
+    ContainerEventKind, ContainerEventRecord, ContainerStateSample, UNHEALTHY,
+};
 
 use crate::alert::Alert;
 use crate::fields::FAILED;
@@ -40,9 +43,6 @@ const EVENT_AGE_MS_MAX: u64 = 600_000;
 /// The maximum length of a sample's error, in characters. The longest error of a scrape has about 220.
 const ERROR_CHARS_MAX: usize = 300;
 
-/// The health status of a container whose health check fails.
-const UNHEALTHY: &str = "unhealthy";
-
 /// The details that are known about containers, and the errors that other sources report.
 #[derive(Debug, Default)]
 pub struct AlertContext {
@@ -68,9 +68,9 @@ struct ContainerHistory {
 #[derive(Debug, Default, Clone)]
 struct ExitEvent {
     at_ms: u64,
-    exit_code: Option<f64>,
+    exit_code: Option<i64>,
     oom_killed: bool,
-    restarts: Option<f64>,
+    restarts: Option<u64>,
     /// The last lines that the container wrote, joined into one.
     output: String,
     cpu: Vec<f64>,
@@ -91,13 +91,14 @@ impl AlertContext {
     pub fn record_sample(&mut self, container: Container, metric: &str, sample: &Sample) {
         if metric == "state" {
             if let Some(history) = self.history_mut(container) {
-                history.failed = (sample.flag("failed") == Some(true)).then(|| ExitEvent {
-                    exit_code: sample.number("exit_code"),
-                    oom_killed: sample.flag("oom_killed") == Some(true),
+                let state: ContainerStateSample = sample.to_payload();
+                history.failed = state.failed.then(|| ExitEvent {
+                    exit_code: state.exit_code,
+                    oom_killed: state.oom_killed,
                     ..ExitEvent::default()
                 });
-                if sample.text("health") == Some(UNHEALTHY) {
-                    history.health_output = last_lines(sample.text("health_output").unwrap_or(""));
+                if state.health.as_deref() == Some(UNHEALTHY) {
+                    history.health_output = last_lines(&state.health_output.unwrap_or_default());
                 }
             }
             return;
@@ -140,10 +141,12 @@ impl AlertContext {
     /// Keeps an event of a container, to be added to later alerts. An event that does not say how a container exited
     /// (`start`, for example) does not change what is known about its exit.
     pub fn record_event(&mut self, container: Container, event: &Sample, now_ms: u64) {
-        let kind = event.text("event").unwrap_or_default();
-        if !matches!(kind, "die" | "oom" | "restart" | "health") {
+        use ContainerEventKind::{Die, Health, Oom, Restart};
+
+        let record: ContainerEventRecord = event.to_payload();
+        let Some(kind @ (Die | Oom | Restart | Health)) = record.kind else {
             return;
-        }
+        };
         let Some(history) = self.history_mut(container) else {
             return;
         };
@@ -160,28 +163,29 @@ impl AlertContext {
         }
 
         merged.at_ms = at_ms;
-        if kind == "die" {
-            merged.exit_code = event.number("exit_code");
+        if kind == Die {
+            merged.exit_code = record.exit_code;
             merged.oom_killed = false;
-            merged.output = last_lines(event.text("last_output").unwrap_or_default());
+            merged.output = last_lines(&record.last_output.unwrap_or_default());
         }
 
-        if kind == "oom" || event.flag("oom_killed") == Some(true) {
+        if kind == Oom || record.oom_killed == Some(true) {
             merged.oom_killed = true;
         }
-        merged.restarts = event.number("restarts").or(merged.restarts);
-        for (field, series) in [
-            ("last_cpu", &mut merged.cpu),
-            ("last_memory", &mut merged.memory),
+        merged.restarts = record.restarts.or(merged.restarts);
+        for (last, series) in [
+            (record.last_cpu, &mut merged.cpu),
+            (record.last_memory, &mut merged.memory),
         ] {
-            let last: Vec<f64> = event.numbers(field).take(SAMPLES_MAX).collect();
-            if !last.is_empty() {
-                *series = last;
+            if let Some(last) = last
+                && !last.is_empty()
+            {
+                *series = last.iter().copied().take(SAMPLES_MAX).collect();
             }
         }
 
-        if kind == "die" {
-            history.failed_exit = (event.flag("failed") == Some(true)).then(|| merged.clone());
+        if kind == Die {
+            history.failed_exit = (record.failed == Some(true)).then(|| merged.clone());
         }
         history.event = Some(merged);
     }
@@ -259,13 +263,14 @@ impl AlertContext {
                 (Some(code), false) => Some(format!("stopped with exit code {code}")),
                 (None, false) => None,
             };
-            restarts = event
-                .restarts
-                .filter(|restarts| *restarts > 0.0)
-                .map(|restarts| match restarts {
-                    1.0 => "1 restart".to_owned(),
-                    restarts => format!("{restarts} restarts"),
-                });
+            restarts =
+                event
+                    .restarts
+                    .filter(|restarts| *restarts > 0)
+                    .map(|restarts| match restarts {
+                        1 => "1 restart".to_owned(),
+                        restarts => format!("{restarts} restarts"),
+                    });
             if !event.output.is_empty() {
                 output = Some(event.output.clone());
             }

@@ -11,11 +11,12 @@
 
 use std::collections::{HashMap, HashSet};
 
+use aklight_protocol::monitoring::ContainerDescription;
 use serde::{Deserialize, Serialize};
 
 use crate::Container;
 use crate::evaluator::CONTAINERS_MAX;
-use crate::sample::Sample;
+use crate::sample::{Sample, is_name};
 
 /// What a record under `info/docker/…` says about a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -71,14 +72,19 @@ impl ContainerNames {
 
     /// Processes a record under `info/docker/…`, which describes a container.
     pub fn on_info(&mut self, container: &Container, info: &Sample) -> ContainerUpdate {
-        let id = info.name("id").unwrap_or_default();
+        let description: ContainerDescription = info.to_payload();
+        let id = if is_name(&description.id) {
+            description.id.as_str()
+        } else {
+            ""
+        };
         let key = (container.producer.clone(), id.to_owned());
         let is_tracked =
             !id.is_empty() && (self.by_id.len() < CONTAINERS_MAX || self.by_id.contains_key(&key));
         self.former_names.remove(container);
 
         if info.value == 0.0 {
-            let Some(name) = info.name("renamed") else {
+            let Some(name) = description.renamed.as_deref().filter(|name| is_name(name)) else {
                 self.by_id.remove(&key);
                 return ContainerUpdate::Removed;
             };
@@ -96,7 +102,7 @@ impl ContainerNames {
             return ContainerUpdate::Present;
         }
         match self.by_id.insert(key, container.clone()) {
-            Some(before) if info.text("formerly") == Some(&before.name) => {
+            Some(before) if description.formerly.as_ref() == Some(&before.name) => {
                 if self.former_names.len() < CONTAINERS_MAX {
                     self.former_names.insert(before.clone());
                 }

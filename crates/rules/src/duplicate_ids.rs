@@ -14,7 +14,7 @@ use std::collections::HashMap;
 
 use aklight_common::Topic;
 
-use crate::sample::Sample;
+use crate::sample::{Sample, is_name};
 
 /// The field that is added to a sample: the number of other producers that send under the same name.
 pub const DUPLICATES_FIELD: &str = "namesakes";
@@ -54,7 +54,9 @@ impl DuplicateIdDetector {
         if sample.flag("late") == Some(true) {
             return None;
         }
-        let instance = sample.name("instance")?;
+        let instance = sample
+            .text("instance")
+            .filter(|instance| is_name(instance))?;
         if !self.names.contains_key(topic) && self.names.len() >= NAMES_MAX {
             return None;
         }

@@ -6,7 +6,7 @@
 
 use aklight_common::metrics::is_unix_ms;
 use aklight_common::{Topic, series};
-use aklight_protocol::monitoring::topics;
+use aklight_protocol::monitoring::{Payload, topics};
 use serde_json::{Map, Value};
 
 /// The maximum length of a unit, in characters. A channel refuses a notification that is too long, together with the
@@ -37,6 +37,11 @@ pub const SERIES_INTERVAL_MS_DEFAULT: u64 = 60_000;
 /// A series with a longer interval is irregular. The estimate of an interval is at most twice this, whatever the real
 /// gap was.
 const REGULAR_INTERVAL_MS_MAX: u64 = 150_000;
+
+/// Whether a name or an id from a record is short enough for the consumer to keep it.
+pub(crate) fn is_name(text: &str) -> bool {
+    text.len() <= NAME_BYTES_MAX
+}
 
 /// A measured sample.
 #[derive(Debug, Clone, PartialEq)]
@@ -225,9 +230,10 @@ impl Sample {
         }
     }
 
-    /// Like [`Self::text`], for a name or an id that the consumer keeps. It is `None` if the text is too long for one.
-    pub fn name(&self, field: &str) -> Option<&str> {
-        self.text(field).filter(|text| text.len() <= NAME_BYTES_MAX)
+    /// Reads the payload as one of AKLight's own records.
+    #[must_use]
+    pub fn to_payload<T: Payload + Default>(&self) -> T {
+        T::deserialize(&self.fields).unwrap_or_default()
     }
 
     /// Returns the boolean in a field of the payload, which may also be written as 1 or 0.
@@ -237,12 +243,6 @@ impl Sample {
             Some(0.0) => Some(false),
             _ => self.text(field)?.parse().ok(),
         }
-    }
-
-    /// Returns the numbers of a list in the payload. The result is empty if there is no list of that name.
-    pub(crate) fn numbers(&self, field: &str) -> impl Iterator<Item = f64> {
-        let list = self.fields.get(field).and_then(Value::as_array);
-        list.into_iter().flatten().filter_map(Value::as_f64)
     }
 
     /// Returns the name and the text of every field whose value is a text.

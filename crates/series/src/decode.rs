@@ -14,6 +14,7 @@ use aklight_common::series::{self, SeriesRecord};
 use aklight_protocol::monitoring::topics::{
     ALERTS_PREFIX, INFO_PREFIX, METRICS_PREFIX, SAMPLES_PREFIX,
 };
+use aklight_protocol::monitoring::{ContainerDescription, Payload as _};
 use aklight_tsdb::{Appender, DAY_MS, SampleValue, Samples};
 use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
@@ -148,7 +149,7 @@ pub(crate) struct DecodedRecord {
     pub has_only_text: bool,
 }
 
-/// The parts of a container's description from which its labels are made.
+/// The parts of a container's description from which its labels are made, as the series store keeps them.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ContainerInfo {
@@ -164,6 +165,18 @@ pub struct ContainerInfo {
     pub service: String,
     /// When it was started, in Unix milliseconds; 0 if it never was.
     pub started: f64,
+}
+
+impl From<ContainerDescription> for ContainerInfo {
+    fn from(description: ContainerDescription) -> Self {
+        Self {
+            id: description.id,
+            image: description.image.unwrap_or_default(),
+            project: description.project.unwrap_or_default(),
+            service: description.service.unwrap_or_default(),
+            started: description.started.unwrap_or_default() as f64,
+        }
+    }
 }
 
 /// The parts of an alert's record from which the series `ALERTS` is made.
@@ -427,7 +440,7 @@ impl<'a, S: SampleSink> SampleDecoder<'a, S> {
         let Some(fields) = PayloadFields::parse(payload) else {
             return;
         };
-        let Ok(info) = serde_json::from_slice::<ContainerInfo>(payload) else {
+        let Some(info) = ContainerDescription::from_json(payload).map(ContainerInfo::from) else {
             return;
         };
 

@@ -6,8 +6,12 @@
 use aklight_cli_support::output::printable;
 use aklight_common::metrics::{Metric, MetricDescriptor};
 use aklight_protocol::api::{MonitoredEntity, StatusLevel};
+use aklight_protocol::monitoring::{
+    self, ContainerDescription, ContainerEventKind, ContainerEventRecord, ContainerStateSample,
+    DiskSample, NetworkSample, PidsSample, SampleHeader, UNHEALTHY, UsageSample,
+};
 
-use super::record::{JsonPayload, unescape};
+use super::record::unescape;
 use super::series::Series;
 
 /// The maximum number of samples in an event record. These samples cover the minute before the event.
@@ -21,9 +25,14 @@ const CLOCK_TOLERANCE_MS: u64 = 10_000;
 /// A file system whose last sample is this much older than the host's is no longer mounted.
 const DISK_EXPIRY_MS: u64 = 120_000;
 
-/// Returns the newest payload of a metric.
-fn sample<'a>(entity: &'a MonitoredEntity, metric: &str) -> Option<JsonPayload<'a>> {
-    entity.metrics.get(metric).map(JsonPayload::new)
+/// Returns a text of a payload in a form that is safe to print in a terminal; empty if there is none.
+fn printable_text(text: Option<&str>) -> String {
+    printable(text.unwrap_or_default().as_bytes())
+}
+
+/// Returns the main value of a sample, and 0 if it is missing or negative.
+fn amount(header: &SampleHeader) -> f64 {
+    header.value.unwrap_or_default().max(0.0)
 }
 
 /// The CPU use at one time.
@@ -98,35 +107,49 @@ pub struct ResourceUsage {
 impl ResourceUsage {
     /// Reads the newest samples, and adds that of the CPU use to `cpu_series`.
     fn new(entity: &MonitoredEntity, mut cpu_series: Series) -> Self {
-        let cpu = sample(entity, "cpu");
-        if let Some(cpu) = cpu {
-            let time_field = if cpu.flag("late") { "ts" } else { "time" };
-            cpu_series.insert(cpu.count(time_field), cpu.amount("value"));
+        if let Some(cpu) = entity.payload::<SampleHeader>("cpu") {
+            let time_ms = if cpu.late {
+                cpu.ts
+            } else {
+                entity.arrival_ms("cpu")
+            };
+            cpu_series.insert(time_ms.unwrap_or_default(), amount(&cpu));
         }
 
         // A container that has ended has no new samples of its CPU use, but still has those of its state.
-        let newest = sample(entity, "state").or(cpu);
+        let newest_metric = if entity.metrics.contains_key("state") {
+            "state"
+        } else {
+            "cpu"
+        };
+        let newest: SampleHeader = entity.payload(newest_metric).unwrap_or_default();
+        let arrival_ms = entity.arrival_ms(newest_metric).unwrap_or_default();
+
+        let cpu = entity.payload::<monitoring::CpuSample>("cpu");
+        let memory = entity.payload::<monitoring::MemorySample>("memory");
+        let network = entity.payload::<NetworkSample>("network");
+        let disk = entity.payload::<DiskSample>("disk");
         Self {
             is_stale: matches!(entity.state.as_str(), "stale" | "down"),
-            clock_lag_ms: newest.map_or(0, clock_lag_ms),
-            interval_ms: newest.map_or(0, |newest| newest.count("interval_ms")),
+            clock_lag_ms: clock_lag_ms(&newest, arrival_ms),
+            interval_ms: newest.interval_ms.unwrap_or_default(),
             cpu: cpu.map(|cpu| CpuSample {
-                percent: cpu.amount("value"),
-                cpus: cpu.amount("cpus"),
-                limit_cpus: cpu.amount("limit_cpus"),
+                percent: cpu.value.max(0.0),
+                cpus: cpu.cpus as f64,
+                limit_cpus: cpu.limit_cpus.max(0.0),
             }),
-            memory: sample(entity, "memory").map(|memory| MemorySample {
-                percent: memory.amount("value"),
-                bytes: memory.amount("bytes"),
-                limit_bytes: memory.amount("limit_bytes"),
+            memory: memory.map(|memory| MemorySample {
+                percent: memory.value.max(0.0),
+                bytes: memory.bytes as f64,
+                limit_bytes: memory.limit_bytes as f64,
             }),
-            network: sample(entity, "network").map(|network| Throughput {
-                inbound: network.amount("rx_bytes_s"),
-                outbound: network.amount("tx_bytes_s"),
+            network: network.map(|network| Throughput {
+                inbound: network.rx_bytes_s as f64,
+                outbound: network.tx_bytes_s as f64,
             }),
-            disk: sample(entity, "disk").map(|disk| Throughput {
-                inbound: disk.amount("read_bytes_s"),
-                outbound: disk.amount("written_bytes_s"),
+            disk: disk.map(|disk| Throughput {
+                inbound: disk.read_bytes_s.unwrap_or_default() as f64,
+                outbound: disk.written_bytes_s.unwrap_or_default() as f64,
             }),
             cpu_series,
         }
@@ -134,13 +157,9 @@ impl ResourceUsage {
 }
 
 /// Compares the timestamp of a sample with its arrival. A late sample says nothing about the clock.
-fn clock_lag_ms(sample: JsonPayload<'_>) -> i64 {
-    let measured_ms = sample.count("ts");
-    let arrival_ms = sample.count("time");
-    if measured_ms == 0
-        || sample.flag("late")
-        || measured_ms.abs_diff(arrival_ms) <= CLOCK_TOLERANCE_MS
-    {
+fn clock_lag_ms(sample: &SampleHeader, arrival_ms: u64) -> i64 {
+    let measured_ms = sample.ts.unwrap_or_default();
+    if measured_ms == 0 || sample.late || measured_ms.abs_diff(arrival_ms) <= CLOCK_TOLERANCE_MS {
         return 0;
     }
     let signed = |ms: u64| i64::try_from(ms).unwrap_or(i64::MAX);
@@ -163,23 +182,25 @@ impl MonitoredHost {
         Self {
             usage: ResourceUsage::new(entity, cpu_series),
             fullest_disk: fullest_disk(entity),
-            agent_usage: sample(entity, "cost")
-                .map(|cost| (cost.amount("value"), cost.amount("bytes"))),
+            agent_usage: entity
+                .payload::<UsageSample>("cost")
+                .map(|cost| (cost.value.max(0.0), cost.bytes as f64)),
         }
     }
 }
 
 fn fullest_disk(entity: &MonitoredEntity) -> Option<(String, f64)> {
     let mut disks = Vec::new();
-    for (metric, payload) in &entity.metrics {
+    for metric in entity.metrics.keys() {
         let mount = match metric.strip_prefix("disk/fs/") {
             Some(level) => unescape(level),
             None if metric == "disk" => "/".to_owned(),
             None => continue,
         };
-        let disk = JsonPayload::new(payload);
-        let is_mounted = entity.last_seen.saturating_sub(disk.count("time")) < DISK_EXPIRY_MS;
-        if is_mounted && let Some(percent) = disk.number("fs_used_percent") {
+        let disk: DiskSample = entity.payload(metric).unwrap_or_default();
+        let arrival_ms = entity.arrival_ms(metric).unwrap_or_default();
+        let is_mounted = entity.last_seen.saturating_sub(arrival_ms) < DISK_EXPIRY_MS;
+        if is_mounted && let Some(percent) = disk.fs_used_percent {
             disks.push((mount, percent));
         }
     }
@@ -200,13 +221,13 @@ pub struct ContainerState {
 }
 
 impl ContainerState {
-    fn from_payload(payload: JsonPayload<'_>) -> Self {
+    fn from_payload(sample: ContainerStateSample) -> Self {
         Self {
-            running: payload.flag("value"),
-            name: payload.text("state"),
-            health: payload.text("health"),
-            exit_code: payload.number("exit_code").unwrap_or(0.0) as i64,
-            oom_killed: payload.flag("oom_killed"),
+            running: sample.is_running,
+            name: printable_text(sample.state.as_deref()),
+            health: printable_text(sample.health.as_deref()),
+            exit_code: sample.exit_code.unwrap_or_default(),
+            oom_killed: sample.oom_killed,
         }
     }
 }
@@ -232,21 +253,21 @@ pub struct ContainerInfo {
 }
 
 impl ContainerInfo {
-    fn from_payload(payload: JsonPayload<'_>, clock_lag_ms: i64) -> Self {
-        let started_ms = match payload.count("started") {
-            0 => 0,
-            started_ms => started_ms.saturating_add_signed(clock_lag_ms),
+    fn from_payload(description: &ContainerDescription, clock_lag_ms: i64) -> Self {
+        let started_ms = match description.started {
+            None | Some(0) => 0,
+            Some(started_ms) => started_ms.saturating_add_signed(clock_lag_ms),
         };
         Self {
-            id: payload.text("id"),
-            image: payload.text("image"),
+            id: printable(description.id.as_bytes()),
+            image: printable_text(description.image.as_deref()),
             started_ms,
-            limit_cpus: payload.amount("limit_cpus"),
-            limit_bytes: payload.amount("limit_bytes"),
-            previous_name: payload.text("formerly"),
-            network: payload.text("network"),
-            source: payload.text("source"),
-            service: payload.text("com.docker.compose.service"),
+            limit_cpus: description.limit_cpus.unwrap_or_default().max(0.0),
+            limit_bytes: description.limit_bytes.unwrap_or_default() as f64,
+            previous_name: printable_text(description.formerly.as_deref()),
+            network: printable_text(description.network.as_deref()),
+            source: printable_text(description.source.as_deref()),
+            service: printable_text(description.service.as_deref()),
         }
     }
 }
@@ -268,33 +289,45 @@ pub struct ContainerEvent {
 }
 
 impl ContainerEvent {
-    pub fn from_payload(payload: JsonPayload<'_>) -> Self {
-        let kind = payload.text("event");
-        let oom_killed = payload.flag("oom_killed");
+    pub fn from_payload(record: ContainerEventRecord) -> Self {
+        let oom_killed = record.oom_killed == Some(true);
         let mut details = Vec::new();
-        if let Some(code) = payload.number("exit_code") {
+        if let Some(code) = record.exit_code {
             details.push(format!("exit code {code}"));
         }
         if oom_killed {
             details.push("OOM-killed".to_owned());
         }
 
-        match kind.as_str() {
-            "health" => details.push(payload.text("health")),
-            "restart" => details.push(format!("restart {}", payload.count("restarts"))),
+        match record.kind {
+            Some(ContainerEventKind::Health) => {
+                details.push(printable_text(record.health.as_deref()))
+            }
+            Some(ContainerEventKind::Restart) => {
+                details.push(format!("restart {}", record.restarts.unwrap_or_default()))
+            }
             _ => {}
         }
 
-        let unhealthy = payload.text("health") == "unhealthy";
+        let is_problem = record.kind == Some(ContainerEventKind::Oom)
+            || oom_killed
+            || record.health.as_deref() == Some(UNHEALTHY)
+            || record.failed == Some(true);
         Self {
-            ts_ms: payload.count("ts"),
-            is_problem: kind == "oom" || oom_killed || unhealthy || payload.flag("failed"),
+            ts_ms: record.ts,
+            kind: printable_text(record.kind.as_ref().map(ContainerEventKind::as_str)),
+            is_problem,
             details: details.join(", "),
-            last_cpu: payload.numbers("last_cpu", LAST_SAMPLES_MAX),
-            last_memory: payload.numbers("last_memory", LAST_SAMPLES_MAX),
-            kind,
+            last_cpu: last_minute(record.last_cpu),
+            last_memory: last_minute(record.last_memory),
         }
     }
+}
+
+/// Returns at most [`LAST_SAMPLES_MAX`] of the values in a list of an event.
+fn last_minute(values: Option<Vec<f64>>) -> Vec<f64> {
+    let values = values.unwrap_or_default();
+    values.iter().copied().take(LAST_SAMPLES_MAX).collect()
 }
 
 /// The newest value of a metric that is measured only every few seconds, such as the number of processes.
@@ -331,19 +364,24 @@ impl Container {
         let mut numbers = Vec::new();
         for descriptor in Metric::CONTAINER_METRICS.map(Metric::descriptor) {
             if descriptor.is_low_frequency
-                && let Some(payload) = sample(entity, descriptor.name)
+                && let Some(header) = entity.payload::<SampleHeader>(descriptor.name)
             {
+                // Only the number of processes has a limit.
+                let limit = entity
+                    .payload::<PidsSample>(descriptor.name)
+                    .and_then(|pids| pids.limit);
                 numbers.push(MetricValue {
                     descriptor,
-                    value: payload.amount("value"),
-                    limit: payload.amount("limit"),
+                    value: amount(&header),
+                    limit: limit.unwrap_or_default() as f64,
                 });
             }
         }
 
         let usage = ResourceUsage::new(entity, cpu_series);
-        let info = sample(entity, "info")
-            .map(|info| ContainerInfo::from_payload(info, usage.clock_lag_ms));
+        let info = entity
+            .payload::<ContainerDescription>("info")
+            .map(|description| ContainerInfo::from_payload(&description, usage.clock_lag_ms));
         Self {
             usage,
             // A state that the broker does not know is the text of a record.
@@ -352,8 +390,10 @@ impl Container {
             last_seen_ms: entity.last_seen,
             alerts: entity.alerts.len(),
             numbers,
-            restarts: sample(entity, "restarts").map(|restarts| restarts.count("value")),
-            state: sample(entity, "state").map(ContainerState::from_payload),
+            restarts: entity
+                .payload::<SampleHeader>("restarts")
+                .map(|restarts| amount(&restarts) as u64),
+            state: entity.payload("state").map(ContainerState::from_payload),
             info,
             is_removed: false,
         }

@@ -5,10 +5,11 @@
 use std::collections::BTreeMap;
 
 use aklight_protocol::api::{History, LatestRecords};
+use aklight_protocol::monitoring::{ContainerEventRecord, Payload as _};
 use ratatui::crossterm::event::KeyCode;
 
 use super::container::ContainerEvent;
-use super::record::{ContainerKey, JsonPayload};
+use super::record::ContainerKey;
 use super::series::Series;
 
 /// How often the lines of the shortest range are requested again, and how often those of the others.
@@ -152,7 +153,8 @@ impl ContainerDetail {
     /// Adds the events of a response, which lists the newest first. Known events are skipped.
     pub fn add_events(&mut self, response: &LatestRecords) {
         for record in response.records.iter().rev() {
-            let event = ContainerEvent::from_payload(JsonPayload::new(&record.payload));
+            let payload = ContainerEventRecord::from_value(&record.payload).unwrap_or_default();
+            let event = ContainerEvent::from_payload(payload);
             if record.payload.is_object() && !self.events.contains(&event) {
                 self.events.push(event);
             }

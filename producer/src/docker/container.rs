@@ -7,11 +7,14 @@
 use std::rc::Rc;
 
 use aklight_common::metrics::Metric;
+use aklight_protocol::monitoring::ContainerDescription;
 use tracing::debug;
 
 use super::cgroup::{CgroupHierarchies, ContainerFiles, NetworkInodes};
 use super::details::{ContainerDetails, EXIT_CODE_SIGKILL, EXIT_CODE_UNKNOWN};
-use super::events::{ContainerEvent, EngineEventKind, RecentUsage, ReportedEvent};
+use super::events::{
+    ContainerEvent, EngineEventKind, RecentMeasurement, RecentUsage, ReportedEvent,
+};
 use super::reading::{ContainerReading, ContainerSampler};
 use super::stop_reason::StopRequests;
 use super::topics::ContainerTopics;
@@ -548,6 +551,7 @@ impl Container {
         }
 
         let ts_ms = reading.time.wall_ms;
+        let memory_bytes = reading.memory.map_or(0, |memory| memory.bytes);
         let samples = self.sampler.samples(reading);
         let find = |metric| {
             samples
@@ -556,7 +560,12 @@ impl Container {
                 .map(|(_, sample)| sample)
         };
         if let (Some(cpu), Some(memory)) = (find(Metric::Cpu), find(Metric::Memory)) {
-            self.recent.push(ts_ms, cpu, memory);
+            self.recent.push(RecentMeasurement {
+                ts_ms,
+                cpu_percent: cpu.value(),
+                memory_percent: memory.value(),
+                memory_bytes,
+            });
         }
 
         for (metric, mut sample) in samples {
@@ -594,7 +603,10 @@ impl Container {
     /// Writes an `info` record, which describes the container or reports that it is no longer present.
     pub(super) fn report_info(&mut self, now: ClockReading, present: bool, out: &mut PipeBuffer) {
         self.next_info_us = now.monotonic_us + INFO_INTERVAL_US;
-        out.push_retained(&self.topics.info(), &self.info(now, present));
+        out.push_retained(
+            &self.topics.info(),
+            &Sample::from_payload(&self.info(now, present)),
+        );
     }
 
     /// Switches to the topics of the container's new name. The last `info` record under the old name contains the new
@@ -605,19 +617,23 @@ impl Container {
         now: ClockReading,
         out: &mut PipeBuffer,
     ) {
-        let last_info = self.info(now, false).with("renamed", topics.name());
-        out.push_retained(&self.topics.info(), &last_info);
+        let last_info = ContainerDescription {
+            renamed: Some(topics.name().to_owned()),
+            ..self.info(now, false)
+        };
+        out.push_retained(&self.topics.info(), &Sample::from_payload(&last_info));
         self.former_name = Some(self.topics.name().to_owned());
         self.topics = topics;
         self.restarts_measured = None;
     }
 
-    fn info(&self, now: ClockReading, present: bool) -> Sample {
-        self.details
-            .info(now.wall_ms, present)
-            .with("source", self.source_name)
-            .with_some("network", self.network.mode_label().as_deref())
-            .with_some("formerly", self.former_name.as_deref())
+    fn info(&self, now: ClockReading, present: bool) -> ContainerDescription {
+        ContainerDescription {
+            source: Some(self.source_name.to_owned()),
+            network: self.network.mode_label(),
+            formerly: self.former_name.clone(),
+            ..self.details.info(now.wall_ms, present)
+        }
     }
 }
 

@@ -42,6 +42,7 @@ use crate::apps::{SCRAPE_LABEL, ScrapeTarget};
 use crate::host::cpu::HostCpuTimes;
 use crate::host::{ClockReading, memory};
 use crate::pipe::PipeBuffer;
+use crate::sample::Sample;
 use crate::ticker::round_up_to_ticks;
 
 /// The maximum number of containers that are watched. A host usually runs about fifty.
@@ -509,7 +510,8 @@ impl ContainerRegistry {
         out: &mut PipeBuffer,
     ) {
         let topics = ContainerTopics::new(&self.producer, &saved.name, id);
-        out.push_retained(&topics.info(), &presence(id, now.wall_ms, false));
+        let removal = presence(id, now.wall_ms, false);
+        out.push_retained(&topics.info(), &Sample::from_payload(&removal));
     }
 
     /// Frees a slot for a new container by removing the container that exited first. Returns whether a container was

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 
 use aklight_common::text::shorten;
+use aklight_protocol::monitoring::{ContainerDescription, ContainerStateSample};
 use bollard::models::{ContainerInspectResponse, HostConfig};
 use jiff::Timestamp;
 use nix::sys::signal::Signal;
@@ -40,6 +41,10 @@ const SHORT_ID_DIGITS: usize = 12;
 /// must fit into one atomic write together with its other fields. If the labels are longer, the last ones in
 /// alphabetical order are omitted.
 const LABEL_BYTES_MAX: usize = 2_400;
+
+/// The labels with which Docker Compose names a container's project and its service.
+const PROJECT_LABEL: &str = "com.docker.compose.project";
+const SERVICE_LABEL: &str = "com.docker.compose.service";
 
 /// The kernel's default period for CPU quotas (sched-bwc.rst).
 const CPU_PERIOD_US: i64 = 100_000;
@@ -253,23 +258,29 @@ impl ContainerDetails {
     }
 
     pub(crate) fn state_sample(&self, wall_ms: u64) -> Sample {
-        Sample::new(wall_ms, self.is_running(), "state")
-            .with("state", self.state.as_str())
-            .with("health", self.health.as_str())
-            .with_some("health_output", self.failed_check_output())
-            .with_some("exit_code", self.known_exit_code())
-            .with("oom_killed", self.oom_killed)
-            .with("failed", self.is_failed())
+        Sample::from_payload(&ContainerStateSample {
+            ts: wall_ms,
+            is_running: self.is_running(),
+            unit: "state",
+            state: Some(self.state.clone()),
+            health: Some(self.health.clone()),
+            health_output: self.failed_check_output().map(str::to_owned),
+            exit_code: self.known_exit_code(),
+            oom_killed: self.oom_killed,
+            failed: self.is_failed(),
+        })
     }
 
     /// Returns the `info` record, which describes the container and reports whether it is present.
-    pub(crate) fn info(&self, wall_ms: u64, present: bool) -> Sample {
-        let mut info = presence(&self.id, wall_ms, present)
-            .with("image", self.image.as_str())
-            .with("created", self.created_ms)
-            .with_some("started", self.started_ms)
-            .with("limit_cpus", self.limit_cpus)
-            .with("limit_bytes", self.limit_bytes);
+    pub(crate) fn info(&self, wall_ms: u64, present: bool) -> ContainerDescription {
+        let mut description = ContainerDescription {
+            image: Some(self.image.clone()),
+            created: Some(self.created_ms),
+            started: self.started_ms,
+            limit_cpus: Some(self.limit_cpus),
+            limit_bytes: Some(self.limit_bytes),
+            ..presence(&self.id, wall_ms, present)
+        };
 
         let mut remaining = LABEL_BYTES_MAX;
         for (name, value) in self
@@ -284,22 +295,36 @@ impl ContainerDetails {
                 Some(rest) => remaining = rest,
                 None => break,
             }
-            info = info.with(name.clone(), value.as_str());
+
+            match name.as_str() {
+                PROJECT_LABEL => description.project = Some(value.clone()),
+                SERVICE_LABEL => description.service = Some(value.clone()),
+                _ => {
+                    description
+                        .aklight_labels
+                        .insert(name.clone(), value.clone());
+                }
+            }
         }
-        info
+        description
     }
 
     /// Whether [`Self::info`] returns a different record for these details than for `before`.
     pub(crate) fn info_differs_from(&self, before: &Self) -> bool {
-        let info_json = |details: &Self| details.info(0, true).to_json();
-        info_json(self) != info_json(before)
+        Sample::from_payload(&self.info(0, true)) != Sample::from_payload(&before.info(0, true))
     }
 }
 
 /// Returns a record that reports whether the container with this id is present.
-pub(crate) fn presence(id: &str, wall_ms: u64, present: bool) -> Sample {
+pub(crate) fn presence(id: &str, wall_ms: u64, present: bool) -> ContainerDescription {
     let id = id.get(..SHORT_ID_DIGITS).unwrap_or(id);
-    Sample::new(wall_ms, present, "present").with("id", id)
+    ContainerDescription {
+        ts: wall_ms,
+        is_present: Some(present),
+        unit: "present",
+        id: id.to_owned(),
+        ..ContainerDescription::default()
+    }
 }
 
 /// Returns the container engine's name for a state, or `unknown` if bollard does not know the state.
@@ -319,9 +344,7 @@ fn signal_number(signal: &str) -> i64 {
 }
 
 fn is_reported_label(label: &str) -> bool {
-    label.starts_with("aklight.")
-        || label == "com.docker.compose.project"
-        || label == "com.docker.compose.service"
+    label.starts_with("aklight.") || label == PROJECT_LABEL || label == SERVICE_LABEL
 }
 
 fn limit_cpus(host: &HostConfig) -> f64 {
@@ -503,7 +526,8 @@ pub(super) mod tests {
         }
 
         let read: serde_json::Value =
-            serde_json::from_str(&details.info(5, true).to_json()).expect("JSON");
+            serde_json::from_str(&Sample::from_payload(&details.info(5, true)).to_json())
+                .expect("JSON");
         assert_eq!(
             read,
             json!({"ts":5,"value":1,"unit":"present","id":"abababababab",
@@ -517,7 +541,7 @@ pub(super) mod tests {
                 .labels
                 .insert(format!("aklight.{n}"), "\u{1}".repeat(60));
         }
-        let json = details.info(5, true).to_json();
+        let json = Sample::from_payload(&details.info(5, true)).to_json();
         assert!(json.len() < LABEL_BYTES_MAX + 600, "{}", json.len());
     }
 

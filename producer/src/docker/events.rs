@@ -3,10 +3,11 @@
 
 use std::collections::VecDeque;
 
+use aklight_protocol::monitoring::{ContainerEventKind, ContainerEventRecord, UNHEALTHY};
 use bollard::models::EventMessage;
 
 use super::details::ContainerDetails;
-use crate::sample::{FieldValue, Sample};
+use crate::sample::Sample;
 
 /// The maximum number of samples that are kept for a container: one minute at one sample a second.
 const RECENT_SAMPLES_MAX: usize = 60;
@@ -131,15 +132,15 @@ pub(crate) enum ReportedEvent<'a> {
 }
 
 impl ReportedEvent<'_> {
-    fn name(self) -> &'static str {
+    fn kind(self) -> ContainerEventKind {
         match self {
-            Self::Start => "start",
-            Self::Stop => "stop",
-            Self::Die => "die",
-            Self::Oom => "oom",
-            Self::Restart => "restart",
-            Self::Destroy => "destroy",
-            Self::Health(_) => "health",
+            Self::Start => ContainerEventKind::Start,
+            Self::Stop => ContainerEventKind::Stop,
+            Self::Die => ContainerEventKind::Die,
+            Self::Oom => ContainerEventKind::Oom,
+            Self::Restart => ContainerEventKind::Restart,
+            Self::Destroy => ContainerEventKind::Destroy,
+            Self::Health(_) => ContainerEventKind::Health,
         }
     }
 
@@ -149,63 +150,62 @@ impl ReportedEvent<'_> {
         container: &ContainerDetails,
         recent: &RecentUsage,
     ) -> Sample {
-        let event = Sample::new(ts_ms, 1_u64, "event")
-            .with("event", self.name())
-            .with("image", container.image.as_str())
-            .with("restarts", container.restarts);
+        let mut record = ContainerEventRecord {
+            ts: ts_ms,
+            value: 1,
+            unit: "event",
+            kind: Some(self.kind()),
+            image: container.image.clone(),
+            restarts: Some(container.restarts),
+            ..ContainerEventRecord::default()
+        };
+
         match self {
             Self::Die => {
-                let output = container.last_logs.as_str();
-                let exit = event
-                    .with_some("exit_code", container.known_exit_code())
-                    .with("oom_killed", container.oom_killed)
-                    .with("failed", container.is_failed())
-                    .with_some(
-                        "last_output",
-                        Some(output).filter(|output| !output.is_empty()),
-                    );
-                recent.add_to(exit, ts_ms)
-            }
-            Self::Oom | Self::Restart => recent.add_to(event, ts_ms),
-            Self::Health(health) => {
-                let event = event.with("health", health);
-                if health != "unhealthy" {
-                    return event;
+                record.exit_code = container.known_exit_code();
+                record.oom_killed = Some(container.oom_killed);
+                record.failed = Some(container.is_failed());
+                if !container.last_logs.is_empty() {
+                    record.last_output = Some(container.last_logs.clone());
                 }
-                let event = event.with_some("health_output", container.failed_check_output());
-                recent.add_to(event, ts_ms)
+                recent.add_to(&mut record);
             }
-            Self::Start | Self::Stop | Self::Destroy => event,
+            Self::Oom | Self::Restart => recent.add_to(&mut record),
+            Self::Health(health) => {
+                record.health = Some(health.to_owned());
+                if health == UNHEALTHY {
+                    record.health_output = container.failed_check_output().map(str::to_owned);
+                    recent.add_to(&mut record);
+                }
+            }
+            Self::Start | Self::Stop | Self::Destroy => {}
         }
+        Sample::from_payload(&record)
     }
 }
 
 /// The CPU and memory use of a container in the last minute.
 #[derive(Debug, Default)]
 pub(crate) struct RecentUsage {
-    samples: VecDeque<UsageSample>,
+    samples: VecDeque<RecentMeasurement>,
 }
 
+/// The CPU and memory use of a container at one time.
 #[derive(Debug, Clone, Copy)]
-struct UsageSample {
-    ts_ms: u64,
-    cpu_percent: f64,
-    memory_percent: f64,
-    memory_bytes: f64,
+pub(crate) struct RecentMeasurement {
+    pub(crate) ts_ms: u64,
+    pub(crate) cpu_percent: f64,
+    pub(crate) memory_percent: f64,
+    pub(crate) memory_bytes: u64,
 }
 
 impl RecentUsage {
     /// Adds a measurement of CPU and memory. Drops the oldest one if the list is full.
-    pub(crate) fn push(&mut self, ts_ms: u64, cpu: &Sample, memory: &Sample) {
+    pub(crate) fn push(&mut self, measurement: RecentMeasurement) {
         if self.samples.len() == RECENT_SAMPLES_MAX {
             self.samples.pop_front();
         }
-        self.samples.push_back(UsageSample {
-            ts_ms,
-            cpu_percent: cpu.value(),
-            memory_percent: memory.value(),
-            memory_bytes: memory.field("bytes").unwrap_or(0.0),
-        });
+        self.samples.push_back(measurement);
     }
 
     /// Returns the last measured memory use, in percent of the limit.
@@ -213,20 +213,17 @@ impl RecentUsage {
         self.samples.back().map(|sample| sample.memory_percent)
     }
 
-    fn add_to(&self, event: Sample, ts_ms: u64) -> Sample {
-        let recent = || {
-            self.samples
-                .iter()
-                .filter(|sample| ts_ms < sample.ts_ms + RECENT_MS_MAX)
-        };
-        let list = |field: fn(&UsageSample) -> f64| {
-            FieldValue::List(recent().map(|sample| field(sample).into()).collect())
-        };
-        event
-            .with("last_cpu", list(|sample| sample.cpu_percent))
-            .with("last_memory", list(|sample| sample.memory_percent))
-            .with("last_memory_bytes", list(|sample| sample.memory_bytes))
-            .with_some("last_ts", recent().next_back().map(|sample| sample.ts_ms))
+    fn add_to(&self, record: &mut ContainerEventRecord) {
+        let recent: Vec<_> = self
+            .samples
+            .iter()
+            .filter(|sample| record.ts < sample.ts_ms + RECENT_MS_MAX)
+            .collect();
+
+        record.last_cpu = Some(recent.iter().map(|sample| sample.cpu_percent).collect());
+        record.last_memory = Some(recent.iter().map(|sample| sample.memory_percent).collect());
+        record.last_memory_bytes = Some(recent.iter().map(|sample| sample.memory_bytes).collect());
+        record.last_ts = recent.last().map(|sample| sample.ts_ms);
     }
 }
 
@@ -288,9 +285,12 @@ mod tests {
     fn an_exit_is_reported_with_the_last_minute_only() {
         let mut recent = RecentUsage::default();
         for second in 0..100_u64 {
-            let cpu = Sample::new(0, second, "percent");
-            let memory = Sample::new(0, 2_u64, "percent").with("bytes", 7_u64);
-            recent.push(second * 1000, &cpu, &memory);
+            recent.push(RecentMeasurement {
+                ts_ms: second * 1000,
+                cpu_percent: second as f64,
+                memory_percent: 2.0,
+                memory_bytes: 7,
+            });
         }
 
         let die = |ts_ms| -> serde_json::Value {
@@ -320,9 +320,12 @@ mod tests {
     fn the_longest_exit_record_fits_one_pipe_write() {
         let mut recent = RecentUsage::default();
         for second in 0..60 {
-            let cpu = Sample::new(0, 12_345.67, "percent");
-            let memory = Sample::new(0, 99.99, "percent").with("bytes", 1_u64 << 42);
-            recent.push(second, &cpu, &memory);
+            recent.push(RecentMeasurement {
+                ts_ms: second,
+                cpu_percent: 12_345.67,
+                memory_percent: 99.99,
+                memory_bytes: 1 << 42,
+            });
         }
         let record = ReportedEvent::Die
             .to_sample(1, &killed(), &recent)

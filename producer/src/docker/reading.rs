@@ -7,6 +7,7 @@
 use std::collections::HashMap;
 
 use aklight_common::metrics::Metric;
+use aklight_protocol::monitoring::{PidsSample, PressureSample, ThrottlingSample};
 use bollard::models::{ContainerNetworkStats, ContainerStatsResponse};
 
 use crate::host::counters::DeviceCounters;
@@ -193,7 +194,7 @@ fn interface_counters(stats: HashMap<String, ContainerNetworkStats>) -> Interfac
 pub struct ContainerSampler {
     cpu: CpuCounter,
     disk: DeviceCounters<2>,
-    network: DeviceCounters<{ network::FIELDS.len() }>,
+    network: DeviceCounters<{ network::COUNTERS }>,
     throttled: Option<ThrottlingCounters>,
 }
 
@@ -217,14 +218,22 @@ impl ContainerSampler {
         let network = reading
             .network
             .and_then(|devices| self.network.update(now, devices));
-        let pids = reading
-            .pids
-            .map(|pids| Sample::new(now.wall_ms, pids, "count").with_some("limit", limit_pids));
+        let pids = reading.pids.map(|pids| {
+            Sample::from_payload(&PidsSample {
+                ts: now.wall_ms,
+                value: pids,
+                unit: "count",
+                limit: limit_pids,
+            })
+        });
         let throttling = reading.throttled.and_then(|throttled| {
             let last = self.throttled.replace(throttled)?;
-            let value = throttled.percent_since(last)?;
-            let sample = Sample::new(now.wall_ms, value, "percent");
-            Some(sample.with("throttled_us", throttled.throttled_us))
+            Some(Sample::from_payload(&ThrottlingSample {
+                ts: now.wall_ms,
+                value: throttled.percent_since(last)?,
+                unit: "percent",
+                throttled_us: throttled.throttled_us,
+            }))
         });
         let swap = reading
             .swap
@@ -238,7 +247,10 @@ impl ContainerSampler {
         };
         add(Metric::Cpu, cpu);
         add(Metric::Memory, memory);
-        add(Metric::Disk, disk.map(|rates| disk::sample(now, rates)));
+        add(
+            Metric::Disk,
+            disk.map(|rates| Sample::from_payload(&disk::traffic(now, rates))),
+        );
         add(
             Metric::Network,
             network.map(|rates| network::sample(now, rates)),
@@ -253,11 +265,15 @@ impl ContainerSampler {
 
 fn pressure_sample(now: ClockReading, percentages: [Option<f64>; 3]) -> Option<Sample> {
     let max = percentages.into_iter().flatten().reduce(f64::max)?;
-    let mut sample = Sample::new(now.wall_ms, max, "percent");
-    for (name, percentage) in ["cpu", "memory", "io"].into_iter().zip(percentages) {
-        sample = sample.with_some(name, percentage);
-    }
-    Some(sample)
+    let [cpu, memory, io] = percentages;
+    Some(Sample::from_payload(&PressureSample {
+        ts: now.wall_ms,
+        value: max,
+        unit: "percent",
+        cpu,
+        memory,
+        io,
+    }))
 }
 
 #[cfg(test)]

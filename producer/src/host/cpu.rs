@@ -10,6 +10,8 @@
 
 use std::path::{Path, PathBuf};
 
+use aklight_protocol::monitoring::CpuSample;
+
 use super::cgroup::{Cgroup, ProcessCgroups};
 use super::{FsRoot, ReadError, parse_value};
 use crate::sample::Sample;
@@ -67,13 +69,15 @@ impl CpuCounter {
         let cpus = f64::from(times.cpus);
         let value = super::percent(used, total) * cpus;
         let limit_cpus = limit_cpus.map_or(cpus, |limit| limit.min(cpus));
-        Some(
-            Sample::new(wall_ms, value, "percent")
-                .with("cpus", u64::from(times.cpus))
-                .with("limit_cpus", limit_cpus)
-                .with("limit_percent", value / limit_cpus)
-                .with("usage_us", times.used / 1000),
-        )
+        Some(Sample::from_payload(&CpuSample {
+            ts: wall_ms,
+            value,
+            unit: "percent",
+            cpus: u64::from(times.cpus),
+            limit_cpus,
+            limit_percent: value / limit_cpus,
+            usage_us: times.used / 1000,
+        }))
     }
 }
 

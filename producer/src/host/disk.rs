@@ -13,12 +13,16 @@
 use std::collections::HashMap;
 use std::path::PathBuf;
 
+use aklight_protocol::monitoring::DiskSample;
+
 use super::cgroup::{Cgroup, ProcessCgroups};
 use super::counters::{CounterRates, DeviceCounters};
 use super::devices::{DeviceFilter, block_device_rank};
 use super::file_systems::{DiskConfig, FILE_SYSTEMS_INTERVAL_US, FileSystemReader, FsUsage};
 use super::{ClockReading, FsRoot, ReadError};
 use crate::sample::Sample;
+
+const TRAFFIC_UNIT: &str = "bytes/s";
 
 const DISKSTATS: &str = "/proc/diskstats";
 
@@ -74,15 +78,19 @@ impl DiskReader {
             (None, true) => None,
             (None, false) => Some(host_bytes(&self.root)?),
         };
-        let sample = match devices {
-            None => Sample::new(now.wall_ms, 0_u64, "bytes/s"),
+        let mut sample = match devices {
+            None => DiskSample {
+                ts: now.wall_ms,
+                unit: TRAFFIC_UNIT,
+                ..DiskSample::default()
+            },
             Some(mut devices) => {
                 self.filter
                     .retain(&mut devices, |device| block_device_rank(&self.root, device));
                 let Some(rates) = self.counters.update(now, devices) else {
                     return Ok(None);
                 };
-                sample(now, rates)
+                traffic(now, rates)
             }
         };
 
@@ -91,23 +99,28 @@ impl DiskReader {
             self.primary_valid_until_us = now.monotonic_us + FILE_SYSTEMS_INTERVAL_US;
         }
 
-        Ok(Some(match self.primary_usage {
-            Some(usage) => usage
-                .add_to(sample)
-                .with("fs_bytes", usage.used)
-                .with("fs_limit_bytes", usage.total),
-            None => sample,
-        }))
+        if let Some(usage) = self.primary_usage {
+            usage.add_to(&mut sample);
+            sample.fs_bytes = Some(usage.used);
+            sample.fs_limit_bytes = Some(usage.total);
+        }
+        Ok(Some(Sample::from_payload(&sample)))
     }
 }
 
-pub fn sample(now: ClockReading, rates: CounterRates<2>) -> Sample {
+/// Returns a sample that has only the bytes read and written.
+pub fn traffic(now: ClockReading, rates: CounterRates<2>) -> DiskSample {
     let [read_s, written_s] = rates.per_second;
-    Sample::new(now.wall_ms, read_s.saturating_add(written_s), "bytes/s")
-        .with("read_bytes_s", read_s)
-        .with("written_bytes_s", written_s)
-        .with("read_bytes", rates.total[READ])
-        .with("written_bytes", rates.total[WRITTEN])
+    DiskSample {
+        ts: now.wall_ms,
+        value: read_s.saturating_add(written_s) as f64,
+        unit: TRAFFIC_UNIT,
+        read_bytes_s: Some(read_s),
+        written_bytes_s: Some(written_s),
+        read_bytes: Some(rates.total[READ]),
+        written_bytes: Some(rates.total[WRITTEN]),
+        ..DiskSample::default()
+    }
 }
 
 /// Returns the number of bytes read and written for each device, or `None` if the cgroup does not count disk use.

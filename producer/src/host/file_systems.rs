@@ -29,7 +29,7 @@ use std::str::FromStr;
 use std::sync::mpsc::{Receiver, TryRecvError, channel};
 use std::thread;
 
-use aklight_protocol::monitoring::MonitoringTopic;
+use aklight_protocol::monitoring::{DiskSample, MonitoringTopic};
 use nix::sys::statvfs::{FsFlags, statvfs};
 
 use super::cgroup::unescape;
@@ -140,11 +140,10 @@ impl FsUsage {
     }
 
     /// Adds to a sample the percentages of space and of inodes in use, and whether the file system became read-only.
-    pub fn add_to(self, sample: Sample) -> Sample {
-        sample
-            .with("fs_used_percent", percent(self.used, self.total))
-            .with_some("fs_inodes_percent", self.inodes_percent)
-            .with("fs_read_only", u64::from(self.became_read_only))
+    pub fn add_to(self, sample: &mut DiskSample) {
+        sample.fs_used_percent = Some(percent(self.used, self.total));
+        sample.fs_inodes_percent = self.inodes_percent;
+        sample.fs_read_only = Some(self.became_read_only);
     }
 }
 
@@ -313,14 +312,21 @@ impl FileSystemReader {
                 became_read_only: mount.became_read_only,
                 ..usage
             };
-            let sample = Sample::new(wall_ms, percent(usage.used, usage.total), "percent");
-            let sample = usage
-                .add_to(sample)
-                .with("bytes", usage.used)
-                .with("limit_bytes", usage.total)
-                .with("mount", mount.point.as_str())
-                .with("type", mount.kind.as_str());
-            Some((self.disks.topic(&mount.point), sample))
+            let mut sample = DiskSample {
+                ts: wall_ms,
+                value: percent(usage.used, usage.total),
+                unit: "percent",
+                bytes: Some(usage.used),
+                limit_bytes: Some(usage.total),
+                mount: Some(mount.point.clone()),
+                file_system_type: Some(mount.kind.clone()),
+                ..DiskSample::default()
+            };
+            usage.add_to(&mut sample);
+            Some((
+                self.disks.topic(&mount.point),
+                Sample::from_payload(&sample),
+            ))
         });
         Ok(samples.collect())
     }

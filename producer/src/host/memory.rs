@@ -11,6 +11,8 @@
 
 use std::path::PathBuf;
 
+use aklight_protocol::monitoring::MemorySample;
+
 use super::cgroup::{Cgroup, ProcessCgroups};
 use super::{FsRoot, ReadError, parse_value, percent, zfs};
 use crate::sample::Sample;
@@ -53,10 +55,14 @@ impl MemoryUsage {
     }
 
     pub fn sample(self, wall_ms: u64) -> Sample {
-        Sample::new(wall_ms, percent(self.bytes, self.limit_bytes), "percent")
-            .with("bytes", self.bytes)
-            .with("limit_bytes", self.limit_bytes)
-            .with_some("rss_bytes", self.rss_bytes)
+        Sample::from_payload(&MemorySample {
+            ts: wall_ms,
+            value: percent(self.bytes, self.limit_bytes),
+            unit: "percent",
+            bytes: self.bytes,
+            limit_bytes: self.limit_bytes,
+            rss_bytes: self.rss_bytes,
+        })
     }
 }
 

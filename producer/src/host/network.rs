@@ -9,6 +9,8 @@
 
 use std::collections::HashMap;
 
+use aklight_protocol::monitoring::NetworkSample;
+
 use super::cgroup::ProcessCgroups;
 use super::counters::{CounterRates, DeviceCounters};
 use super::devices::{DeviceFilter, interface_rank};
@@ -18,23 +20,17 @@ use crate::sample::Sample;
 const NET_DEV: &str = "/proc/self/net/dev";
 const HOST_NET_DEV: &str = "/proc/1/net/dev";
 
-/// The names of the counters that are read for each network interface, in their order.
-pub const FIELDS: [&str; 6] = [
-    "rx_bytes",
-    "tx_bytes",
-    "rx_errors",
-    "tx_errors",
-    "rx_dropped",
-    "tx_dropped",
-];
+/// The number of counters of an interface: the bytes, the errors and the dropped packets, each first received and then
+/// sent.
+pub const COUNTERS: usize = 6;
 
-/// The column of each counter of [`FIELDS`] in a line of `/proc/net/dev`. Columns are counted from the colon
+/// The column of each of the [`COUNTERS`] in a line of `/proc/net/dev`. Columns are counted from the colon
 /// that follows the interface's name. The first eight columns are for received data, the next eight for sent
 /// data (proc(5)).
-const COLUMNS: [usize; FIELDS.len()] = [0, 8, 2, 10, 3, 11];
+const COLUMNS: [usize; COUNTERS] = [0, 8, 2, 10, 3, 11];
 
-/// Maps the name of each network interface to its counters, in the order of [`FIELDS`].
-pub type InterfaceCounters = HashMap<String, [u64; FIELDS.len()]>;
+/// Maps the name of each network interface to its counters, in the order of [`COUNTERS`].
+pub type InterfaceCounters = HashMap<String, [u64; COUNTERS]>;
 
 /// Measures the network traffic of a container or a host.
 #[derive(Debug)]
@@ -43,7 +39,7 @@ pub struct NetworkReader {
     dev: &'static str,
     is_host: bool,
     filter: DeviceFilter,
-    counters: DeviceCounters<{ FIELDS.len() }>,
+    counters: DeviceCounters<COUNTERS>,
 }
 
 impl NetworkReader {
@@ -81,15 +77,29 @@ impl NetworkReader {
     }
 }
 
-pub fn sample(now: ClockReading, rates: CounterRates<{ FIELDS.len() }>) -> Sample {
+pub fn sample(now: ClockReading, rates: CounterRates<COUNTERS>) -> Sample {
     let [rx_s, tx_s, ..] = rates.per_second;
-    let mut sample = Sample::new(now.wall_ms, rx_s.saturating_add(tx_s), "bytes/s")
-        .with("rx_bytes_s", rx_s)
-        .with("tx_bytes_s", tx_s);
-    for (name, total) in FIELDS.into_iter().zip(rates.total) {
-        sample = sample.with(name, total);
-    }
-    sample
+    let [
+        rx_bytes,
+        tx_bytes,
+        rx_errors,
+        tx_errors,
+        rx_dropped,
+        tx_dropped,
+    ] = rates.total;
+    Sample::from_payload(&NetworkSample {
+        ts: now.wall_ms,
+        value: rx_s.saturating_add(tx_s),
+        unit: "bytes/s",
+        rx_bytes_s: rx_s,
+        tx_bytes_s: tx_s,
+        rx_bytes,
+        tx_bytes,
+        rx_errors,
+        tx_errors,
+        rx_dropped,
+        tx_dropped,
+    })
 }
 
 /// Parses the counters of each interface except the loopback from the text of a `net/dev` file.
@@ -107,7 +117,7 @@ pub fn parse(text: &str) -> InterfaceCounters {
                 .split_ascii_whitespace()
                 .map_while(|field| field.parse().ok())
                 .collect();
-            let mut picked = [0; FIELDS.len()];
+            let mut picked = [0; COUNTERS];
             for (counter, column) in picked.iter_mut().zip(COLUMNS) {
                 *counter = *columns.get(column)?;
             }

@@ -6,8 +6,9 @@
 //! processes share counts once. If the kernel does not report PSS, memory is the sum of the resident sizes, which
 //! counts such a page three times.
 
+use aklight_protocol::monitoring::UsageSample;
+
 use super::{ClockReading, FsRoot, ReadError, parse_value};
-use crate::sample::Sample;
 
 /// The number of ticks per second in `/proc/PID/stat` (`USER_HZ`, proc(5)).
 const TICKS_PER_SECOND: u64 = 100;
@@ -52,7 +53,7 @@ impl SelfUsageReader {
         &mut self,
         now: ClockReading,
         children: impl IntoIterator<Item = i32>,
-    ) -> Result<Option<Sample>, ReadError> {
+    ) -> Result<Option<UsageSample>, ReadError> {
         let mut total = self.read_process("self")?;
         for pid in children {
             // A child whose files cannot be read has died, and is skipped. Its CPU time is not lost: the kernel adds it
@@ -74,8 +75,13 @@ impl SelfUsageReader {
         let elapsed_us = now.monotonic_us.saturating_sub(last.monotonic_us);
         let used_us = total.ticks.saturating_sub(last.ticks) * (1_000_000 / TICKS_PER_SECOND);
         let value = super::percent(used_us, elapsed_us);
-        let sample = Sample::new(now.wall_ms, value, "percent").with("bytes", total.bytes);
-        Ok(Some(sample))
+        Ok(Some(UsageSample {
+            ts: Some(now.wall_ms),
+            value,
+            unit: "percent",
+            bytes: total.bytes,
+            ..UsageSample::default()
+        }))
     }
 
     fn read_process(&self, pid: &str) -> Result<ProcessUsage, ReadError> {
@@ -148,8 +154,8 @@ mod tests {
 
         let sample = reader.read(at(10), [9]).expect("read").expect("a sample");
         // The total grew from 120 to 145 ticks in 10 s. A tick is 10 ms, so the CPU use is 2.5 percent.
-        assert_eq!(sample.value(), 2.5);
-        assert_eq!(sample.field("bytes"), Some(3500.0 * 1024.0));
+        assert_eq!(sample.value, 2.5);
+        assert_eq!(sample.bytes, 3500 * 1024);
     }
 
     #[test]
@@ -157,9 +163,6 @@ mod tests {
         let mut reader = SelfUsageReader::new(FsRoot::system());
         assert_eq!(reader.read(at(0), []).expect("read"), None);
         let sample = reader.read(at(1), []).expect("read").expect("a sample");
-        assert!(
-            sample.field("bytes").is_some_and(|bytes| bytes > 100_000.0),
-            "{sample:?}"
-        );
+        assert!(sample.bytes > 100_000, "{sample:?}");
     }
 }

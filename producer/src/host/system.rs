@@ -6,10 +6,11 @@ use std::cmp::Reverse;
 use std::path::Path;
 
 use aklight_common::text::shorten;
+use aklight_protocol::monitoring::{ProcessRow, ProcessesSample, SystemSample};
 use sysinfo::{Components, MemoryRefreshKind, ProcessRefreshKind, ProcessesToUpdate, System};
 
 use super::FsRoot;
-use crate::sample::{FieldValue, Sample};
+use crate::sample::Sample;
 
 /// How often these figures are measured. Reading the state of 500 processes takes about 10 ms.
 pub(crate) const SYSTEM_INTERVAL_US: u64 = 15_000_000;
@@ -68,16 +69,19 @@ impl SystemReader {
         system.refresh_memory_specifics(MemoryRefreshKind::nothing().with_swap());
         let kernel = short(&System::kernel_version().unwrap_or_default());
 
-        let sample = Sample::new(ts_ms, load.one, "count")
-            .with("load5", load.five)
-            .with("load15", load.fifteen)
-            .with("swap_bytes", system.used_swap())
-            .with("swap_limit_bytes", system.total_swap())
-            .with_some("uptime_s", System::uptime().ok())
-            .with("os", self.os.as_str())
-            .with("kernel", kernel.as_str())
-            .with("version", env!("CARGO_PKG_VERSION"));
-        Some(sample)
+        Some(Sample::from_payload(&SystemSample {
+            ts: ts_ms,
+            value: load.one,
+            unit: "count",
+            load5: load.five,
+            load15: load.fifteen,
+            swap_bytes: system.used_swap(),
+            swap_limit_bytes: system.total_swap(),
+            uptime_s: System::uptime().ok(),
+            os: self.os.clone(),
+            kernel,
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+        }))
     }
 
     fn read_temperatures(&mut self, ts_ms: u64) -> Option<Sample> {
@@ -108,14 +112,19 @@ impl SystemReader {
         }
 
         let rows = all.iter().take(2 * TOP_PROCESSES).map(|process| {
-            FieldValue::List(vec![
-                u64::from(process.pid().as_u32()).into(),
-                short(&process.name().to_string_lossy()).as_str().into(),
-                f64::from(process.cpu_usage()).into(),
-                process.memory().into(),
-            ])
+            ProcessRow(
+                process.pid().as_u32(),
+                short(&process.name().to_string_lossy()),
+                f64::from(process.cpu_usage()),
+                process.memory(),
+            )
         });
-        Some(Sample::new(ts_ms, count, "count").with("top", FieldValue::List(rows.collect())))
+        Some(Sample::from_payload(&ProcessesSample {
+            ts: ts_ms,
+            value: count,
+            unit: "count",
+            top: rows.collect(),
+        }))
     }
 }
 
@@ -154,7 +163,7 @@ fn temperatures<'a>(ts_ms: u64, sensors: impl Iterator<Item = (&'a str, f32)>) -
         .reduce(f64::max)?;
     let mut sample = Sample::new(ts_ms, highest, "°C");
     for (name, celsius) in fields.into_iter().take(SENSORS_MAX) {
-        sample = sample.with(name, celsius);
+        sample = sample.with(&name, celsius);
     }
     Some(sample)
 }

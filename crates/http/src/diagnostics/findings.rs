@@ -282,7 +282,7 @@ fn check_disk(record: &Report<DiskSample>) -> Option<Finding> {
     let sample = &record.payload;
     let mount = sample.mount.as_deref().unwrap_or("/");
     let name = record.source();
-    let text = if sample.fs_read_only == 1 {
+    let text = if sample.fs_read_only == Some(true) {
         format!("{mount} of {name} has become read-only: look for disk errors with dmesg")
     } else if let Some(percent) = sample.fs_used_percent
         && percent >= DISK_FULL_PERCENT
@@ -510,7 +510,7 @@ mod tests {
                 "is 99 % full",
             ),
             (
-                |diagnostics| diagnostics.disks[0].payload.fs_read_only = 1,
+                |diagnostics| diagnostics.disks[0].payload.fs_read_only = Some(true),
                 "read-only",
             ),
             (

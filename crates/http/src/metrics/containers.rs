@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use aklight_common::metrics::number;
 use aklight_common::record::Record;
-use aklight_protocol::monitoring::topics;
+use aklight_protocol::monitoring::{ContainerDescription, Payload as _, topics};
 use aklight_store::history::container_metrics::{
     CONTAINER_METRICS, ContainerInfo, ContainerKey, INFO, container_of, labels,
 };
@@ -86,7 +86,7 @@ pub(super) fn collect(
                     .insert(source.to_owned(), newest);
             }
         } else if let Some(producer) = record.topic.strip_prefix("info/docker/")
-            && number(record.payload, "value") == Some(0.0)
+            && ContainerDescription::from_json(record.payload).is_some_and(|host| host.is_removed())
         {
             forgotten.insert(producer.to_owned(), record.time_us);
         }
@@ -125,11 +125,12 @@ fn add_container(
     snapshot: &mut ScrapeSnapshot,
 ) {
     let info = container.get(INFO).map_or(&[][..], |(_, payload)| payload);
-    if number(info, "value") == Some(0.0) {
+    let description = ContainerDescription::from_json(info).unwrap_or_default();
+    if description.is_removed() {
         return;
     }
 
-    let info: ContainerInfo = serde_json::from_slice(info).unwrap_or_default();
+    let info = ContainerInfo::from(description);
     let labels = Labels::new(labels(scheme, key, &info));
     for metric in CONTAINER_METRICS
         .iter()

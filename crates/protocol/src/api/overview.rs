@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
+use crate::monitoring::Payload;
+
 /// How much attention something needs. The most urgent level is the lowest.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -98,12 +100,19 @@ pub struct MonitoredEntity {
 }
 
 impl MonitoredEntity {
-    /// Returns a field of the newest payload of a metric, or null.
+    /// The field that the broker adds to each payload in [`Self::metrics`].
+    pub const ARRIVAL_FIELD: &str = "time";
+
+    /// Returns the newest payload of a metric.
     #[must_use]
-    pub fn field(&self, metric: &str, name: &str) -> &Value {
-        self.metrics
-            .get(metric)
-            .map_or(&Value::Null, |payload| &payload[name])
+    pub fn payload<T: Payload>(&self, metric: &str) -> Option<T> {
+        T::from_value(self.metrics.get(metric)?)
+    }
+
+    /// Returns when a broker received the newest payload of a metric, in Unix milliseconds.
+    #[must_use]
+    pub fn arrival_ms(&self, metric: &str) -> Option<u64> {
+        self.metrics.get(metric)?[Self::ARRIVAL_FIELD].as_u64()
     }
 }
 

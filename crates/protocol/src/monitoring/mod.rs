@@ -1,5 +1,6 @@
-//! The topics and the payloads of AKLight's own records: samples of hosts and containers, alerts, users' actions,
-//! deliveries of notifications, and the status of consumers. The samples of users have no type.
+//! The topics and the payloads of AKLight's own records: samples of hosts and containers, descriptions and events of
+//! containers, alerts, users' actions, deliveries of notifications, and the status of consumers. The samples of users
+//! have no type.
 //!
 //! Any client with write permission can store any payload in these topics. So a field that is missing, or has another
 //! type, gets its default, and a reader skips a payload that is not a JSON object. Only [`ActionRecord`] is strict,
@@ -8,7 +9,9 @@
 mod action;
 mod alert;
 mod consumer;
+mod container;
 mod sample;
+mod scalar;
 pub mod topics;
 
 use serde::de::DeserializeOwned;
@@ -22,7 +25,13 @@ pub use consumer::{
     ConsumerLease, ConsumerStatus, LeaseState, MuteStatus, NO_CONSUMER_MESSAGE, NotificationIds,
     RuleWarning, STATUS_STALE_AFTER_MS,
 };
-pub use sample::{DiskSample, Tombstone, UsageSample};
+pub use container::{
+    ContainerDescription, ContainerEventKind, ContainerEventRecord, ContainerStateSample, UNHEALTHY,
+};
+pub use sample::{
+    CpuSample, DiskSample, MemorySample, NetworkSample, PidsSample, PressureSample, ProcessRow,
+    ProcessesSample, SampleHeader, SystemSample, ThrottlingSample, Tombstone, UsageSample,
+};
 pub use topics::MonitoringTopic;
 
 /// The payload of a record, which is a JSON object.

@@ -11,7 +11,10 @@ use aklight_common::Pattern;
 use aklight_common::budget::Budget;
 use aklight_common::topic::unescape;
 use aklight_protocol::api::{ContainerOrder, EntityList, MonitoredEntity, Overview, StatusLevel};
-use aklight_protocol::monitoring::{AlertRecord, MonitoringTopic, Payload as _, topics};
+use aklight_protocol::monitoring::{
+    AlertRecord, ContainerDescription, MemorySample, MonitoringTopic, Payload as _, SampleHeader,
+    topics,
+};
 use aklight_store::StoreHandle;
 use aklight_store::reading::LatestRecord;
 use axum::extract::Query;
@@ -36,21 +39,37 @@ const PAYLOAD_BYTES_MAX: usize = 16 << 10;
 const METRICS_MAX: usize = 200;
 const ALERTS_MAX: usize = 50;
 
-/// The label that names a container's project in Docker Compose.
-const PROJECT: &str = "com.docker.compose.project";
-
-/// Returns the metric and the field of the number to sort by.
-const fn sort_source(order: ContainerOrder) -> (&'static str, &'static str) {
+/// Returns the metric that has the number to sort by.
+const fn sort_metric(order: ContainerOrder) -> Option<&'static str> {
     match order {
-        ContainerOrder::Name => ("", ""),
-        ContainerOrder::Cpu => ("cpu", "value"),
-        ContainerOrder::Memory => ("memory", "bytes"),
-        ContainerOrder::Network => ("network", "value"),
-        ContainerOrder::Disk => ("disk", "value"),
-        ContainerOrder::Pids => ("pids", "value"),
-        ContainerOrder::Restarts => ("restarts", "value"),
-        ContainerOrder::Uptime => ("info", "started"),
+        ContainerOrder::Name => None,
+        ContainerOrder::Cpu => Some("cpu"),
+        ContainerOrder::Memory => Some("memory"),
+        ContainerOrder::Network => Some("network"),
+        ContainerOrder::Disk => Some("disk"),
+        ContainerOrder::Pids => Some("pids"),
+        ContainerOrder::Restarts => Some("restarts"),
+        ContainerOrder::Uptime => Some("info"),
     }
+}
+
+/// Returns the number by which a container is sorted, if it has one.
+fn sort_number(container: &MonitoredEntity, order: ContainerOrder) -> Option<f64> {
+    // The last samples of a stopped container are not its present use.
+    if order != ContainerOrder::Restarts && !is_running(container) {
+        return None;
+    }
+
+    let metric = sort_metric(order)?;
+    match order {
+        ContainerOrder::Memory => Some(container.payload::<MemorySample>(metric)?.bytes as f64),
+        ContainerOrder::Uptime => Some(description(container).started? as f64),
+        _ => container.payload::<SampleHeader>(metric)?.value,
+    }
+}
+
+fn description(entity: &MonitoredEntity) -> ContainerDescription {
+    entity.payload("info").unwrap_or_default()
 }
 
 #[derive(Debug, Deserialize)]
@@ -168,7 +187,7 @@ fn load(
             && let Some(entity) = entities.get_mut(&(host.to_owned(), container.to_owned()))
             && entity.metrics.len() < METRICS_MAX
         {
-            payload["time"] = time.into();
+            payload[MonitoredEntity::ARRIVAL_FIELD] = time.into();
             entity.metrics.insert(metric.to_owned(), payload);
         }
     }
@@ -185,7 +204,7 @@ fn build(
     latest.retain(|record| is_listed(record, query, now));
     let mut entities = empty_entities(&latest);
 
-    let sorted_metric = query.sort.map(|order| sort_source(order).0);
+    let sorted_metric = query.sort.and_then(sort_metric);
     let (first, mut others): (Vec<_>, Vec<_>) = latest.into_iter().partition(|record| {
         split_topic(&record.topic).is_some_and(|parts| {
             matches!(parts.metric, "info" | "state")
@@ -310,11 +329,11 @@ fn empty_entities(latest: &[LatestRecord]) -> Entities {
 
 /// Removes the containers that were deleted, and the hosts that a user has removed and that have not reported since.
 fn remove_deleted(entities: &mut Entities) {
-    let is_deleted = |entity: &MonitoredEntity| entity.field("info", "value") == 0;
+    let is_deleted = |entity: &MonitoredEntity| description(entity).is_removed();
     let removal_times: BTreeMap<_, _> = entities
         .values()
         .filter(|entity| entity.container.is_empty() && is_deleted(entity))
-        .map(|entity| (entity.host.clone(), entity.field("info", "time").as_u64()))
+        .map(|entity| (entity.host.clone(), entity.arrival_ms("info")))
         .collect();
     entities.retain(|_, entity| {
         let is_host_present = removal_times
@@ -408,7 +427,7 @@ fn select(
 
     match sort {
         None => items.sort_by_cached_key(|entity| {
-            let project = entity.field("info", PROJECT).as_str().map(str::to_owned);
+            let project = description(entity).project;
             (
                 entity.level.min(StatusLevel::Ok),
                 entity.problems == 0,
@@ -424,16 +443,15 @@ fn select(
             }
         }
         Some(order) => {
-            // The last samples of a stopped container are not its present use. Containers without a number come last.
-            let (metric, field) = sort_source(order);
             let sign = if is_reversed { 1.0 } else { -1.0 };
-            let key = |entity: &MonitoredEntity| -> f64 {
-                match entity.field(metric, field).as_f64() {
-                    Some(number) if is_running(entity) || metric == "restarts" => sign * number,
-                    _ => f64::INFINITY,
-                }
-            };
-            items.sort_by(|a, b| key(a).total_cmp(&key(b)));
+            let mut keyed = Vec::with_capacity(items.len());
+            for entity in items {
+                // Containers without a number come last.
+                let key = sort_number(&entity, order).map_or(f64::INFINITY, |number| sign * number);
+                keyed.push((key, entity));
+            }
+            keyed.sort_by(|(left, _), (right, _)| left.total_cmp(right));
+            items = keyed.into_iter().map(|(_, entity)| entity).collect();
         }
     }
 
@@ -466,10 +484,13 @@ fn matches(entity: &MonitoredEntity, search: &str) -> bool {
         });
     }
 
-    let mut info = Vec::new();
+    let ContainerDescription { id, image, .. } = description(entity);
+    let mut info = vec![id.as_str()];
+    info.extend(image.as_deref());
     if let Some(fields) = entity.metrics.get("info").and_then(Value::as_object) {
         for (name, value) in fields {
-            if name.contains('.') || matches!(name.as_str(), "image" | "id") {
+            // Only the names of labels have dots.
+            if name.contains('.') {
                 info.extend(value.as_str());
             }
         }

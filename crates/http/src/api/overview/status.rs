@@ -2,7 +2,10 @@
 
 use aklight_app::format::format_duration;
 use aklight_protocol::api::{MonitoredEntity, Severity, StatusLevel};
-use aklight_protocol::monitoring::{AlertRecord, Payload as _};
+use aklight_protocol::monitoring::{
+    AlertRecord, ContainerStateSample, Payload as _, SampleHeader, ThrottlingSample, UNHEALTHY,
+    UsageSample,
+};
 use serde_json::Value;
 
 /// A source is stale after this many milliseconds without a sample, and not before `MISSED_SAMPLES_MAX` intervals.
@@ -25,12 +28,14 @@ fn alert_level(alert: &Value, now_ms: u64) -> StatusLevel {
 }
 
 pub(super) fn is_running(entity: &MonitoredEntity) -> bool {
-    entity.field("state", "value") == 1 && entity.state != "stale"
+    let sample = entity.payload::<ContainerStateSample>("state");
+    sample.is_some_and(|sample| sample.is_running) && entity.state != "stale"
 }
 
 /// Sets the state and the levels.
 pub(super) fn evaluate(entity: &mut MonitoredEntity, now_ms: u64) {
-    let (level, state, detail) = describe(entity, now_ms);
+    let state_sample: ContainerStateSample = entity.payload("state").unwrap_or_default();
+    let (level, state, detail) = describe(entity, &state_sample, now_ms);
     entity.state = state.to_owned();
     entity.state_level = level;
     entity.detail = detail;
@@ -46,14 +51,18 @@ pub(super) fn evaluate(entity: &mut MonitoredEntity, now_ms: u64) {
 }
 
 /// Returns the level of the entity's state, the name of that state, and its details.
-fn describe(entity: &MonitoredEntity, now_ms: u64) -> (StatusLevel, &str, String) {
+fn describe<'a>(
+    entity: &MonitoredEntity,
+    state_sample: &'a ContainerStateSample,
+    now_ms: u64,
+) -> (StatusLevel, &'a str, String) {
     use StatusLevel::{Critical, Info, Off, Ok, Warning};
 
     let is_host = entity.container.is_empty();
     let idle_ms = now_ms.saturating_sub(entity.last_seen);
     let interval_ms = entity
-        .field(if is_host { "cpu" } else { "state" }, "interval_ms")
-        .as_u64();
+        .payload::<SampleHeader>(if is_host { "cpu" } else { "state" })
+        .and_then(|header| header.interval_ms);
     let missed_samples_ms = interval_ms
         .unwrap_or_default()
         .saturating_mul(MISSED_SAMPLES_MAX);
@@ -68,7 +77,8 @@ fn describe(entity: &MonitoredEntity, now_ms: u64) -> (StatusLevel, &str, String
     }
 
     if is_host {
-        return match entity.field("cost", "engine_error").as_str() {
+        let usage: UsageSample = entity.payload("cost").unwrap_or_default();
+        return match usage.engine_error {
             Some(error) => (
                 Warning,
                 "up",
@@ -78,19 +88,23 @@ fn describe(entity: &MonitoredEntity, now_ms: u64) -> (StatusLevel, &str, String
         };
     }
 
-    let field = |name| entity.field("state", name);
-    let exit = field("exit_code")
-        .as_i64()
+    let exit = state_sample
+        .exit_code
         .map(|code| format!("exit code {code}"))
         .unwrap_or_default();
-    let throttled = match entity.field("throttling", "value").as_f64() {
-        Some(percent) if percent >= THROTTLED_PERCENT_MIN => format!("throttled {percent:.0}%"),
+    let throttled = match entity.payload::<ThrottlingSample>("throttling") {
+        Some(sample) if sample.value >= THROTTLED_PERCENT_MIN => {
+            format!("throttled {:.0}%", sample.value)
+        }
         _ => String::new(),
     };
-    let is_oom_killed = field("oom_killed") == 1;
-    match (field("state").as_str(), field("health").as_str()) {
+    let is_oom_killed = state_sample.oom_killed;
+    match (
+        state_sample.state.as_deref(),
+        state_sample.health.as_deref(),
+    ) {
         (None, _) => (Off, "unknown", String::new()),
-        (Some("running"), Some("unhealthy")) => (Critical, "unhealthy", "running".to_owned()),
+        (Some("running"), Some(UNHEALTHY)) => (Critical, "unhealthy", "running".to_owned()),
         (Some("running"), Some("starting")) => (Info, "starting", "running".to_owned()),
         (Some("running"), Some("healthy")) => (Ok, "healthy", throttled),
         (Some("running"), _) => (Ok, "running", throttled),
@@ -100,7 +114,7 @@ fn describe(entity: &MonitoredEntity, now_ms: u64) -> (StatusLevel, &str, String
         (Some("restarting"), _) => (Warning, "restarting", exit),
         (Some(state @ ("paused" | "created")), _) => (Off, state, String::new()),
         _ if is_oom_killed => (Critical, "OOM-killed", exit),
-        (Some(state), _) if field("failed") == 1 => (Critical, state, exit),
+        (Some(state), _) if state_sample.failed => (Critical, state, exit),
         (Some(state), _) => (Off, state, exit),
     }
 }
