@@ -47,6 +47,13 @@ pub struct CgroupHierarchies {
     host_network: Option<u64>,
 }
 
+/// The limits of a container as its description has them. Each is 0 if there is no limit.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ReportedLimits {
+    pub(crate) cpus: f64,
+    pub(crate) bytes: u64,
+}
+
 impl CgroupHierarchies {
     /// Finds the cgroup hierarchies in the host's file tree.
     #[must_use]
@@ -167,9 +174,8 @@ impl CgroupHierarchies {
         })
     }
 
-    /// Reads a container's limits, which may change while it runs. Returns the CPU limit in CPUs and the memory
-    /// limit in bytes. Each is 0 if there is no limit.
-    pub(crate) fn read_limits(&self, files: &mut ContainerFiles) -> (f64, u64) {
+    /// Reads a container's limits, which may change while it runs.
+    pub(crate) fn read_limits(&self, files: &mut ContainerFiles) -> ReportedLimits {
         let pids_max = files
             .pids_group
             .as_ref()
@@ -189,7 +195,10 @@ impl CgroupHierarchies {
 
         let ContainerLimits { cpus, bytes, .. } = files.limits;
         let limit_bytes = if bytes < self.host_bytes { bytes } else { 0 };
-        (cpus.unwrap_or(0.0), limit_bytes)
+        ReportedLimits {
+            cpus: cpus.unwrap_or(0.0),
+            bytes: limit_bytes,
+        }
     }
 
     fn find_cgroup(&self, controller: &str, id: &str, proc_cgroup: &str) -> Option<Cgroup> {

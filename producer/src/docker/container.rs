@@ -89,7 +89,7 @@ pub struct Container {
     reconciled_at: Option<ClockReading>,
     /// Until this time of the monotonic clock, no state is sampled, because the details show an exit whose event has
     /// not arrived. Only that event tells whether the exit is a failure.
-    exit_event_deadline_us: u64,
+    exit_event_deadline_us: Option<u64>,
     /// The time of the newest state sample.
     state_ms: u64,
     pub(super) next_info_us: u64,
@@ -152,7 +152,7 @@ impl Container {
             restarts_measured: None,
             stop_requests: StopRequests::default(),
             reconciled_at: None,
-            exit_event_deadline_us: 0,
+            exit_event_deadline_us: None,
             state_ms: 0,
             next_info_us: 0,
             failed_reads: 0,
@@ -199,7 +199,7 @@ impl Container {
         now: ClockReading,
     ) {
         if (was_running || event.action == EngineEventKind::Start) && !self.details.is_running() {
-            self.exit_event_deadline_us = now.monotonic_us + EXIT_EVENT_TIMEOUT_US;
+            self.exit_event_deadline_us = Some(now.monotonic_us + EXIT_EVENT_TIMEOUT_US);
         }
     }
 
@@ -272,7 +272,7 @@ impl Container {
 
     /// Reports the exit of the container: writes the event and a state sample for it.
     fn report_exit(&mut self, code: Option<i64>, ts_ms: u64, out: &mut PipeBuffer) {
-        self.exit_event_deadline_us = 0;
+        self.exit_event_deadline_us = None;
         let exited = self.exit_details(code, ts_ms);
         self.write_event(ReportedEvent::Die, ts_ms, &exited, out);
         // Write an extra state sample, so that the exit is visible even if the container restarts at once. Its
@@ -456,8 +456,9 @@ impl Container {
     /// other programs can set limits too, and a parent cgroup may have its own limits.
     pub(super) fn read_limits(&mut self, hierarchies: &CgroupHierarchies) {
         if let MetricSource::Files(files) = &mut self.source {
-            let details = &mut self.details;
-            (details.limit_cpus, details.limit_bytes) = hierarchies.read_limits(files);
+            let limits = hierarchies.read_limits(files);
+            self.details.limit_cpus = limits.cpus;
+            self.details.limit_bytes = limits.bytes;
         }
     }
 
@@ -532,7 +533,7 @@ impl Container {
         }
         if self.network != network {
             self.network = network;
-            self.report_info(now, true, out);
+            self.report_info(now, out);
         }
     }
 
@@ -580,7 +581,9 @@ impl Container {
 
     /// Writes a state sample. Also writes the restart count if the count has changed or this is a slow tick.
     pub(super) fn report_state(&mut self, tick: &TickContext, out: &mut PipeBuffer) {
-        if tick.now.monotonic_us < self.exit_event_deadline_us {
+        if let Some(deadline_us) = self.exit_event_deadline_us
+            && tick.now.monotonic_us < deadline_us
+        {
             return;
         }
 
@@ -600,13 +603,20 @@ impl Container {
         }
     }
 
-    /// Writes an `info` record, which describes the container or reports that it is no longer present.
-    pub(super) fn report_info(&mut self, now: ClockReading, present: bool, out: &mut PipeBuffer) {
+    /// Writes an `info` record, which describes the container.
+    pub(super) fn report_info(&mut self, now: ClockReading, out: &mut PipeBuffer) {
         self.next_info_us = now.monotonic_us + INFO_INTERVAL_US;
-        out.push_retained(
-            &self.topics.info(),
-            &Sample::from_payload(&self.info(now, present)),
-        );
+        out.push_retained(&self.topics.info(), &Sample::from_payload(&self.info(now)));
+    }
+
+    /// Writes an `info` record, which reports that the container is no longer present.
+    pub(super) fn report_removal(&mut self, now: ClockReading, out: &mut PipeBuffer) {
+        self.next_info_us = now.monotonic_us + INFO_INTERVAL_US;
+        let last_info = ContainerDescription {
+            is_present: Some(false),
+            ..self.info(now)
+        };
+        out.push_retained(&self.topics.info(), &Sample::from_payload(&last_info));
     }
 
     /// Switches to the topics of the container's new name. The last `info` record under the old name contains the new
@@ -618,8 +628,9 @@ impl Container {
         out: &mut PipeBuffer,
     ) {
         let last_info = ContainerDescription {
+            is_present: Some(false),
             renamed: Some(topics.name().to_owned()),
-            ..self.info(now, false)
+            ..self.info(now)
         };
         out.push_retained(&self.topics.info(), &Sample::from_payload(&last_info));
         self.former_name = Some(self.topics.name().to_owned());
@@ -627,12 +638,12 @@ impl Container {
         self.restarts_measured = None;
     }
 
-    fn info(&self, now: ClockReading, present: bool) -> ContainerDescription {
+    fn info(&self, now: ClockReading) -> ContainerDescription {
         ContainerDescription {
             source: Some(self.source_name.to_owned()),
             network: self.network.mode_label(),
             formerly: self.former_name.clone(),
-            ..self.details.info(now.wall_ms, present)
+            ..self.details.info(now.wall_ms)
         }
     }
 }

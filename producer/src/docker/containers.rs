@@ -30,7 +30,7 @@ use tracing::warn;
 use super::DockerConfig;
 use super::cgroup::CgroupHierarchies;
 use super::container::{Container, MetricSource, TickContext, host_oom_kills};
-use super::details::{ContainerDetails, presence};
+use super::details::{ContainerDetails, removal};
 use super::discovery::short_name;
 use super::events::{ContainerEvent, EngineEventKind};
 use super::filter::ContainerFilter;
@@ -377,7 +377,7 @@ impl ContainerRegistry {
             }
             if now.monotonic_us >= container.next_info_us && is_connected {
                 container.read_limits(&self.hierarchies);
-                container.report_info(now, true, out);
+                container.report_info(now, out);
             }
         }
     }
@@ -398,7 +398,7 @@ impl ContainerRegistry {
             // The filter excludes the container now, but the container may have been watched earlier under another
             // name. If so, it is reported as removed.
             if let Some(mut container) = self.containers.remove(&id) {
-                container.report_info(now, false, out);
+                container.report_removal(now, out);
             } else if let Some(saved) = self.state_file.take(&id) {
                 self.report_removed(&id, &saved, now, out);
             }
@@ -432,7 +432,7 @@ impl ContainerRegistry {
 
             container.read_limits(&self.hierarchies);
             if renamed || container.details.info_differs_from(&before) {
-                container.report_info(now, true, out);
+                container.report_info(now, out);
             }
         } else {
             self.add_container(engine, details, topics, cause, now, out);
@@ -488,7 +488,7 @@ impl ContainerRegistry {
         }
 
         container.open(&self.hierarchies, now, &mut self.buffer);
-        container.report_info(now, true, out);
+        container.report_info(now, out);
 
         let ContainerDetails { name, labels, .. } = &container.details;
         let label = labels.get(SCRAPE_LABEL);
@@ -510,8 +510,8 @@ impl ContainerRegistry {
         out: &mut PipeBuffer,
     ) {
         let topics = ContainerTopics::new(&self.producer, &saved.name, id);
-        let removal = presence(id, now.wall_ms, false);
-        out.push_retained(&topics.info(), &Sample::from_payload(&removal));
+        let last_info = removal(id, now.wall_ms);
+        out.push_retained(&topics.info(), &Sample::from_payload(&last_info));
     }
 
     /// Frees a slot for a new container by removing the container that exited first. Returns whether a container was
@@ -527,7 +527,7 @@ impl ContainerRegistry {
         };
 
         if let Some(mut container) = self.containers.remove(&id) {
-            container.report_info(now, false, out);
+            container.report_removal(now, out);
         }
         true
     }
@@ -552,7 +552,7 @@ impl ContainerRegistry {
 
         container.report_event(event, now, out);
         if event.action == EngineEventKind::Destroy {
-            container.report_info(now, false, out);
+            container.report_removal(now, out);
             self.containers.remove(id);
         }
     }

@@ -271,15 +271,16 @@ impl ContainerDetails {
         })
     }
 
-    /// Returns the `info` record, which describes the container and reports whether it is present.
-    pub(crate) fn info(&self, wall_ms: u64, present: bool) -> ContainerDescription {
+    /// Returns the `info` record, which describes the container.
+    pub(crate) fn info(&self, wall_ms: u64) -> ContainerDescription {
         let mut description = ContainerDescription {
+            is_present: Some(true),
             image: Some(self.image.clone()),
             created: Some(self.created_ms),
             started: self.started_ms,
             limit_cpus: Some(self.limit_cpus),
             limit_bytes: Some(self.limit_bytes),
-            ..presence(&self.id, wall_ms, present)
+            ..removal(&self.id, wall_ms)
         };
 
         let mut remaining = LABEL_BYTES_MAX;
@@ -311,16 +312,16 @@ impl ContainerDetails {
 
     /// Whether [`Self::info`] returns a different record for these details than for `before`.
     pub(crate) fn info_differs_from(&self, before: &Self) -> bool {
-        Sample::from_payload(&self.info(0, true)) != Sample::from_payload(&before.info(0, true))
+        Sample::from_payload(&self.info(0)) != Sample::from_payload(&before.info(0))
     }
 }
 
-/// Returns a record that reports whether the container with this id is present.
-pub(crate) fn presence(id: &str, wall_ms: u64, present: bool) -> ContainerDescription {
+/// Returns a record that reports that the container with this id is no longer present.
+pub(crate) fn removal(id: &str, wall_ms: u64) -> ContainerDescription {
     let id = id.get(..SHORT_ID_DIGITS).unwrap_or(id);
     ContainerDescription {
         ts: wall_ms,
-        is_present: Some(present),
+        is_present: Some(false),
         unit: "present",
         id: id.to_owned(),
         ..ContainerDescription::default()
@@ -526,8 +527,7 @@ pub(super) mod tests {
         }
 
         let read: serde_json::Value =
-            serde_json::from_str(&Sample::from_payload(&details.info(5, true)).to_json())
-                .expect("JSON");
+            serde_json::from_str(&Sample::from_payload(&details.info(5)).to_json()).expect("JSON");
         assert_eq!(
             read,
             json!({"ts":5,"value":1,"unit":"present","id":"abababababab",
@@ -541,7 +541,7 @@ pub(super) mod tests {
                 .labels
                 .insert(format!("aklight.{n}"), "\u{1}".repeat(60));
         }
-        let json = Sample::from_payload(&details.info(5, true)).to_json();
+        let json = Sample::from_payload(&details.info(5)).to_json();
         assert!(json.len() < LABEL_BYTES_MAX + 600, "{}", json.len());
     }
 

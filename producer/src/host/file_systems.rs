@@ -248,8 +248,15 @@ pub struct FileSystemReader {
     disks: DiskConfig,
     /// For each mount point whose file system may block, the pending request for its disk usage.
     pending: BTreeMap<String, UsageReceiver>,
-    /// The id and the mount point of the mounted file systems that this process has seen writable.
-    seen_writable: HashSet<(String, String)>,
+    /// The mounted file systems that this process has seen writable.
+    seen_writable: HashSet<MountKey>,
+}
+
+/// Identifies a file system at a mount point.
+#[derive(Debug, PartialEq, Eq, Hash)]
+struct MountKey {
+    fs_id: String,
+    point: String,
 }
 
 impl FileSystemReader {
@@ -281,7 +288,10 @@ impl FileSystemReader {
         let mut mounts = self.disks.mounts()?;
         let seen_writable = std::mem::take(&mut self.seen_writable);
         for mount in &mut mounts {
-            let key = (mount.fs_id.clone(), mount.point.clone());
+            let key = MountKey {
+                fs_id: mount.fs_id.clone(),
+                point: mount.point.clone(),
+            };
             if mount.has_writers {
                 self.seen_writable.insert(key);
             } else if seen_writable.contains(&key) {
