@@ -29,27 +29,12 @@ pub(crate) fn login(token: &JoinToken, brokers: &[String], dir: &Path) -> anyhow
     let path = dir.join(KEY_FILE);
     let checksum = format!("{:08x}\n", crc32c::crc32c(token.secret.as_bytes()));
     let saved = fs::read_to_string(&path).unwrap_or_default();
-    let read_key = |text: &str| {
-        text.strip_prefix(&checksum)
-            .map(|key| key.trim().to_owned())
-    };
-    if let Some(key) = read_key(&saved) {
+    if let Some(key) = read_key(&saved, &checksum) {
         return Ok(login.or_key(key));
     }
 
-    let save = |text: &str| {
-        let written =
-            fs::create_dir_all(dir).and_then(|()| atomic_file::write(&path, text.as_bytes()));
-        written.with_context(|| {
-            format!(
-                "{} cannot be written: name a writable --spool-dir",
-                path.display()
-            )
-        })
-    };
-
     // The token works once, so it is not used before it is known that the key can be saved.
-    save(&saved)?;
+    save(dir, &saved)?;
     let config = ClientConfig {
         login: login.clone(),
         ..ClientConfig::new(brokers.to_vec(), &token.host)
@@ -59,7 +44,7 @@ pub(crate) fn login(token: &JoinToken, brokers: &[String], dir: &Path) -> anyhow
             .enable_all()
             .build()?;
         let key = runtime.block_on(Client::join(config, &token.secret))?;
-        save(&format!("{checksum}{key}\n"))
+        save(dir, &format!("{checksum}{key}\n"))
     };
 
     // A runtime leaves descriptors in global state, which collectors would inherit. So a child process has it.
@@ -75,7 +60,7 @@ pub(crate) fn login(token: &JoinToken, brokers: &[String], dir: &Path) -> anyhow
     let error = io::read_to_string(reader)?;
     waitpid(child, None)?;
 
-    let key = read_key(&fs::read_to_string(&path)?)
+    let key = read_key(&fs::read_to_string(&path)?, &checksum)
         .with_context(|| format!("cannot join the cluster: {error}"))?;
     info!(
         "joined the cluster as {}; the key is in {}",
@@ -83,4 +68,21 @@ pub(crate) fn login(token: &JoinToken, brokers: &[String], dir: &Path) -> anyhow
         path.display()
     );
     Ok(login.or_key(key))
+}
+
+/// Replaces the key file in a directory.
+fn save(dir: &Path, text: &str) -> anyhow::Result<()> {
+    let path = dir.join(KEY_FILE);
+    let written = fs::create_dir_all(dir).and_then(|()| atomic_file::write(&path, text.as_bytes()));
+    written.with_context(|| {
+        format!(
+            "{} cannot be written: name a writable --spool-dir",
+            path.display()
+        )
+    })
+}
+
+/// Returns the key in the text of the key file, if it was saved for the token with this checksum.
+fn read_key(text: &str, checksum: &str) -> Option<String> {
+    text.strip_prefix(checksum).map(|key| key.trim().to_owned())
 }

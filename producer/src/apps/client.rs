@@ -123,16 +123,6 @@ impl ScrapeClient {
     /// Returns the body of the target's response. An error does not contain the URL, which may have a password.
     pub async fn fetch(&self, target: &ScrapeTarget) -> Result<Vec<u8>, String> {
         let timeout = target.settings.timeout;
-        let describe_error = |error: reqwest::Error| {
-            if !error.is_timeout() {
-                root_cause(&error)
-            } else if target.is_container {
-                format!("timed out after {timeout:?}{NETWORK_HINT}")
-            } else {
-                format!("timed out after {timeout:?}; see scrape_timeout of --scrape-config")
-            }
-        };
-
         let mut request = self
             .client
             .get(self.url.clone())
@@ -155,7 +145,10 @@ impl ScrapeClient {
             None => request,
         };
 
-        let mut response = request.send().await.map_err(describe_error)?;
+        let mut response = request
+            .send()
+            .await
+            .map_err(|error| describe_error(error, target))?;
         if !response.status().is_success() {
             return Err(format!("server returned HTTP status {}", response.status()));
         }
@@ -175,7 +168,7 @@ impl ScrapeClient {
                 Ok(None) => break,
                 // Many servers close a connection without ending its TLS session. Prometheus and curl accept that.
                 Err(error) if ends_at_close && is_unexpected_eof(&error) => break,
-                Err(error) => return Err(describe_error(error)),
+                Err(error) => return Err(describe_error(error, target)),
             }
         }
 
@@ -201,4 +194,16 @@ fn is_unexpected_eof(error: &reqwest::Error) -> bool {
     std::iter::successors(error.source(), |&cause| cause.source())
         .filter_map(|cause| cause.downcast_ref::<io::Error>())
         .any(|cause| cause.kind() == io::ErrorKind::UnexpectedEof)
+}
+
+/// Returns the reason why a request to a target has failed.
+fn describe_error(error: reqwest::Error, target: &ScrapeTarget) -> String {
+    let timeout = target.settings.timeout;
+    if !error.is_timeout() {
+        root_cause(&error)
+    } else if target.is_container {
+        format!("timed out after {timeout:?}{NETWORK_HINT}")
+    } else {
+        format!("timed out after {timeout:?}; see scrape_timeout of --scrape-config")
+    }
 }

@@ -348,11 +348,13 @@ fn is_reported_label(label: &str) -> bool {
     label.starts_with("aklight.") || label == PROJECT_LABEL || label == SERVICE_LABEL
 }
 
+/// Divides two times of the same unit, to a precision of thousandths of a CPU.
+fn to_cpus(part: i64, whole: i64) -> f64 {
+    let in_thousandths = part.saturating_mul(1000) / whole;
+    u32::try_from(in_thousandths).map_or(0.0, |thousandths| f64::from(thousandths) / 1000.0)
+}
+
 fn limit_cpus(host: &HostConfig) -> f64 {
-    let to_cpus = |part: i64, whole: i64| {
-        let in_thousandths = part.saturating_mul(1000) / whole;
-        u32::try_from(in_thousandths).map_or(0.0, |thousandths| f64::from(thousandths) / 1000.0)
-    };
     let positive = |value: Option<i64>| value.filter(|value| *value > 0);
 
     let period = positive(host.cpu_period).unwrap_or(CPU_PERIOD_US);
@@ -383,20 +385,22 @@ fn unix_ms(text: Option<String>) -> Option<u64> {
 /// Chooses among the addresses of a container the one in a network that this process is in, if there is one. The other
 /// networks of a container engine cannot be reached from a container.
 fn reachable_address(addresses: Vec<Ipv4Addr>) -> Option<IpAddr> {
-    // Connecting a UDP socket sends nothing. It makes the kernel choose the local address for that destination.
-    let differing_bits = |address: &Ipv4Addr| {
-        let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok()?;
-        socket.connect((*address, 1)).ok()?;
-        let IpAddr::V4(local) = socket.local_addr().ok()?.ip() else {
-            return None;
-        };
-        let difference = local.to_bits() ^ address.to_bits();
-        Some(difference.checked_ilog2().unwrap_or(0))
-    };
     addresses
         .into_iter()
-        .min_by_key(|address| (differing_bits(address).unwrap_or(u32::MAX), *address))
+        .min_by_key(|address| (differing_bits(*address).unwrap_or(u32::MAX), *address))
         .map(IpAddr::V4)
+}
+
+/// Returns the position of the highest bit in which an address differs from the local one that reaches it.
+fn differing_bits(address: Ipv4Addr) -> Option<u32> {
+    // Connecting a UDP socket sends nothing. It makes the kernel choose the local address for that destination.
+    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok()?;
+    socket.connect((address, 1)).ok()?;
+    let IpAddr::V4(local) = socket.local_addr().ok()?.ip() else {
+        return None;
+    };
+    let difference = local.to_bits() ^ address.to_bits();
+    Some(difference.checked_ilog2().unwrap_or(0))
 }
 
 #[cfg(test)]

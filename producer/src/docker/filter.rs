@@ -21,6 +21,21 @@ pub enum ContainerPattern {
     Label(String, Option<String>),
 }
 
+impl ContainerPattern {
+    fn matches(&self, name: &str, image: &str, labels: &BTreeMap<String, String>) -> bool {
+        match self {
+            Self::Name(glob) => glob_matches(glob, name),
+            Self::Image(glob) => glob_matches(glob, image),
+            Self::Label(key, value) => labels.iter().any(|(label, label_value)| {
+                glob_matches(key, label)
+                    && value
+                        .as_ref()
+                        .is_none_or(|glob| glob_matches(glob, label_value))
+            }),
+        }
+    }
+}
+
 impl FromStr for ContainerPattern {
     type Err = String;
 
@@ -60,17 +75,7 @@ pub struct ContainerFilter {
 impl ContainerFilter {
     /// Whether a container is watched.
     pub fn matches(&self, name: &str, image: &str, labels: &BTreeMap<String, String>) -> bool {
-        let is_match = |pattern: &ContainerPattern| match pattern {
-            ContainerPattern::Name(glob) => glob_matches(glob, name),
-            ContainerPattern::Image(glob) => glob_matches(glob, image),
-            ContainerPattern::Label(key, value) => labels.iter().any(|(name, label_value)| {
-                glob_matches(key, name)
-                    && value
-                        .as_ref()
-                        .is_none_or(|glob| glob_matches(glob, label_value))
-            }),
-        };
-
+        let is_match = |pattern: &ContainerPattern| pattern.matches(name, image, labels);
         let opted_out = labels
             .get(ENABLE_LABEL)
             .is_some_and(|label_value| label_value.trim().eq_ignore_ascii_case("false"));

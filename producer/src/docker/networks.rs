@@ -53,20 +53,20 @@ pub fn resolve_networks(containers: &BTreeMap<String, Container>) -> HashMap<Str
         }
     }
 
-    let network = |id: &String, container: &Container| {
-        let Some(ns) = namespace(containers, id, container) else {
-            return NetworkMode::Host;
+    let mut networks = HashMap::new();
+    for (id, container) in running() {
+        let network = match namespace(containers, id, container) {
+            None => NetworkMode::Host,
+            Some(ns) => match owners.get(&ns) {
+                Some(owner) if owner.id != id.as_str() => {
+                    NetworkMode::Container(containers[owner.id].topics.name().to_owned())
+                }
+                _ => NetworkMode::Own,
+            },
         };
-        match owners.get(&ns) {
-            Some(owner) if owner.id != id.as_str() => {
-                NetworkMode::Container(containers[owner.id].topics.name().to_owned())
-            }
-            _ => NetworkMode::Own,
-        }
-    };
-    running()
-        .map(|(id, container)| (id.clone(), network(id, container)))
-        .collect()
+        networks.insert(id.clone(), network);
+    }
+    networks
 }
 
 /// Returns an identifier of the container's network namespace, or `None` if the container uses the host's network.

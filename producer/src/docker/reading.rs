@@ -172,21 +172,22 @@ impl ContainerReading {
 }
 
 fn interface_counters(stats: HashMap<String, ContainerNetworkStats>) -> InterfaceCounters {
-    let in_order = |interface: ContainerNetworkStats| {
-        [
-            interface.rx_bytes,
-            interface.tx_bytes,
-            interface.rx_errors,
-            interface.tx_errors,
-            interface.rx_dropped,
-            interface.tx_dropped,
-        ]
-        .map(Option::unwrap_or_default)
-    };
     stats
         .into_iter()
-        .map(|(name, stats)| (name, in_order(stats)))
+        .map(|(name, stats)| (name, in_counter_order(stats)))
         .collect()
+}
+
+fn in_counter_order(interface: ContainerNetworkStats) -> [u64; network::COUNTERS] {
+    [
+        interface.rx_bytes,
+        interface.tx_bytes,
+        interface.rx_errors,
+        interface.tx_errors,
+        interface.rx_dropped,
+        interface.tx_dropped,
+    ]
+    .map(Option::unwrap_or_default)
 }
 
 /// The last values of a container's counters, from which the next samples are computed.

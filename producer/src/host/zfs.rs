@@ -66,20 +66,21 @@ impl<'a> ZfsDataset<'a> {
 /// Returns the bytes of the ARC above its minimum size, or 0 without ZFS. `MemAvailable` does not include them.
 pub fn reclaimable_arc_bytes(root: &FsRoot) -> u64 {
     let text = root.read(ARCSTATS).unwrap_or_default();
-    // A line has a name, a type and a value.
-    let value = |name: &str| {
-        text.lines().find_map(|line| {
-            let mut fields = line.split_ascii_whitespace();
-            if fields.next()? != name {
-                return None;
-            }
-            fields.nth(1)?.parse::<u64>().ok()
-        })
-    };
-    match (value("size"), value("c_min")) {
+    match (arc_stat(&text, "size"), arc_stat(&text, "c_min")) {
         (Some(size), Some(min)) => size.saturating_sub(min),
         _ => 0,
     }
+}
+
+/// Returns a value of `arcstats`, in which a line has a name, a type and a value.
+fn arc_stat(text: &str, name: &str) -> Option<u64> {
+    text.lines().find_map(|line| {
+        let mut fields = line.split_ascii_whitespace();
+        if fields.next()? != name {
+            return None;
+        }
+        fields.nth(1)?.parse::<u64>().ok()
+    })
 }
 
 #[cfg(test)]
