@@ -36,6 +36,9 @@ use crate::ticker::TimestampAligner;
 
 const JOB: &str = "statsd";
 
+/// The size of the buffer for a packet. No UDP datagram is longer.
+const DATAGRAM_BYTES_MAX: usize = 1 << 16;
+
 const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
 const FULL_FLUSH_EVERY: u32 = 15;
 
@@ -109,7 +112,7 @@ pub async fn run(address: SocketAddr, producer: String, sink: SampleSink) {
     });
 
     let mut aggregator = StatsdAggregator::new(producer);
-    let mut packet = vec![0; 1 << 16];
+    let mut packet = vec![0; DATAGRAM_BYTES_MAX];
     let mut ticks = interval(FLUSH_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     let mut flushed_ms = clock.wall_ms();

@@ -320,14 +320,14 @@ impl ContainerRegistry {
         let prefix = format!("{}@", details.name);
         let former = self
             .known_containers()
-            .find(|known| known.id == id && known.name.starts_with(&prefix));
+            .find(|other| other.id == id && other.name.starts_with(&prefix));
         if let Some(former) = former {
             return former.name.to_owned();
         }
 
         let is_taken = |name: &str| {
             self.known_containers()
-                .any(|known| known.id != id && known.engine != engine && known.name == name)
+                .any(|other| other.id != id && other.engine != engine && other.name == name)
         };
         if !is_taken(&details.name) {
             return details.name.clone();

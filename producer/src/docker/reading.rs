@@ -140,11 +140,11 @@ impl ContainerReading {
         // periods are treated as missing.
         let throttling_data = cpu_stats
             .throttling_data
-            .filter(|data| data.periods > Some(0));
-        let throttled = throttling_data.map(|data| ThrottlingCounters {
-            periods: data.periods.unwrap_or(0),
-            throttled: data.throttled_periods.unwrap_or(0),
-            throttled_us: data.throttled_time.unwrap_or(0) / 1000,
+            .filter(|counters| counters.periods > Some(0));
+        let throttled = throttling_data.map(|counters| ThrottlingCounters {
+            periods: counters.periods.unwrap_or(0),
+            throttled: counters.throttled_periods.unwrap_or(0),
+            throttled_us: counters.throttled_time.unwrap_or(0) / 1000,
         });
         let pids = pids_stats
             .limit
@@ -240,7 +240,7 @@ impl ContainerSampler {
             .swap
             .map(|swap| Sample::new(now.wall_ms, swap, "bytes"));
 
-        let mut samples = Vec::with_capacity(8);
+        let mut samples = Vec::with_capacity(Metric::CONTAINER_METRICS.len());
         let mut add = |metric, sample: Option<Sample>| {
             if let Some(sample) = sample {
                 samples.push((metric, sample));

@@ -167,18 +167,18 @@ impl Spool {
     }
 
     fn recover_segments(&mut self) -> io::Result<()> {
-        let mut found = Vec::new();
+        let mut segments = Vec::new();
         for entry in fs::read_dir(&self.dir)? {
             let path = entry?.path();
             if is_segment_path(&path)
                 && let Some(segment) = recover_segment(path)?
             {
-                found.push(segment);
+                segments.push(segment);
             }
         }
 
-        found.sort_by_key(|segment| segment.first);
-        self.segments = found.into();
+        segments.sort_by_key(|segment| segment.first);
+        self.segments = segments.into();
         Ok(())
     }
 

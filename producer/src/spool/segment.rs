@@ -19,6 +19,9 @@ use crate::record::OutgoingRecord;
 const MAGIC: &[u8] = b"AKSPOOL1";
 const FRAME_HEADER_BYTES: usize = 8;
 
+/// The bytes of a record's sequence number and of the lengths of its topic and its key.
+const BODY_HEADERS_BYTES: usize = 12;
+
 /// A segment file to which records are added.
 #[derive(Debug)]
 pub(super) struct SegmentWriter {
@@ -63,8 +66,9 @@ impl SegmentWriter {
 
 /// Returns the bytes of a record in the format of a segment file.
 pub(super) fn encode_frame(record: &OutgoingRecord) -> Vec<u8> {
-    let mut body =
-        Vec::with_capacity(12 + record.topic.len() + record.key.len() + record.payload.len());
+    let mut body = Vec::with_capacity(
+        BODY_HEADERS_BYTES + record.topic.len() + record.key.len() + record.payload.len(),
+    );
     body.extend_from_slice(&record.sequence.to_be_bytes());
     for text in [&record.topic, &record.key] {
         // Topics and keys have at most 255 bytes, so the length fits into a `u16`. If it did not, `text` would be

@@ -274,7 +274,7 @@ fn decode(line: &[u8]) -> Option<Reply<'_>> {
             let code = parts.next()?;
             let code = ErrorCode::ALL
                 .into_iter()
-                .find(|known| known.as_str().as_bytes() == code)?;
+                .find(|candidate| candidate.as_str().as_bytes() == code)?;
             let text = std::str::from_utf8(parts.next()?).ok()?;
             return Some(Reply::Err(WireError::new(code, text)));
         }
