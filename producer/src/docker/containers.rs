@@ -30,7 +30,7 @@ use tracing::warn;
 use super::DockerConfig;
 use super::cgroup::CgroupHierarchies;
 use super::container::{Container, MetricSource, TickContext, host_oom_kills};
-use super::details::{ContainerDetails, presence};
+use super::details::{ContainerDetails, removal};
 use super::discovery::short_name;
 use super::events::{ContainerEvent, EngineEventKind};
 use super::filter::ContainerFilter;
@@ -42,6 +42,7 @@ use crate::apps::{SCRAPE_LABEL, ScrapeTarget};
 use crate::host::cpu::HostCpuTimes;
 use crate::host::{ClockReading, memory};
 use crate::pipe::PipeBuffer;
+use crate::sample::Sample;
 use crate::ticker::round_up_to_ticks;
 
 /// The maximum number of containers that are watched. A host usually runs about fifty.
@@ -319,14 +320,14 @@ impl ContainerRegistry {
         let prefix = format!("{}@", details.name);
         let former = self
             .known_containers()
-            .find(|known| known.id == id && known.name.starts_with(&prefix));
+            .find(|other| other.id == id && other.name.starts_with(&prefix));
         if let Some(former) = former {
             return former.name.to_owned();
         }
 
         let is_taken = |name: &str| {
             self.known_containers()
-                .any(|known| known.id != id && known.engine != engine && known.name == name)
+                .any(|other| other.id != id && other.engine != engine && other.name == name)
         };
         if !is_taken(&details.name) {
             return details.name.clone();
@@ -376,7 +377,7 @@ impl ContainerRegistry {
             }
             if now.monotonic_us >= container.next_info_us && is_connected {
                 container.read_limits(&self.hierarchies);
-                container.report_info(now, true, out);
+                container.report_info(now, out);
             }
         }
     }
@@ -397,7 +398,7 @@ impl ContainerRegistry {
             // The filter excludes the container now, but the container may have been watched earlier under another
             // name. If so, it is reported as removed.
             if let Some(mut container) = self.containers.remove(&id) {
-                container.report_info(now, false, out);
+                container.report_removal(now, out);
             } else if let Some(saved) = self.state_file.take(&id) {
                 self.report_removed(&id, &saved, now, out);
             }
@@ -431,7 +432,7 @@ impl ContainerRegistry {
 
             container.read_limits(&self.hierarchies);
             if renamed || container.details.info_differs_from(&before) {
-                container.report_info(now, true, out);
+                container.report_info(now, out);
             }
         } else {
             self.add_container(engine, details, topics, cause, now, out);
@@ -487,7 +488,7 @@ impl ContainerRegistry {
         }
 
         container.open(&self.hierarchies, now, &mut self.buffer);
-        container.report_info(now, true, out);
+        container.report_info(now, out);
 
         let ContainerDetails { name, labels, .. } = &container.details;
         let label = labels.get(SCRAPE_LABEL);
@@ -509,7 +510,8 @@ impl ContainerRegistry {
         out: &mut PipeBuffer,
     ) {
         let topics = ContainerTopics::new(&self.producer, &saved.name, id);
-        out.push_retained(&topics.info(), &presence(id, now.wall_ms, false));
+        let last_info = removal(id, now.wall_ms);
+        out.push_retained(&topics.info(), &Sample::from_payload(&last_info));
     }
 
     /// Frees a slot for a new container by removing the container that exited first. Returns whether a container was
@@ -525,7 +527,7 @@ impl ContainerRegistry {
         };
 
         if let Some(mut container) = self.containers.remove(&id) {
-            container.report_info(now, false, out);
+            container.report_removal(now, out);
         }
         true
     }
@@ -550,7 +552,7 @@ impl ContainerRegistry {
 
         container.report_event(event, now, out);
         if event.action == EngineEventKind::Destroy {
-            container.report_info(now, false, out);
+            container.report_removal(now, out);
             self.containers.remove(id);
         }
     }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 
 use aklight_common::text::shorten;
+use aklight_protocol::monitoring::{ContainerDescription, ContainerStateSample};
 use bollard::models::{ContainerInspectResponse, HostConfig};
 use jiff::Timestamp;
 use nix::sys::signal::Signal;
@@ -40,6 +41,10 @@ const SHORT_ID_DIGITS: usize = 12;
 /// must fit into one atomic write together with its other fields. If the labels are longer, the last ones in
 /// alphabetical order are omitted.
 const LABEL_BYTES_MAX: usize = 2_400;
+
+/// The labels with which Docker Compose names a container's project and its service.
+const PROJECT_LABEL: &str = "com.docker.compose.project";
+const SERVICE_LABEL: &str = "com.docker.compose.service";
 
 /// The kernel's default period for CPU quotas (sched-bwc.rst).
 const CPU_PERIOD_US: i64 = 100_000;
@@ -253,23 +258,30 @@ impl ContainerDetails {
     }
 
     pub(crate) fn state_sample(&self, wall_ms: u64) -> Sample {
-        Sample::new(wall_ms, self.is_running(), "state")
-            .with("state", self.state.as_str())
-            .with("health", self.health.as_str())
-            .with_some("health_output", self.failed_check_output())
-            .with_some("exit_code", self.known_exit_code())
-            .with("oom_killed", self.oom_killed)
-            .with("failed", self.is_failed())
+        Sample::from_payload(&ContainerStateSample {
+            ts: wall_ms,
+            is_running: self.is_running(),
+            unit: "state",
+            state: Some(self.state.clone()),
+            health: Some(self.health.clone()),
+            health_output: self.failed_check_output().map(str::to_owned),
+            exit_code: self.known_exit_code(),
+            oom_killed: self.oom_killed,
+            failed: self.is_failed(),
+        })
     }
 
-    /// Returns the `info` record, which describes the container and reports whether it is present.
-    pub(crate) fn info(&self, wall_ms: u64, present: bool) -> Sample {
-        let mut info = presence(&self.id, wall_ms, present)
-            .with("image", self.image.as_str())
-            .with("created", self.created_ms)
-            .with_some("started", self.started_ms)
-            .with("limit_cpus", self.limit_cpus)
-            .with("limit_bytes", self.limit_bytes);
+    /// Returns the `info` record, which describes the container.
+    pub(crate) fn info(&self, wall_ms: u64) -> ContainerDescription {
+        let mut description = ContainerDescription {
+            is_present: Some(true),
+            image: Some(self.image.clone()),
+            created: Some(self.created_ms),
+            started: self.started_ms,
+            limit_cpus: Some(self.limit_cpus),
+            limit_bytes: Some(self.limit_bytes),
+            ..removal(&self.id, wall_ms)
+        };
 
         let mut remaining = LABEL_BYTES_MAX;
         for (name, value) in self
@@ -284,22 +296,36 @@ impl ContainerDetails {
                 Some(rest) => remaining = rest,
                 None => break,
             }
-            info = info.with(name.clone(), value.as_str());
+
+            match name.as_str() {
+                PROJECT_LABEL => description.project = Some(value.clone()),
+                SERVICE_LABEL => description.service = Some(value.clone()),
+                _ => {
+                    description
+                        .aklight_labels
+                        .insert(name.clone(), value.clone());
+                }
+            }
         }
-        info
+        description
     }
 
     /// Whether [`Self::info`] returns a different record for these details than for `before`.
     pub(crate) fn info_differs_from(&self, before: &Self) -> bool {
-        let info_json = |details: &Self| details.info(0, true).to_json();
-        info_json(self) != info_json(before)
+        Sample::from_payload(&self.info(0)) != Sample::from_payload(&before.info(0))
     }
 }
 
-/// Returns a record that reports whether the container with this id is present.
-pub(crate) fn presence(id: &str, wall_ms: u64, present: bool) -> Sample {
+/// Returns a record that reports that the container with this id is no longer present.
+pub(crate) fn removal(id: &str, wall_ms: u64) -> ContainerDescription {
     let id = id.get(..SHORT_ID_DIGITS).unwrap_or(id);
-    Sample::new(wall_ms, present, "present").with("id", id)
+    ContainerDescription {
+        ts: wall_ms,
+        is_present: Some(false),
+        unit: "present",
+        id: id.to_owned(),
+        ..ContainerDescription::default()
+    }
 }
 
 /// Returns the container engine's name for a state, or `unknown` if bollard does not know the state.
@@ -319,16 +345,16 @@ fn signal_number(signal: &str) -> i64 {
 }
 
 fn is_reported_label(label: &str) -> bool {
-    label.starts_with("aklight.")
-        || label == "com.docker.compose.project"
-        || label == "com.docker.compose.service"
+    label.starts_with("aklight.") || label == PROJECT_LABEL || label == SERVICE_LABEL
+}
+
+/// Divides two times of the same unit, to a precision of thousandths of a CPU.
+fn to_cpus(part: i64, whole: i64) -> f64 {
+    let in_thousandths = part.saturating_mul(1000) / whole;
+    u32::try_from(in_thousandths).map_or(0.0, |thousandths| f64::from(thousandths) / 1000.0)
 }
 
 fn limit_cpus(host: &HostConfig) -> f64 {
-    let to_cpus = |part: i64, whole: i64| {
-        let in_thousandths = part.saturating_mul(1000) / whole;
-        u32::try_from(in_thousandths).map_or(0.0, |thousandths| f64::from(thousandths) / 1000.0)
-    };
     let positive = |value: Option<i64>| value.filter(|value| *value > 0);
 
     let period = positive(host.cpu_period).unwrap_or(CPU_PERIOD_US);
@@ -359,20 +385,22 @@ fn unix_ms(text: Option<String>) -> Option<u64> {
 /// Chooses among the addresses of a container the one in a network that this process is in, if there is one. The other
 /// networks of a container engine cannot be reached from a container.
 fn reachable_address(addresses: Vec<Ipv4Addr>) -> Option<IpAddr> {
-    // Connecting a UDP socket sends nothing. It makes the kernel choose the local address for that destination.
-    let differing_bits = |address: &Ipv4Addr| {
-        let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok()?;
-        socket.connect((*address, 1)).ok()?;
-        let IpAddr::V4(local) = socket.local_addr().ok()?.ip() else {
-            return None;
-        };
-        let difference = local.to_bits() ^ address.to_bits();
-        Some(difference.checked_ilog2().unwrap_or(0))
-    };
     addresses
         .into_iter()
-        .min_by_key(|address| (differing_bits(address).unwrap_or(u32::MAX), *address))
+        .min_by_key(|address| (differing_bits(*address).unwrap_or(u32::MAX), *address))
         .map(IpAddr::V4)
+}
+
+/// Returns the position of the highest bit in which an address differs from the local one that reaches it.
+fn differing_bits(address: Ipv4Addr) -> Option<u32> {
+    // Connecting a UDP socket sends nothing. It makes the kernel choose the local address for that destination.
+    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok()?;
+    socket.connect((address, 1)).ok()?;
+    let IpAddr::V4(local) = socket.local_addr().ok()?.ip() else {
+        return None;
+    };
+    let difference = local.to_bits() ^ address.to_bits();
+    Some(difference.checked_ilog2().unwrap_or(0))
 }
 
 #[cfg(test)]
@@ -503,7 +531,7 @@ pub(super) mod tests {
         }
 
         let read: serde_json::Value =
-            serde_json::from_str(&details.info(5, true).to_json()).expect("JSON");
+            serde_json::from_str(&Sample::from_payload(&details.info(5)).to_json()).expect("JSON");
         assert_eq!(
             read,
             json!({"ts":5,"value":1,"unit":"present","id":"abababababab",
@@ -517,7 +545,7 @@ pub(super) mod tests {
                 .labels
                 .insert(format!("aklight.{n}"), "\u{1}".repeat(60));
         }
-        let json = details.info(5, true).to_json();
+        let json = Sample::from_payload(&details.info(5)).to_json();
         assert!(json.len() < LABEL_BYTES_MAX + 600, "{}", json.len());
     }
 

@@ -7,6 +7,7 @@
 use std::collections::HashMap;
 
 use aklight_common::metrics::Metric;
+use aklight_protocol::monitoring::{PidsSample, PressureSample, ThrottlingSample};
 use bollard::models::{ContainerNetworkStats, ContainerStatsResponse};
 
 use crate::host::counters::DeviceCounters;
@@ -139,11 +140,11 @@ impl ContainerReading {
         // periods are treated as missing.
         let throttling_data = cpu_stats
             .throttling_data
-            .filter(|data| data.periods > Some(0));
-        let throttled = throttling_data.map(|data| ThrottlingCounters {
-            periods: data.periods.unwrap_or(0),
-            throttled: data.throttled_periods.unwrap_or(0),
-            throttled_us: data.throttled_time.unwrap_or(0) / 1000,
+            .filter(|counters| counters.periods > Some(0));
+        let throttled = throttling_data.map(|counters| ThrottlingCounters {
+            periods: counters.periods.unwrap_or(0),
+            throttled: counters.throttled_periods.unwrap_or(0),
+            throttled_us: counters.throttled_time.unwrap_or(0) / 1000,
         });
         let pids = pids_stats
             .limit
@@ -171,21 +172,22 @@ impl ContainerReading {
 }
 
 fn interface_counters(stats: HashMap<String, ContainerNetworkStats>) -> InterfaceCounters {
-    let in_order = |interface: ContainerNetworkStats| {
-        [
-            interface.rx_bytes,
-            interface.tx_bytes,
-            interface.rx_errors,
-            interface.tx_errors,
-            interface.rx_dropped,
-            interface.tx_dropped,
-        ]
-        .map(Option::unwrap_or_default)
-    };
     stats
         .into_iter()
-        .map(|(name, stats)| (name, in_order(stats)))
+        .map(|(name, stats)| (name, in_counter_order(stats)))
         .collect()
+}
+
+fn in_counter_order(interface: ContainerNetworkStats) -> [u64; network::COUNTERS] {
+    [
+        interface.rx_bytes,
+        interface.tx_bytes,
+        interface.rx_errors,
+        interface.tx_errors,
+        interface.rx_dropped,
+        interface.tx_dropped,
+    ]
+    .map(Option::unwrap_or_default)
 }
 
 /// The last values of a container's counters, from which the next samples are computed.
@@ -193,7 +195,7 @@ fn interface_counters(stats: HashMap<String, ContainerNetworkStats>) -> Interfac
 pub struct ContainerSampler {
     cpu: CpuCounter,
     disk: DeviceCounters<2>,
-    network: DeviceCounters<{ network::FIELDS.len() }>,
+    network: DeviceCounters<{ network::COUNTERS }>,
     throttled: Option<ThrottlingCounters>,
 }
 
@@ -217,20 +219,28 @@ impl ContainerSampler {
         let network = reading
             .network
             .and_then(|devices| self.network.update(now, devices));
-        let pids = reading
-            .pids
-            .map(|pids| Sample::new(now.wall_ms, pids, "count").with_some("limit", limit_pids));
+        let pids = reading.pids.map(|pids| {
+            Sample::from_payload(&PidsSample {
+                ts: now.wall_ms,
+                value: pids,
+                unit: "count",
+                limit: limit_pids,
+            })
+        });
         let throttling = reading.throttled.and_then(|throttled| {
             let last = self.throttled.replace(throttled)?;
-            let value = throttled.percent_since(last)?;
-            let sample = Sample::new(now.wall_ms, value, "percent");
-            Some(sample.with("throttled_us", throttled.throttled_us))
+            Some(Sample::from_payload(&ThrottlingSample {
+                ts: now.wall_ms,
+                value: throttled.percent_since(last)?,
+                unit: "percent",
+                throttled_us: throttled.throttled_us,
+            }))
         });
         let swap = reading
             .swap
             .map(|swap| Sample::new(now.wall_ms, swap, "bytes"));
 
-        let mut samples = Vec::with_capacity(8);
+        let mut samples = Vec::with_capacity(Metric::CONTAINER_METRICS.len());
         let mut add = |metric, sample: Option<Sample>| {
             if let Some(sample) = sample {
                 samples.push((metric, sample));
@@ -238,7 +248,10 @@ impl ContainerSampler {
         };
         add(Metric::Cpu, cpu);
         add(Metric::Memory, memory);
-        add(Metric::Disk, disk.map(|rates| disk::sample(now, rates)));
+        add(
+            Metric::Disk,
+            disk.map(|rates| Sample::from_payload(&disk::traffic(now, rates))),
+        );
         add(
             Metric::Network,
             network.map(|rates| network::sample(now, rates)),
@@ -253,11 +266,15 @@ impl ContainerSampler {
 
 fn pressure_sample(now: ClockReading, percentages: [Option<f64>; 3]) -> Option<Sample> {
     let max = percentages.into_iter().flatten().reduce(f64::max)?;
-    let mut sample = Sample::new(now.wall_ms, max, "percent");
-    for (name, percentage) in ["cpu", "memory", "io"].into_iter().zip(percentages) {
-        sample = sample.with_some(name, percentage);
-    }
-    Some(sample)
+    let [cpu, memory, io] = percentages;
+    Some(Sample::from_payload(&PressureSample {
+        ts: now.wall_ms,
+        value: max,
+        unit: "percent",
+        cpu,
+        memory,
+        io,
+    }))
 }
 
 #[cfg(test)]

@@ -29,7 +29,7 @@ use std::str::FromStr;
 use std::sync::mpsc::{Receiver, TryRecvError, channel};
 use std::thread;
 
-use aklight_protocol::monitoring::MonitoringTopic;
+use aklight_protocol::monitoring::{DiskSample, MonitoringTopic};
 use nix::sys::statvfs::{FsFlags, statvfs};
 
 use super::cgroup::unescape;
@@ -140,11 +140,10 @@ impl FsUsage {
     }
 
     /// Adds to a sample the percentages of space and of inodes in use, and whether the file system became read-only.
-    pub fn add_to(self, sample: Sample) -> Sample {
-        sample
-            .with("fs_used_percent", percent(self.used, self.total))
-            .with_some("fs_inodes_percent", self.inodes_percent)
-            .with("fs_read_only", u64::from(self.became_read_only))
+    pub fn add_to(self, sample: &mut DiskSample) {
+        sample.fs_used_percent = Some(percent(self.used, self.total));
+        sample.fs_inodes_percent = self.inodes_percent;
+        sample.fs_read_only = Some(self.became_read_only);
     }
 }
 
@@ -249,8 +248,15 @@ pub struct FileSystemReader {
     disks: DiskConfig,
     /// For each mount point whose file system may block, the pending request for its disk usage.
     pending: BTreeMap<String, UsageReceiver>,
-    /// The id and the mount point of the mounted file systems that this process has seen writable.
-    seen_writable: HashSet<(String, String)>,
+    /// The mounted file systems that this process has seen writable.
+    seen_writable: HashSet<MountKey>,
+}
+
+/// Identifies a file system at a mount point.
+#[derive(Debug, PartialEq, Eq, Hash)]
+struct MountKey {
+    fs_id: String,
+    point: String,
 }
 
 impl FileSystemReader {
@@ -282,7 +288,10 @@ impl FileSystemReader {
         let mut mounts = self.disks.mounts()?;
         let seen_writable = std::mem::take(&mut self.seen_writable);
         for mount in &mut mounts {
-            let key = (mount.fs_id.clone(), mount.point.clone());
+            let key = MountKey {
+                fs_id: mount.fs_id.clone(),
+                point: mount.point.clone(),
+            };
             if mount.has_writers {
                 self.seen_writable.insert(key);
             } else if seen_writable.contains(&key) {
@@ -313,14 +322,21 @@ impl FileSystemReader {
                 became_read_only: mount.became_read_only,
                 ..usage
             };
-            let sample = Sample::new(wall_ms, percent(usage.used, usage.total), "percent");
-            let sample = usage
-                .add_to(sample)
-                .with("bytes", usage.used)
-                .with("limit_bytes", usage.total)
-                .with("mount", mount.point.as_str())
-                .with("type", mount.kind.as_str());
-            Some((self.disks.topic(&mount.point), sample))
+            let mut sample = DiskSample {
+                ts: wall_ms,
+                value: percent(usage.used, usage.total),
+                unit: "percent",
+                bytes: Some(usage.used),
+                limit_bytes: Some(usage.total),
+                mount: Some(mount.point.clone()),
+                file_system_type: Some(mount.kind.clone()),
+                ..DiskSample::default()
+            };
+            usage.add_to(&mut sample);
+            Some((
+                self.disks.topic(&mount.point),
+                Sample::from_payload(&sample),
+            ))
         });
         Ok(samples.collect())
     }
