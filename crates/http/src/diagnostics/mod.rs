@@ -146,25 +146,60 @@ async fn read_diagnostics(
 async fn check_accounts(store: &StoreHandle) -> Vec<Finding> {
     let mut findings = Vec::new();
     for kind in [AccountKind::Key, AccountKind::User] {
-        let accounts = store.accounts().list(kind).await.unwrap_or_default();
-        findings.extend(history::check_permissions(&accounts));
+        match store.accounts().list(kind).await {
+            Ok(accounts) => findings.extend(history::check_permissions(&accounts)),
+            Err(error) => {
+                findings.push(failed_check(
+                    "security",
+                    "the permissions of the accounts",
+                    &error.to_string(),
+                ));
+                break;
+            }
+        }
     }
     findings
 }
 
-/// Checks the series stores. A query that fails gives no finding, because the account may lack the permission for it.
+/// Checks the series stores. The queries of an account that may not read their metrics succeed, and return nothing.
 async fn check_history(store: &StoreHandle, cluster: &ClusterView) -> Vec<Finding> {
-    let mut metrics = series_metrics(store).await.unwrap_or_default();
-    // The last samples of a broker outlive it by some minutes.
-    metrics.retain(|metric| {
-        cluster.brokers.iter().any(|broker| {
-            broker.state == BrokerState::Alive && broker.id.to_string() == metric.broker
-        })
-    });
+    let metrics = series_metrics(store).await;
+    let irregular = irregular_samples(store).await;
+    history_findings(cluster, metrics, irregular)
+}
 
-    let mut findings = history::check_stores(&metrics);
-    findings.extend(irregular_samples(store).await.unwrap_or_default());
+/// Returns the findings about the series stores, and one for each query that has failed.
+fn history_findings(
+    cluster: &ClusterView,
+    metrics: Result<Vec<BrokerMetric>, Problem>,
+    irregular: Result<Vec<Finding>, Problem>,
+) -> Vec<Finding> {
+    let mut findings = match metrics {
+        Ok(mut metrics) => {
+            // The last samples of a broker outlive it by some minutes.
+            metrics.retain(|metric| {
+                cluster.brokers.iter().any(|broker| {
+                    broker.state == BrokerState::Alive && broker.id.to_string() == metric.broker
+                })
+            });
+            history::check_stores(&metrics)
+        }
+        Err(problem) => vec![failed_check("history", "the series stores", &problem.text)],
+    };
+
+    match irregular {
+        Ok(irregular) => findings.extend(irregular),
+        Err(problem) => {
+            let check = "whether all samples are stored as they were sent";
+            findings.push(failed_check("history", check, &problem.text));
+        }
+    }
     findings
+}
+
+/// Returns the finding for a check that could not be made. It is a note, because it does not show that alerts fail.
+fn failed_check(subject: &str, check: &str, cause: &str) -> Finding {
+    Finding::note(subject, format!("could not check {check}: {cause}"))
 }
 
 /// Returns a finding for each kind of reason why this broker accepts no writes. As in `/readyz`, the details are shown
@@ -271,4 +306,29 @@ fn reports<T>(records: Vec<JsonRecord>, read: fn(&Value) -> Option<T>) -> Vec<Re
         })
     };
     records.into_iter().filter_map(report).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_query_that_fails_is_a_finding() {
+        let cluster = ClusterView::default();
+        assert!(history_findings(&cluster, Ok(Vec::new()), Ok(Vec::new())).is_empty());
+
+        let findings = history_findings(
+            &cluster,
+            Err(Problem::unavailable("no leader")),
+            Err(Problem::internal("a corrupt block")),
+        );
+        let expected = [
+            "could not check the series stores: no leader",
+            "could not check whether all samples are stored as they were sent: a corrupt block",
+        ];
+        assert_eq!(
+            findings,
+            expected.map(|text| Finding::note("history", text.to_owned()))
+        );
+    }
 }
