@@ -20,6 +20,7 @@
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
+use aklight_outbound::TlsFailure;
 use lettre::Message;
 use lettre::message::Mailbox;
 use lettre::message::header::ContentType;
@@ -316,59 +317,66 @@ fn timeout_error() -> DeliveryError {
 }
 
 fn classify_error(error: &SmtpError) -> DeliveryError {
-    let protocol = if let SmtpError::Protocol(error) = error {
-        Some(error)
-    } else {
-        None
-    };
-    let source = protocol.and_then(std::error::Error::source);
+    match error {
+        SmtpError::Connection(error) => classify_connection_error(error, &error.to_string()),
+        SmtpError::NoStarttls => {
+            let reason = format!(
+                "the mail server cannot be used: {error}. Use its port for STARTTLS (587), or smtps:// (465). With ?tls=opportunistic, the mail and the password are sent in clear text"
+            );
+            DeliveryError::Permanent { reason }
+        }
+        SmtpError::Protocol(error) => classify_protocol_error(error),
+    }
+}
+
+fn classify_protocol_error(error: &lettre::transport::smtp::Error) -> DeliveryError {
+    let source = std::error::Error::source(error);
     let mut cause = source.map_or_else(|| error.to_string(), ToString::to_string);
-    if let Some(code) = protocol.and_then(|error| error.status()) {
+    if let Some(code) = error.status() {
         cause = format!("{code} {cause}");
     }
 
-    if let Some(reason) = describe_certificate_error("the mail server", &cause) {
-        return DeliveryError::Permanent { reason };
-    }
-    if cause.contains("corrupt message") {
-        // This is how rustls reports a greeting in clear text.
-        let reason = format!(
-            "the mail server does not begin with TLS on this port ({cause}): write smtp://user:password@host:port, which uses STARTTLS, instead of smtps://"
-        );
-        return DeliveryError::Permanent { reason };
-    }
-    if matches!(error, SmtpError::NoStarttls) {
-        let reason = format!(
-            "the mail server cannot be used: {cause}. Use its port for STARTTLS (587), or smtps:// (465). With ?tls=opportunistic, the mail and the password are sent in clear text"
-        );
-        return DeliveryError::Permanent { reason };
-    }
-    if protocol.is_some_and(|error| error.is_client()) {
+    if error.is_client() {
         // A client error means that the mail server lacks a feature that the user's settings require.
         return DeliveryError::Permanent {
             reason: format!("the mail server cannot be used: {cause}"),
         };
     }
-    if protocol.is_some_and(|error| error.is_permanent()) {
+    if error.is_permanent() {
         return DeliveryError::Permanent {
             reason: format!("the mail server refuses the mail: {cause}"),
         };
     }
-    if protocol.is_some_and(|error| error.is_transient()) {
-        let reason = format!("the mail server refuses the mail for now: {cause}");
+    if error.is_transient() {
         return DeliveryError::Transient {
-            reason,
+            reason: format!("the mail server refuses the mail for now: {cause}"),
             retry_after: None,
             is_outage: false,
         };
     }
-    if protocol.is_some_and(|error| error.is_timeout()) {
+    if error.is_timeout() {
         return timeout_error();
     }
+    classify_connection_error(error, &cause)
+}
 
-    let reason = format!("the mail server cannot be reached ({cause})");
+/// Classifies an error that is not a reply of the server. `cause` is its text for the user.
+fn classify_connection_error(
+    error: &(dyn std::error::Error + 'static),
+    cause: &str,
+) -> DeliveryError {
+    if let Some(reason) = describe_certificate_error("the mail server", error) {
+        return DeliveryError::Permanent { reason };
+    }
+    if matches!(TlsFailure::find(error), Some(TlsFailure::InvalidMessage)) {
+        let reason = format!(
+            "the mail server does not begin with TLS on this port ({cause}): write smtp://user:password@host:port, which uses STARTTLS, instead of smtps://"
+        );
+        return DeliveryError::Permanent { reason };
+    }
+
     DeliveryError::Transient {
-        reason,
+        reason: format!("the mail server cannot be reached ({cause})"),
         retry_after: None,
         is_outage: true,
     }

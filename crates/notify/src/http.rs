@@ -1,10 +1,11 @@
 //! HTTP functions that the clients of several delivery services share. This module also explains TLS
 //! errors for all delivery services.
 
+use std::error::Error;
 use std::time::Duration;
 
 pub(super) use aklight_outbound::root_cause;
-use aklight_outbound::{TlsError, TlsSettings, check_system_roots, http_client};
+use aklight_outbound::{TlsError, TlsFailure, TlsSettings, check_system_roots, http_client};
 use reqwest::Url;
 use reqwest::header::{DATE, HeaderMap, RETRY_AFTER};
 use serde::de::DeserializeOwned;
@@ -50,10 +51,13 @@ pub(super) fn build_client(
 
 /// Explains why a server's certificate is not trusted, and what to do. Returns `None` if the error has another cause.
 /// Callers treat an untrusted certificate as a permanent failure.
-pub(super) fn describe_certificate_error(service: &str, cause: &str) -> Option<String> {
-    // The error is recognized by the message text that rustls produces, because reqwest does not expose the error
-    // types of rustls.
-    let (_, reason) = cause.split_once("invalid peer certificate: ")?;
+pub(super) fn describe_certificate_error(
+    service: &str,
+    error: &(dyn Error + 'static),
+) -> Option<String> {
+    let TlsFailure::UntrustedCertificate(reason) = TlsFailure::find(error)? else {
+        return None;
+    };
     Some(format!(
         "{service} presents an untrusted certificate ({reason}): name the PEM file of its CA, or the certificate itself if it is self-signed, in SSL_CERT_FILE, and the system's certificates in SSL_CERT_DIR, as docs/reference/monitoring.md describes"
     ))

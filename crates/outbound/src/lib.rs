@@ -10,7 +10,7 @@ use std::error::Error;
 use std::time::Duration;
 
 pub use tcp::connect;
-pub use tls::{TlsError, TlsSettings, check_system_roots, start_tls};
+pub use tls::{TlsError, TlsFailure, TlsSettings, check_system_roots, start_tls};
 
 /// Begins an HTTP client that follows no redirects and uses the proxies of the environment. `timeout` limits a whole
 /// request. An `https://` URL uses `tls`.

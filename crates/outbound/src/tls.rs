@@ -1,14 +1,15 @@
 //! The TLS settings of one server, with the names of Prometheus's `tls_config`.
 
+use std::error::Error;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock};
 
 use aklight_common::boxed;
 use aklight_common::tls::CertificateVerifier;
-use rustls::ClientConfig;
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls::{CertificateError, ClientConfig};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -50,6 +51,38 @@ pub enum TlsError {
     /// The client's certificate or key is missing or unusable.
     #[error("cert_file and key_file must name a certificate and its private key")]
     Identity,
+}
+
+/// A failure of a TLS connection that a retry does not repair.
+#[derive(Debug, Clone, Copy)]
+pub enum TlsFailure<'a> {
+    /// The server's certificate is not trusted.
+    UntrustedCertificate(&'a CertificateError),
+    /// The server has sent something that is not TLS, such as a greeting in clear text.
+    InvalidMessage,
+}
+
+impl<'a> TlsFailure<'a> {
+    /// Searches an error and its causes.
+    #[must_use]
+    pub fn find(error: &'a (dyn Error + 'static)) -> Option<Self> {
+        let tls_error = std::iter::successors(Some(error), |&error| direct_cause(error))
+            .find_map(|error| error.downcast_ref::<rustls::Error>())?;
+        match tls_error {
+            rustls::Error::InvalidCertificate(reason) => Some(Self::UntrustedCertificate(reason)),
+            rustls::Error::InvalidMessage(_) => Some(Self::InvalidMessage),
+            _ => None,
+        }
+    }
+}
+
+/// Returns the cause of an error. The `source` of an [`io::Error`] would skip the error that it wraps.
+fn direct_cause<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a (dyn Error + 'static)> {
+    let Some(io_error) = error.downcast_ref::<io::Error>() else {
+        return error.source();
+    };
+    let wrapped: &(dyn Error + 'static) = io_error.get_ref()?;
+    Some(wrapped)
 }
 
 /// Checks that the system has trusted certificates, so that their lack is reported at startup.
@@ -113,4 +146,30 @@ fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsErr
         return Err(file_error(pem::Error::NoItemsFound));
     }
     Ok(certificates)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failure_is_found_by_its_type_and_not_by_its_text() {
+        let untrusted = rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer);
+        let same_text = io::Error::other(untrusted.to_string());
+        assert!(TlsFailure::find(&same_text).is_none());
+
+        let nested = io::Error::other(io::Error::other(untrusted));
+        assert!(matches!(
+            TlsFailure::find(&nested),
+            Some(TlsFailure::UntrustedCertificate(_))
+        ));
+
+        let clear_text = io::Error::other(rustls::Error::InvalidMessage(
+            rustls::InvalidMessage::InvalidContentType,
+        ));
+        assert!(matches!(
+            TlsFailure::find(&clear_text),
+            Some(TlsFailure::InvalidMessage)
+        ));
+    }
 }

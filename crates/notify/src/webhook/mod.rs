@@ -277,7 +277,7 @@ impl WebhookClient {
 /// Converts an HTTP error to a failure. The error's own text is left out, because it contains the URL, which may hold a
 /// token.
 fn classify_error(error: &reqwest::Error) -> DeliveryError {
-    if let Some(reason) = describe_certificate_error("the webhook", &root_cause(error)) {
+    if let Some(reason) = describe_certificate_error("the webhook", error) {
         DeliveryError::Permanent { reason }
     } else if error.is_connect() {
         let reason = format!("the webhook cannot be reached ({})", root_cause(error));

@@ -360,7 +360,7 @@ fn classify_error(error: &reqwest::Error) -> DeliveryError {
     // The error's own text is left out of the reason, because it contains the URL, which identifies the
     // Twilio account.
     let reason = |what: &str| format!("{what} ({})", root_cause(error));
-    if let Some(reason) = describe_certificate_error("Twilio", &root_cause(error)) {
+    if let Some(reason) = describe_certificate_error("Twilio", error) {
         DeliveryError::Permanent { reason }
     } else if error.is_builder() {
         DeliveryError::Permanent {
