@@ -24,14 +24,14 @@ const DISK_FULL_PERCENT: f64 = 95.0;
 
 /// The newest record of a topic.
 #[derive(Debug)]
-pub struct Report<T> {
+pub struct NewestRecord<T> {
     pub topic: String,
     /// When the broker stored the record, in Unix milliseconds.
     pub stored_ms: u64,
     pub payload: T,
 }
 
-impl<T> Report<T> {
+impl<T> NewestRecord<T> {
     /// Returns the name of the host or the consumer that has written the record.
     fn source(&self) -> &str {
         MonitoringTopic::parse(&self.topic)
@@ -46,12 +46,12 @@ impl<T> Report<T> {
 
 /// Both parts of the payload of `consumers/{id}`.
 #[derive(Debug)]
-pub struct ConsumerReport {
+pub struct ConsumerPayload {
     lease: ConsumerLease,
     status: ConsumerStatus,
 }
 
-impl ConsumerReport {
+impl ConsumerPayload {
     pub fn from_value(payload: &Value) -> Option<Self> {
         Some(Self {
             lease: ConsumerLease::from_value(payload)?,
@@ -72,15 +72,15 @@ pub struct Diagnostics {
     /// The client's time when the broker was queried, in Unix milliseconds.
     pub requested_ms: Option<u64>,
     /// For each host, the newest record about the CPU and memory use of its producer.
-    pub usage: Vec<Report<UsageSample>>,
+    pub usage: Vec<NewestRecord<UsageSample>>,
     /// The newest records in which users marked hosts as removed (`aklight forget`).
-    pub host_infos: Vec<Report<()>>,
+    pub host_infos: Vec<NewestRecord<()>>,
     /// The newest record of each disk.
-    pub disks: Vec<Report<DiskSample>>,
+    pub disks: Vec<NewestRecord<DiskSample>>,
     /// The newest record of each consumer.
-    pub consumers: Vec<Report<ConsumerReport>>,
+    pub consumers: Vec<NewestRecord<ConsumerPayload>>,
     /// For each notification channel (such as e-mail), the newest record about the delivery of a notification.
-    pub deliveries: Vec<Report<DeliveryRecord>>,
+    pub deliveries: Vec<NewestRecord<DeliveryRecord>>,
 }
 
 /// Returns the findings. `version` is that of the client.
@@ -204,7 +204,7 @@ fn check_clock(diagnostics: &Diagnostics) -> Option<Finding> {
 }
 
 fn check_hosts(diagnostics: &Diagnostics) -> Vec<Finding> {
-    let is_forgotten = |record: &Report<UsageSample>| {
+    let is_forgotten = |record: &NewestRecord<UsageSample>| {
         diagnostics
             .host_infos
             .iter()
@@ -278,7 +278,7 @@ fn check_disks(diagnostics: &Diagnostics) -> Vec<Finding> {
     problems
 }
 
-fn check_disk(record: &Report<DiskSample>) -> Option<Finding> {
+fn check_disk(record: &NewestRecord<DiskSample>) -> Option<Finding> {
     let sample = &record.payload;
     let mount = sample.mount.as_deref().unwrap_or("/");
     let name = record.source();
@@ -323,7 +323,7 @@ fn check_consumers(diagnostics: &Diagnostics) -> Vec<Finding> {
         return vec![Finding::problem("alerts", text)];
     }
 
-    let finding = |record: &Report<ConsumerReport>| {
+    let finding = |record: &NewestRecord<ConsumerPayload>| {
         let name = record.source();
         let channels = &record.payload.status.channels;
         if channels.iter().all(|channel| channel == "console") {
@@ -386,7 +386,9 @@ fn check_deliveries(diagnostics: &Diagnostics) -> Vec<Finding> {
     findings
 }
 
-fn active_consumers(diagnostics: &Diagnostics) -> impl Iterator<Item = &Report<ConsumerReport>> {
+fn active_consumers(
+    diagnostics: &Diagnostics,
+) -> impl Iterator<Item = &NewestRecord<ConsumerPayload>> {
     diagnostics.consumers.iter().filter(|record| {
         record.age_ms(diagnostics.now_ms) <= STATUS_STALE_AFTER_MS
             && record.payload.lease.state == LeaseState::Working
@@ -401,8 +403,8 @@ mod tests {
 
     const NOW: u64 = 1_795_229_527_000;
 
-    fn record<T>(topic: &str, payload: Option<T>) -> Vec<Report<T>> {
-        vec![Report {
+    fn record<T>(topic: &str, payload: Option<T>) -> Vec<NewestRecord<T>> {
+        vec![NewestRecord {
             topic: topic.to_owned(),
             stored_ms: NOW - 900,
             payload: payload.expect("a payload"),
@@ -431,7 +433,7 @@ mod tests {
             ),
             consumers: record(
                 "consumers/consumer1",
-                ConsumerReport::from_value(
+                ConsumerPayload::from_value(
                     &json!({ "state": "working", "channels": ["console", "webhook"] }),
                 ),
             ),

@@ -18,7 +18,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use self::findings::{
-    ConsumerReport, Diagnostics, Report, check_brokers, examine, is_consumer_starting,
+    ConsumerPayload, Diagnostics, NewestRecord, check_brokers, examine, is_consumer_starting,
 };
 use self::history::BrokerMetric;
 use crate::api::latest::{JsonRecord, latest_json};
@@ -92,7 +92,7 @@ pub(crate) async fn handler(
     }))
 }
 
-/// Reads the latest reports of the hosts and the consumers.
+/// Reads the newest records of the hosts and the consumers.
 async fn read_diagnostics(
     state: &SharedState,
     store: &StoreHandle,
@@ -128,17 +128,17 @@ async fn read_diagnostics(
         is_insecure: state.config.is_insecure,
         now_ms,
         requested_ms,
-        usage: reports(last(&[&usage]).await?, UsageSample::from_value),
-        host_infos: reports(last(&[topics::HOST_INFOS]).await?, |_| Some(())),
-        disks: reports(
+        usage: parse_payloads(last(&[&usage]).await?, UsageSample::from_value),
+        host_infos: parse_payloads(last(&[topics::HOST_INFOS]).await?, |_| Some(())),
+        disks: parse_payloads(
             last(&[&disks, &file_systems]).await?,
             DiskSample::from_value,
         ),
-        consumers: reports(
+        consumers: parse_payloads(
             last(&[topics::CONSUMER_STATUSES]).await?,
-            ConsumerReport::from_value,
+            ConsumerPayload::from_value,
         ),
-        deliveries: reports(last(&[&deliveries]).await?, DeliveryRecord::from_value),
+        deliveries: parse_payloads(last(&[&deliveries]).await?, DeliveryRecord::from_value),
     })
 }
 
@@ -297,15 +297,18 @@ async fn irregular_samples(store: &StoreHandle) -> Result<Vec<Finding>, Problem>
 }
 
 /// Reads the payloads of records with `read`, and leaves out those for which it fails.
-fn reports<T>(records: Vec<JsonRecord>, read: fn(&Value) -> Option<T>) -> Vec<Report<T>> {
-    let report = |record: JsonRecord| {
-        Some(Report {
+fn parse_payloads<T>(
+    records: Vec<JsonRecord>,
+    read: fn(&Value) -> Option<T>,
+) -> Vec<NewestRecord<T>> {
+    let parse = |record: JsonRecord| {
+        Some(NewestRecord {
             payload: read(&record.payload)?,
             topic: record.topic,
             stored_ms: record.time,
         })
     };
-    records.into_iter().filter_map(report).collect()
+    records.into_iter().filter_map(parse).collect()
 }
 
 #[cfg(test)]
