@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use aklight_common::json::value_bytes;
 use aklight_common::labels::Labels;
 use aklight_common::sample::format_float;
 use aklight_promql::Error;
@@ -26,7 +27,7 @@ use super::params::RulesParams;
 use super::put;
 use crate::api::readable_pattern;
 
-/// The maximum size of the records that one request reads for a pattern.
+/// The maximum memory of the records that one request reads for a pattern. It suffices for about 6,000 PromQL rules.
 const BYTES_MAX: usize = 32 << 20;
 
 /// The maximum size of the labels or the annotations of an alert, as JSON. Parsing takes about ten times as much.
@@ -48,7 +49,26 @@ pub(crate) async fn alerts(request: super::PrometheusRequest) -> axum::response:
     request.respond_with_records(put_alerts).await
 }
 
-/// A part of a consumer's record. The other lists in its status could take far more memory than `BYTES_MAX` counts.
+/// A type into which a request parses the payloads of records.
+trait ListedPayload: DeserializeOwned {
+    /// Estimates the memory of a payload without parsing it. A list of short items takes many times its size.
+    fn memory_bytes(json: &[u8]) -> usize {
+        value_bytes(json)
+    }
+}
+
+impl ListedPayload for ConsumerRecord {}
+impl ListedPayload for GroupDefinition {}
+impl ListedPayload for GroupStatus {}
+
+impl ListedPayload for ListedAlert {
+    /// An alert has no lists, and [`bounded_labels`] limits the parsing of its labels.
+    fn memory_bytes(json: &[u8]) -> usize {
+        json.len()
+    }
+}
+
+/// The part of a consumer's record that a request reads.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct ConsumerRecord {
@@ -183,8 +203,8 @@ enum RuleDetails<'a> {
 }
 
 /// Returns the newest payload of each readable topic of a pattern, if it was stored since `from_us` and passes
-/// `filter`.
-fn latest<T: DeserializeOwned>(
+/// `filter`. A payload that alone exceeds `BYTES_MAX` is left out, so that it cannot hide the others.
+fn latest<T: ListedPayload>(
     store: &StoreHandle,
     pattern: &str,
     from_us: u64,
@@ -196,13 +216,13 @@ fn latest<T: DeserializeOwned>(
     if let Some(pattern) = readable_pattern(&acl, pattern) {
         let newest = store.blocking_latest(&[pattern])?;
         store.blocking_read_latest(&newest, &mut |_, _, record| {
-            if let Ok(payload) = serde_json::from_slice::<T>(record.payload)
-                && record.time_us >= from_us
-                && filter(&payload)
+            if record.time_us >= from_us
+                && let Some(parsed) = parse_bounded::<T>(record.payload)
+                && filter(&parsed.payload)
             {
-                bytes += record.payload.len() + record.topic.len() + size_of::<T>();
+                bytes += parsed.memory_bytes + record.topic.len() + size_of::<T>();
                 if bytes <= BYTES_MAX {
-                    payloads.insert(record.topic.to_owned(), payload);
+                    payloads.insert(record.topic.to_owned(), parsed.payload);
                 }
             }
         })?;
@@ -214,6 +234,25 @@ fn latest<T: DeserializeOwned>(
         )));
     }
     Ok(payloads)
+}
+
+struct ParsedPayload<T> {
+    payload: T,
+    memory_bytes: usize,
+}
+
+/// Parses a payload, unless it is invalid or could take more than `BYTES_MAX`.
+fn parse_bounded<T: ListedPayload>(json: &[u8]) -> Option<ParsedPayload<T>> {
+    let memory_bytes = T::memory_bytes(json);
+    if memory_bytes > BYTES_MAX {
+        return None;
+    }
+
+    let payload = serde_json::from_slice(json).ok()?;
+    Some(ParsedPayload {
+        payload,
+        memory_bytes,
+    })
 }
 
 fn active_alerts(store: &StoreHandle) -> Result<Vec<ListedAlert>, Error> {
@@ -550,4 +589,33 @@ fn format_time(ms: i64) -> String {
     Timestamp::from_millisecond(ms)
         .unwrap_or_default()
         .to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns an object whose only field is a list of equal items.
+    fn list(field: &str, item: &str, count: usize) -> Vec<u8> {
+        let items = vec![item; count].join(",");
+        format!(r#"{{"{field}":[{items}]}}"#).into_bytes()
+    }
+
+    #[test]
+    fn a_record_that_could_exceed_the_limit_is_not_parsed() {
+        let names = list("rule_names", r#""a""#, 1_000_000);
+        assert!(names.len() < BYTES_MAX / 4);
+        assert!(parse_bounded::<ConsumerRecord>(&names).is_none());
+
+        let rules = list("rules", "{}", 1_000_000);
+        assert!(parse_bounded::<GroupDefinition>(&rules).is_none());
+    }
+
+    #[test]
+    fn a_record_counts_with_its_memory_and_not_with_its_length() {
+        let json = list("rules", "{}", 1_000);
+        let parsed = parse_bounded::<GroupDefinition>(&json).expect("within the limit");
+        assert_eq!(parsed.payload.rules.len(), 1_000);
+        assert!(parsed.memory_bytes >= 1_000 * size_of::<RuleDefinition>());
+    }
 }
