@@ -33,8 +33,8 @@ use aklight_notify::console::Console;
 use aklight_notify::sender::DeliveryEvent;
 use aklight_protocol::monitoring::ConsumerStatus;
 use aklight_protocol::wire::{ErrorCode, WireError};
-use aklight_rules::RuleEvaluator;
 use aklight_rules::query::RuleGroup;
+use aklight_rules::{Channel, RuleEvaluator};
 use anyhow::bail;
 use clock_jump::ClockJumpDetector;
 use lease_task::{LeaseTask, lease_changed};
@@ -49,7 +49,7 @@ use tracing::{debug, error, info, warn};
 use crate::ConsumerArgs;
 use crate::alert_events::publish_alert_events;
 use crate::alerts::state::ALERT_EVENTS_MAX;
-use crate::alerts::{ConsumerState, DeadLetterFile, StateFile, state_file};
+use crate::alerts::{AlertEvent, ConsumerState, DeadLetterFile, StateFile, state_file};
 use crate::engine::{Engine, EngineParts};
 use crate::lease::{Lease, LeaseStatus, run_lease_task};
 use crate::settings::{ConsumerSettings, warn_unconfigured_channels};
@@ -115,50 +115,11 @@ impl ConsumerSettings {
         let (rules, handles) = settings.apply();
         let channels: Vec<_> = handles.iter().map(|handle| handle.channel).collect();
         warn_unconfigured_channels(&rules.list, &channels);
-        info!(
-            id = args.id,
-            brokers = args.brokers,
-            rules = rules.list.len(),
-            channels = channels
-                .iter()
-                .map(|channel| channel.as_str())
-                .collect::<Vec<_>>()
-                .join(","),
-            "consumer started"
-        );
+        log_start(&args, rules.list.len(), &channels);
 
-        let (alert_events, queue) = mpsc::channel(ALERT_EVENTS_MAX);
-        let (published_tx, published) = mpsc::channel(ALERT_EVENTS_MAX);
-        let first_sequence = state
-            .alert_events
-            .front()
-            .map_or(state.next_sequence, |event| event.sequence);
-
-        // An access key with the role `consumer` may use only producer ids that begin with the key's id. `prefixes_id`
-        // adds that prefix.
-        let producer = ClientConfig {
-            id: state.producer.clone(),
-            prefixes_id: true,
-            ..config.clone()
-        };
         let mut tasks = JoinSet::new();
-        tasks.spawn(publish_alert_events(
-            producer,
-            first_sequence,
-            Arc::clone(&clock),
-            queue,
-            published_tx,
-        ));
-
-        let (brokers_tx, brokers) = mpsc::channel(1);
-        let probe = probe::PartitionProbe::new(&args, Arc::clone(&clock));
-        tasks.spawn(cluster::poll(
-            config.clone(),
-            probe,
-            progress.clone(),
-            brokers_tx,
-        ));
-
+        let publisher = start_event_publisher(&mut tasks, &config, &clock, &state);
+        let brokers = start_cluster_poll(&mut tasks, &args, &config, &clock, &progress);
         let (updates_tx, settings_updates) = mpsc::channel(1);
         if args.persistent {
             tasks.spawn(settings.poller(updates_tx));
@@ -183,7 +144,7 @@ impl ConsumerSettings {
             console,
             group_wait_ms,
             notifiers: handles,
-            alert_events,
+            alert_events: publisher.events,
         };
         let instance = parts.state.producer.clone();
         let mut engine = Engine::new(parts, now_ms);
@@ -231,11 +192,79 @@ impl ConsumerSettings {
             settings_updates,
             has_settings: false,
             replies,
-            published,
+            published: publisher.published,
             ticks: 0,
         };
         main_loop.run(signals).await
     }
+}
+
+fn log_start(args: &ConsumerArgs, rule_count: usize, channels: &[Channel]) {
+    let channel_names: Vec<_> = channels.iter().map(|channel| channel.as_str()).collect();
+    info!(
+        id = args.id,
+        brokers = args.brokers,
+        rules = rule_count,
+        channels = channel_names.join(","),
+        "consumer started"
+    );
+}
+
+/// The queues to and from the task that publishes the events of alerts.
+struct EventPublisher {
+    events: mpsc::Sender<AlertEvent>,
+    /// The sequence numbers of the events that a broker has stored.
+    published: mpsc::Receiver<u64>,
+}
+
+/// Starts the task that publishes the events of alerts, beginning with the oldest one in `state`.
+fn start_event_publisher(
+    tasks: &mut JoinSet<()>,
+    config: &ClientConfig,
+    clock: &SharedClock,
+    state: &ConsumerState,
+) -> EventPublisher {
+    let (events, queue) = mpsc::channel(ALERT_EVENTS_MAX);
+    let (published_tx, published) = mpsc::channel(ALERT_EVENTS_MAX);
+    let first_sequence = state
+        .alert_events
+        .front()
+        .map_or(state.next_sequence, |event| event.sequence);
+
+    // An access key with the role `consumer` may use only producer ids that begin with the key's id. `prefixes_id`
+    // adds that prefix.
+    let producer = ClientConfig {
+        id: state.producer.clone(),
+        prefixes_id: true,
+        ..config.clone()
+    };
+    tasks.spawn(publish_alert_events(
+        producer,
+        first_sequence,
+        Arc::clone(clock),
+        queue,
+        published_tx,
+    ));
+    EventPublisher { events, published }
+}
+
+/// Starts the task that polls the state of the cluster, and returns the receiver of its results.
+fn start_cluster_poll(
+    tasks: &mut JoinSet<()>,
+    args: &ConsumerArgs,
+    config: &ClientConfig,
+    clock: &SharedClock,
+    progress: &EvalProgress,
+) -> mpsc::Receiver<Vec<BrokerInfo>> {
+    let (brokers_tx, brokers) = mpsc::channel(1);
+    let probe = probe::PartitionProbe::new(args, Arc::clone(clock));
+    tasks.spawn(cluster::poll(
+        config.clone(),
+        probe,
+        progress.clone(),
+        brokers_tx,
+    ));
+    brokers
 }
 
 /// Returns the state with which the consumer starts, and its file if the consumer is persistent.
