@@ -388,7 +388,7 @@ impl AlertEvaluator {
             .chain(without_channel)
             .chain(refusal)
             .chain(self.overflow.clone())
-            .map(|text| RuleWarning::new(&text, true));
+            .map(|text| RuleWarning::error(&text));
         errors
             .chain(self.rules.warnings())
             .take(WARNINGS_MAX)

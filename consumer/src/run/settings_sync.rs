@@ -208,7 +208,7 @@ impl EffectiveSettings {
     /// Returns an error for each stored setting that has no effect.
     pub(super) fn warnings(&self) -> impl Iterator<Item = RuleWarning> {
         self.errors.iter().map(|((noun, name), error)| {
-            RuleWarning::new(&format!("the {noun} {name} has no effect: {error}"), true)
+            RuleWarning::error(&format!("the {noun} {name} has no effect: {error}"))
         })
     }
 

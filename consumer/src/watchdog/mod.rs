@@ -273,7 +273,8 @@ impl Watchdog {
         // A blocked standard output may be the very reason for the notification.
         spawn_blocking(move || {
             let out = anstream::AutoStream::auto(std::io::stdout());
-            Console::new(Box::new(out), output, false).print_alert(&alert)
+            let prints_samples = false;
+            Console::new(Box::new(out), output, prints_samples).print_alert(&alert)
         });
     }
 

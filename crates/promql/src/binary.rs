@@ -17,6 +17,20 @@ use crate::data::{Annotations, Error, ResultSeries};
 use crate::functions::SeriesAccountingFn;
 use crate::histogram_functions::{add, trim};
 
+/// One of the two operands of an operator.
+#[derive(Clone, Copy, PartialEq)]
+pub enum OperandSide {
+    Left,
+    Right,
+}
+
+/// Which values of an operand a set operator keeps.
+#[derive(Clone, Copy, PartialEq)]
+enum KeptValues {
+    Matched,
+    Unmatched,
+}
+
 /// The series of one operand that agree in the labels by which the operands are matched. `by_step` records for each
 /// time step which of these series has a value.
 struct MatchGroup<'a> {
@@ -100,7 +114,7 @@ impl BinaryExpr {
         &self,
         mut vector: Vec<ResultSeries>,
         scalar: &[f64],
-        is_scalar_left: bool,
+        scalar_side: OperandSide,
         annotations: &mut Annotations,
     ) -> Vec<ResultSeries> {
         for series in &mut vector {
@@ -109,7 +123,7 @@ impl BinaryExpr {
                 let Some(value) = slot.as_ref() else {
                     continue;
                 };
-                *slot = if is_scalar_left {
+                *slot = if scalar_side == OperandSide::Left {
                     self.apply(&scalar.into(), value, value, annotations)
                 } else {
                     self.apply(value, &scalar.into(), value, annotations)
@@ -128,16 +142,16 @@ impl BinaryExpr {
         annotations: &mut Annotations,
     ) -> Result<Vec<ResultSeries>, Error> {
         match (self.operator, &self.group_modifier) {
-            (Operator::And, _) => Ok(self.filter(left, &right, true)),
-            (Operator::Unless, _) => Ok(self.filter(left, &right, false)),
+            (Operator::And, _) => Ok(self.filter(left, &right, KeptValues::Matched)),
+            (Operator::Unless, _) => Ok(self.filter(left, &right, KeptValues::Unmatched)),
             (Operator::Or, _) => {
-                let right_only = self.filter(right, &left, false);
+                let right_only = self.filter(right, &left, KeptValues::Unmatched);
                 Ok(left.into_iter().chain(right_only).collect())
             }
             (_, Some(modifier)) if !modifier.is_left => {
-                self.join(&right, &left, true, charge, annotations)
+                self.join(&right, &left, OperandSide::Left, charge, annotations)
             }
-            _ => self.join(&left, &right, false, charge, annotations),
+            _ => self.join(&left, &right, OperandSide::Right, charge, annotations),
         }
     }
 
@@ -167,13 +181,14 @@ impl BinaryExpr {
     }
 
     /// Filters the values of `vector`. A value is matched if a matching series in `others` has a value at the same time
-    /// step. Keeps the matched values if `keep_matched` is true, and otherwise the unmatched ones.
+    /// step.
     fn filter(
         &self,
         mut vector: Vec<ResultSeries>,
         others: &[ResultSeries],
-        keep_matched: bool,
+        kept: KeptValues,
     ) -> Vec<ResultSeries> {
+        let keep_matched = kept == KeptValues::Matched;
         let others = self.match_groups(others);
         for series in &mut vector {
             let match_group = others.get(&self.matching.key(&series.labels));
@@ -188,13 +203,12 @@ impl BinaryExpr {
         vector
     }
 
-    /// Combines each series of `vector` with its match in `one_side`. `is_swapped` is true if `one_side` is the left
-    /// operand.
+    /// Combines each series of `vector` with its match in `one_side`. `side` says which operand `one_side` is.
     fn join(
         &self,
         vector: &[ResultSeries],
         one_side: &[ResultSeries],
-        is_swapped: bool,
+        side: OperandSide,
         mut charge: impl SeriesAccountingFn,
         annotations: &mut Annotations,
     ) -> Result<Vec<ResultSeries>, Error> {
@@ -208,7 +222,7 @@ impl BinaryExpr {
                 let is_ambiguous = steps
                     .any(|(other, own)| *other != StepMatch::NoMatch && *own == StepMatch::Several);
                 if is_ambiguous {
-                    return Err(duplicate_series_error(&matching, true));
+                    return Err(duplicate_series_error(&matching, OperandSide::Left));
                 }
             }
         }
@@ -228,7 +242,7 @@ impl BinaryExpr {
                     (None, _) | (_, StepMatch::NoMatch) => continue,
                     (Some(value), StepMatch::One(index)) => (value, *index as usize),
                     (Some(_), StepMatch::Several) => {
-                        return Err(duplicate_series_error(&matching, is_swapped));
+                        return Err(duplicate_series_error(&matching, side));
                     }
                 };
                 let matched = match_group.vector[index];
@@ -247,7 +261,7 @@ impl BinaryExpr {
                         })
                     }
                 };
-                result.values[step] = if is_swapped {
+                result.values[step] = if side == OperandSide::Left {
                     self.apply(other, value, other, annotations)
                 } else {
                     self.apply(value, other, value, annotations)
@@ -287,8 +301,11 @@ pub fn scale(histogram: &Histogram, factor: f64, function: impl Fn(f64) -> f64) 
     }
 }
 
-fn duplicate_series_error(labels: &Labels, is_left: bool) -> Error {
-    let side = if is_left { "left" } else { "right" };
+fn duplicate_series_error(labels: &Labels, side: OperandSide) -> Error {
+    let side = match side {
+        OperandSide::Left => "left",
+        OperandSide::Right => "right",
+    };
     Error::Failed(format!(
         "several series on the {side} side{AMBIGUOUS_MATCH_PHRASE}{labels:?}: aggregate that side, match on more labels, or use group_left or group_right"
     ))

@@ -14,7 +14,7 @@ use crate::aggregate;
 use crate::ast::{
     Aggregation, AtTime, BinaryExpr, DurationExpr, Expr, Grouping, TimeModifiers, ValueType,
 };
-use crate::binary::scale;
+use crate::binary::{OperandSide, scale};
 use crate::cursor::{CursorBuffers, SeriesCursor};
 use crate::data::{
     Annotations, DecodedChunk, Error, EvalSteps, LOOKBACK_MS, MS_MAX, Querier, QueryResult,
@@ -596,13 +596,13 @@ impl Evaluator<'_> {
         if left.kind() == ValueType::Scalar {
             let results = self.vector(right, steps)?;
             let scalar = self.scalar(left, steps)?;
-            return Ok(binary.with_scalar(results, &scalar, true, self.annotations));
+            return Ok(binary.with_scalar(results, &scalar, OperandSide::Left, self.annotations));
         }
 
         let results = self.vector(left, steps)?;
         if right.kind() == ValueType::Scalar {
             let scalar = self.scalar(right, steps)?;
-            return Ok(binary.with_scalar(results, &scalar, false, self.annotations));
+            return Ok(binary.with_scalar(results, &scalar, OperandSide::Right, self.annotations));
         }
 
         let right_results = self.vector(right, steps)?;

@@ -282,8 +282,16 @@ impl AlertContext {
 
         // The last measurement may have been taken after the exit had freed the memory.
         let usage = [
-            format_usage("cpu", &cpu, false),
-            format_usage("memory", &memory, exit.is_some()),
+            format_usage("cpu", &cpu, UsageValue::Latest),
+            format_usage(
+                "memory",
+                &memory,
+                if exit.is_some() {
+                    UsageValue::Peak
+                } else {
+                    UsageValue::Latest
+                },
+            ),
         ];
         let usage: Vec<_> = usage.into_iter().flatten().collect();
         let usage = (!usage.is_empty()).then(|| usage.join(", "));
@@ -309,21 +317,27 @@ impl AlertContext {
 
 /// Draws percentages of the container's limit or of one CPU, followed by the last value or by the peak. Returns `None`
 /// if they stay near zero, because that does not help to explain an alert.
-fn format_usage(name: &str, series: &[f64], with_peak: bool) -> Option<String> {
+fn format_usage(name: &str, series: &[f64], shown: UsageValue) -> Option<String> {
     let peak = series
         .iter()
         .copied()
         .reduce(f64::max)
         .filter(|peak| *peak >= SPARKLINE_MIN_PERCENT)?;
-    let (value, suffix) = if with_peak {
-        (peak, " (peak)")
-    } else {
-        (*series.last()?, "")
+    let (value, suffix) = match shown {
+        UsageValue::Peak => (peak, " (peak)"),
+        UsageValue::Latest => (*series.last()?, ""),
     };
     Some(format!(
         "{name} {} {value:.1} %{suffix}",
         sparkline(series, 100.0)
     ))
+}
+
+/// The number that follows the sparkline of a usage.
+#[derive(Clone, Copy)]
+enum UsageValue {
+    Latest,
+    Peak,
 }
 
 /// Returns the last lines of a text, joined into one line. Takes only as many lines as fit into a notification.

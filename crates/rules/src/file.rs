@@ -17,7 +17,7 @@ use toml::de::{DeTable, DeValue};
 
 use crate::condition::{Condition, ValueCondition, WindowFunction};
 use crate::error::{ErrorCollector, suggest};
-use crate::query::{INTERVAL_MS_MIN, QueryRule, RuleGroup};
+use crate::query::{INTERVAL_MS_MIN, QueryRule, QueryRuleKind, RuleGroup};
 use crate::quiet_hours::{self, QuietHours};
 use crate::sample::VALUE;
 use crate::values::{by_name, overlap_error, parse_duration_ms, parse_predicate};
@@ -411,7 +411,9 @@ impl<'a, 'i, 'm> TableParser<'a, 'i, 'm> {
         let for_ms = self.optional("for", parse_duration_ms).unwrap_or(0);
         let clear_for_ms = self.optional("clear_for", parse_duration_ms).unwrap_or(0);
 
-        let mut rule = self.optional("expr", |expr| QueryRule::new(name, true, expr))?;
+        let mut rule = self.optional("expr", |expr| {
+            QueryRule::new(name, QueryRuleKind::Alerting, expr)
+        })?;
         rule.definition.for_ms = for_ms;
         rule.definition.keep_firing_for_ms = clear_for_ms;
         rule.set_label("severity", severity.as_str()).ok()?;

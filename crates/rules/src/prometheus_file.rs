@@ -8,7 +8,7 @@ use serde::Deserialize;
 use serde_saphyr::{Location, Spanned};
 
 use crate::error::ErrorCollector;
-use crate::query::{INTERVAL_MS_MIN, QueryRule, RuleGroup};
+use crate::query::{INTERVAL_MS_MIN, QueryRule, QueryRuleKind, RuleGroup};
 use crate::{RuleErrors, RuleSet};
 
 /// The default of Prometheus's setting `evaluation_interval`, in milliseconds.
@@ -198,14 +198,14 @@ impl FileParser<'_> {
                     "a rule needs 'alert' or 'record', with a name of at most {NAME_BYTES_MAX} bytes"
                 ))
             }
-            (name, "") => QueryRule::new(name, true, &expr.value),
+            (name, "") => QueryRule::new(name, QueryRuleKind::Alerting, &expr.value),
             ("", name) if name.contains(['{', '}']) => Err(format!(
                 "'{name}' is not the name of a metric: put labels under 'labels'"
             )),
             ("", _) if has_alert_keys => {
                 Err("a recording rule has no 'for', 'keep_firing_for' or 'annotations'".to_owned())
             }
-            ("", name) => QueryRule::new(name, false, &expr.value),
+            ("", name) => QueryRule::new(name, QueryRuleKind::Recording, &expr.value),
             _ => Err("a rule has either 'alert' or 'record': write two rules".to_owned()),
         };
 

@@ -113,9 +113,16 @@ fn alert_topic(rule_id: &str, labels: &Labels) -> String {
     format!("{ALERT_TOPIC_PREFIX}{rule_id}/{job}/{instance}/{hash}")
 }
 
+/// What a PromQL rule does with the result of its query.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum QueryRuleKind {
+    Alerting,
+    Recording,
+}
+
 impl QueryRule {
     /// Creates a rule without labels. It is an alerting rule if `is_alerting`, and otherwise a recording rule.
-    pub(super) fn new(name: &str, is_alerting: bool, expr: &str) -> Result<Self, String> {
+    pub(super) fn new(name: &str, kind: QueryRuleKind, expr: &str) -> Result<Self, String> {
         let query = Query::parse(expr, &Budget::from_bytes(RULE_BYTES_MAX))
             .map_err(|error| error.to_string())?;
         if !query.has_values_over_time() {
@@ -124,7 +131,7 @@ impl QueryRule {
 
         let definition = RuleDefinition {
             name: name.to_owned(),
-            alert_id: is_alerting.then(String::new),
+            alert_id: (kind == QueryRuleKind::Alerting).then(String::new),
             expr: expr.trim().to_owned(),
             ..RuleDefinition::default()
         };

@@ -53,6 +53,13 @@ const PLANNING_TIMEOUT: Duration = Duration::from_secs(300);
 /// reads them at once.
 const RETENTION_S: u64 = 120;
 
+/// How often Ballista tries to fetch a part of the result, and the time in between. A failure retries the whole run.
+const FETCH_RETRIES: u8 = 1;
+const FETCH_RETRY_DELAY_MS: u64 = 100;
+
+/// The size with which Ballista keeps the default flow control window of HTTP/2.
+const DEFAULT_WINDOW_SIZE: u32 = 0;
+
 /// If an error from Ballista contains one of these phrases, a worker or the network has failed, and the plan is not at
 /// fault. The text must be searched, because Ballista reports errors only as text.
 const WORKER_FAILURE_MARKERS: [&str; 5] = [
@@ -184,13 +191,13 @@ impl Scheduler {
                 .task_manager
                 .get_job_status(&running.id)
                 .await?;
-            let is_first_attempt = self.poll_progress(&running.id, progress).await?;
+            let attempt = self.poll_progress(&running.id, progress).await?;
             let connected = self.balancer.ids().await;
             workers.extend(connected.iter().cloned());
 
             let has_lost_worker = connected.is_empty() || connected.len() < workers.len();
             ensure!(
-                !has_lost_worker && is_first_attempt != Some(false),
+                !has_lost_worker && attempt != PlanAttempt::Retried,
                 "a worker has failed ({TEMPORARY})"
             );
 
@@ -202,10 +209,10 @@ impl Scheduler {
                 Duration::ZERO
             };
 
-            let idle_timeout = if is_first_attempt.is_some() {
-                IDLE_TIMEOUT
-            } else {
+            let idle_timeout = if attempt == PlanAttempt::Planning {
                 PLANNING_TIMEOUT
+            } else {
+                IDLE_TIMEOUT
             };
             ensure!(
                 idle < idle_timeout,
@@ -213,7 +220,7 @@ impl Scheduler {
             );
 
             match status.and_then(|status| status.status) {
-                Some(job_status::Status::Successful(job)) if is_first_attempt.is_some() => {
+                Some(job_status::Status::Successful(job)) if attempt != PlanAttempt::Planning => {
                     break Ok(job.partition_location);
                 }
                 Some(job_status::Status::Failed(job)) => break Err(classify_error(&job.error)),
@@ -255,35 +262,57 @@ impl Scheduler {
         Ok(())
     }
 
-    /// Updates the progress of a plan, and the statistics of its workers. Returns whether Ballista has run each
-    /// task only once, or `None` if the plan has no stages yet.
-    async fn poll_progress(&self, id: &JobId, progress: &RunProgress) -> Result<Option<bool>> {
-        let inspect = |graph: &ExecutionGraphBox| {
-            let mut stages: Vec<_> = graph.stages().iter().collect();
-            stages.sort_by_key(|(number, _)| **number);
-            for (number, stage) in &stages {
-                let tasks = stage.task_infos().unwrap_or_default();
-                self.balancer.record_finished_tasks(id, **number, tasks);
-            }
-
-            progress.set_stages(stages.iter().map(|(_, stage)| progress_of(stage)).collect());
-            // The result is also true for a failed plan. `run` then reports the plan's own error, which is more
-            // precise than "a worker has failed".
-            let has_failed =
-                |(_, stage): &(_, &ExecutionStage)| matches!(stage, ExecutionStage::Failed(_));
-            matches!(graph.status().status, Some(job_status::Status::Failed(_)))
-                || stages.iter().any(has_failed)
-                || stages.iter().all(|(_, stage)| is_first_attempt(stage))
-        };
-
+    /// Updates the progress of a plan, and the statistics of its workers.
+    async fn poll_progress(&self, id: &JobId, progress: &RunProgress) -> Result<PlanAttempt> {
         let running_jobs = self.server.state.task_manager.get_running_job_cache();
         if let Some(job) = running_jobs.get(id) {
             let graph = job.execution_graph.read().await;
-            return Ok(Some(inspect(&graph)));
+            return Ok(self.record_progress(id, &graph, progress));
         }
         let graph = self.jobs.get_execution_graph(id).await?;
-        Ok(graph.as_ref().map(inspect))
+        Ok(match &graph {
+            Some(graph) => self.record_progress(id, graph, progress),
+            None => PlanAttempt::Planning,
+        })
     }
+
+    fn record_progress(
+        &self,
+        id: &JobId,
+        graph: &ExecutionGraphBox,
+        progress: &RunProgress,
+    ) -> PlanAttempt {
+        let mut stages: Vec<_> = graph.stages().iter().collect();
+        stages.sort_by_key(|(number, _)| **number);
+        for (number, stage) in &stages {
+            let tasks = stage.task_infos().unwrap_or_default();
+            self.balancer.record_finished_tasks(id, **number, tasks);
+        }
+
+        progress.set_stages(stages.iter().map(|(_, stage)| progress_of(stage)).collect());
+        // A failed plan counts as `First`. `run` then reports the plan's own error, which is more
+        // precise than "a worker has failed".
+        let has_failed =
+            |(_, stage): &(_, &ExecutionStage)| matches!(stage, ExecutionStage::Failed(_));
+        let is_first = matches!(graph.status().status, Some(job_status::Status::Failed(_)))
+            || stages.iter().any(has_failed)
+            || stages.iter().all(|(_, stage)| is_first_attempt(stage));
+        if is_first {
+            PlanAttempt::First
+        } else {
+            PlanAttempt::Retried
+        }
+    }
+}
+
+/// Whether Ballista has begun to retry a plan.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PlanAttempt {
+    /// The plan has no stages yet.
+    Planning,
+    /// No task has run more than once.
+    First,
+    Retried,
 }
 
 /// Whether a stage is in its first attempt, and no task of it is being retried.
@@ -354,11 +383,28 @@ async fn fetch_partition(
     let read = async {
         let port = worker.port as u16;
         let bytes_max = MESSAGE_BYTES_MAX as usize;
-        let mut client =
-            BallistaClient::try_new(&worker.host, port, bytes_max, true, Some(tls), 1, 100, 0, 0)
-                .await?;
+        let uses_tls = true;
+        let mut client = BallistaClient::try_new(
+            &worker.host,
+            port,
+            bytes_max,
+            uses_tls,
+            Some(tls),
+            FETCH_RETRIES,
+            FETCH_RETRY_DELAY_MS,
+            DEFAULT_WINDOW_SIZE,
+            DEFAULT_WINDOW_SIZE,
+        )
+        .await?;
+        let uses_flight = true;
         client
-            .fetch_partition(&worker.id, &part.into(), location.file_id, layout, true)
+            .fetch_partition(
+                &worker.id,
+                &part.into(),
+                location.file_id,
+                layout,
+                uses_flight,
+            )
             .await
     };
     read.await.map_err(|error| error.into_datafusion())

@@ -218,4 +218,16 @@ impl RuleWarning {
             is_error,
         }
     }
+
+    /// Returns a warning that counts as an error.
+    #[must_use]
+    pub fn error(text: &str) -> Self {
+        Self::new(text, true)
+    }
+
+    /// Returns a warning that does not count as an error.
+    #[must_use]
+    pub fn note(text: &str) -> Self {
+        Self::new(text, false)
+    }
 }

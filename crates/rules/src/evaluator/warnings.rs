@@ -92,7 +92,7 @@ impl RuleEvaluator {
                 "{source} has used its quota of the consumer's {} topics, so no rule applies to its new ones. If it is a host, `aklight forget {source}` frees them",
                 super::TOPICS_MAX
             );
-            warnings.push(RuleWarning::new(&text, true));
+            warnings.push(RuleWarning::error(&text));
         }
         warnings.sort_by_key(|warning| !warning.is_error);
         warnings
@@ -119,12 +119,12 @@ impl RuleMatches<'_> {
                 return None;
             }
             if let Some(text) = rule.pattern_error() {
-                return Some(RuleWarning::new(&text, true));
+                return Some(RuleWarning::error(&text));
             }
             let text = format!(
                 "rule {name} has received no sample since the consumer started. If its source has sent one, check that `aklight topics '{pattern}'` lists it, and that --patterns includes it"
             );
-            return Some(RuleWarning::new(&text, false));
+            return Some(RuleWarning::note(&text));
         }
 
         let (Condition::Value(value_condition), Some(topic)) = (condition, skipped.first()) else {

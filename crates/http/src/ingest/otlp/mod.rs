@@ -119,7 +119,8 @@ pub(crate) async fn export_grpc(
     body: Bytes,
 ) -> Result<Response, Problem> {
     let GrpcRequest { message, is_gzip } = grpc::parse_request(&headers, &body)?;
-    let partial_success = store_request(state, store, message, false, is_gzip).await?;
+    let is_json = false;
+    let partial_success = store_request(state, store, message, is_json, is_gzip).await?;
     Ok(grpc::response(&ExportMetricsServiceResponse {
         partial_success,
     }))
