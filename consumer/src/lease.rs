@@ -492,11 +492,14 @@ fn parse_record(message: &Message) -> LeaseRecord {
         partition, offset, ..
     } = *message;
     let lease = ConsumerLease::from_json(&message.payload).unwrap_or_default();
+    let sequence_max = offset.0 + 1;
     let released = lease.instance.is_empty() || lease.state == LeaseState::Ended;
     LeaseRecord {
         partition,
         offset,
-        sequence: lease.sequence.unwrap_or(u64::MAX).min(offset.0 + 1),
+        sequence: lease
+            .sequence
+            .map_or(sequence_max, |sequence| sequence.min(sequence_max)),
         epoch: lease.epoch,
         evaluating: !released && lease.evaluating == Some(true),
         instance: lease.instance,

@@ -26,6 +26,12 @@ const FIRST_STATUS_LOG_AFTER: Duration = Duration::from_secs(5);
 /// for each of these changes.
 const STATUS_LOG_INTERVAL: Duration = Duration::from_secs(600);
 
+/// The end of the lease of a consumer that keeps no state, and is therefore always active.
+const NEVER_EXPIRES_MS: u64 = u64::MAX;
+
+/// An offset beyond the end of every log.
+const BEYOND_END: Offset = Offset(u64::MAX);
+
 /// The task that acquires and renews the lease.
 pub(super) struct LeaseTask {
     pub(super) lease_status: watch::Receiver<LeaseStatus>,
@@ -40,7 +46,7 @@ impl MainLoop {
         match &self.lease_task {
             Some(task) => *task.lease_status.borrow(),
             None => LeaseStatus::Active {
-                until_ms: u64::MAX,
+                until_ms: NEVER_EXPIRES_MS,
                 takeovers: 0,
             },
         }
@@ -149,7 +155,7 @@ impl MainLoop {
             // A request beyond the end of the log reads nothing.
             let request = FetchRequest {
                 pattern: pattern.clone(),
-                offset: Offset(u64::MAX),
+                offset: BEYOND_END,
                 partition: None,
                 max: 1,
                 wait_ms: 0,

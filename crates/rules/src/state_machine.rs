@@ -74,6 +74,10 @@ const MISSED_INTERVALS_MIN: u64 = 3;
 /// `for`, or to `MISSED_INTERVALS_MIN` sampling intervals, if either is longer.
 const GAP_MS_MAX: u64 = 60_000;
 
+/// The cap on a sample's timestamp, which comes from the payload and may have any value. Adding a duration to it
+/// cannot overflow.
+const SAMPLE_TIME_MS_MAX: u64 = u64::MAX / 4;
+
 /// Whether a rule fires for a topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase", tag = "phase")]
@@ -387,9 +391,7 @@ impl<'a> RuleInput<'a> {
     /// rule compares. For example, the disk samples of a container have no field for the fill level.
     #[must_use]
     pub fn new(rule: &Rule, sample: &'a Sample, now_ms: u64) -> Option<Self> {
-        // The timestamp comes from the payload and may have any value. It is capped so that adding a duration cannot
-        // overflow.
-        let at_ms = sample.at_ms.unwrap_or(now_ms).min(u64::MAX / 4);
+        let at_ms = sample.at_ms.unwrap_or(now_ms).min(SAMPLE_TIME_MS_MAX);
         let (value, field_value) = match &rule.condition {
             Condition::Absent { .. } => (sample.value, None),
             Condition::Query(_) => return None,

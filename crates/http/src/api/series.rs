@@ -19,6 +19,9 @@ use crate::schemas::Records;
 /// By default, a topic is listed for this long after its last sample.
 const DEFAULT_RANGE_MS: u64 = 7 * 86_400_000;
 
+/// The end of a range that is open. It leaves space for the margins that the series store adds to a range.
+pub(crate) const RANGE_END_MS_MAX: i64 = i64::MAX / 2;
+
 #[derive(Debug, Deserialize)]
 #[cfg_attr(test, derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
@@ -81,8 +84,11 @@ pub(crate) async fn list(
 
     context
         .query(move |reader| {
-            let mut rows =
-                reader.last_rows(&pattern, from_ms.cast_signed()..=i64::MAX / 2, &is_listed)?;
+            let mut rows = reader.last_rows(
+                &pattern,
+                from_ms.cast_signed()..=RANGE_END_MS_MAX,
+                &is_listed,
+            )?;
             let mut list = RecordList::default();
             let mut left = limit.unwrap_or(usize::MAX);
             if left > 0 {

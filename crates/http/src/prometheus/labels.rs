@@ -12,6 +12,7 @@ use super::params::{MetadataParams, SeriesParams};
 use super::params::{QueryParams, required};
 use super::put;
 use super::query::{put_annotations, truncated};
+use crate::api::series::RANGE_END_MS_MAX;
 
 endpoint!(
     /// Returns the labels of each matching series.
@@ -40,10 +41,9 @@ fn put_union<T: Ord + serde::Serialize, I: IntoIterator<Item = T>>(
     out: &mut Vec<u8>,
     find: impl Fn(&[Matcher], RangeInclusive<i64>) -> Result<I, StoreError>,
 ) -> Result<(), Error> {
-    // The bounds leave space for the margins that are added to a range.
-    let start = params.time("start")?.unwrap_or(i64::MIN);
-    let end = params.time("end")?.unwrap_or(i64::MAX);
-    let range = start.clamp(0, i64::MAX / 2)..=end.clamp(0, i64::MAX / 2);
+    let start = params.time("start")?.unwrap_or(0);
+    let end = params.time("end")?.unwrap_or(RANGE_END_MS_MAX);
+    let range = start.clamp(0, RANGE_END_MS_MAX)..=end.clamp(0, RANGE_END_MS_MAX);
 
     let mut selectors = params.selectors(reader.budget())?;
     if selectors.is_empty() {
