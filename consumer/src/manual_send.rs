@@ -36,12 +36,20 @@ fn cli_retry_policy() -> RetryPolicy {
     }
 }
 
-/// Resends all dead letters in a consumer's directory. Returns how many were sent, and how many have failed again and
-/// are kept.
+/// What has become of the dead letters that were resent.
+#[derive(Debug, Default)]
+pub struct RetryCounts {
+    /// How many were sent.
+    pub sent: usize,
+    /// How many have failed again, and are kept.
+    pub kept: usize,
+}
+
+/// Resends all dead letters in a consumer's directory.
 ///
 /// # Errors
 /// When the notifications cannot be read, or no channel is configured.
-pub fn alerts_retry(args: &RetryArgs) -> anyhow::Result<(usize, usize)> {
+pub fn alerts_retry(args: &RetryArgs) -> anyhow::Result<RetryCounts> {
     let policy = cli_retry_policy();
     let clock = SystemClock::shared();
     let notifiers = args
@@ -58,7 +66,7 @@ pub fn alerts_retry(args: &RetryArgs) -> anyhow::Result<(usize, usize)> {
     let dead_letter_file = DeadLetterFile::new(&args.offsets_dir);
     let dead_letters = dead_letter_file.take()?;
     if dead_letters.is_empty() {
-        return Ok((0, 0));
+        return Ok(RetryCounts::default());
     }
 
     let dead_letters = remove_outdated(dead_letters, &args.offsets_dir);
@@ -70,7 +78,10 @@ pub fn alerts_retry(args: &RetryArgs) -> anyhow::Result<(usize, usize)> {
         clock,
     ))?;
     dead_letter_file.remove_taken()?;
-    Ok((dead_letters.len() - failed, failed))
+    Ok(RetryCounts {
+        sent: dead_letters.len() - failed,
+        kept: failed,
+    })
 }
 
 /// The result of a test notification.

@@ -50,7 +50,7 @@ use crate::ConsumerArgs;
 use crate::alert_events::publish_alert_events;
 use crate::alerts::state::ALERT_EVENTS_MAX;
 use crate::alerts::{AlertEvent, ConsumerState, DeadLetterFile, StateFile, state_file};
-use crate::engine::{Engine, EngineParts};
+use crate::engine::{Engine, EngineParts, LaggingPartition};
 use crate::lease::{Lease, LeaseStatus, run_lease_task};
 use crate::settings::{ConsumerSettings, warn_unconfigured_channels};
 use crate::user_files::load_rules;
@@ -464,7 +464,12 @@ impl MainLoop {
         }
 
         self.commit();
-        for (partition, position, next) in lagging {
+        for LaggingPartition {
+            partition,
+            position,
+            next,
+        } in lagging
+        {
             let end = end_offsets
                 .iter()
                 .find(|(id, _)| *id == partition)
@@ -474,8 +479,8 @@ impl MainLoop {
             } else if end.is_some_and(|end| end < next) {
                 warn!(%partition, processed = %next, %position, "the log of this partition ends before the last processed record: was its data removed? Resetting to the broker's position");
                 self.engine.reset_partition(partition, position);
-            } else if let Some((topic, offset, partition)) = self.engine.last_processed(partition) {
-                self.ack(&topic, offset, partition);
+            } else if let Some(record) = self.engine.last_processed(partition) {
+                self.ack(&record.topic, record.offset, record.partition);
             }
         }
     }
@@ -526,15 +531,15 @@ impl MainLoop {
 
     fn commit(&mut self) {
         let now_ms = self.now_ms();
-        for (topic, offset, partition) in self.engine.commit(now_ms) {
-            self.ack(&topic, offset, partition);
+        for record in self.engine.commit(now_ms) {
+            self.ack(&record.topic, record.offset, record.partition);
         }
     }
 
     fn on_published(&mut self, sequence: u64) {
         self.engine.on_published(sequence);
-        for (topic, offset, partition) in self.engine.take_ackable() {
-            self.ack(&topic, offset, partition);
+        for record in self.engine.take_ackable() {
+            self.ack(&record.topic, record.offset, record.partition);
         }
     }
 

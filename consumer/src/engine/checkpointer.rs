@@ -88,7 +88,11 @@ impl Checkpointer {
             .iter()
             .filter(|((_, other), _)| *other == partition);
         let ((topic, _), offset) = in_partition.max_by_key(|(_, offset)| **offset)?;
-        Some((topic.clone(), *offset, partition))
+        Some(ProcessedRecord {
+            topic: topic.clone(),
+            offset: *offset,
+            partition,
+        })
     }
 
     /// Sets the read position of a partition to `position`.
@@ -168,7 +172,11 @@ impl Checkpointer {
         };
         processed
             .into_iter()
-            .map(|(partition, (topic, offset))| (topic, offset, partition))
+            .map(|(partition, (topic, offset))| ProcessedRecord {
+                topic,
+                offset,
+                partition,
+            })
             .collect()
     }
 }

@@ -98,7 +98,26 @@ pub struct NotifierHandle {
 }
 
 /// A processed record that may be acknowledged to the broker.
-pub type ProcessedRecord = (Topic, Offset, PartitionId);
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ProcessedRecord {
+    /// The record's topic.
+    pub topic: Topic,
+    /// The record's offset.
+    pub offset: Offset,
+    /// The record's partition.
+    pub partition: PartitionId,
+}
+
+/// A partition in which the broker would resend records that this consumer has already processed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LaggingPartition {
+    /// The id of the partition.
+    pub partition: PartitionId,
+    /// The offset at which the broker will start.
+    pub position: Offset,
+    /// The first offset that is not processed.
+    pub next: Offset,
+}
 
 /// The rule engine: processes records, keeps the state of alerts, and notifies users.
 pub struct Engine {
@@ -383,19 +402,19 @@ impl Engine {
     }
 
     /// Returns the partitions in which the broker would resend records that this consumer has already processed.
-    /// `positions` holds the offset at which the broker will start in each partition, unless that is 0. Each result is
-    /// (partition, the broker's start offset, the first unprocessed offset).
+    /// `positions` holds the offset at which the broker will start in each partition, unless that is 0.
     #[must_use]
-    pub fn lagging_partitions(
-        &self,
-        positions: &[(PartitionId, Offset)],
-    ) -> Vec<(PartitionId, Offset, Offset)> {
+    pub fn lagging_partitions(&self, positions: &[(PartitionId, Offset)]) -> Vec<LaggingPartition> {
         let positions: PartitionOffsets = positions.iter().copied().collect();
         self.checkpointer
             .next_offsets()
             .iter()
-            .map(|(id, next)| (*id, positions.get(*id), *next))
-            .filter(|(_, position, next)| position < next)
+            .map(|(id, next)| LaggingPartition {
+                partition: *id,
+                position: positions.get(*id),
+                next: *next,
+            })
+            .filter(|lagging| lagging.position < lagging.next)
             .collect()
     }
 

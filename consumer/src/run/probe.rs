@@ -25,11 +25,17 @@ pub(super) struct PartitionProbe {
     topic: Option<Pattern>,
     idle_max: Duration,
     clock: SharedClock,
-    /// The end offset of each partition, and when it was first seen, by the monotonic clock.
-    ends: BTreeMap<PartitionId, (Offset, u64)>,
+    ends: BTreeMap<PartitionId, ObservedEnd>,
     /// The partitions of the topic. They are requested again when the cluster's partitions differ from `all_ids`.
     topic_ids: BTreeSet<PartitionId>,
     all_ids: Vec<PartitionId>,
+}
+
+/// The end offset of a partition.
+struct ObservedEnd {
+    offset: Offset,
+    /// When it was first seen, by the monotonic clock.
+    since_ms: u64,
 }
 
 impl PartitionProbe {
@@ -77,12 +83,15 @@ impl PartitionProbe {
                 continue;
             }
             let now_ms = self.clock.monotonic_ms();
-            let (last_end, seen_ms) = self.ends.entry(id).or_insert((end, now_ms));
-            if *last_end != end {
-                *last_end = end;
-                *seen_ms = now_ms;
+            let observed = self.ends.entry(id).or_insert(ObservedEnd {
+                offset: end,
+                since_ms: now_ms,
+            });
+            if observed.offset != end {
+                observed.offset = end;
+                observed.since_ms = now_ms;
             }
-            if Duration::from_millis(now_ms - *seen_ms) < self.idle_max {
+            if Duration::from_millis(now_ms - observed.since_ms) < self.idle_max {
                 continue;
             }
 

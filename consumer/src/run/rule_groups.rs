@@ -19,7 +19,8 @@ use aklight_common::series::{self, RecordHeader, RecordWriter};
 use aklight_protocol::monitoring::{MonitoringTopic, RuleWarning};
 use aklight_protocol::rule_groups::GroupStatus;
 use aklight_rules::query::{
-    QueryRule, RULE_BYTES_MAX, RuleEvaluation, RuleGroup, limit_alerts, recording_dependencies,
+    QueryRule, RULE_BYTES_MAX, RuleEvaluation, RuleGroup, RulePosition, limit_alerts,
+    recording_dependencies,
 };
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc};
@@ -243,7 +244,7 @@ impl RunnerState {
     async fn evaluate_group(
         &self,
         index: usize,
-        dependencies: &[BTreeSet<(usize, usize)>],
+        dependencies: &[BTreeSet<RulePosition>],
         recorded: &mut [BTreeSet<String>],
         at_ms: u64,
     ) -> GroupStatus {
@@ -281,19 +282,22 @@ impl RunnerState {
         &self,
         group_index: usize,
         rule: &QueryRule,
-        dependencies: &BTreeSet<(usize, usize)>,
+        dependencies: &BTreeSet<RulePosition>,
         at_ms: u64,
     ) -> Result<(), String> {
-        for &(other_group, position) in dependencies {
-            let RuleHealth { count, error } = self.health.lock()[other_group][position].clone();
+        for position in dependencies {
+            let RuleHealth { count, error } =
+                self.health.lock()[position.group][position.rule].clone();
             if let Some(error) = error {
-                let name = &self.groups[other_group].rules[position].definition.name;
+                let name = &self.groups[position.group].rules[position.rule]
+                    .definition
+                    .name;
                 return Err(format!(
                     "it reads {name}, whose recording rule has failed: {error}"
                 ));
             }
             // Groups are not ordered, so the first evaluation of another group may have lacked its own input.
-            let count_min = if other_group == group_index { 1 } else { 2 };
+            let count_min = if position.group == group_index { 1 } else { 2 };
             if count < count_min {
                 return Ok(());
             }

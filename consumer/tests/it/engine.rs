@@ -11,6 +11,7 @@ use std::collections::HashSet;
 use aklight_common::{Offset, PartitionId, Topic};
 use aklight_consumer::alerts::{AlertEvent, DeadLetterFile};
 use aklight_consumer::engine::failover::PredecessorState;
+use aklight_consumer::engine::{LaggingPartition, ProcessedRecord};
 use aklight_notify::sender::{DeliveryEvent, SendRequest};
 use aklight_notify::{Destination, PendingNotification};
 use aklight_rules::alert::describe;
@@ -117,7 +118,11 @@ fn nothing_is_sent_or_acknowledged_before_the_checkpoint() {
     let acknowledged = harness.engine.commit(NOW_MS);
     assert_eq!(
         acknowledged,
-        [(Topic::new(CPU).expect("a topic"), Offset(7), PartitionId(0))]
+        [ProcessedRecord {
+            topic: Topic::new(CPU).expect("a topic"),
+            offset: Offset(7),
+            partition: PartitionId(0)
+        }]
     );
     assert_eq!(
         harness.engine.commit(NOW_MS).len(),
@@ -229,7 +234,14 @@ fn duplicates_and_invalid_payloads_are_skipped() {
     harness.assert_line_count(1);
     let positions = [(PartitionId(0), Offset(3)), (PartitionId(1), Offset(3))];
     let lagging = harness.engine.lagging_partitions(&positions);
-    assert_eq!(lagging, [(PartitionId(0), Offset(3), Offset(6))]);
+    assert_eq!(
+        lagging,
+        [LaggingPartition {
+            partition: PartitionId(0),
+            position: Offset(3),
+            next: Offset(6)
+        }]
+    );
 }
 
 #[test]

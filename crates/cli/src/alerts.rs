@@ -88,7 +88,8 @@ pub fn run(args: &AlertsArgs) -> anyhow::Result<ExitCode> {
         AlertsCommand::Test(args) => return test_notification::run(args),
         AlertsCommand::Deliveries(args) => block_on(list_deliveries(args))?,
         AlertsCommand::Retry { retry, output } => {
-            let (sent, kept) = aklight_consumer::alerts_retry(retry)?;
+            let aklight_consumer::RetryCounts { sent, kept } =
+                aklight_consumer::alerts_retry(retry)?;
             let text = match sent + kept {
                 0 => format!("no dead letters to send in {}", retry.offsets_dir.display()),
                 _ => format!("{sent} sent, {kept} kept"),

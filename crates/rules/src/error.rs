@@ -24,7 +24,14 @@ pub(super) struct ErrorCollector<'a> {
     input: &'a str,
     /// The position of each newline.
     line_ends: Vec<usize>,
-    errors: Vec<(usize, String)>,
+    errors: Vec<LocatedError>,
+}
+
+#[derive(Debug)]
+struct LocatedError {
+    /// The byte position in the input.
+    position: usize,
+    text: String,
 }
 
 impl<'a> ErrorCollector<'a> {
@@ -42,7 +49,10 @@ impl<'a> ErrorCollector<'a> {
 
     /// Adds an error at a byte position of the input.
     pub(super) fn add(&mut self, position: usize, text: impl Into<String>) {
-        self.errors.push((position, text.into()));
+        self.errors.push(LocatedError {
+            position,
+            text: text.into(),
+        });
     }
 
     /// Returns the line number of a byte position of the input, from 1.
@@ -56,27 +66,12 @@ impl<'a> ErrorCollector<'a> {
             return Ok(value);
         }
 
-        self.errors.sort_by_key(|(position, _)| *position);
-        let describe = |(position, text): &(usize, String)| {
-            let column = self
-                .before(*position)
-                .chars()
-                .rev()
-                .take_while(|c| *c != '\n')
-                .count()
-                + 1;
-            format!(
-                "{}:{}:{column}: {text}",
-                file.display(),
-                self.line(*position)
-            )
-        };
-
+        self.errors.sort_by_key(|error| error.position);
         let mut lines: Vec<_> = self
             .errors
             .iter()
             .take(LISTED_ERRORS_MAX)
-            .map(describe)
+            .map(|error| self.describe(file, error))
             .collect();
         if self.errors.len() > lines.len() {
             lines.push(format!(
@@ -85,12 +80,25 @@ impl<'a> ErrorCollector<'a> {
             ));
         }
 
-        let (first_position, first_reason) = &self.errors[0];
+        let first = &self.errors[0];
         Err(RuleErrors {
             text: lines.join("\n"),
-            first_line: self.line(*first_position),
-            first_reason: first_reason.clone(),
+            first_line: self.line(first.position),
+            first_reason: first.text.clone(),
         })
+    }
+
+    /// Formats an error as `file:line:column: text`.
+    fn describe(&self, file: &Path, error: &LocatedError) -> String {
+        let line = self.line(error.position);
+        let column = self
+            .before(error.position)
+            .chars()
+            .rev()
+            .take_while(|c| *c != '\n')
+            .count()
+            + 1;
+        format!("{}:{line}:{column}: {}", file.display(), error.text)
     }
 
     fn before(&self, position: usize) -> &'a str {

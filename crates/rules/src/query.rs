@@ -422,23 +422,36 @@ impl RuleSet {
     }
 }
 
-/// Returns the recording rules whose results `rule` reads, directly or through other recording rules. Each is the index
-/// of its group and its index in the group.
-pub fn recording_dependencies(groups: &[RuleGroup], rule: &QueryRule) -> BTreeSet<(usize, usize)> {
-    let mut found = BTreeSet::new();
+/// Where a rule is in a list of groups.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct RulePosition {
+    /// The index of the rule's group.
+    pub group: usize,
+    /// The index of the rule in its group.
+    pub rule: usize,
+}
+
+/// Returns the recording rules whose results `rule` reads, directly or through other recording rules.
+pub fn recording_dependencies(groups: &[RuleGroup], rule: &QueryRule) -> BTreeSet<RulePosition> {
+    let mut dependencies = BTreeSet::new();
     let mut unvisited = vec![rule];
     while let Some(reader) = unvisited.pop() {
         for (group_index, group) in groups.iter().enumerate() {
             for (index, other) in group.rules.iter().enumerate() {
                 let is_read = other.definition.alert_id.is_none()
                     && reader.metric_names.contains(&other.definition.name);
-                if is_read && found.insert((group_index, index)) {
+                if is_read
+                    && dependencies.insert(RulePosition {
+                        group: group_index,
+                        rule: index,
+                    })
+                {
                     unvisited.push(other);
                 }
             }
         }
     }
-    found
+    dependencies
 }
 
 #[cfg(test)]

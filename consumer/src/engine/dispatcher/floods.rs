@@ -23,8 +23,15 @@ const PAUSE_MS: u64 = 10_000;
 /// The minimum time between two summaries of a flood that continues, in milliseconds.
 const SUMMARY_INTERVAL_MS: u64 = 300_000;
 
-/// The floods by destination, rule and source.
-pub(super) type Floods = HashMap<(Destination, String, String), FloodSummary>;
+pub(super) type Floods = HashMap<FloodKey, FloodSummary>;
+
+/// What the alerts of one flood have in common.
+#[derive(PartialEq, Eq, Hash)]
+pub(super) struct FloodKey {
+    destination: Destination,
+    rule: String,
+    source: String,
+}
 
 /// The newest summary of a flood.
 #[derive(Default)]
@@ -47,7 +54,11 @@ impl Dispatcher {
         now_ms: u64,
     ) -> bool {
         let source = SampleSource::from_topic(&alert.topic).name();
-        let key = (destination.clone(), alert.rule.clone(), source.to_owned());
+        let key = FloodKey {
+            destination: destination.clone(),
+            rule: alert.rule.clone(),
+            source: source.to_owned(),
+        };
         let is_paused = self
             .floods
             .get(&key)

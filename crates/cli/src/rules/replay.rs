@@ -183,8 +183,8 @@ async fn replay_query(
     else {
         return Ok(Vec::new());
     };
-    for (other, index) in recording_dependencies(&rules.groups, rule) {
-        let other = &rules.groups[other].rules[index].definition;
+    for position in recording_dependencies(&rules.groups, rule) {
+        let other = &rules.groups[position.group].rules[position.rule].definition;
         let length_ms = times.end() - times.start() + 1;
         let stored = format!(
             "count_over_time({{__name__={:?}}}[{length_ms}ms])",

@@ -111,9 +111,16 @@ fn heartbeat_health(now_s: u64, heartbeat_s: u64) -> f64 {
 #[derive(Default)]
 struct BalancerState {
     worker_stats: HashMap<String, WorkerStats>,
-    /// The worker of each running task, by job, stage and task.
-    running: HashMap<(JobId, usize, usize), String>,
+    /// The worker of each running task.
+    running: HashMap<RunningTaskKey, String>,
     assignments: u64,
+}
+
+#[derive(PartialEq, Eq, Hash)]
+struct RunningTaskKey {
+    job: JobId,
+    stage: usize,
+    task: usize,
 }
 
 /// Chooses the worker for each task, on behalf of Ballista's scheduler.
@@ -214,7 +221,12 @@ impl Balancer {
             .iter()
             .filter(|task| !matches!(task.task_status, Status::Running(_)))
         {
-            let Some(id) = running.remove(&(job.clone(), stage, task.task_id)) else {
+            let key = RunningTaskKey {
+                job: job.clone(),
+                stage,
+                task: task.task_id,
+            };
+            let Some(id) = running.remove(&key) else {
                 continue;
             };
             let Some(stats) = worker_stats.get_mut(&id) else {
@@ -236,10 +248,7 @@ impl Balancer {
 
     /// Removes the tasks of a job that has ended.
     pub fn remove_job(&self, job: &JobId) {
-        self.state
-            .lock()
-            .running
-            .retain(|(task_job, ..), _| task_job != job);
+        self.state.lock().running.retain(|key, _| key.job != *job);
     }
 }
 
@@ -319,7 +328,11 @@ impl DistributionPolicy for Balancer {
                 stats.last_assignment = *assignments;
             }
             running.insert(
-                (task.key.job_id.clone(), task.key.stage_id, task.key.task_id),
+                RunningTaskKey {
+                    job: task.key.job_id.clone(),
+                    stage: task.key.stage_id,
+                    task: task.key.task_id,
+                },
                 id.clone(),
             );
             bound.push((id, task));
