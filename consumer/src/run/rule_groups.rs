@@ -151,19 +151,23 @@ impl GroupRunner {
             .iter()
             .flat_map(|group| &group.rules)
             .zip(health.iter().flatten());
-        let warning = |(rule, health): (&QueryRule, &RuleHealth)| {
-            let text = format!(
-                "rule {} cannot be evaluated: {}",
-                rule.definition.name,
-                without_labels(health.error.as_ref()?)
-            );
-            Some(RuleWarning::new(
-                &text,
-                health.count >= ERROR_AFTER_FAILURES,
-            ))
-        };
-        rules.filter_map(warning).collect()
+        rules
+            .filter_map(|(rule, health)| failure_warning(rule, health))
+            .collect()
     }
+}
+
+/// Returns a warning if the last evaluation of a rule has failed.
+fn failure_warning(rule: &QueryRule, health: &RuleHealth) -> Option<RuleWarning> {
+    let text = format!(
+        "rule {} cannot be evaluated: {}",
+        rule.definition.name,
+        without_labels(health.error.as_ref()?)
+    );
+    Some(RuleWarning::new(
+        &text,
+        health.count >= ERROR_AFTER_FAILURES,
+    ))
 }
 
 /// Returns the next result of an alerting rule. Waits forever if no groups are evaluated.

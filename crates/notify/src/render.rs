@@ -59,21 +59,13 @@ pub(crate) fn build_link(notification: &PendingNotification, ui_url: &str) -> St
 /// Returns a WhatsApp message that lists alerts below a heading, the most severe first.
 pub fn whatsapp_list(heading: &str, mut alerts: Vec<Alert>) -> String {
     alerts.sort_by_key(|alert| Reverse(alert.severity));
-    let format_entry = |alert: &Alert| {
-        format!(
-            "\n[{}] {}: {}",
-            alert.severity.as_str(),
-            one_line(&alert.rule),
-            one_line(&summarize(alert))
-        )
-    };
 
     let count = if alerts.len() == 1 {
         "1 alert".to_owned()
     } else {
         format!("{} alerts", alerts.len())
     };
-    let entries: String = alerts.iter().map(format_entry).collect();
+    let entries: String = alerts.iter().map(format_list_entry).collect();
     let text = format!("{heading}: {count}{entries}");
 
     truncate_parts(
@@ -81,6 +73,16 @@ pub fn whatsapp_list(heading: &str, mut alerts: Vec<Alert>) -> String {
         "\n",
         WHATSAPP_CHARS_MAX,
         LengthUnit::Characters,
+    )
+}
+
+/// Returns the line of an alert in a list, with the line break before it.
+fn format_list_entry(alert: &Alert) -> String {
+    format!(
+        "\n[{}] {}: {}",
+        alert.severity.as_str(),
+        one_line(&alert.rule),
+        one_line(&summarize(alert))
     )
 }
 

@@ -245,33 +245,38 @@ struct EstimatedBucket {
 /// Returns the buckets of a histogram. If all its other buckets are on one side of zero, the bucket around zero is
 /// assumed to have no observations on the other side.
 fn estimated_buckets(histogram: &Histogram) -> Vec<EstimatedBucket> {
+    histogram
+        .buckets()
+        .into_iter()
+        .map(|bucket| estimate_bucket(histogram, bucket))
+        .collect()
+}
+
+fn estimate_bucket(histogram: &Histogram, bucket: Bucket) -> EstimatedBucket {
     let has_negative = !histogram.negative.is_empty();
     let has_positive = !histogram.positive.is_empty();
-    let estimate = |bucket: Bucket| {
-        let Bucket {
-            mut lower,
-            mut upper,
-            count,
-        } = bucket;
-        let is_linear = histogram.is_custom() || lower <= 0.0 && upper >= 0.0;
-        if histogram.is_custom() {
-            if lower == f64::NEG_INFINITY && upper > 0.0 && upper.is_finite() {
-                lower = 0.0;
-            }
-        } else if is_linear && has_positive && !has_negative {
+    let Bucket {
+        mut lower,
+        mut upper,
+        count,
+    } = bucket;
+    let is_linear = histogram.is_custom() || lower <= 0.0 && upper >= 0.0;
+    if histogram.is_custom() {
+        if lower == f64::NEG_INFINITY && upper > 0.0 && upper.is_finite() {
             lower = 0.0;
-        } else if is_linear && has_negative && !has_positive {
-            upper = 0.0;
         }
+    } else if is_linear && has_positive && !has_negative {
+        lower = 0.0;
+    } else if is_linear && has_negative && !has_positive {
+        upper = 0.0;
+    }
 
-        EstimatedBucket {
-            lower,
-            upper,
-            count,
-            is_linear,
-        }
-    };
-    histogram.buckets().into_iter().map(estimate).collect()
+    EstimatedBucket {
+        lower,
+        upper,
+        count,
+        is_linear,
+    }
 }
 
 impl EstimatedBucket {

@@ -88,19 +88,20 @@ impl TryFrom<String> for RecordPosition {
     type Error = &'static str;
 
     fn try_from(text: String) -> Result<Self, Self::Error> {
-        let read = |text: &str| {
-            let mut numbers = text.split('-').map(|number| number.parse::<u64>().ok());
-            let time_us = numbers.next()??;
-            let partition = u32::try_from(numbers.next()??).ok()?;
-            let offset = numbers.next()??;
-            numbers.next().is_none().then_some(Self {
-                time_us,
-                partition,
-                offset,
-            })
-        };
-        read(&text).ok_or("before must be the value of next from an earlier response")
+        parse_position(&text).ok_or("before must be the value of next from an earlier response")
     }
+}
+
+fn parse_position(text: &str) -> Option<RecordPosition> {
+    let mut numbers = text.split('-').map(|number| number.parse::<u64>().ok());
+    let time_us = numbers.next()??;
+    let partition = u32::try_from(numbers.next()??).ok()?;
+    let offset = numbers.next()??;
+    numbers.next().is_none().then_some(RecordPosition {
+        time_us,
+        partition,
+        offset,
+    })
 }
 
 /// Returns the records of a time range, the newest first, or those of a partition from an offset on.

@@ -67,19 +67,8 @@ pub(crate) async fn list(
     let words = super::search_words(search.as_deref())?;
     let from_ms = from.map_or(now_ms.saturating_sub(DEFAULT_RANGE_MS), |UnixMillis(ms)| ms);
     let is_listed = move |topic: &str, labels: Option<&Labels>| {
-        let has_words = || {
-            let text = format!(
-                "{topic} {}",
-                labels.map(Labels::to_string).unwrap_or_default()
-            )
-            .to_lowercase()
-            .replace('"', "");
-            words
-                .iter()
-                .all(|word| text.contains(&word.replace('"', "")))
-        };
         except.as_ref().is_none_or(|except| !except.matches(topic))
-            && (words.is_empty() || has_words())
+            && (words.is_empty() || has_words(topic, labels, &words))
     };
 
     context
@@ -106,6 +95,19 @@ pub(crate) async fn list(
             Ok(list.into_response_body(now_ms))
         })
         .await
+}
+
+/// Whether each of the words, which are in lower case, occurs in the topic or in a label. Quotes are ignored.
+fn has_words(topic: &str, labels: Option<&Labels>, words: &[String]) -> bool {
+    let text = format!(
+        "{topic} {}",
+        labels.map(Labels::to_string).unwrap_or_default()
+    )
+    .to_lowercase()
+    .replace('"', "");
+    words
+        .iter()
+        .all(|word| text.contains(&word.replace('"', "")))
 }
 
 #[derive(Debug, Deserialize)]

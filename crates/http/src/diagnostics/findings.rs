@@ -323,22 +323,24 @@ fn check_consumers(diagnostics: &Diagnostics) -> Vec<Finding> {
         return vec![Finding::problem("alerts", text)];
     }
 
-    let finding = |record: &NewestRecord<ConsumerPayload>| {
-        let name = record.source();
-        let channels = &record.payload.status.channels;
-        if channels.iter().all(|channel| channel == "console") {
-            let text = format!(
-                "{name} writes alerts to its own log only: to get notifications, add a channel under Settings or with `aklight channels add`"
-            );
-            return Finding::note("alerts", text);
-        }
+    active.into_iter().map(check_consumer_channels).collect()
+}
 
-        Finding::ok(
-            "alerts",
-            format!("{name} sends alerts to: {}", channels.join(", ")),
-        )
-    };
-    active.into_iter().map(finding).collect()
+/// Returns a finding about the channels to which a consumer sends its alerts.
+fn check_consumer_channels(record: &NewestRecord<ConsumerPayload>) -> Finding {
+    let name = record.source();
+    let channels = &record.payload.status.channels;
+    if channels.iter().all(|channel| channel == "console") {
+        let text = format!(
+            "{name} writes alerts to its own log only: to get notifications, add a channel under Settings or with `aklight channels add`"
+        );
+        return Finding::note("alerts", text);
+    }
+
+    Finding::ok(
+        "alerts",
+        format!("{name} sends alerts to: {}", channels.join(", ")),
+    )
 }
 
 /// Returns the warnings of the active consumers about rules that cannot fire.

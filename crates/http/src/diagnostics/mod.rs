@@ -205,27 +205,33 @@ fn failed_check(subject: &str, check: &str, cause: &str) -> Finding {
 /// Returns a finding for each kind of reason why this broker accepts no writes. As in `/readyz`, the details are shown
 /// only if authentication is off, because they name files.
 fn check_writes(broker: u64, failures: &[ReadinessFailure], has_details: bool) -> Vec<Finding> {
-    let finding = |similar: &[ReadinessFailure]| {
-        let ReadinessFailure { summary, detail } = &similar[0];
-        let detail = if has_details {
-            format!(" ({detail})")
-        } else {
-            String::new()
-        };
-        let more = if similar.len() > 1 {
-            format!(", and {} more of this kind", similar.len() - 1)
-        } else {
-            String::new()
-        };
-        Finding::problem(
-            "writes",
-            format!("broker {broker}: {summary}{detail}{more}; see the broker's log"),
-        )
-    };
     failures
-        .chunk_by(|one, next| one.summary == next.summary)
-        .map(finding)
+        .chunk_by(|failure, next| failure.summary == next.summary)
+        .map(|similar| describe_write_failures(broker, similar, has_details))
         .collect()
+}
+
+/// Describes failures that have the same summary. There must be at least one.
+fn describe_write_failures(
+    broker: u64,
+    similar: &[ReadinessFailure],
+    has_details: bool,
+) -> Finding {
+    let ReadinessFailure { summary, detail } = &similar[0];
+    let detail = if has_details {
+        format!(" ({detail})")
+    } else {
+        String::new()
+    };
+    let more = if similar.len() > 1 {
+        format!(", and {} more of this kind", similar.len() - 1)
+    } else {
+        String::new()
+    };
+    Finding::problem(
+        "writes",
+        format!("broker {broker}: {summary}{detail}{more}; see the broker's log"),
+    )
 }
 
 /// Returns a finding if a transaction has held back the readers of its topics for long.

@@ -209,18 +209,10 @@ fn is_quote_open(csv: &[u8], delimiter: u8, quote: u8) -> bool {
 /// Rejects a file whose header has a column of the table at another position. Fields are matched by their position, so
 /// that column would get the values of another.
 fn check_header(header: &RecordBatch, table: &Schema, path: &str) -> Result<()> {
-    let first = |column: &ArrayRef| {
-        column
-            .as_string::<i32>()
-            .iter()
-            .flatten()
-            .next()
-            .map(str::to_owned)
-    };
     let names: Vec<_> = header
         .columns()
         .iter()
-        .map(|column| first(column).unwrap_or_default())
+        .map(|column| first_text(column).unwrap_or_default())
         .collect();
 
     for (position, (column, name)) in (1..).zip(table.fields().iter().zip(&names)) {
@@ -235,6 +227,16 @@ fn check_header(header: &RecordBatch, table: &Schema, path: &str) -> Result<()> 
         }
     }
     Ok(())
+}
+
+/// Returns the first text of a column that is not null.
+fn first_text(column: &ArrayRef) -> Option<String> {
+    column
+        .as_string::<i32>()
+        .iter()
+        .flatten()
+        .next()
+        .map(str::to_owned)
 }
 
 fn convert(texts: &RecordBatch, schema: &SchemaRef) -> Result<RecordBatch> {

@@ -57,36 +57,43 @@ pub fn with_exact_scans(
     plan: Arc<dyn ExecutionPlan>,
     invalid: Option<&Arc<InvalidRecords>>,
 ) -> Result<Arc<dyn ExecutionPlan>> {
-    let replace = |node: Arc<dyn ExecutionPlan>| {
-        let scan = node.downcast_ref::<DataSourceExec>();
-        let config = scan.and_then(|scan| scan.data_source().downcast_ref::<FileScanConfig>());
-        let Some(mut config) = config.filter(|config| needs_exact_reader(config)).cloned() else {
-            return Ok(Transformed::no(node));
-        };
+    Ok(plan
+        .transform_up(|node| with_exact_scan(node, invalid))?
+        .data)
+}
 
-        // DataFusion's encoding of a plan omits the compression, so a worker derives it from the name of a file.
-        let file = config
-            .file_groups
-            .iter()
-            .flat_map(|group| group.iter())
-            .next();
-        if let Some(kind) = file.and_then(|file| split_compression(file.path().as_ref()).1)
-            && !config.file_compression_type.is_compressed()
-            && !is_log(&config)
-        {
-            config.file_compression_type = kind.parse()?;
-        }
-
-        config.file_source = Arc::new(CustomDecoderSource {
-            inner: config.file_source,
-            batch_rows: 1,
-            invalid: invalid.cloned(),
-        });
-        Ok(Transformed::yes(
-            DataSourceExec::from_data_source(config) as Arc<dyn ExecutionPlan>
-        ))
+/// Replaces the reader of a node if it scans CSV or JSON.
+fn with_exact_scan(
+    node: Arc<dyn ExecutionPlan>,
+    invalid: Option<&Arc<InvalidRecords>>,
+) -> Result<Transformed<Arc<dyn ExecutionPlan>>> {
+    let scan = node.downcast_ref::<DataSourceExec>();
+    let config = scan.and_then(|scan| scan.data_source().downcast_ref::<FileScanConfig>());
+    let Some(mut config) = config.filter(|config| needs_exact_reader(config)).cloned() else {
+        return Ok(Transformed::no(node));
     };
-    Ok(plan.transform_up(replace)?.data)
+
+    // DataFusion's encoding of a plan omits the compression, so a worker derives it from the name of a file.
+    let file = config
+        .file_groups
+        .iter()
+        .flat_map(|group| group.iter())
+        .next();
+    if let Some(kind) = file.and_then(|file| split_compression(file.path().as_ref()).1)
+        && !config.file_compression_type.is_compressed()
+        && !is_log(&config)
+    {
+        config.file_compression_type = kind.parse()?;
+    }
+
+    config.file_source = Arc::new(CustomDecoderSource {
+        inner: config.file_source,
+        batch_rows: 1,
+        invalid: invalid.cloned(),
+    });
+    Ok(Transformed::yes(
+        DataSourceExec::from_data_source(config) as Arc<dyn ExecutionPlan>
+    ))
 }
 
 fn is_log(config: &FileScanConfig) -> bool {

@@ -116,14 +116,6 @@ impl NotificationDelivery {
             None if maybe_sent && supports_lookup => DeliveryStage::Lookup,
             None => DeliveryStage::Send,
         };
-        let backoff = |max_delay| {
-            ExponentialBuilder::new()
-                .with_min_delay(policy.backoff_initial)
-                .with_max_delay(max_delay)
-                .without_max_times()
-                .with_jitter()
-                .build()
-        };
 
         let fallback_at_ms = now_ms + to_millis(policy.fallback_after);
         Self {
@@ -136,8 +128,8 @@ impl NotificationDelivery {
             blocked_by: Vec::new(),
             deadline_ms: now_ms + to_millis(policy.age_max),
             supports_lookup,
-            backoff: backoff(policy.backoff_max),
-            backoff_in_doubt: backoff(policy.age_max),
+            backoff: new_backoff(policy, policy.backoff_max),
+            backoff_in_doubt: new_backoff(policy, policy.age_max),
             notification,
         }
     }
@@ -337,6 +329,16 @@ impl NotificationDelivery {
         self.last_error = Some(reason);
         DeliveryOutcome::Pending
     }
+}
+
+/// Returns an endless sequence of growing delays.
+fn new_backoff(policy: &RetryPolicy, max_delay: Duration) -> ExponentialBackoff {
+    ExponentialBuilder::new()
+        .with_min_delay(policy.backoff_initial)
+        .with_max_delay(max_delay)
+        .without_max_times()
+        .with_jitter()
+        .build()
 }
 
 pub(super) fn to_millis(duration: Duration) -> u64 {

@@ -276,25 +276,14 @@ fn to_json(value: &AnyValue) -> Option<Value> {
 /// Converts an exponential histogram. Its bucket `i` begins where the native bucket `i` ends. A scale that native
 /// histograms lack is reduced to their finest one, whose buckets are 0.3 % wide.
 fn to_native(point: &ExponentialHistogramDataPoint) -> Histogram {
-    let side = |buckets: &Option<Buckets>| {
-        let buckets = buckets
-            .iter()
-            .flat_map(|side| (i64::from(side.offset) + 1..).zip(&side.bucket_counts));
-        let filled = buckets
-            .filter(|(_, count)| **count > 0)
-            .take(BUCKETS_MAX << 4);
-        filled
-            .map(|(index, count)| (index.try_into().unwrap_or(i32::MAX), *count as f64))
-            .collect::<Vec<_>>()
-    };
     let mut histogram = Histogram {
         schema: point.scale,
         count: point.count as f64,
         sum: point.sum.unwrap_or_default(),
         zero_threshold: point.zero_threshold,
         zero_count: point.zero_count as f64,
-        positive: side(&point.positive),
-        negative: side(&point.negative),
+        positive: native_buckets(&point.positive),
+        negative: native_buckets(&point.negative),
         ..Histogram::default()
     };
 
@@ -303,6 +292,19 @@ fn to_native(point: &ExponentialHistogramDataPoint) -> Histogram {
         histogram.reduce_schema(*EXPONENTIAL_SCHEMAS.end());
     }
     histogram
+}
+
+/// Returns the index and the count of each bucket of one sign that is not empty.
+fn native_buckets(buckets: &Option<Buckets>) -> Vec<(i32, f64)> {
+    let buckets = buckets
+        .iter()
+        .flat_map(|side| (i64::from(side.offset) + 1..).zip(&side.bucket_counts));
+    let filled = buckets
+        .filter(|(_, count)| **count > 0)
+        .take(BUCKETS_MAX << 4);
+    filled
+        .map(|(index, count)| (index.try_into().unwrap_or(i32::MAX), *count as f64))
+        .collect::<Vec<_>>()
 }
 
 impl<'a> ResourceConverter<'a> {
