@@ -474,13 +474,17 @@ impl MainLoop {
                 .iter()
                 .find(|(id, _)| *id == partition)
                 .map(|(_, end)| *end);
-            if end.is_none() && is_complete {
-                self.engine.reset_partition(partition, position);
-            } else if end.is_some_and(|end| end < next) {
-                warn!(%partition, processed = %next, %position, "the log of this partition ends before the last processed record: was its data removed? Resetting to the broker's position");
-                self.engine.reset_partition(partition, position);
-            } else if let Some(record) = self.engine.last_processed(partition) {
-                self.ack(&record.topic, record.offset, record.partition);
+            match end {
+                None if is_complete => self.engine.reset_partition(partition, position),
+                Some(end) if end < next => {
+                    warn!(%partition, processed = %next, %position, "the log of this partition ends before the last processed record: was its data removed? Resetting to the broker's position");
+                    self.engine.reset_partition(partition, position);
+                }
+                _ => {
+                    if let Some(record) = self.engine.last_processed(partition) {
+                        self.ack(&record.topic, record.offset, record.partition);
+                    }
+                }
             }
         }
     }

@@ -278,23 +278,25 @@ impl WebhookClient {
 /// token.
 fn classify_error(error: &reqwest::Error) -> DeliveryError {
     if let Some(reason) = describe_certificate_error("the webhook", error) {
-        DeliveryError::Permanent { reason }
-    } else if error.is_connect() {
+        return DeliveryError::Permanent { reason };
+    }
+    if error.is_connect() {
         let reason = format!("the webhook cannot be reached ({})", root_cause(error));
-        DeliveryError::Transient {
+        return DeliveryError::Transient {
             reason,
             retry_after: None,
             is_outage: true,
-        }
-    } else if error.is_timeout() {
-        DeliveryError::Unknown {
-            reason: "the webhook does not respond in time".to_owned(),
-        }
-    } else {
-        let reason = format!(
-            "the connection to the webhook broke ({})",
-            root_cause(error)
-        );
-        DeliveryError::Unknown { reason }
+        };
     }
+    if error.is_timeout() {
+        return DeliveryError::Unknown {
+            reason: "the webhook does not respond in time".to_owned(),
+        };
+    }
+
+    let reason = format!(
+        "the connection to the webhook broke ({})",
+        root_cause(error)
+    );
+    DeliveryError::Unknown { reason }
 }

@@ -361,26 +361,29 @@ fn classify_error(error: &reqwest::Error) -> DeliveryError {
     // Twilio account.
     let reason = |what: &str| format!("{what} ({})", root_cause(error));
     if let Some(reason) = describe_certificate_error("Twilio", error) {
-        DeliveryError::Permanent { reason }
-    } else if error.is_builder() {
-        DeliveryError::Permanent {
+        return DeliveryError::Permanent { reason };
+    }
+    if error.is_builder() {
+        return DeliveryError::Permanent {
             reason: reason("the request cannot be made"),
-        }
-    } else if error.is_connect() {
+        };
+    }
+    if error.is_connect() {
         let reason = reason("Twilio cannot be reached");
-        DeliveryError::Transient {
+        return DeliveryError::Transient {
             reason,
             retry_after: None,
             is_outage: true,
-        }
-    } else if error.is_timeout() {
-        DeliveryError::Unknown {
+        };
+    }
+    if error.is_timeout() {
+        return DeliveryError::Unknown {
             reason: "Twilio does not respond in time".to_owned(),
-        }
-    } else {
-        DeliveryError::Unknown {
-            reason: reason("the connection to Twilio broke"),
-        }
+        };
+    }
+
+    DeliveryError::Unknown {
+        reason: reason("the connection to Twilio broke"),
     }
 }
 
