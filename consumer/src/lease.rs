@@ -71,6 +71,9 @@ pub(crate) const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(18);
 /// How often a standby consumer polls the lease.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
+/// How long a FETCH waits for the lease record. The connected broker may be a follower that has not received it yet.
+const FETCH_WAIT_MS: u64 = 2_000;
+
 /// The timeout of one attempt to acquire or renew the lease.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(8);
 
@@ -456,15 +459,12 @@ impl Lease {
     ) -> Result<Option<LeaseRecord>, LeaseError> {
         let pattern = self.pattern.clone();
         let partition = Some(partition);
-        // The FETCH waits for the lease record, because the connected broker may be a follower that has not received it
-        // yet.
-        let wait_ms = 2_000;
         let request = FetchRequest {
             pattern,
             offset,
             partition,
             max: 1,
-            wait_ms,
+            wait_ms: FETCH_WAIT_MS,
         };
         let fetched = match client.fetch(&request).await {
             Err(ClientError::Rejected(error)) if error.code == ErrorCode::OffsetOutOfRange => {

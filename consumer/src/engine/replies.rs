@@ -21,6 +21,9 @@ const MUTE_DEFAULT: Duration = Duration::from_hours(1);
 /// The longest mute. A longer one is more likely a typing error: `2M` is two months.
 const MUTE_MAX: Duration = Duration::from_hours(30 * 24);
 
+/// The shortest mute. A shorter one would end before its confirmation arrives.
+const MUTE_MIN: Duration = Duration::from_secs(1);
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ReplyCommand {
     Acknowledge,
@@ -39,7 +42,7 @@ impl ReplyCommand {
             ("ack", "", _) => Ok(Self::Acknowledge),
             ("status", "", _) => Ok(Self::Status),
             ("mute", "", _) => Ok(Self::Mute(MUTE_DEFAULT)),
-            ("mute", _, Some(time)) if (Duration::from_secs(1)..=MUTE_MAX).contains(&time) => {
+            ("mute", _, Some(time)) if (MUTE_MIN..=MUTE_MAX).contains(&time) => {
                 Ok(Self::Mute(time))
             }
             ("ack" | "status" | "mute" | "help", ..) => Err(USAGE),

@@ -24,6 +24,9 @@ use crate::programs::ProgramDir;
 use crate::runner::JobRunner;
 use crate::server::commands;
 
+/// The size of the buffer for standard output. It is the default capacity of a pipe.
+const OUTPUT_BUFFER_BYTES: usize = 64 << 10;
+
 /// Reads a job, as JSON, from standard input and runs it.
 pub async fn run(args: LocalArgs) -> Result<()> {
     let local_input = serde_json::from_reader(io::stdin().lock());
@@ -95,7 +98,7 @@ async fn print_query(engine: &Engine, job: &Job) -> Result<()> {
     };
     let rows = engine.query(&input, &query).await?;
 
-    let mut out = BufWriter::with_capacity(64 << 10, Stdout);
+    let mut out = BufWriter::with_capacity(OUTPUT_BUFFER_BYTES, Stdout);
     let has_header = true;
     output::write(
         rows.schema(),

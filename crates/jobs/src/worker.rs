@@ -41,6 +41,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Where Ballista opens its plain port for tasks. The TLS port with the same number may be at 127.0.0.1.
 const PLAIN_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
 
+/// This pause prevents a restart loop if the worker cannot reach the server.
+const RESTART_DELAY: Duration = Duration::from_secs(1);
+
+/// The maximum number of workers that share a directory. It ends the search on a file system without locks.
+const WORK_DIRS_MAX: u32 = 1_000;
+
 /// Runs until the process receives a shutdown signal.
 pub async fn run(args: &WorkerArgs) -> Result<()> {
     file_mode::set_private_umask();
@@ -98,8 +104,7 @@ async fn serve(args: &WorkerArgs, journal: &JobJournal, dir: &Path) -> Result<()
         },
     }
 
-    // The pause prevents a restart loop if the worker cannot reach the server.
-    let _ = tokio::time::timeout(Duration::from_secs(1), next).await;
+    let _ = tokio::time::timeout(RESTART_DELAY, next).await;
     Ok(())
 }
 
@@ -238,7 +243,7 @@ fn local_address(server: SocketAddr) -> std::io::Result<IpAddr> {
 /// possible.
 fn lock_work_dir(parent: &Path) -> Result<(PathBuf, File)> {
     fs::create_dir_all(parent)?;
-    for number in 1..=1_000 {
+    for number in 1..=WORK_DIRS_MAX {
         let dir = parent.join(format!("worker{number}"));
         let lock = File::create(dir.with_extension("lock"))?;
         if lock.try_lock().is_ok() {

@@ -23,6 +23,9 @@ const PAUSE_MS: u64 = 10_000;
 /// The minimum time between two summaries of a flood that continues, in milliseconds.
 const SUMMARY_INTERVAL_MS: u64 = 300_000;
 
+/// The first summary waits this long even without `--group-wait`, so that it counts more than one alert.
+const SUMMARY_WAIT_MS_MIN: u64 = 1_000;
+
 pub(super) type Floods = HashMap<FloodKey, FloodSummary>;
 
 /// What the alerts of one flood have in common.
@@ -94,9 +97,8 @@ impl Dispatcher {
             } else {
                 0
             };
-            // The first summary waits for a second even without `--group-wait`, so that it counts more than one alert.
             flood = FloodSummary {
-                due_ms: due_ms.max(next_ms).max(now_ms + 1000),
+                due_ms: due_ms.max(next_ms).max(now_ms + SUMMARY_WAIT_MS_MIN),
                 ..FloodSummary::default()
             };
         }

@@ -31,6 +31,21 @@ use crate::workers::Scheduler;
 /// The maximum number of queries and one-time jobs that run at a time. Each may hold its whole output in memory.
 const RUNS_MAX: usize = 8;
 
+/// How often a run checks whether a worker has connected. It is short, because a user may wait for the run.
+const WORKER_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The delay between two attempts to reach a broker at startup. Each failure is logged.
+const BROKER_RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// The pause after a permanent error. It gives another server the time to take over.
+const PERMANENT_ERROR_DELAY: Duration = Duration::from_secs(10);
+
+/// The pause after a temporary error. It is short, because no job runs meanwhile.
+const TEMPORARY_ERROR_DELAY: Duration = Duration::from_millis(500);
+
+/// How long the shutdown waits for a broker to release the lease, which otherwise expires.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// The current activity of a server: its workers, and its running jobs and queries.
 #[derive(Clone)]
 pub struct ServerActivity {
@@ -71,7 +86,7 @@ impl ServerActivity {
         {
             let joined = async {
                 while scheduler.slots().await.is_none() {
-                    sleep(Duration::from_millis(50)).await;
+                    sleep(WORKER_POLL_INTERVAL).await;
                 }
             };
             let _ = timeout(worker_timeout, joined).await;
@@ -98,7 +113,7 @@ async fn check_permissions(pool: &ConnectionPool) -> Result<()> {
             Err(error) => tracing::warn!(%error, "cannot serve jobs: trying again"),
             Ok(_) => return Ok(()),
         }
-        sleep(Duration::from_secs(1)).await;
+        sleep(BROKER_RETRY_DELAY).await;
     }
 }
 
@@ -161,8 +176,12 @@ pub async fn run(args: &ServerArgs, compute: &Handle) -> Result<()> {
                     }
 
                     last_error = error;
-                    let delay_ms = if is_permanent { 10_000 } else { 500 };
-                    sleep(Duration::from_millis(delay_ms)).await;
+                    let delay = if is_permanent {
+                        PERMANENT_ERROR_DELAY
+                    } else {
+                        TEMPORARY_ERROR_DELAY
+                    };
+                    sleep(delay).await;
                 }
             }
         }
@@ -174,7 +193,7 @@ pub async fn run(args: &ServerArgs, compute: &Handle) -> Result<()> {
     }
 
     // A failure is ignored: if no broker responds, the lease simply expires.
-    let _ = timeout(Duration::from_secs(2), lease_manager.release()).await;
+    let _ = timeout(RELEASE_TIMEOUT, lease_manager.release()).await;
     Ok(())
 }
 

@@ -26,6 +26,9 @@ const SERVER_NAME: &str = "jobs.aklight.invalid";
 /// How long connecting and the TLS handshake may take.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The pause after a connection could not be accepted. The process may have run out of file descriptors.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+
 /// The record of `$jobs/~workers`. It has no `Debug`, so that the key cannot reach a log.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct WorkerIdentity {
@@ -104,8 +107,7 @@ impl WorkerIdentity {
         let acceptor = TlsAcceptor::from(Arc::new(config));
         loop {
             let Ok((client, _)) = listener.accept().await else {
-                // The process may have run out of file descriptors.
-                sleep(Duration::from_millis(100)).await;
+                sleep(ACCEPT_RETRY_DELAY).await;
                 continue;
             };
 

@@ -49,6 +49,9 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long Ballista may take to split a plan into stages. That includes listing the files of its tables.
 const PLANNING_TIMEOUT: Duration = Duration::from_secs(300);
 
+/// How often a cancellation is repeated. Ballista ignores it while it is still planning.
+const CANCEL_INTERVAL: Duration = Duration::from_secs(1);
+
 /// Ballista keeps the rows and the state of a finished plan for this many seconds. That is enough, because the server
 /// reads them at once.
 const RETENTION_S: u64 = 120;
@@ -248,9 +251,9 @@ impl Scheduler {
     async fn cancel(&self, id: &JobId) -> Result<()> {
         use job_status::Status::{Failed, Successful};
 
-        for _ in 0..PLANNING_TIMEOUT.as_secs() {
+        for _ in 0..PLANNING_TIMEOUT.as_secs() / CANCEL_INTERVAL.as_secs() {
             self.server.cancel_job(id.clone()).await?;
-            tokio::time::sleep(Duration::from_secs(1)).await;
+            tokio::time::sleep(CANCEL_INTERVAL).await;
             let status = self.server.state.task_manager.get_job_status(id).await?;
             if matches!(
                 status.and_then(|job| job.status),

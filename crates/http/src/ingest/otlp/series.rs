@@ -63,6 +63,9 @@ const PROMOTED_BYTES_MAX: usize = 256;
 
 const OVERLAP: &str = "two processes send the same series (set service.instance.id)";
 
+/// The most buckets of one sign that are read from an exponential histogram. Reducing its scale may merge them.
+const FINE_BUCKETS_MAX: usize = BUCKETS_MAX << 4;
+
 type Labels<'a> = Vec<(Cow<'a, str>, Cow<'a, str>)>;
 
 /// What is known about a request besides its content.
@@ -288,7 +291,7 @@ fn to_native(point: &ExponentialHistogramDataPoint) -> Histogram {
     };
 
     // A histogram with more buckets than were taken keeps its scale, and is then refused for its size.
-    if histogram.positive.len().max(histogram.negative.len()) < BUCKETS_MAX << 4 {
+    if histogram.positive.len().max(histogram.negative.len()) < FINE_BUCKETS_MAX {
         histogram.reduce_schema(*EXPONENTIAL_SCHEMAS.end());
     }
     histogram
@@ -301,7 +304,7 @@ fn native_buckets(buckets: &Option<Buckets>) -> Vec<(i32, f64)> {
         .flat_map(|side| (i64::from(side.offset) + 1..).zip(&side.bucket_counts));
     let filled = buckets
         .filter(|(_, count)| **count > 0)
-        .take(BUCKETS_MAX << 4);
+        .take(FINE_BUCKETS_MAX);
     filled
         .map(|(index, count)| (index.try_into().unwrap_or(i32::MAX), *count as f64))
         .collect::<Vec<_>>()
