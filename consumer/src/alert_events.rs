@@ -20,7 +20,7 @@ use tracing::{debug, warn};
 use crate::alerts::AlertEvent;
 
 /// Publishes the queued alert events until the queue is closed. When the broker has responded to one, sends its
-/// sequence number to `done`.
+/// sequence number to `published`.
 ///
 /// Invariant: the first record has the sequence number `next_sequence`, and each further sequence number is one higher.
 pub async fn publish_alert_events(
@@ -28,7 +28,7 @@ pub async fn publish_alert_events(
     next_sequence: u64,
     clock: SharedClock,
     mut alert_events: mpsc::Receiver<AlertEvent>,
-    done: mpsc::Sender<u64>,
+    published: mpsc::Sender<u64>,
 ) {
     let producer = Producer::open(config, next_sequence, clock);
     let mut in_flight = FuturesOrdered::new();
@@ -58,7 +58,7 @@ pub async fn publish_alert_events(
                     }
                     Err(error) => warn!(%topic, %error, "the broker refused to record an alert"),
                 }
-                if done.send(sequence).await.is_err() {
+                if published.send(sequence).await.is_err() {
                     return;
                 }
             }

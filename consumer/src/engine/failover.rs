@@ -326,7 +326,7 @@ pub(super) struct DeliveryState {
     pub(super) id: u64,
     pub(super) channel: Channel,
     pub(super) recipient: usize,
-    pub(super) done: bool,
+    pub(super) has_ended: bool,
     /// Whether this notification's alerts were reported by a fallback channel or on the console instead.
     pub(super) fell_back: bool,
     /// The references of the notifications that fallback channels sent instead of this one.
@@ -377,13 +377,13 @@ impl DeliveryLog {
                         id,
                         channel,
                         recipient: record.recipient,
-                        done: false,
+                        has_ended: false,
                         fell_back: false,
                         fallback_references: Vec::new(),
                     });
 
             if !status.is_pending() {
-                delivery.done = true;
+                delivery.has_ended = true;
             }
             if status == DeliveryStatus::Delayed {
                 delivery.fell_back = true;
@@ -399,7 +399,7 @@ impl DeliveryLog {
     pub(super) fn is_pending(&self, reference: &str) -> bool {
         self.by_reference
             .get(reference)
-            .is_some_and(|delivery| !delivery.done)
+            .is_some_and(|delivery| !delivery.has_ended)
     }
 
     /// Returns whether the consumer's status shows that a notification was sent, has failed or was withdrawn.

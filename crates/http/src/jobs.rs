@@ -87,8 +87,8 @@ fn read_at(
         PartitionId(partition),
         Offset(offset),
         1,
-        &mut |found, record| {
-            payload = (found.0 == offset).then(|| record.payload.to_vec());
+        &mut |record_offset, record| {
+            payload = (record_offset.0 == offset).then(|| record.payload.to_vec());
             false
         },
     )?;

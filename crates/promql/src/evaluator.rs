@@ -153,7 +153,7 @@ impl Evaluator<'_> {
                     }
                     Ok(())
                 })?;
-                series.sort_by(|one, other| one.labels.cmp(&other.labels));
+                series.sort_by(|left, right| left.labels.cmp(&right.labels));
                 QueryResult::Range(series)
             }
         })

@@ -42,21 +42,21 @@ struct HistogramSeries<'a> {
     native: &'a [Option<Value>],
 }
 
-/// Returns `one + factor * other`, unless the histograms are not compatible.
+/// Returns `left + factor * right`, unless the histograms are not compatible.
 pub fn add(
-    one: &Histogram,
-    other: &Histogram,
+    left: &Histogram,
+    right: &Histogram,
     factor: f64,
     annotations: &mut Annotations,
 ) -> Option<Histogram> {
-    if one.is_custom() != other.is_custom() {
+    if left.is_custom() != right.is_custom() {
         annotations.warn(MIXED_SCHEMAS);
-    } else if one.bounds != other.bounds {
+    } else if left.bounds != right.bounds {
         annotations.info(
             "histograms with different custom buckets were reduced to the bounds that they share",
         );
     }
-    one.add(other, factor)
+    left.add(right, factor)
 }
 
 /// Evaluates `histogram_quantile` or `histogram_fraction`. `estimates` has an item for each time step.

@@ -153,7 +153,7 @@ impl Query {
         };
         let mut vector = evaluator.range(&self.0)?;
         querier.budget().check()?;
-        vector.sort_by(|one, other| one.labels.cmp(&other.labels));
+        vector.sort_by(|left, right| left.labels.cmp(&right.labels));
         Ok(vector)
     }
 }

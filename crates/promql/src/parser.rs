@@ -135,11 +135,11 @@ impl<'a> Parser<'a> {
 
     /// Skips the next token if it is this symbol or keyword.
     fn eat(&mut self, expected: &str) -> bool {
-        let found = self.is_next(expected);
-        if found {
+        let is_expected = self.is_next(expected);
+        if is_expected {
             self.next += 1;
         }
-        found
+        is_expected
     }
 
     /// Skips the next token if it is one of these symbols or keywords, and returns which.

@@ -66,7 +66,7 @@ impl Dispatcher {
                 continue;
             };
 
-            for (reference, delivery) in latest.filter(|(_, delivery)| !delivery.done) {
+            for (reference, delivery) in latest.filter(|(_, delivery)| !delivery.has_ended) {
                 let destinations = self.destinations(|channel| channel == delivery.channel);
                 let Some(destination) = destinations.into_iter().nth(delivery.recipient) else {
                     continue;

@@ -60,8 +60,12 @@ pub(crate) async fn handler(
         .await?;
 
     // The response ends with a line break, because users read it in a terminal.
-    let done = json!(*done_response(format!("stored: {topic} is {value}")));
-    Ok(([(CONTENT_TYPE, "application/json")], format!("{done}\n")).into_response())
+    let response = json!(*done_response(format!("stored: {topic} is {value}")));
+    Ok((
+        [(CONTENT_TYPE, "application/json")],
+        format!("{response}\n"),
+    )
+        .into_response())
 }
 
 struct ParsedSample {

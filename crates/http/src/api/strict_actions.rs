@@ -78,7 +78,7 @@ async fn check_topics(store: &StoreHandle, pattern: &Pattern) -> Result<(), Prob
 
 /// Returns the matching topics that have records or alerts. An alert outlives the samples of its topic.
 async fn known_topics(store: &StoreHandle, pattern: &Pattern) -> Result<Vec<String>, Problem> {
-    let mut known = topic_names(store, pattern).await?;
+    let mut names = topic_names(store, pattern).await?;
 
     // If this pattern is too long, so is the topic of every such alert.
     let alerts = MonitoringTopic::Alert {
@@ -90,11 +90,11 @@ async fn known_topics(store: &StoreHandle, pattern: &Pattern) -> Result<Vec<Stri
     {
         for alert in topic_names(store, &alerts).await? {
             if let Some(MonitoringTopic::Alert { topic, .. }) = MonitoringTopic::parse(&alert) {
-                known.push(topic.to_owned());
+                names.push(topic.to_owned());
             }
         }
     }
-    Ok(known)
+    Ok(names)
 }
 
 /// Returns the names of all containers that are measured or have alerts.

@@ -49,14 +49,14 @@ fn put_union<T: Ord + serde::Serialize, I: IntoIterator<Item = T>>(
     if selectors.is_empty() {
         selectors.push(Vec::new());
     }
-    let mut found = BTreeSet::new();
+    let mut results = BTreeSet::new();
     for matchers in &selectors {
-        found.extend(find(matchers, range.clone())?);
+        results.extend(find(matchers, range.clone())?);
     }
 
     let mut annotations = Annotations::default();
-    let found = truncated(Vec::from_iter(found), params.limit()?, &mut annotations);
-    put(out, &found);
+    let results = truncated(Vec::from_iter(results), params.limit()?, &mut annotations);
+    put(out, &results);
     put_annotations(out, &annotations);
     Ok(())
 }

@@ -138,8 +138,8 @@ impl<'a> Attributes<'a> {
     pub(super) fn text(&self, name: &str) -> Option<&[u8]> {
         self.0
             .get(name)
-            .filter(|found| !found.is_binary())
-            .map(|found| &*found.value)
+            .filter(|attribute| !attribute.is_binary())
+            .map(|attribute| &*attribute.value)
     }
 
     pub(super) fn is_empty(&self) -> bool {

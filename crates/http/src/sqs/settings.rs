@@ -120,10 +120,10 @@ fn apply_one(
         number.ok_or_else(|| invalid(&format!("from {} to {}", range.start(), range.end())))
     };
     let one_of = |allowed: [&str; 2]| {
-        let found = allowed
+        let matching = allowed
             .into_iter()
             .find(|allowed| allowed.eq_ignore_ascii_case(value));
-        found
+        matching
             .map(str::to_owned)
             .ok_or_else(|| invalid(&allowed.join(" or ")))
     };

@@ -41,7 +41,7 @@ pub struct InvalidRecords {
     /// Records before these offsets were reported by an earlier run.
     new_from: PartitionOffsets,
     /// A plan may read a record several times.
-    found: Mutex<BTreeMap<(PartitionId, Offset), Option<JobDeadLetter>>>,
+    dead_letters: Mutex<BTreeMap<(PartitionId, Offset), Option<JobDeadLetter>>>,
 }
 
 impl InvalidRecords {
@@ -54,16 +54,19 @@ impl InvalidRecords {
 
     /// Returns the number of invalid records, and the dead letters of the first ones.
     pub fn take(&self) -> (u64, Vec<JobDeadLetter>) {
-        let found = std::mem::take(&mut *self.found.lock());
-        (found.len() as u64, found.into_values().flatten().collect())
+        let dead_letters = std::mem::take(&mut *self.dead_letters.lock());
+        (
+            dead_letters.len() as u64,
+            dead_letters.into_values().flatten().collect(),
+        )
     }
 
     fn add(&self, partition: PartitionId, record: &FramedRecord<'_>, error: String) {
         if record.offset < self.new_from.get(partition) {
             return;
         }
-        let mut found = self.found.lock();
-        let dead_letter = (found.len() < LISTED_MAX).then(|| JobDeadLetter {
+        let mut dead_letters = self.dead_letters.lock();
+        let dead_letter = (dead_letters.len() < LISTED_MAX).then(|| JobDeadLetter {
             command: "sql".to_owned(),
             record: String::from_utf8_lossy(record.lines)
                 .chars()
@@ -77,7 +80,7 @@ impl InvalidRecords {
                 offset: record.offset.0,
             }),
         });
-        found
+        dead_letters
             .entry((partition, record.offset))
             .or_insert(dead_letter);
     }

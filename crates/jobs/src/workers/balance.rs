@@ -74,7 +74,7 @@ pub struct WorkerCandidate {
 #[derive(Debug, Clone)]
 struct WorkerStats {
     joined_s: u64,
-    done: u64,
+    succeeded: u64,
     failed: u64,
     efficiency: f64,
     reliability: f64,
@@ -86,7 +86,7 @@ impl WorkerStats {
     fn new(joined_s: u64) -> Self {
         Self {
             joined_s,
-            done: 0,
+            succeeded: 0,
             failed: 0,
             efficiency: 1.0,
             reliability: 1.0,
@@ -169,7 +169,7 @@ impl Balancer {
                 name: name_of(&metadata.id).to_owned(),
                 slots,
                 busy,
-                done: stats.done,
+                done: stats.succeeded,
                 failed: stats.failed,
                 score: (100.0 * score).round() as u8,
             };
@@ -205,12 +205,12 @@ impl Balancer {
                 .saturating_sub(task.start_exec_time)
                 .max(1) as f64
         };
-        let done = || {
+        let successful = || {
             tasks
                 .iter()
                 .filter(|task| matches!(task.task_status, Status::Successful(_)))
         };
-        let mean = done().map(duration).sum::<f64>() / done().count().max(1) as f64;
+        let mean = successful().map(duration).sum::<f64>() / successful().count().max(1) as f64;
         let BalancerState {
             worker_stats,
             running,
@@ -237,7 +237,7 @@ impl Balancer {
             let success = if has_succeeded { 1.0 } else { 0.0 };
             stats.reliability += EWMA_WEIGHT * (success - stats.reliability);
             if has_succeeded {
-                stats.done += 1;
+                stats.succeeded += 1;
                 stats.efficiency +=
                     EWMA_WEIGHT * ((mean / duration(task)).min(1.0) - stats.efficiency);
             } else {

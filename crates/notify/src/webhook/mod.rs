@@ -151,11 +151,11 @@ pub(super) fn build_stored_client(
     let url = parse_url(url)
         .ok_or_else(|| FieldError::new("url", "write a URL with http:// or https://"))?;
     let service = service.or(prefix).unwrap_or_else(|| detect_service(&url));
-    let known = SERVICES.map(|built_in| built_in.name);
-    if !known.contains(&service) {
+    let service_names = SERVICES.map(|built_in| built_in.name);
+    if !service_names.contains(&service) {
         return Err(FieldError::new(
             "service",
-            format!("write one of {}", known.join(", ")),
+            format!("write one of {}", service_names.join(", ")),
         ));
     }
 

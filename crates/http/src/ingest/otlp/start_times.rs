@@ -35,12 +35,12 @@ impl StartTimes {
         }
 
         let hash = periods.hasher().hash_one(series);
-        let known = periods.entry(hash).or_default();
-        if start_ns == known.start_ns {
-            known.end_ns = known.end_ns.max(end_ns);
-        } else if start_ns > known.start_ns || end_ns.saturating_sub(known.end_ns) > IDLE_NS_MAX {
-            *known = Period { start_ns, end_ns };
+        let period = periods.entry(hash).or_default();
+        if start_ns == period.start_ns {
+            period.end_ns = period.end_ns.max(end_ns);
+        } else if start_ns > period.start_ns || end_ns.saturating_sub(period.end_ns) > IDLE_NS_MAX {
+            *period = Period { start_ns, end_ns };
         }
-        start_ns == known.start_ns || start_ns == 0 || end_ns <= known.start_ns
+        start_ns == period.start_ns || start_ns == 0 || end_ns <= period.start_ns
     }
 }
