@@ -281,17 +281,14 @@ impl AlertContext {
         }
 
         // The last measurement may have been taken after the exit had freed the memory.
+        let memory_value = if exit.is_some() {
+            UsageValue::Peak
+        } else {
+            UsageValue::Latest
+        };
         let usage = [
             format_usage("cpu", &cpu, UsageValue::Latest),
-            format_usage(
-                "memory",
-                &memory,
-                if exit.is_some() {
-                    UsageValue::Peak
-                } else {
-                    UsageValue::Latest
-                },
-            ),
+            format_usage("memory", &memory, memory_value),
         ];
         let usage: Vec<_> = usage.into_iter().flatten().collect();
         let usage = (!usage.is_empty()).then(|| usage.join(", "));

@@ -121,7 +121,7 @@ pub(super) enum QueryRuleKind {
 }
 
 impl QueryRule {
-    /// Creates a rule without labels. It is an alerting rule if `is_alerting`, and otherwise a recording rule.
+    /// Creates a rule without labels.
     pub(super) fn new(name: &str, kind: QueryRuleKind, expr: &str) -> Result<Self, String> {
         let query = Query::parse(expr, &Budget::from_bytes(RULE_BYTES_MAX))
             .map_err(|error| error.to_string())?;
@@ -440,12 +440,11 @@ pub fn recording_dependencies(groups: &[RuleGroup], rule: &QueryRule) -> BTreeSe
             for (index, other) in group.rules.iter().enumerate() {
                 let is_read = other.definition.alert_id.is_none()
                     && reader.metric_names.contains(&other.definition.name);
-                if is_read
-                    && dependencies.insert(RulePosition {
-                        group: group_index,
-                        rule: index,
-                    })
-                {
+                let position = RulePosition {
+                    group: group_index,
+                    rule: index,
+                };
+                if is_read && dependencies.insert(position) {
                     unvisited.push(other);
                 }
             }

@@ -219,13 +219,13 @@ impl RuleWarning {
         }
     }
 
-    /// Returns a warning that counts as an error.
+    /// Returns a warning about a rule that is certainly wrong.
     #[must_use]
     pub fn error(text: &str) -> Self {
         Self::new(text, true)
     }
 
-    /// Returns a warning that does not count as an error.
+    /// Returns a warning about a rule that may be right.
     #[must_use]
     pub fn note(text: &str) -> Self {
         Self::new(text, false)
