@@ -113,9 +113,16 @@ fn alert_topic(rule_id: &str, labels: &Labels) -> String {
     format!("{ALERT_TOPIC_PREFIX}{rule_id}/{job}/{instance}/{hash}")
 }
 
+/// What a PromQL rule does with the result of its query.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum QueryRuleKind {
+    Alerting,
+    Recording,
+}
+
 impl QueryRule {
-    /// Creates a rule without labels. It is an alerting rule if `is_alerting`, and otherwise a recording rule.
-    pub(super) fn new(name: &str, is_alerting: bool, expr: &str) -> Result<Self, String> {
+    /// Creates a rule without labels.
+    pub(super) fn new(name: &str, kind: QueryRuleKind, expr: &str) -> Result<Self, String> {
         let query = Query::parse(expr, &Budget::from_bytes(RULE_BYTES_MAX))
             .map_err(|error| error.to_string())?;
         if !query.has_values_over_time() {
@@ -124,7 +131,7 @@ impl QueryRule {
 
         let definition = RuleDefinition {
             name: name.to_owned(),
-            alert_id: is_alerting.then(String::new),
+            alert_id: (kind == QueryRuleKind::Alerting).then(String::new),
             expr: expr.trim().to_owned(),
             ..RuleDefinition::default()
         };
@@ -415,23 +422,35 @@ impl RuleSet {
     }
 }
 
-/// Returns the recording rules whose results `rule` reads, directly or through other recording rules. Each is the index
-/// of its group and its index in the group.
-pub fn recording_dependencies(groups: &[RuleGroup], rule: &QueryRule) -> BTreeSet<(usize, usize)> {
-    let mut found = BTreeSet::new();
+/// Where a rule is in a list of groups.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct RulePosition {
+    /// The index of the rule's group.
+    pub group: usize,
+    /// The index of the rule in its group.
+    pub rule: usize,
+}
+
+/// Returns the recording rules whose results `rule` reads, directly or through other recording rules.
+pub fn recording_dependencies(groups: &[RuleGroup], rule: &QueryRule) -> BTreeSet<RulePosition> {
+    let mut dependencies = BTreeSet::new();
     let mut unvisited = vec![rule];
     while let Some(reader) = unvisited.pop() {
         for (group_index, group) in groups.iter().enumerate() {
             for (index, other) in group.rules.iter().enumerate() {
                 let is_read = other.definition.alert_id.is_none()
                     && reader.metric_names.contains(&other.definition.name);
-                if is_read && found.insert((group_index, index)) {
+                let position = RulePosition {
+                    group: group_index,
+                    rule: index,
+                };
+                if is_read && dependencies.insert(position) {
                     unvisited.push(other);
                 }
             }
         }
     }
-    found
+    dependencies
 }
 
 #[cfg(test)]

@@ -23,8 +23,18 @@ const PAUSE_MS: u64 = 10_000;
 /// The minimum time between two summaries of a flood that continues, in milliseconds.
 const SUMMARY_INTERVAL_MS: u64 = 300_000;
 
-/// The floods by destination, rule and source.
-pub(super) type Floods = HashMap<(Destination, String, String), FloodSummary>;
+/// The first summary waits this long even without `--group-wait`, so that it counts more than one alert.
+const SUMMARY_WAIT_MS_MIN: u64 = 1_000;
+
+pub(super) type Floods = HashMap<FloodKey, FloodSummary>;
+
+/// What the alerts of one flood have in common.
+#[derive(PartialEq, Eq, Hash)]
+pub(super) struct FloodKey {
+    destination: Destination,
+    rule: String,
+    source: String,
+}
 
 /// The newest summary of a flood.
 #[derive(Default)]
@@ -47,7 +57,11 @@ impl Dispatcher {
         now_ms: u64,
     ) -> bool {
         let source = SampleSource::from_topic(&alert.topic).name();
-        let key = (destination.clone(), alert.rule.clone(), source.to_owned());
+        let key = FloodKey {
+            destination: destination.clone(),
+            rule: alert.rule.clone(),
+            source: source.to_owned(),
+        };
         let is_paused = self
             .floods
             .get(&key)
@@ -83,9 +97,8 @@ impl Dispatcher {
             } else {
                 0
             };
-            // The first summary waits for a second even without `--group-wait`, so that it counts more than one alert.
             flood = FloodSummary {
-                due_ms: due_ms.max(next_ms).max(now_ms + 1000),
+                due_ms: due_ms.max(next_ms).max(now_ms + SUMMARY_WAIT_MS_MIN),
                 ..FloodSummary::default()
             };
         }

@@ -19,6 +19,9 @@ use crate::schemas::Records;
 /// By default, a topic is listed for this long after its last sample.
 const DEFAULT_RANGE_MS: u64 = 7 * 86_400_000;
 
+/// The end of a range that is open. It leaves space for the margins that the series store adds to a range.
+pub(crate) const RANGE_END_MS_MAX: i64 = i64::MAX / 2;
+
 #[derive(Debug, Deserialize)]
 #[cfg_attr(test, derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
@@ -64,25 +67,17 @@ pub(crate) async fn list(
     let words = super::search_words(search.as_deref())?;
     let from_ms = from.map_or(now_ms.saturating_sub(DEFAULT_RANGE_MS), |UnixMillis(ms)| ms);
     let is_listed = move |topic: &str, labels: Option<&Labels>| {
-        let has_words = || {
-            let text = format!(
-                "{topic} {}",
-                labels.map(Labels::to_string).unwrap_or_default()
-            )
-            .to_lowercase()
-            .replace('"', "");
-            words
-                .iter()
-                .all(|word| text.contains(&word.replace('"', "")))
-        };
         except.as_ref().is_none_or(|except| !except.matches(topic))
-            && (words.is_empty() || has_words())
+            && (words.is_empty() || has_words(topic, labels, &words))
     };
 
     context
         .query(move |reader| {
-            let mut rows =
-                reader.last_rows(&pattern, from_ms.cast_signed()..=i64::MAX / 2, &is_listed)?;
+            let mut rows = reader.last_rows(
+                &pattern,
+                from_ms.cast_signed()..=RANGE_END_MS_MAX,
+                &is_listed,
+            )?;
             let mut list = RecordList::default();
             let mut left = limit.unwrap_or(usize::MAX);
             if left > 0 {
@@ -100,6 +95,19 @@ pub(crate) async fn list(
             Ok(list.into_response_body(now_ms))
         })
         .await
+}
+
+/// Whether each of the words, which are in lower case, occurs in the topic or in a label. Quotes are ignored.
+fn has_words(topic: &str, labels: Option<&Labels>, words: &[String]) -> bool {
+    let text = format!(
+        "{topic} {}",
+        labels.map(Labels::to_string).unwrap_or_default()
+    )
+    .to_lowercase()
+    .replace('"', "");
+    words
+        .iter()
+        .all(|word| text.contains(&word.replace('"', "")))
 }
 
 #[derive(Debug, Deserialize)]

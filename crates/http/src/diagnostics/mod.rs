@@ -18,7 +18,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use self::findings::{
-    ConsumerReport, Diagnostics, Report, check_brokers, examine, is_consumer_starting,
+    ConsumerPayload, Diagnostics, NewestRecord, check_brokers, examine, is_consumer_starting,
 };
 use self::history::BrokerMetric;
 use crate::api::latest::{JsonRecord, latest_json};
@@ -92,7 +92,7 @@ pub(crate) async fn handler(
     }))
 }
 
-/// Reads the latest reports of the hosts and the consumers.
+/// Reads the newest records of the hosts and the consumers.
 async fn read_diagnostics(
     state: &SharedState,
     store: &StoreHandle,
@@ -128,17 +128,17 @@ async fn read_diagnostics(
         is_insecure: state.config.is_insecure,
         now_ms,
         requested_ms,
-        usage: reports(last(&[&usage]).await?, UsageSample::from_value),
-        host_infos: reports(last(&[topics::HOST_INFOS]).await?, |_| Some(())),
-        disks: reports(
+        usage: parse_payloads(last(&[&usage]).await?, UsageSample::from_value),
+        host_infos: parse_payloads(last(&[topics::HOST_INFOS]).await?, |_| Some(())),
+        disks: parse_payloads(
             last(&[&disks, &file_systems]).await?,
             DiskSample::from_value,
         ),
-        consumers: reports(
+        consumers: parse_payloads(
             last(&[topics::CONSUMER_STATUSES]).await?,
-            ConsumerReport::from_value,
+            ConsumerPayload::from_value,
         ),
-        deliveries: reports(last(&[&deliveries]).await?, DeliveryRecord::from_value),
+        deliveries: parse_payloads(last(&[&deliveries]).await?, DeliveryRecord::from_value),
     })
 }
 
@@ -146,51 +146,92 @@ async fn read_diagnostics(
 async fn check_accounts(store: &StoreHandle) -> Vec<Finding> {
     let mut findings = Vec::new();
     for kind in [AccountKind::Key, AccountKind::User] {
-        let accounts = store.accounts().list(kind).await.unwrap_or_default();
-        findings.extend(history::check_permissions(&accounts));
+        match store.accounts().list(kind).await {
+            Ok(accounts) => findings.extend(history::check_permissions(&accounts)),
+            Err(error) => {
+                findings.push(failed_check(
+                    "security",
+                    "the permissions of the accounts",
+                    &error.to_string(),
+                ));
+                break;
+            }
+        }
     }
     findings
 }
 
-/// Checks the series stores. A query that fails gives no finding, because the account may lack the permission for it.
+/// Checks the series stores. The queries of an account that may not read their metrics succeed, and return nothing.
 async fn check_history(store: &StoreHandle, cluster: &ClusterView) -> Vec<Finding> {
-    let mut metrics = series_metrics(store).await.unwrap_or_default();
-    // The last samples of a broker outlive it by some minutes.
-    metrics.retain(|metric| {
-        cluster.brokers.iter().any(|broker| {
-            broker.state == BrokerState::Alive && broker.id.to_string() == metric.broker
-        })
-    });
+    let metrics = series_metrics(store).await;
+    let irregular = irregular_samples(store).await;
+    history_findings(cluster, metrics, irregular)
+}
 
-    let mut findings = history::check_stores(&metrics);
-    findings.extend(irregular_samples(store).await.unwrap_or_default());
+/// Returns the findings about the series stores, and one for each query that has failed.
+fn history_findings(
+    cluster: &ClusterView,
+    metrics: Result<Vec<BrokerMetric>, Problem>,
+    irregular: Result<Vec<Finding>, Problem>,
+) -> Vec<Finding> {
+    let mut findings = match metrics {
+        Ok(mut metrics) => {
+            // The last samples of a broker outlive it by some minutes.
+            metrics.retain(|metric| {
+                cluster.brokers.iter().any(|broker| {
+                    broker.state == BrokerState::Alive && broker.id.to_string() == metric.broker
+                })
+            });
+            history::check_stores(&metrics)
+        }
+        Err(problem) => vec![failed_check("history", "the series stores", &problem.text)],
+    };
+
+    match irregular {
+        Ok(irregular) => findings.extend(irregular),
+        Err(problem) => {
+            let check = "whether all samples are stored as they were sent";
+            findings.push(failed_check("history", check, &problem.text));
+        }
+    }
     findings
+}
+
+/// Returns the finding for a check that could not be made. It is a note, because it does not show that alerts fail.
+fn failed_check(subject: &str, check: &str, cause: &str) -> Finding {
+    Finding::note(subject, format!("could not check {check}: {cause}"))
 }
 
 /// Returns a finding for each kind of reason why this broker accepts no writes. As in `/readyz`, the details are shown
 /// only if authentication is off, because they name files.
 fn check_writes(broker: u64, failures: &[ReadinessFailure], has_details: bool) -> Vec<Finding> {
-    let finding = |similar: &[ReadinessFailure]| {
-        let ReadinessFailure { summary, detail } = &similar[0];
-        let detail = if has_details {
-            format!(" ({detail})")
-        } else {
-            String::new()
-        };
-        let more = if similar.len() > 1 {
-            format!(", and {} more of this kind", similar.len() - 1)
-        } else {
-            String::new()
-        };
-        Finding::problem(
-            "writes",
-            format!("broker {broker}: {summary}{detail}{more}; see the broker's log"),
-        )
-    };
     failures
-        .chunk_by(|one, next| one.summary == next.summary)
-        .map(finding)
+        .chunk_by(|failure, next| failure.summary == next.summary)
+        .map(|similar| describe_write_failures(broker, similar, has_details))
         .collect()
+}
+
+/// Describes failures that have the same summary. There must be at least one.
+fn describe_write_failures(
+    broker: u64,
+    similar: &[ReadinessFailure],
+    has_details: bool,
+) -> Finding {
+    let ReadinessFailure { summary, detail } = &similar[0];
+    let detail = if has_details {
+        format!(" ({detail})")
+    } else {
+        String::new()
+    };
+    let more = if similar.len() > 1 {
+        format!(", and {} more of this kind", similar.len() - 1)
+    } else {
+        String::new()
+    };
+    Finding::problem(
+        "writes",
+        format!("broker {broker}: {summary}{detail}{more}; see the broker's log"),
+    )
 }
 
 /// Returns a finding if a transaction has held back the readers of its topics for long.
@@ -262,13 +303,41 @@ async fn irregular_samples(store: &StoreHandle) -> Result<Vec<Finding>, Problem>
 }
 
 /// Reads the payloads of records with `read`, and leaves out those for which it fails.
-fn reports<T>(records: Vec<JsonRecord>, read: fn(&Value) -> Option<T>) -> Vec<Report<T>> {
-    let report = |record: JsonRecord| {
-        Some(Report {
+fn parse_payloads<T>(
+    records: Vec<JsonRecord>,
+    read: fn(&Value) -> Option<T>,
+) -> Vec<NewestRecord<T>> {
+    let parse = |record: JsonRecord| {
+        Some(NewestRecord {
             payload: read(&record.payload)?,
             topic: record.topic,
             stored_ms: record.time,
         })
     };
-    records.into_iter().filter_map(report).collect()
+    records.into_iter().filter_map(parse).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_query_that_fails_is_a_finding() {
+        let cluster = ClusterView::default();
+        assert!(history_findings(&cluster, Ok(Vec::new()), Ok(Vec::new())).is_empty());
+
+        let findings = history_findings(
+            &cluster,
+            Err(Problem::unavailable("no leader")),
+            Err(Problem::internal("a corrupt block")),
+        );
+        let expected = [
+            "could not check the series stores: no leader",
+            "could not check whether all samples are stored as they were sent: a corrupt block",
+        ];
+        assert_eq!(
+            findings,
+            expected.map(|text| Finding::note("history", text.to_owned()))
+        );
+    }
 }

@@ -74,7 +74,7 @@ pub struct WorkerCandidate {
 #[derive(Debug, Clone)]
 struct WorkerStats {
     joined_s: u64,
-    done: u64,
+    succeeded: u64,
     failed: u64,
     efficiency: f64,
     reliability: f64,
@@ -86,7 +86,7 @@ impl WorkerStats {
     fn new(joined_s: u64) -> Self {
         Self {
             joined_s,
-            done: 0,
+            succeeded: 0,
             failed: 0,
             efficiency: 1.0,
             reliability: 1.0,
@@ -111,9 +111,16 @@ fn heartbeat_health(now_s: u64, heartbeat_s: u64) -> f64 {
 #[derive(Default)]
 struct BalancerState {
     worker_stats: HashMap<String, WorkerStats>,
-    /// The worker of each running task, by job, stage and task.
-    running: HashMap<(JobId, usize, usize), String>,
+    /// The worker of each running task.
+    running: HashMap<RunningTaskKey, String>,
     assignments: u64,
+}
+
+#[derive(PartialEq, Eq, Hash)]
+struct RunningTaskKey {
+    job: JobId,
+    stage: usize,
+    task: usize,
 }
 
 /// Chooses the worker for each task, on behalf of Ballista's scheduler.
@@ -162,7 +169,7 @@ impl Balancer {
                 name: name_of(&metadata.id).to_owned(),
                 slots,
                 busy,
-                done: stats.done,
+                done: stats.succeeded,
                 failed: stats.failed,
                 score: (100.0 * score).round() as u8,
             };
@@ -198,12 +205,12 @@ impl Balancer {
                 .saturating_sub(task.start_exec_time)
                 .max(1) as f64
         };
-        let done = || {
+        let successful = || {
             tasks
                 .iter()
                 .filter(|task| matches!(task.task_status, Status::Successful(_)))
         };
-        let mean = done().map(duration).sum::<f64>() / done().count().max(1) as f64;
+        let mean = successful().map(duration).sum::<f64>() / successful().count().max(1) as f64;
         let BalancerState {
             worker_stats,
             running,
@@ -214,7 +221,12 @@ impl Balancer {
             .iter()
             .filter(|task| !matches!(task.task_status, Status::Running(_)))
         {
-            let Some(id) = running.remove(&(job.clone(), stage, task.task_id)) else {
+            let key = RunningTaskKey {
+                job: job.clone(),
+                stage,
+                task: task.task_id,
+            };
+            let Some(id) = running.remove(&key) else {
                 continue;
             };
             let Some(stats) = worker_stats.get_mut(&id) else {
@@ -225,7 +237,7 @@ impl Balancer {
             let success = if has_succeeded { 1.0 } else { 0.0 };
             stats.reliability += EWMA_WEIGHT * (success - stats.reliability);
             if has_succeeded {
-                stats.done += 1;
+                stats.succeeded += 1;
                 stats.efficiency +=
                     EWMA_WEIGHT * ((mean / duration(task)).min(1.0) - stats.efficiency);
             } else {
@@ -236,10 +248,7 @@ impl Balancer {
 
     /// Removes the tasks of a job that has ended.
     pub fn remove_job(&self, job: &JobId) {
-        self.state
-            .lock()
-            .running
-            .retain(|(task_job, ..), _| task_job != job);
+        self.state.lock().running.retain(|key, _| key.job != *job);
     }
 }
 
@@ -319,7 +328,11 @@ impl DistributionPolicy for Balancer {
                 stats.last_assignment = *assignments;
             }
             running.insert(
-                (task.key.job_id.clone(), task.key.stage_id, task.key.task_id),
+                RunningTaskKey {
+                    job: task.key.job_id.clone(),
+                    stage: task.key.stage_id,
+                    task: task.key.task_id,
+                },
                 id.clone(),
             );
             bound.push((id, task));

@@ -151,11 +151,11 @@ pub(super) fn build_stored_client(
     let url = parse_url(url)
         .ok_or_else(|| FieldError::new("url", "write a URL with http:// or https://"))?;
     let service = service.or(prefix).unwrap_or_else(|| detect_service(&url));
-    let known = SERVICES.map(|built_in| built_in.name);
-    if !known.contains(&service) {
+    let service_names = SERVICES.map(|built_in| built_in.name);
+    if !service_names.contains(&service) {
         return Err(FieldError::new(
             "service",
-            format!("write one of {}", known.join(", ")),
+            format!("write one of {}", service_names.join(", ")),
         ));
     }
 
@@ -277,24 +277,26 @@ impl WebhookClient {
 /// Converts an HTTP error to a failure. The error's own text is left out, because it contains the URL, which may hold a
 /// token.
 fn classify_error(error: &reqwest::Error) -> DeliveryError {
-    if let Some(reason) = describe_certificate_error("the webhook", &root_cause(error)) {
-        DeliveryError::Permanent { reason }
-    } else if error.is_connect() {
+    if let Some(reason) = describe_certificate_error("the webhook", error) {
+        return DeliveryError::Permanent { reason };
+    }
+    if error.is_connect() {
         let reason = format!("the webhook cannot be reached ({})", root_cause(error));
-        DeliveryError::Transient {
+        return DeliveryError::Transient {
             reason,
             retry_after: None,
             is_outage: true,
-        }
-    } else if error.is_timeout() {
-        DeliveryError::Unknown {
-            reason: "the webhook does not respond in time".to_owned(),
-        }
-    } else {
-        let reason = format!(
-            "the connection to the webhook broke ({})",
-            root_cause(error)
-        );
-        DeliveryError::Unknown { reason }
+        };
     }
+    if error.is_timeout() {
+        return DeliveryError::Unknown {
+            reason: "the webhook does not respond in time".to_owned(),
+        };
+    }
+
+    let reason = format!(
+        "the connection to the webhook broke ({})",
+        root_cause(error)
+    );
+    DeliveryError::Unknown { reason }
 }

@@ -218,4 +218,16 @@ impl RuleWarning {
             is_error,
         }
     }
+
+    /// Returns a warning about a rule that is certainly wrong.
+    #[must_use]
+    pub fn error(text: &str) -> Self {
+        Self::new(text, true)
+    }
+
+    /// Returns a warning about a rule that may be right.
+    #[must_use]
+    pub fn note(text: &str) -> Self {
+        Self::new(text, false)
+    }
 }
