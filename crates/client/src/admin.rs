@@ -85,6 +85,13 @@ impl fmt::Debug for AdminClient {
     }
 }
 
+/// The part of an error response that the client uses.
+#[derive(Default, serde::Deserialize)]
+struct ProblemDetails {
+    /// The broker's explanation. Another program's response has none.
+    error: Option<String>,
+}
+
 /// Why a request to one broker failed.
 enum RequestError {
     /// The request was not sent, or the broker is still starting. Holds the reason.
@@ -600,8 +607,17 @@ async fn decode_json<T: DeserializeOwned>(url: &str, response: Response) -> Resu
 async fn error_from_response(address: &str, path: &str, response: Response) -> RequestError {
     let status = response.status();
     let url = format!("{}://{address}{path}", response.url().scheme());
-    let response: Value = response.json().await.unwrap_or_default();
-    let message = match (response.get("error").and_then(Value::as_str), status) {
+    let problem: ProblemDetails = response.json().await.unwrap_or_default();
+    error_from_problem(address, &url, status, problem)
+}
+
+fn error_from_problem(
+    address: &str,
+    url: &str,
+    status: StatusCode,
+    problem: ProblemDetails,
+) -> RequestError {
+    let message = match (problem.error, status) {
         (Some(text), StatusCode::UNAUTHORIZED) => {
             return RequestError::login(
                 address,
@@ -609,9 +625,10 @@ async fn error_from_response(address: &str, path: &str, response: Response) -> R
             );
         }
         (Some(text), StatusCode::SERVICE_UNAVAILABLE) if text.starts_with(BROKER_STARTING) => {
-            return RequestError::NotSent(text.to_owned());
+            return RequestError::NotSent(text);
         }
-        (Some(text), _) => format!("{url} refuses: {text}"),
+        // The reason comes first, because a status line may have space only for the beginning.
+        (Some(text), _) => format!("{text} (refused by {url})"),
         (None, StatusCode::NOT_FOUND) => {
             format!("{url} was not found: is this the HTTP port of a broker?")
         }
@@ -633,4 +650,27 @@ fn root_cause(error: &reqwest::Error) -> String {
         cause = source;
     }
     error_text(cause)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const URL: &str = "http://b1:7070/cluster";
+
+    fn request_error(status: StatusCode, text: &str) -> RequestError {
+        let problem = ProblemDetails {
+            error: Some(text.to_owned()),
+        };
+        error_from_problem("b1:7070", URL, status, problem)
+    }
+
+    #[test]
+    fn a_refusal_begins_with_its_reason() {
+        let RequestError::Rejected(error) = request_error(StatusCode::FORBIDDEN, "ada may not")
+        else {
+            panic!("not a rejection");
+        };
+        assert_eq!(error.to_string(), format!("ada may not (refused by {URL})"));
+    }
 }

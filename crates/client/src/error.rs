@@ -87,7 +87,7 @@ pub enum ClientError {
     Http {
         /// The status code of the response.
         status: u16,
-        /// The URL of the request, and the broker's explanation.
+        /// The broker's explanation, and the URL of the request.
         message: String,
     },
 }

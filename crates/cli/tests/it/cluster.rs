@@ -157,7 +157,7 @@ fn a_query_fails_over_to_a_broker_that_responds() {
     let failing_brokers = format!("--http={unreachable},{}", first.address);
     let text = error_of(&["cluster", &failing_brokers]);
     assert!(
-        text.contains("refuses: not formed yet: broker 3 is missing"),
+        text.contains("not formed yet: broker 3 is missing (refused by http://"),
         "{text}"
     );
 
@@ -229,7 +229,7 @@ fn the_brokers_error_message_is_shown() {
     let flag = format!("--http={}", http.address);
     let text = error_of(&["debug", "fault", "2", "dead", &flag]);
     assert!(
-        text.contains("refuses: start broker 2 with --allow-faults"),
+        text.contains("start broker 2 with --allow-faults (refused by http://"),
         "{text}"
     );
 
