@@ -51,11 +51,21 @@ pub async fn print(mut app: App, http: &HttpArgs, output: &OutputArgs) -> anyhow
         .collect();
     output.table(&HEADER, &cells, &values.into())?;
     if rows.is_empty() && output.format() == Format::Table {
-        anstream::eprintln!(
-            "no container is listed: `aklight producer` monitors a host and its containers"
-        );
+        anstream::eprintln!("{}", empty_list_hint(&app));
     }
     Ok(())
+}
+
+/// Explains why the list has no rows.
+pub fn empty_list_hint(app: &App) -> String {
+    match app.model.container_count {
+        0 => "no container is listed: `aklight producer` monitors a host and its containers"
+            .to_owned(),
+        count => format!(
+            "no container matches '{}': without --match, the list has {count}",
+            app.filter.text()
+        ),
+    }
 }
 
 /// Returns an overview with all containers. It takes several requests if there are more than one response can list.

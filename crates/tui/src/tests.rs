@@ -16,7 +16,7 @@ use super::app::{App, KeyEffect};
 use super::detail::ContainerCharts;
 use super::draw::{Theme, draw};
 use super::metrics::{MetricList, NewRule};
-use super::once::row_json;
+use super::once::{empty_list_hint, row_json};
 use super::record::ContainerKey;
 use super::requests::{AlertList, BrokerRequest, BrokerResponse, alert_selections};
 use super::rows::{self, RowFilter};
@@ -941,6 +941,18 @@ fn an_empty_list_shows_how_to_get_started() {
     let mut app = sample_app();
     press(&mut app, "/nobody");
     assert_shows(&mut app, 80, &["0 of 3", "esc shows all"]);
+}
+
+#[test]
+fn a_printed_list_without_a_match_names_the_filter() {
+    assert!(empty_list_hint(&app()).contains("aklight producer"));
+
+    let mut app = sample_app();
+    app.filter = RowFilter::new("nobody");
+    assert_eq!(
+        empty_list_hint(&app),
+        "no container matches 'nobody': without --match, the list has 3"
+    );
 }
 
 #[test]
