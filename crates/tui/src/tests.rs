@@ -364,6 +364,20 @@ fn a_host_shows_the_fullest_of_its_disks() {
 }
 
 #[test]
+fn hosts_that_are_down_are_listed_first() {
+    let mut app = app();
+    let mut hosts: Vec<_> = (1..=5)
+        .map(|number| entity(&format!("host{number}"), "", "up", &json!({})))
+        .collect();
+    hosts.push(entity("host6", "", "down", &json!({})));
+    show(&mut app, hosts);
+
+    let shown = screen(&mut app, 80, 24);
+    assert!(shown[1].starts_with("○ host6"), "{shown:?}");
+    assert!(shown[4].contains("and 3 more"), "{shown:?}");
+}
+
+#[test]
 fn a_sparkline_combines_the_history_with_each_overview() {
     let mut app = sample_app();
     let cpu = line("metrics/docker/web/db/cpu", "value", &[(30, 400.0)]);

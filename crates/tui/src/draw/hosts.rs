@@ -72,9 +72,8 @@ pub fn height(app: &App) -> u16 {
 
 pub fn draw(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     let mut hosts: Vec<_> = app.model.hosts.iter().collect();
-    // Hosts that have stopped sending samples are sorted last, so that they are the first to be left out if there is no
-    // space for all.
-    hosts.sort_by_key(|(_, host)| host.usage.is_stale);
+    // Hosts that have stopped sending samples need attention, so they are the last to be left out.
+    hosts.sort_by_key(|(_, host)| !host.usage.is_stale);
     let shown = if hosts.len() > LINES_MAX {
         LINES_MAX - 1
     } else {
