@@ -31,25 +31,22 @@ fn sample<'a>(entity: &'a MonitoredEntity, metric: &str) -> Option<JsonPayload<'
 pub struct CpuSample {
     /// The CPU use, in percent of one CPU.
     pub percent: f64,
-    pub cpus: f64,
-    /// The limit of the CPU use, as a number of CPUs; 0 means that there is no limit.
-    pub limit_cpus: f64,
+    /// The number of the host's CPUs, if the sample states it.
+    pub cpus: Option<f64>,
+    /// The limit of the CPU use, as a number of CPUs.
+    pub limit_cpus: Option<f64>,
 }
 
 impl CpuSample {
-    /// Returns the CPU use as a fraction of the CPU limit, or of all CPUs if there is no limit. The result can exceed
-    /// 1.
+    /// Returns the CPU use as a fraction of the available CPUs, or of one CPU if their number is unknown. The result
+    /// can exceed 1.
     pub fn utilization(&self) -> f64 {
-        self.percent / 100.0 / self.available()
+        self.percent / 100.0 / self.available().unwrap_or(1.0)
     }
 
     /// Returns the number of CPUs that may be used: the limit, or all CPUs if there is none.
-    pub fn available(&self) -> f64 {
-        if self.limit_cpus > 0.0 {
-            self.limit_cpus
-        } else {
-            self.cpus.max(1.0)
-        }
+    pub fn available(&self) -> Option<f64> {
+        self.limit_cpus.or(self.cpus)
     }
 }
 
@@ -112,8 +109,8 @@ impl ResourceUsage {
             interval_ms: newest.map_or(0, |newest| newest.count("interval_ms")),
             cpu: cpu.map(|cpu| CpuSample {
                 percent: cpu.amount("value"),
-                cpus: cpu.amount("cpus"),
-                limit_cpus: cpu.amount("limit_cpus"),
+                cpus: cpu.positive("cpus"),
+                limit_cpus: cpu.positive("limit_cpus"),
             }),
             memory: sample(entity, "memory").map(|memory| MemorySample {
                 percent: memory.amount("value"),
@@ -218,8 +215,7 @@ pub struct ContainerInfo {
     pub image: String,
     /// When the container was started, in Unix milliseconds by the broker's clock; 0 if that is not known.
     pub started_ms: u64,
-    /// The CPU limit; 0 means none.
-    pub limit_cpus: f64,
+    pub limit_cpus: Option<f64>,
     /// The memory limit; 0 means none.
     pub limit_bytes: f64,
     pub previous_name: String,
@@ -241,7 +237,7 @@ impl ContainerInfo {
             id: payload.text("id"),
             image: payload.text("image"),
             started_ms,
-            limit_cpus: payload.amount("limit_cpus"),
+            limit_cpus: payload.positive("limit_cpus"),
             limit_bytes: payload.amount("limit_bytes"),
             previous_name: payload.text("formerly"),
             network: payload.text("network"),

@@ -62,6 +62,11 @@ impl<'a> JsonPayload<'a> {
         self.number(field).unwrap_or(0.0).max(0.0)
     }
 
+    /// Returns a field as a number above 0. Producers write 0 for a limit or a count that they do not have.
+    pub fn positive(&self, field: &str) -> Option<f64> {
+        self.number(field).filter(|number| *number > 0.0)
+    }
+
     /// Returns a field as an unsigned integer; 0 if there is none.
     pub fn count(&self, field: &str) -> u64 {
         let value = self.fields.get(field);

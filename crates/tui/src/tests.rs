@@ -452,6 +452,27 @@ fn a_container_is_shown_with_its_charts_and_its_last_minute() {
 }
 
 #[test]
+fn an_unknown_number_of_cpus_is_not_shown() {
+    let mut app = app();
+    let metrics = json!({ "cpu": { "value": 12.5 } });
+    let host = entity("web", "", "up", &metrics);
+    let container = entity("web", "db", "running", &metrics);
+    show(&mut app, vec![host, container]);
+    let host_line = screen(&mut app, 80, 24).remove(1);
+    assert!(
+        host_line.contains("12.5%") && !host_line.contains(" of "),
+        "{host_line}"
+    );
+
+    press(&mut app, "⏎");
+    let shown = screen(&mut app, 80, 24).join("\n");
+    assert!(
+        shown.contains("CPU 12.5%") && !shown.contains("CPUs"),
+        "{shown}"
+    );
+}
+
+#[test]
 fn longer_charts_show_the_peak_of_each_step() {
     let mut app = sample_app();
     press(&mut app, "n↓↓⏎t");

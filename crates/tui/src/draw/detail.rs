@@ -207,9 +207,11 @@ fn chart_specs<'a>(
             theme.utilization(utilization),
         ));
         cpu.extend(bar(theme, utilization, 8));
-        let suffix = match info.map_or(sample.limit_cpus, |info| info.limit_cpus) {
-            limit if limit > 0.0 => format!(" limit {} CPUs ", format_decimal(limit)),
-            _ => format!(" of {} CPUs ", format_decimal(sample.cpus)),
+        let limit_cpus = info.map_or(sample.limit_cpus, |info| info.limit_cpus);
+        let suffix = match (limit_cpus, sample.cpus) {
+            (Some(limit), _) => format!(" limit {} CPUs ", format_decimal(limit)),
+            (None, Some(cpus)) => format!(" of {} CPUs ", format_decimal(cpus)),
+            (None, None) => " ".to_owned(),
         };
         cpu.push(Span::styled(suffix, dim));
     }

@@ -162,7 +162,11 @@ fn row<'a>(
     match usage.cpu {
         Some(cpu) => {
             let used = percent(100.0 * cpu.utilization());
-            let cpus = cpu.available();
+            let text = match cpu.available() {
+                Some(cpus) => format!("{used}% of {}", format_decimal(cpus)),
+                None => format!("{used}%"),
+            };
+            let min_top = PERCENT_AXIS_MIN * cpu.available().unwrap_or(1.0);
             let peaks = usage.cpu_series.peaks(
                 app.now_ms,
                 SPARKLINE_STEP_MS,
@@ -171,8 +175,8 @@ fn row<'a>(
             cells.extend([
                 Cell::from(Span::styled("CPU", dim)),
                 Line::from(bar(theme, cpu.utilization(), layout.bar)).into(),
-                right_aligned_cell(format!("{used}% of {}", format_decimal(cpus))),
-                sparkline(&peaks, PERCENT_AXIS_MIN * cpus, theme.sparkline()).into(),
+                right_aligned_cell(text),
+                sparkline(&peaks, min_top, theme.sparkline()).into(),
             ]);
         }
         None => cells.extend([const { "" }; 4].map(Cell::from)),
