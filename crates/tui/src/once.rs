@@ -29,6 +29,13 @@ const HEADER: [&str; 11] = [
     "UPTIME",
 ];
 
+/// Whether the user may read the alerts. If not, an overview lists none, even if some are firing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AlertAccess {
+    Allowed,
+    Forbidden,
+}
+
 /// Prints the list of containers.
 pub async fn print(mut app: App, http: &HttpArgs, output: &OutputArgs) -> anyhow::Result<()> {
     let overview = all_containers(http).await?;
@@ -43,12 +50,12 @@ pub async fn print(mut app: App, http: &HttpArgs, output: &OutputArgs) -> anyhow
     let mut output = Output::new(output);
     let cells: Vec<Vec<String>> = rows.iter().map(row_cells).collect();
     // The table has no column of alerts, and a broker audits each refused request.
-    let alerts_forbidden =
-        output.format() != Format::Table && http.any_broker().call(are_alerts_forbidden).await?;
-    let values: Vec<Value> = rows
-        .iter()
-        .map(|row| row_json(row, alerts_forbidden))
-        .collect();
+    let alert_access = if output.format() == Format::Table {
+        AlertAccess::Allowed
+    } else {
+        http.any_broker().call(fetch_alert_access).await?
+    };
+    let values: Vec<Value> = rows.iter().map(|row| row_json(row, alert_access)).collect();
     output.table(&HEADER, &cells, &values.into())?;
     if rows.is_empty() && output.format() == Format::Table {
         anstream::eprintln!("{}", empty_list_hint(&app));
@@ -85,14 +92,13 @@ async fn all_containers(http: &HttpArgs) -> anyhow::Result<Overview> {
     Ok(overview)
 }
 
-/// Whether the user may not read the alerts. An overview then lists none, even if some are firing.
-async fn are_alerts_forbidden(admin: &AdminClient) -> Result<bool, ClientError> {
+async fn fetch_alert_access(admin: &AdminClient) -> Result<AlertAccess, ClientError> {
     match admin
         .latest_records_matching(topics::ALL_ALERTS, "state=firing", 0, 1)
         .await
     {
-        Ok(_) => Ok(false),
-        Err(ClientError::Http { status: 403, .. }) => Ok(true),
+        Ok(_) => Ok(AlertAccess::Allowed),
+        Err(ClientError::Http { status: 403, .. }) => Ok(AlertAccess::Forbidden),
         Err(error) => Err(error),
     }
 }
@@ -137,7 +143,9 @@ fn row_cells(row: &ContainerRow<'_>) -> Vec<String> {
 }
 
 /// Returns a container as JSON. Measured values are null if they are unknown or the container does not run.
-pub fn row_json(row: &ContainerRow<'_>, alerts_forbidden: bool) -> Value {
+///
+/// `alerts_firing` is null if the user may not read the alerts, because 0 would claim that none is firing.
+pub fn row_json(row: &ContainerRow<'_>, alert_access: AlertAccess) -> Value {
     let container = row.container;
     let usage = &container.usage;
     let state = container.state.as_ref();
@@ -148,7 +156,8 @@ pub fn row_json(row: &ContainerRow<'_>, alerts_forbidden: bool) -> Value {
     let network = if is_running { usage.network } else { None };
     let disk = if is_running { usage.disk } else { None };
 
-    let alerts_firing = (row.alerts > 0 || !alerts_forbidden).then_some(row.alerts);
+    let is_count_known = row.alerts > 0 || alert_access == AlertAccess::Allowed;
+    let alerts_firing = is_count_known.then_some(row.alerts);
 
     let mut value = json!({
         "name": row.name,

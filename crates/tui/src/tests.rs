@@ -16,7 +16,7 @@ use super::app::{App, KeyEffect};
 use super::detail::ContainerCharts;
 use super::draw::{Theme, draw};
 use super::metrics::{MetricList, NewRule};
-use super::once::{empty_list_hint, row_json};
+use super::once::{AlertAccess, empty_list_hint, row_json};
 use super::record::ContainerKey;
 use super::requests::{AlertList, BrokerRequest, BrokerResponse, alert_selections};
 use super::rows::{self, RowFilter};
@@ -582,8 +582,8 @@ fn alerts_that_may_not_be_read_are_not_counted() {
     assert!(!screen(&mut app, 80, 24).join("\n").contains("0 firing"));
 
     let rows = app.rows();
-    assert!(row_json(&rows[0], true)["alerts_firing"].is_null());
-    assert_eq!(row_json(&rows[0], false)["alerts_firing"], 0);
+    assert!(row_json(&rows[0], AlertAccess::Forbidden)["alerts_firing"].is_null());
+    assert_eq!(row_json(&rows[0], AlertAccess::Allowed)["alerts_firing"], 0);
 }
 
 #[test]
