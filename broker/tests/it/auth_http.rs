@@ -797,6 +797,12 @@ fn user_actions_are_attributed_and_never_partly_applied() {
     forget(&topic).expect_status(403);
     let no_read = bearer(&fixture.create_key("no-read", &["consumer *", "write consumers/#"]));
     forget(&no_read).expect_status(403);
+    let no_write = bearer(&fixture.create_key("no-write", &["read #"]));
+    let refusal = forget(&no_write).expect_status(403).field("error");
+    assert!(
+        refusal.ends_with("'write info/docker/+' or 'write consumers/+'"),
+        "{refusal}"
+    );
     fixture
         .raw("POST /metrics/b", &id, "not a number")
         .expect_status(403);

@@ -46,6 +46,8 @@ pub enum RoutePolicy {
     Authenticated,
     /// This permission for at least one topic. The store checks the specific topics of the request.
     AnyTopic(Permission),
+    /// Like `AnyTopic`, for a route whose topics the client does not name. A refusal names these patterns for them.
+    AnyTopicWithHint(Permission, &'static [&'static str]),
     /// One of these permissions for at least one topic or queue. The store checks the specific topics and queues.
     AnyPermission(&'static [Permission]),
     /// This permission for all topics of a pattern.
@@ -209,6 +211,15 @@ impl AuthLayer {
             RoutePolicy::Public | RoutePolicy::Login | RoutePolicy::Authenticated => return Ok(()),
             RoutePolicy::AnyTopic(permission) => {
                 let required = format_args!("{permission} PATTERN");
+                principal.authorize(&self.action, required, |acl| acl.has_any(permission))?
+            }
+            RoutePolicy::AnyTopicWithHint(permission, patterns) => {
+                let alternatives: Vec<_> = patterns
+                    .iter()
+                    .map(|pattern| format!("{permission} {pattern}"))
+                    .collect();
+                // The message supplies the outer quotes.
+                let required = alternatives.join("' or '");
                 principal.authorize(&self.action, required, |acl| acl.has_any(permission))?
             }
             RoutePolicy::AnyPermission(permissions) => {

@@ -311,7 +311,12 @@ fn broker_routes() -> Vec<Route> {
             actions::handler
         )
         .with_class(Interactive),
-        post!("/api/forget", AnyTopic(Write), forget::handler).with_class(Interactive),
+        post!(
+            "/api/forget",
+            RoutePolicy::AnyTopicWithHint(Write, forget::TOMBSTONE_PATTERNS),
+            forget::handler
+        )
+        .with_class(Interactive),
         post!(
             "/metrics/{*topic}",
             AnyTopic(Write),

@@ -28,6 +28,9 @@ use crate::body::{JsonBody, done_response};
 use crate::problem::Problem;
 use crate::{AuthenticatedStore, SharedState};
 
+/// The topics of the tombstones of hosts and of consumers.
+pub(crate) const TOMBSTONE_PATTERNS: &[&str] = &["info/docker/+", topics::CONSUMER_STATUSES];
+
 /// Hides a host or a consumer that has stopped, until it sends again.
 ///
 /// The request is stored as a record of `info/docker/{producer}` or `consumers/{consumer}`.

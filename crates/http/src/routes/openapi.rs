@@ -164,7 +164,9 @@ fn common_errors(operation: &Value, route: &Route) -> Vec<(&'static str, String)
         RoutePolicy::Login | RoutePolicy::Authenticated => {
             Some("The request is not allowed".to_owned())
         }
-        RoutePolicy::AnyTopic(permission) => Some(requires(format!("`{permission} PATTERN`"))),
+        RoutePolicy::AnyTopic(permission) | RoutePolicy::AnyTopicWithHint(permission, _) => {
+            Some(requires(format!("`{permission} PATTERN`")))
+        }
         RoutePolicy::AnyPermission(permissions) => {
             let names: Vec<_> = permissions
                 .iter()
