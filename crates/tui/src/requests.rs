@@ -19,7 +19,7 @@ use aklight_protocol::api::{
 use aklight_protocol::jobs::{SERVER, STATUS};
 use aklight_protocol::monitoring::{ActionRecord, topics};
 use aklight_protocol::worker_report::{REPORT_TTL_MS, REPORTS_PATTERN};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::alert::AlertAction;
 use super::detail::{ContainerCharts, EVENTS_MAX, TimeRange};
@@ -296,15 +296,18 @@ impl RequestSender {
     }
 
     /// Requests the queues, and the recent reports of their workers.
-    async fn fetch_queues(&self, now_ms: u64) -> anyhow::Result<QueuesSnapshot> {
-        let queues: Value = self.admin.get("/messages/queues").await?;
-        let pattern = REPORTS_PATTERN.replace('+', "%2B");
-        let from = now_ms.saturating_sub(REPORT_TTL_MS);
-        let path = format!("/api/last?match={pattern}&from={from}");
+    async fn fetch_queues(&self, now_ms: u64) -> Result<QueuesSnapshot, ClientError> {
+        let queues = self.admin.queues().await?;
+
         // A failure of this request is tolerated, because an account may see queues without permission to read the
         // reports.
-        let reports = self.admin.get::<Value>(&path).await.ok();
-        Ok(QueuesSnapshot::new(&queues, reports.as_ref())?)
+        let from_ms = now_ms.saturating_sub(REPORT_TTL_MS);
+        let reports = self
+            .admin
+            .latest_records_since(REPORTS_PATTERN, from_ms)
+            .await
+            .ok();
+        Ok(QueuesSnapshot::new(queues, reports.as_ref()))
     }
 
     async fn fetch_metrics(&self, query: &MetricsQuery, now_ms: u64) -> anyhow::Result<MetricList> {

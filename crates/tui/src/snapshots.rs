@@ -4,11 +4,10 @@ use std::collections::BTreeMap;
 
 use aklight_client::{ClusterInfo, Message};
 use aklight_common::queue::QueueView;
-use aklight_protocol::api::ClusterView;
+use aklight_protocol::api::{ClusterView, LatestRecords, RecordView};
 use aklight_protocol::jobs::{JobStatus, JobsServerLease};
 use aklight_protocol::worker_report::{WorkerReport, parse_topic};
 use serde::Deserialize;
-use serde_json::Value;
 
 /// Two descriptions of the cluster: the one that clients get (`info`), and the brokers' internal state (`view`).
 #[derive(Debug, Default)]
@@ -31,6 +30,22 @@ pub struct QueueWorker {
     pub report: WorkerReport,
 }
 
+impl QueueWorker {
+    /// Returns `None` if the record is not a report, or if its worker has ended.
+    fn from_record(record: &RecordView) -> Option<Self> {
+        let (queue, name) = parse_topic(&record.topic)?;
+        let report = WorkerReport::deserialize(&record.payload).ok()?;
+        if report.ended {
+            return None;
+        }
+        Some(Self {
+            queue: queue.to_owned(),
+            name: name.to_owned(),
+            report,
+        })
+    }
+}
+
 /// All queues and workers that the user may see.
 #[derive(Debug)]
 pub struct QueuesSnapshot {
@@ -41,26 +56,16 @@ pub struct QueuesSnapshot {
 }
 
 impl QueuesSnapshot {
-    /// Reads the responses of `/messages/queues` and `/api/last`. A record that is not a report is left out.
-    pub fn new(queues: &Value, reports: Option<&Value>) -> serde_json::Result<Self> {
-        let worker = |record: &Value| {
-            let (queue, name) = parse_topic(record["topic"].as_str()?)?;
-            let report = WorkerReport::deserialize(&record["payload"])
-                .ok()
-                .filter(|report| !report.ended)?;
-            Some(QueueWorker {
-                queue: queue.to_owned(),
-                name: name.to_owned(),
-                report,
-            })
-        };
-
-        let records = reports.and_then(|reports| reports["records"].as_array());
-        let workers = records.map(|records| records.iter().filter_map(worker).collect());
-        Ok(Self {
-            queues: Vec::deserialize(&queues["queues"])?,
-            workers,
-        })
+    /// `reports` holds the newest record of each worker, or is `None` if these could not be read.
+    pub fn new(queues: Vec<QueueView>, reports: Option<&LatestRecords>) -> Self {
+        let workers = reports.map(|reports| {
+            reports
+                .records
+                .iter()
+                .filter_map(QueueWorker::from_record)
+                .collect()
+        });
+        Self { queues, workers }
     }
 }
 

@@ -1,6 +1,7 @@
 //! Tests of `aklight top`. The input is the responses of a broker. The output is the text on a terminal of 80 columns.
 
 use aklight_client::{BrokerInfo, ClusterInfo, Message, PartitionInfo};
+use aklight_common::queue::QueueView;
 use aklight_common::{BrokerId, Offset, PartitionId, Topic};
 use aklight_protocol::api::{
     ContainerOrder, EntityList, History, LatestRecords, MonitoredEntity, Overview, RecordView,
@@ -693,20 +694,18 @@ fn the_cluster_page_works_without_the_lag_of_replicas() {
     assert_screen(&mut app, include_str!("tests/cluster.txt"));
 }
 
-fn queue(name: &str, [waiting, delayed, in_flight, done]: [u64; 4]) -> Value {
+fn queue(name: &str, [waiting, delayed, in_flight, done]: [u64; 4]) -> QueueView {
     let unfinished = waiting + delayed + in_flight;
-    json!({ "name": name, "partition": 0, "settings": {}, "created_ms": 0, "changed_ms": 0, "bytes": 0,
+    let view = json!({ "name": name, "partition": 0, "settings": {}, "created_ms": 0, "changed_ms": 0, "bytes": 0,
             "oldest_ms": (unfinished > 0).then_some(NOW_MS - 245_000),
             "counts": { "sent": unfinished + done, "ready": waiting, "delayed": delayed, "in_flight": in_flight,
-                        "moving": 0, "done": done, "dead_lettered": 0 } })
+                        "moving": 0, "done": done, "dead_lettered": 0 } });
+    serde_json::from_value(view).expect("a queue")
 }
 
-fn show_queues(app: &mut App, queues: &[Value], reports: &[Value]) {
-    let queues = QueuesSnapshot::new(
-        &json!({ "queues": queues }),
-        Some(&json!({ "records": reports })),
-    );
-    app.on_response(BrokerResponse::Queues(queues.expect("queues")));
+fn show_queues(app: &mut App, queues: &[QueueView], reports: &[RecordView]) {
+    let snapshot = QueuesSnapshot::new(queues.to_vec(), Some(&records(reports.to_vec())));
+    app.on_response(BrokerResponse::Queues(snapshot));
 }
 
 #[test]
@@ -714,7 +713,12 @@ fn queues_are_shown_with_their_workers() {
     let report = |names: &str, breaker: &str, reason: Option<&str>, exited: bool| {
         let payload = json!({ "ts": 0, "breaker": breaker, "jobs": 4, "running": 2, "done": 917,
                               "failed": reason.map_or(0, |_| 5), "reason": reason, "ended": exited });
-        json!({ "topic": format!("workers/{names}"), "payload": payload })
+        RecordView {
+            topic: format!("workers/{names}"),
+            time: NOW_MS,
+            payload,
+            other: serde_json::Map::new(),
+        }
     };
     let mut app = sample_app();
     press(&mut app, "4");

@@ -183,6 +183,20 @@ impl AdminClient {
             .await
     }
 
+    /// Like [`Self::latest_records`], for the records that a broker has received since `from_ms`.
+    ///
+    /// # Errors
+    /// Fails in the same cases as [`Self::get`].
+    pub async fn latest_records_since(
+        &self,
+        pattern: &str,
+        from_ms: u64,
+    ) -> Result<LatestRecords, ClientError> {
+        let from = from_ms.to_string();
+        let parameters = [("match", pattern), ("from", from.as_str())];
+        self.get(&with_query("/api/last", &parameters)).await
+    }
+
     /// Evaluates a PromQL expression at a time in Unix milliseconds. The default is the broker's time.
     ///
     /// # Errors
