@@ -12,11 +12,11 @@ mod queries;
 mod queues;
 mod settings;
 
-use std::fmt;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
+use std::{fmt, io};
 
 use aklight_common::{Offset, PartitionId, boxed};
 use aklight_protocol::api::{
@@ -93,12 +93,22 @@ struct ProblemDetails {
 }
 
 /// Why a request to one broker failed.
+#[derive(Debug, thiserror::Error)]
 enum RequestError {
-    /// The request was not sent, or the broker is still starting. Holds the reason.
-    NotSent(String),
-    /// The request may have arrived, but no response came. Holds the reason.
-    NoResponse(String),
+    #[error("{}", error_text(.0))]
+    Resolve(io::Error),
+    #[error("its name was not resolved in time")]
+    ResolveTimedOut,
+    #[error("{}", root_cause(.0))]
+    Connect(reqwest::Error),
+    /// The broker is starting, and has not executed the request. Holds its explanation.
+    #[error("{0}")]
+    Starting(String),
+    /// The request may have arrived, but no response came.
+    #[error("{}", root_cause(.0))]
+    NoResponse(reqwest::Error),
     /// The login failed, or the broker rejected the request.
+    #[error(transparent)]
     Rejected(ClientError),
 }
 
@@ -108,6 +118,39 @@ impl RequestError {
             broker: address.to_owned(),
             error,
         })
+    }
+}
+
+/// The failures of one request at the brokers that were tried.
+#[derive(Default)]
+struct FailedAttempts {
+    /// Each URL that has not responded, with the reason.
+    tried: Vec<String>,
+    is_starting: bool,
+    first_rejection: Option<ClientError>,
+}
+
+impl FailedAttempts {
+    fn add(&mut self, url: &str, error: RequestError) {
+        match error {
+            RequestError::Rejected(rejection) => {
+                self.first_rejection.get_or_insert(rejection);
+            }
+            error => {
+                self.is_starting |= matches!(error, RequestError::Starting(_));
+                self.tried.push(format!("{url} ({error})"));
+            }
+        }
+    }
+
+    fn into_error(self) -> ClientError {
+        match self.first_rejection {
+            Some(rejection) => rejection,
+            None => ClientError::NoHttpBroker {
+                tried: self.tried.join(", "),
+                is_starting: self.is_starting,
+            },
+        }
     }
 }
 
@@ -170,18 +213,12 @@ impl AdminClient {
     /// [`ClientError::Http`] or [`ClientError::Login`] if a broker rejects the request. [`ClientError::NoHttpBroker`],
     /// which is retryable, if none responds.
     pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, ClientError> {
-        let mut failures = Vec::new();
-        let mut rejection = None;
+        let mut failures = FailedAttempts::default();
         for index in self.attempt_order() {
-            let url = format!("http://{}{path}", self.addresses[index]);
+            let address = &self.addresses[index];
+            let url = format!("http://{address}{path}");
             match self
-                .send(
-                    &self.addresses[index],
-                    Method::GET,
-                    path,
-                    None,
-                    QUERY_TIMEOUT,
-                )
+                .send(address, Method::GET, path, None, QUERY_TIMEOUT)
                 .await
             {
                 Ok(response) => {
@@ -189,16 +226,10 @@ impl AdminClient {
                     self.preferred.store(index, Ordering::Relaxed);
                     return decode_json(&url, response).await;
                 }
-                Err(RequestError::Rejected(error)) => rejection = rejection.or(Some(error)),
-                Err(RequestError::NotSent(reason) | RequestError::NoResponse(reason)) => {
-                    failures.push(format!("{url} ({reason})"));
-                }
+                Err(error) => failures.add(&url, error),
             }
         }
-
-        Err(rejection.unwrap_or_else(|| ClientError::NoHttpBroker {
-            tried: failures.join(", "),
-        }))
+        Err(failures.into_error())
     }
 
     /// Sends a request that is not idempotent, so the next broker is tried only if the
@@ -228,7 +259,7 @@ impl AdminClient {
         body: Option<&Value>,
         wait: Duration,
     ) -> Result<T, ClientError> {
-        let mut failures = Vec::new();
+        let mut failures = FailedAttempts::default();
         for index in self.attempt_order() {
             let address = &self.addresses[index];
             let url = format!("http://{address}{path}");
@@ -238,26 +269,23 @@ impl AdminClient {
             {
                 Ok(response) => return decode_json(&url, response).await,
                 Err(RequestError::Rejected(error)) => return Err(error),
-                Err(RequestError::NotSent(reason)) => failures.push(format!("{url} ({reason})")),
-                Err(RequestError::NoResponse(reason)) => {
+                Err(RequestError::NoResponse(error)) => {
+                    let reason = root_cause(&error);
                     return Err(ClientError::OutcomeUnknown { url, reason });
                 }
+                Err(error) => failures.add(&url, error),
             }
         }
-
-        Err(ClientError::NoHttpBroker {
-            tried: failures.join(", "),
-        })
+        Err(failures.into_error())
     }
 
     /// Sends a request that changes nothing and has a body to one broker after another, and returns the bytes of the
     /// first response.
     async fn query_bytes(&self, path: &str, body: &Value) -> Result<Vec<u8>, ClientError> {
-        let mut failures = Vec::new();
-        let mut rejection = None;
+        let mut failures = FailedAttempts::default();
         for index in self.attempt_order() {
             let address = &self.addresses[index];
-            let reason = match self
+            let error = match self
                 .send(address, Method::POST, path, Some(body), MUTATION_TIMEOUT)
                 .await
             {
@@ -266,20 +294,13 @@ impl AdminClient {
                         self.preferred.store(index, Ordering::Relaxed);
                         return Ok(bytes.into());
                     }
-                    Err(error) => root_cause(&error),
+                    Err(error) => RequestError::NoResponse(error),
                 },
-                Err(RequestError::NotSent(reason) | RequestError::NoResponse(reason)) => reason,
-                Err(RequestError::Rejected(error)) => {
-                    rejection = rejection.or(Some(error));
-                    continue;
-                }
+                Err(error) => error,
             };
-            failures.push(format!("http://{address}{path} ({reason})"));
+            failures.add(&format!("http://{address}{path}"), error);
         }
-
-        Err(rejection.unwrap_or_else(|| ClientError::NoHttpBroker {
-            tried: failures.join(", "),
-        }))
+        Err(failures.into_error())
     }
 
     /// Returns the streams of which the client may read or write a topic.
@@ -483,9 +504,9 @@ impl AdminClient {
             Ok(response) => Err(error_from_response(address, path, response).await),
             Err(error) if error.is_connect() => Err(match LoginError::from_tls_error(&error) {
                 Some(error) => RequestError::login(address, error),
-                None => RequestError::NotSent(root_cause(&error)),
+                None => RequestError::Connect(error),
             }),
-            Err(error) => Err(RequestError::NoResponse(root_cause(&error))),
+            Err(error) => Err(RequestError::NoResponse(error)),
         }
     }
 
@@ -510,14 +531,8 @@ impl AdminClient {
             .read()
             .map_err(|error| RequestError::login(address, error))?;
         let peers: Vec<_> = match timeout(CONNECT_TIMEOUT, lookup_host(address)).await {
-            Ok(peers) => peers
-                .map_err(|error| RequestError::NotSent(error_text(&error)))?
-                .collect(),
-            Err(_) => {
-                return Err(RequestError::NotSent(
-                    "its name was not resolved in time".to_owned(),
-                ));
-            }
+            Ok(peers) => peers.map_err(RequestError::Resolve)?.collect(),
+            Err(_) => return Err(RequestError::ResolveTimedOut),
         };
 
         let mut key = None;
@@ -625,7 +640,7 @@ fn error_from_problem(
             );
         }
         (Some(text), StatusCode::SERVICE_UNAVAILABLE) if text.starts_with(BROKER_STARTING) => {
-            return RequestError::NotSent(text);
+            return RequestError::Starting(text);
         }
         // The reason comes first, because a status line may have space only for the beginning.
         (Some(text), _) => format!("{text} (refused by {url})"),
@@ -663,6 +678,21 @@ mod tests {
             error: Some(text.to_owned()),
         };
         error_from_problem("b1:7070", URL, status, problem)
+    }
+
+    #[test]
+    fn a_starting_broker_is_reported_among_other_failures() {
+        let mut failures = FailedAttempts::default();
+        failures.add(
+            URL,
+            request_error(StatusCode::SERVICE_UNAVAILABLE, BROKER_STARTING),
+        );
+        failures.add(URL, RequestError::ResolveTimedOut);
+        assert!(failures.into_error().is_broker_starting());
+
+        let mut failures = FailedAttempts::default();
+        failures.add(URL, RequestError::ResolveTimedOut);
+        assert!(!failures.into_error().is_broker_starting());
     }
 
     #[test]

@@ -71,6 +71,7 @@ impl Client {
     #[boxed]
     pub async fn connect(config: ClientConfig) -> Result<Self, ClientError> {
         let mut attempts = Vec::new();
+        let mut is_starting = false;
         let mut login_error = None;
         for broker in &config.brokers {
             match Self::open(&config, broker).await {
@@ -82,12 +83,16 @@ impl Client {
                         error,
                     });
                 }
-                Err(DialError::Other(reason)) => attempts.push(format!("{broker} ({reason})")),
+                Err(error) => {
+                    is_starting |= error.is_broker_starting();
+                    attempts.push(format!("{broker} ({error})"));
+                }
             }
         }
 
         Err(login_error.unwrap_or_else(|| ClientError::NoBroker {
             tried: attempts.join(", "),
+            is_starting,
         }))
     }
 
@@ -107,7 +112,7 @@ impl Client {
         match client.handshake(handshake.auth).await {
             Ok(()) => Ok(client),
             Err(ClientError::Login { error, .. }) => Err(error.into()),
-            Err(error) => Err(DialError::Other(error.to_string())),
+            Err(error) => Err(DialError::Handshake(error)),
         }
     }
 
@@ -125,8 +130,8 @@ impl Client {
                         error,
                     });
                 }
-                Err(DialError::Other(reason)) => {
-                    attempts.push(format!("{broker} ({reason})"));
+                Err(error) => {
+                    attempts.push(format!("{broker} ({error})"));
                     continue;
                 }
             };
@@ -146,6 +151,7 @@ impl Client {
 
         Err(ClientError::NoBroker {
             tried: attempts.join(", "),
+            is_starting: false,
         })
     }
 

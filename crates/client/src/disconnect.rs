@@ -38,6 +38,10 @@ impl DisconnectReason {
         }
     }
 
+    pub(crate) fn is_broker_starting(&self) -> bool {
+        matches!(self, Self::Ended(error) if error.is_broker_starting())
+    }
+
     pub(crate) fn other(reason: impl std::fmt::Display) -> Self {
         Self::Other(reason.to_string())
     }

@@ -4,7 +4,7 @@ use std::io;
 use std::time::Duration;
 
 use aklight_common::PatternError;
-use aklight_protocol::wire::{BROKER_STARTING, ErrorCode, WireError};
+use aklight_protocol::wire::{ErrorCode, WireError};
 
 use super::login::LoginError;
 
@@ -27,6 +27,8 @@ pub enum ClientError {
     NoBroker {
         /// Each broker that was tried, with the reason.
         tried: String,
+        /// Whether one of them reported that it is starting.
+        is_starting: bool,
     },
     /// The client cannot log in, or its key was revoked. The connection has ended.
     #[error("{broker}: {error}")]
@@ -71,6 +73,8 @@ pub enum ClientError {
     NoHttpBroker {
         /// Each URL that was tried, with the reason.
         tried: String,
+        /// Whether one of them reported that it is starting.
+        is_starting: bool,
     },
     /// A non-idempotent HTTP request was sent, but no response arrived.
     #[error(
@@ -136,8 +140,13 @@ impl ClientError {
 
     /// Whether no broker has accepted the request, and at least one reported that it is starting.
     #[must_use]
-    pub fn is_broker_starting(&self) -> bool {
-        matches!(self, Self::NoBroker { tried } | Self::NoHttpBroker { tried } if tried.contains(BROKER_STARTING))
+    pub const fn is_broker_starting(&self) -> bool {
+        match self {
+            Self::NoBroker { is_starting, .. } | Self::NoHttpBroker { is_starting, .. } => {
+                *is_starting
+            }
+            _ => false,
+        }
     }
 
     pub(crate) fn unexpected(broker: &str, detail: impl Into<String>) -> Self {

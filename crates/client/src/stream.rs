@@ -7,6 +7,7 @@ use std::future::{Future, poll_fn};
 use std::io;
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
 use socket2::SockRef;
@@ -17,6 +18,7 @@ use tokio_rustls::TlsConnector;
 
 use super::config::{ClientConfig, Handshake};
 use super::disconnect::DisconnectReason;
+use super::error::ClientError;
 use super::login::LoginError;
 use super::socket::{self, eof_error, error_text};
 
@@ -81,15 +83,32 @@ impl MaybeTlsStream {
 pub(super) enum DialError {
     #[error(transparent)]
     Login(#[from] LoginError),
-    #[error("{0}")]
-    Other(String),
+    #[error("{}", error_text(.0))]
+    Connect(io::Error),
+    #[error("no connection within {0:?}")]
+    ConnectTimedOut(Duration),
+    #[error("the socket cannot be set up: {0}")]
+    SocketOptions(io::Error),
+    #[error("the connection ended during the TLS handshake: {}", error_text(.0))]
+    Tls(io::Error),
+    #[error("no TLS handshake within {0:?}")]
+    TlsTimedOut(Duration),
+    /// The connection was opened, but its first commands failed.
+    #[error(transparent)]
+    Handshake(ClientError),
+}
+
+impl DialError {
+    pub(super) fn is_broker_starting(&self) -> bool {
+        matches!(self, Self::Handshake(ClientError::Rejected(error)) if error.is_broker_starting())
+    }
 }
 
 impl From<DialError> for DisconnectReason {
     fn from(error: DialError) -> Self {
         match error {
             DialError::Login(error) => Self::Login(error),
-            DialError::Other(reason) => Self::Other(reason),
+            error => Self::other(error),
         }
     }
 }
@@ -103,12 +122,12 @@ pub(super) async fn dial(
     let credentials = config.login.read()?;
     let limit = config.connect_timeout;
     let stream = match timeout(limit, TcpStream::connect(broker)).await {
-        Ok(connected) => connected.map_err(|error| DialError::Other(error_text(&error)))?,
-        Err(_) => return Err(DialError::Other(format!("no connection within {limit:?}"))),
+        Ok(connected) => connected.map_err(DialError::Connect)?,
+        Err(_) => return Err(DialError::ConnectTimedOut(limit)),
     };
     let peer = socket::configure(&SockRef::from(&stream), config.request_timeout)
         .and_then(|()| stream.peer_addr())
-        .map_err(|error| DialError::Other(format!("the socket cannot be set up: {error}")))?;
+        .map_err(DialError::SocketOptions)?;
     let handshake = config.handshake(&credentials, peer.ip())?;
     let Some(tls_config) = credentials.tls_config() else {
         return Ok((MaybeTlsStream::new(stream), handshake));
@@ -122,14 +141,9 @@ pub(super) async fn dial(
         Ok(Ok(stream)) => Ok((MaybeTlsStream::new(stream), handshake)),
         Ok(Err(error)) => Err(match LoginError::from_tls_error(&error) {
             Some(error) => error.into(),
-            None => DialError::Other(format!(
-                "the connection ended during the TLS handshake: {}",
-                error_text(&error)
-            )),
+            None => DialError::Tls(error),
         }),
-        Err(_) => Err(DialError::Other(format!(
-            "no TLS handshake within {limit:?}"
-        ))),
+        Err(_) => Err(DialError::TlsTimedOut(limit)),
     }
 }
 
@@ -141,11 +155,19 @@ pub async fn can_connect(config: &ClientConfig, broker: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
+    use aklight_protocol::wire::{BROKER_STARTING, ErrorCode};
     use tokio::io::{AsyncWriteExt, BufWriter, duplex};
 
     use super::*;
+
+    #[test]
+    fn a_starting_broker_is_recognized_only_by_its_own_refusal() {
+        let refusal =
+            |code: ErrorCode, text: &str| DialError::Handshake(code.with_message(text).into());
+        assert!(refusal(ErrorCode::Unavailable, BROKER_STARTING).is_broker_starting());
+        assert!(!refusal(ErrorCode::Unavailable, "no leader").is_broker_starting());
+        assert!(!refusal(ErrorCode::BadCommand, BROKER_STARTING).is_broker_starting());
+    }
 
     /// Like TLS, a `BufWriter` accepts more bytes than the connection can take.
     #[tokio::test]

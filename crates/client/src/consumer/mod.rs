@@ -147,12 +147,14 @@ impl Consumer {
 
         let brokers = config.brokers.len();
         let mut failures = Vec::new();
+        let mut is_starting = false;
         let mut consumer = Self::open(config, persistent, patterns);
         while failures.len() < brokers {
             match consumer.next().await {
                 Some(ConsumerEvent::Connected { .. }) => return Ok(consumer),
                 Some(ConsumerEvent::Disconnected { reason, .. }) => {
-                    failures.push(reason.to_string())
+                    is_starting |= reason.is_broker_starting();
+                    failures.push(reason.to_string());
                 }
                 Some(ConsumerEvent::Rejected(error)) => return Err(error.into()),
                 Some(ConsumerEvent::Message(_) | ConsumerEvent::Stalled(_)) => {
@@ -164,6 +166,7 @@ impl Consumer {
 
         Err(ClientError::NoBroker {
             tried: format!("any address ({})", failures.join("; ")),
+            is_starting,
         })
     }
 

@@ -132,4 +132,10 @@ impl WireError {
             text: text.replace(['\n', '\r'], " "),
         }
     }
+
+    /// Whether the broker has rejected the command because it is still starting.
+    #[must_use]
+    pub fn is_broker_starting(&self) -> bool {
+        self.code == ErrorCode::Unavailable && self.text.starts_with(BROKER_STARTING)
+    }
 }
