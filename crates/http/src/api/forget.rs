@@ -29,7 +29,7 @@ use crate::problem::Problem;
 use crate::{AuthenticatedStore, SharedState};
 
 /// The topics of the tombstones of hosts and of consumers.
-pub(crate) const TOMBSTONE_PATTERNS: &[&str] = &["info/docker/+", topics::CONSUMER_STATUSES];
+pub(crate) const TOMBSTONE_PATTERNS: &[&str] = &[topics::HOST_INFOS, topics::CONSUMER_STATUSES];
 
 /// Hides a host or a consumer that has stopped, until it sends again.
 ///
