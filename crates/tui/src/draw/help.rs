@@ -34,7 +34,7 @@ const KEYS: [(&str, &str); 20] = [
     ),
     ("", "Symbols"),
     ("▲", "an alert is firing for this container"),
-    ("grey", "no sample for 10 s; hidden after an hour"),
+    ("grey", "no recent sample; hidden after an hour"),
 ];
 
 const WIDTH: u16 = 72;
