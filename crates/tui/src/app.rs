@@ -16,7 +16,7 @@ use super::model::MonitoredState;
 use super::record::ContainerKey;
 use super::requests::{BrokerRequest, BrokerResponse, CONTAINERS_MAX, RequestKind};
 use super::rows::{ContainerRow, RowFilter, SortColumn, SortOrder, rows};
-use super::schedule::{Poll, PollSchedule};
+use super::schedule::{PeriodicRequest, RequestSchedule};
 use super::snapshots::{ClusterSnapshot, JobsSnapshot, QueuesSnapshot};
 
 /// How long a status message is shown.
@@ -138,7 +138,7 @@ pub struct App {
     pub now_ms: u64,
     /// How far the broker's clock is ahead of this host's. Negative if the broker's clock is behind.
     clock_offset_ms: i64,
-    pub schedule: PollSchedule,
+    pub schedule: RequestSchedule,
 }
 
 impl App {
@@ -279,8 +279,8 @@ impl App {
         let now_ms = self.now_ms;
         self.status_message
             .take_if(|status_message| status_message.until_ms <= now_ms);
-        let polls = self.polls();
-        self.schedule.take_due(polls, in_flight, now_ms)
+        let requests = self.periodic_requests();
+        self.schedule.take_due(requests, in_flight, now_ms)
     }
 
     /// Shows a message for a while.
@@ -438,23 +438,26 @@ impl App {
     }
 
     /// Returns the requests for what the screen shows now.
-    fn polls(&self) -> Vec<Poll> {
-        let mut polls = match (self.page, &self.detail) {
-            (Page::Containers, None) => self.list_polls(),
-            (Page::Containers, Some(detail)) => self.detail_polls(detail),
+    fn periodic_requests(&self) -> Vec<PeriodicRequest> {
+        let mut requests = match (self.page, &self.detail) {
+            (Page::Containers, None) => self.list_requests(),
+            (Page::Containers, Some(detail)) => self.detail_requests(detail),
             (Page::Alerts, _) => Vec::new(),
-            (Page::Cluster, _) => vec![Poll::new(BrokerRequest::Cluster, PAGE_REFRESH_MS)],
-            (Page::Queues, _) => vec![Poll::new(BrokerRequest::Queues, PAGE_REFRESH_MS)],
-            (Page::Jobs, _) => vec![Poll::new(BrokerRequest::Jobs, PAGE_REFRESH_MS)],
+            (Page::Cluster, _) => vec![PeriodicRequest::new(
+                BrokerRequest::Cluster,
+                PAGE_REFRESH_MS,
+            )],
+            (Page::Queues, _) => vec![PeriodicRequest::new(BrokerRequest::Queues, PAGE_REFRESH_MS)],
+            (Page::Jobs, _) => vec![PeriodicRequest::new(BrokerRequest::Jobs, PAGE_REFRESH_MS)],
             (Page::Metrics, _) => {
                 let request = BrokerRequest::Metrics(self.metrics.query.clone());
-                vec![Poll::new(request, PAGE_REFRESH_MS)]
+                vec![PeriodicRequest::new(request, PAGE_REFRESH_MS)]
             }
         };
 
         // The top line of every page shows numbers of containers and of alerts.
         if self.page != Page::Containers || self.detail.is_some() {
-            polls.push(self.overview_poll(BrokerRequest::Counts, HEADER_REFRESH_MS));
+            requests.push(self.overview_request(BrokerRequest::Counts, HEADER_REFRESH_MS));
         }
         let with_resolved = self.page == Page::Alerts;
         let alerts_ms = if with_resolved {
@@ -462,23 +465,23 @@ impl App {
         } else {
             HEADER_REFRESH_MS
         };
-        polls.push(Poll::new(
+        requests.push(PeriodicRequest::new(
             BrokerRequest::Alerts { with_resolved },
             alerts_ms,
         ));
-        polls
+        requests
     }
 
-    /// Returns the poll of a request whose result is the state of the connection.
-    fn overview_poll(&self, request: BrokerRequest, interval_ms: u64) -> Poll {
+    /// Sets the interval of a request whose result is the state of the connection.
+    fn overview_request(&self, request: BrokerRequest, interval_ms: u64) -> PeriodicRequest {
         if self.is_connection_lost() {
-            Poll::new(request, RETRY_MS)
+            PeriodicRequest::new(request, RETRY_MS)
         } else {
-            Poll::new(request, interval_ms)
+            PeriodicRequest::new(request, interval_ms)
         }
     }
 
-    fn list_polls(&self) -> Vec<Poll> {
+    fn list_requests(&self) -> Vec<PeriodicRequest> {
         let mut options = OverviewOptions {
             hosts: HOSTS_MAX,
             containers: CONTAINERS_MAX,
@@ -494,27 +497,27 @@ impl App {
 
         let factor = 1 + (self.model.containers.len() / CONTAINERS_PER_INTERVAL) as u64;
         let overview = BrokerRequest::Overview(options);
-        let mut polls = vec![self.overview_poll(overview, factor * CONTAINERS_REFRESH_MS)];
+        let mut requests = vec![self.overview_request(overview, factor * CONTAINERS_REFRESH_MS)];
         // The history is added to the listed containers, so these must be known first.
         if self.loaded {
-            polls.push(Poll::new(
+            requests.push(PeriodicRequest::new(
                 BrokerRequest::RecentCpu,
                 factor * SPARKLINE_REFRESH_MS,
             ));
         }
-        polls
+        requests
     }
 
-    fn detail_polls(&self, detail: &ContainerDetail) -> Vec<Poll> {
+    fn detail_requests(&self, detail: &ContainerDetail) -> Vec<PeriodicRequest> {
         let key = &detail.key;
         let container = self.model.containers.get(key);
         let clock_lag_ms = container.map_or(0, |container| container.usage.clock_lag_ms);
         let events = BrokerRequest::ContainerEvents(key.clone(), detail.events_from_ms);
         let charts = BrokerRequest::ContainerCharts(key.clone(), detail.range, clock_lag_ms);
         vec![
-            Poll::new(BrokerRequest::Container(key.clone()), CONTAINERS_REFRESH_MS),
-            Poll::new(events, PAGE_REFRESH_MS),
-            Poll::new(charts, detail.range.refresh_ms()),
+            PeriodicRequest::new(BrokerRequest::Container(key.clone()), CONTAINERS_REFRESH_MS),
+            PeriodicRequest::new(events, PAGE_REFRESH_MS),
+            PeriodicRequest::new(charts, detail.range.refresh_ms()),
         ]
     }
 
