@@ -17,23 +17,21 @@ const MUTE_DURATION_MS: u64 = 3_600_000;
 pub struct Alert {
     /// When the alert entered its current state.
     pub ts_ms: u64,
-    /// `pending`, `firing` or `ok`.
-    pub state: String,
+    pub state: Option<AlertState>,
     pub rule: String,
     /// The topic of the sample that the rule checked.
     pub topic: String,
-    /// `info`, `warning` or `critical`.
-    pub severity: String,
+    pub severity: Option<Severity>,
     /// The description of the alert.
     pub text: String,
     /// The measured value with its unit, and the limit.
     pub value: String,
     /// The time at which the problem began.
     pub since_ms: u64,
-    /// The user who acknowledged the alert; empty if nobody did.
-    pub acknowledged_by: String,
+    /// The user who acknowledged the alert.
+    pub acknowledged_by: Option<String>,
     /// The time until which no notifications are sent.
-    pub muted_until_ms: u64,
+    pub muted_until_ms: Option<u64>,
 }
 
 impl Alert {
@@ -59,37 +57,47 @@ impl Alert {
         let ts_ms = alert.ts.unwrap_or(record.time);
         Some(Self {
             ts_ms,
-            state: alert.state.map_or("", AlertState::as_str).to_owned(),
+            state: alert.state,
             rule: text(&alert.rule),
             topic: text(topic),
-            severity: alert.severity.map_or("", Severity::as_str).to_owned(),
+            severity: alert.severity,
             text: text(&alert.text),
             value: text(&value),
             since_ms: alert.since.filter(|since| *since > 0).unwrap_or(ts_ms),
-            acknowledged_by: text(alert.acknowledged_by.as_deref().unwrap_or_default()),
-            muted_until_ms: alert.muted_until.unwrap_or_default(),
+            acknowledged_by: alert
+                .acknowledged_by
+                .as_deref()
+                .filter(|user| !user.is_empty())
+                .map(text),
+            muted_until_ms: alert.muted_until,
         })
     }
 
     pub fn is_firing(&self) -> bool {
-        self.state == "firing"
+        self.state == Some(AlertState::Firing)
+    }
+
+    pub fn is_pending(&self) -> bool {
+        self.state == Some(AlertState::Pending)
     }
 
     pub fn is_resolved(&self) -> bool {
-        !matches!(self.state.as_str(), "firing" | "pending")
+        !self.is_firing() && !self.is_pending()
     }
 
     /// Returns how long the alert stays muted, if it is muted.
     pub fn muted_ms(&self, now_ms: u64) -> Option<u64> {
-        self.muted_until_ms.checked_sub(now_ms).filter(|ms| *ms > 0)
+        self.muted_until_ms?
+            .checked_sub(now_ms)
+            .filter(|ms| *ms > 0)
     }
 
     /// Returns the rank in the list: firing alerts come first, then pending ones, then resolved ones.
     pub fn rank(&self) -> u8 {
-        match self.state.as_str() {
-            "firing" => 0,
-            "pending" => 1,
-            _ => 2,
+        match self.state {
+            Some(AlertState::Firing) => 0,
+            Some(AlertState::Pending) => 1,
+            Some(AlertState::Ok) | None => 2,
         }
     }
 

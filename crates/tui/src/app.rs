@@ -4,6 +4,8 @@
 //! The selection identifies a container or an alert, not a line number, because the list may be sorted
 //! again at any time.
 
+use std::cmp::Reverse;
+
 use aklight_app::settings::{EXIT_INTERRUPTED, EXIT_SUCCESS};
 use aklight_client::OverviewOptions;
 use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
@@ -160,7 +162,7 @@ impl App {
     /// Returns the alerts in the order in which the screen lists them.
     pub fn alerts(&self) -> Vec<(&String, &Alert)> {
         let mut alerts: Vec<_> = self.model.alerts.iter().collect();
-        alerts.sort_by_key(|(topic, alert)| (alert.rank(), u64::MAX - alert.ts_ms, *topic));
+        alerts.sort_by_key(|(topic, alert)| (alert.rank(), Reverse(alert.ts_ms), *topic));
         alerts
     }
 
@@ -489,9 +491,7 @@ impl App {
         };
         // The list is sorted and filtered here. The broker does so too only if it must leave out containers.
         if self.has_too_many_containers() {
-            let (sort, reverse) = self.sort.for_broker();
-            options.sort = sort;
-            options.reverse = reverse;
+            self.sort.apply_to(&mut options);
             options.search = self.filter.for_broker();
         }
 

@@ -148,10 +148,22 @@ fn clock_lag_ms(sample: JsonPayload<'_>) -> i64 {
 #[derive(Debug, Clone)]
 pub struct MonitoredHost {
     pub usage: ResourceUsage,
-    /// The mount point and the used percentage of the fullest file system.
-    pub fullest_disk: Option<(String, f64)>,
-    /// The resources that the producer itself uses: percent of one CPU, and bytes of memory.
-    pub agent_usage: Option<(f64, f64)>,
+    pub fullest_disk: Option<FileSystemUsage>,
+    pub agent_usage: Option<AgentUsage>,
+}
+
+#[derive(Debug, Clone)]
+pub struct FileSystemUsage {
+    pub mount_point: String,
+    pub used_percent: f64,
+}
+
+/// The resources that the producer itself uses.
+#[derive(Debug, Clone, Copy)]
+pub struct AgentUsage {
+    /// In percent of one CPU.
+    pub cpu_percent: f64,
+    pub memory_bytes: f64,
 }
 
 impl MonitoredHost {
@@ -160,27 +172,34 @@ impl MonitoredHost {
         Self {
             usage: ResourceUsage::new(entity, cpu_series),
             fullest_disk: fullest_disk(entity),
-            agent_usage: sample(entity, "cost")
-                .map(|cost| (cost.amount("value"), cost.amount("bytes"))),
+            agent_usage: sample(entity, "cost").map(|cost| AgentUsage {
+                cpu_percent: cost.amount("value"),
+                memory_bytes: cost.amount("bytes"),
+            }),
         }
     }
 }
 
-fn fullest_disk(entity: &MonitoredEntity) -> Option<(String, f64)> {
+fn fullest_disk(entity: &MonitoredEntity) -> Option<FileSystemUsage> {
     let mut disks = Vec::new();
     for (metric, payload) in &entity.metrics {
-        let mount = match metric.strip_prefix("disk/fs/") {
+        let mount_point = match metric.strip_prefix("disk/fs/") {
             Some(level) => unescape(level),
             None if metric == "disk" => "/".to_owned(),
             None => continue,
         };
         let disk = JsonPayload::new(payload);
         let is_mounted = entity.last_seen.saturating_sub(disk.count("time")) < DISK_EXPIRY_MS;
-        if is_mounted && let Some(percent) = disk.number("fs_used_percent") {
-            disks.push((mount, percent));
+        if is_mounted && let Some(used_percent) = disk.number("fs_used_percent") {
+            disks.push(FileSystemUsage {
+                mount_point,
+                used_percent,
+            });
         }
     }
-    disks.into_iter().max_by(|(_, a), (_, b)| a.total_cmp(b))
+    disks
+        .into_iter()
+        .max_by(|a, b| a.used_percent.total_cmp(&b.used_percent))
 }
 
 /// The state of a container, as the container engine reports it.
@@ -213,11 +232,10 @@ pub struct ContainerInfo {
     /// The container's short ID, which has twelve hexadecimal digits.
     pub id: String,
     pub image: String,
-    /// When the container was started, in Unix milliseconds by the broker's clock; 0 if that is not known.
-    pub started_ms: u64,
+    /// When the container was started, in Unix milliseconds by the broker's clock.
+    pub started_ms: Option<u64>,
     pub limit_cpus: Option<f64>,
-    /// The memory limit; 0 means none.
-    pub limit_bytes: f64,
+    pub limit_bytes: Option<f64>,
     pub previous_name: String,
     /// The network that the container shares, if it has none of its own: `host`, `container:web`.
     pub network: String,
@@ -230,15 +248,15 @@ pub struct ContainerInfo {
 impl ContainerInfo {
     fn from_payload(payload: JsonPayload<'_>, clock_lag_ms: i64) -> Self {
         let started_ms = match payload.count("started") {
-            0 => 0,
-            started_ms => started_ms.saturating_add_signed(clock_lag_ms),
+            0 => None,
+            started_ms => Some(started_ms.saturating_add_signed(clock_lag_ms)),
         };
         Self {
             id: payload.text("id"),
             image: payload.text("image"),
             started_ms,
             limit_cpus: payload.positive("limit_cpus"),
-            limit_bytes: payload.amount("limit_bytes"),
+            limit_bytes: payload.positive("limit_bytes"),
             previous_name: payload.text("formerly"),
             network: payload.text("network"),
             source: payload.text("source"),
@@ -298,8 +316,7 @@ impl ContainerEvent {
 pub struct MetricValue {
     pub descriptor: MetricDescriptor,
     pub value: f64,
-    /// The limit; 0 means none.
-    pub limit: f64,
+    pub limit: Option<f64>,
 }
 
 #[derive(Debug, Clone)]
@@ -332,7 +349,7 @@ impl Container {
                 numbers.push(MetricValue {
                     descriptor,
                     value: payload.amount("value"),
-                    limit: payload.amount("limit"),
+                    limit: payload.positive("limit"),
                 });
             }
         }
@@ -369,7 +386,10 @@ impl Container {
     }
 
     pub fn uptime_ms(&self, now_ms: u64) -> Option<u64> {
-        let started = self.info.as_ref()?.started_ms;
-        (self.is_running() && started > 0).then(|| now_ms.saturating_sub(started))
+        if !self.is_running() {
+            return None;
+        }
+        let started_ms = self.info.as_ref()?.started_ms?;
+        Some(now_ms.saturating_sub(started_ms))
     }
 }

@@ -126,7 +126,9 @@ fn row_cells(row: &ContainerRow<'_>) -> Vec<String> {
             .trim_end()
             .to_owned(),
         running(usage.cpu.map(|cpu| format!("{}%", percent(cpu.percent)))),
-        running(memory.map(|m| format!("{} / {}", bytes(m.bytes), bytes(m.limit_bytes)))),
+        running(
+            memory.map(|memory| format!("{} / {}", bytes(memory.bytes), bytes(memory.limit_bytes))),
+        ),
         running(memory.map(|memory| format!("{}%", percent(memory.percent)))),
         running(usage.network.map(pair)),
         running(usage.disk.map(pair)),
@@ -168,7 +170,7 @@ pub fn row_json(row: &ContainerRow<'_>, alert_access: AlertAccess) -> Value {
         "health": state.map(|state| &state.health),
         "exit_code": state.map(|state| state.exit_code),
         "oom_killed": state.map(|state| state.oom_killed),
-        "silent": row.stale,
+        "silent": row.is_stale,
         "clock_behind_seconds": usage.clock_lag_ms / 1000,
         "alerts_firing": alerts_firing,
         "cpu_percent": cpu.map(|cpu| cpu.percent),

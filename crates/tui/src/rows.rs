@@ -4,6 +4,7 @@
 use std::cmp::Ordering;
 
 use aklight_app::format::compact;
+use aklight_client::OverviewOptions;
 use aklight_common::Pattern;
 use aklight_common::metrics::Metric;
 use aklight_protocol::api::{self, ContainerOrder};
@@ -46,7 +47,7 @@ pub struct ContainerRow<'a> {
     pub status: String,
     pub level: StatusLevel,
     /// Whether the newest sample is stale.
-    pub stale: bool,
+    pub is_stale: bool,
     /// The number of firing alerts about the container.
     pub alerts: usize,
     pub uptime_ms: Option<u64>,
@@ -60,7 +61,7 @@ impl<'a> ContainerRow<'a> {
             name: key.name(),
             status: status(container, now_ms),
             level: StatusLevel::from(container.level),
-            stale: container.usage.is_stale,
+            is_stale: container.usage.is_stale,
             alerts: container.alerts,
             uptime_ms: container.uptime_ms(now_ms),
         }
@@ -74,7 +75,7 @@ impl<'a> ContainerRow<'a> {
     /// Returns the symbol that is drawn before the status. It is a filled circle while the container is
     /// being measured.
     pub fn glyph(&self) -> &'static str {
-        if self.is_running() && !self.stale {
+        if self.is_running() && !self.is_stale {
             "● "
         } else {
             "○ "
@@ -175,13 +176,12 @@ impl SortOrder {
         matches!(self.column, SortColumn::Name | SortColumn::State) != self.reversed
     }
 
-    /// Returns the same order in the terms of a broker, and whether that must be reversed. Without an order, a broker
-    /// lists the containers with problems first.
-    pub fn for_broker(self) -> (Option<ContainerOrder>, bool) {
+    /// Asks a broker for the same order.
+    pub fn apply_to(self, options: &mut OverviewOptions) {
         let order = match self.column {
-            SortColumn::State => return (None, false),
-            // A broker lists the newest start first.
-            SortColumn::Uptime => return (Some(ContainerOrder::Uptime), !self.reversed),
+            // Without an order, a broker lists the containers with problems first.
+            SortColumn::State => return,
+            SortColumn::Uptime => ContainerOrder::Uptime,
             SortColumn::Name => ContainerOrder::Name,
             SortColumn::Cpu => ContainerOrder::Cpu,
             SortColumn::Memory => ContainerOrder::Memory,
@@ -190,23 +190,23 @@ impl SortOrder {
             SortColumn::Pids => ContainerOrder::Pids,
             SortColumn::Restarts => ContainerOrder::Restarts,
         };
-        (Some(order), self.reversed)
+        options.sort = Some(order);
+        options.reverse = match self.column {
+            // A broker lists the newest start first.
+            SortColumn::Uptime => !self.reversed,
+            _ => self.reversed,
+        };
     }
 
     fn compare(self, a: &ContainerRow<'_>, b: &ContainerRow<'_>) -> Ordering {
-        let by = |value: fn(&ContainerRow<'_>) -> f64| value(b).total_cmp(&value(a));
         let order = match self.column {
             SortColumn::Name => Ordering::Equal,
             SortColumn::State => (a.level, &a.status).cmp(&(b.level, &b.status)),
-            SortColumn::Cpu => by(|row| current(row, |c| c.usage.cpu.map(|cpu| cpu.percent))),
-            SortColumn::Memory => by(|row| current(row, |c| c.usage.memory.map(|m| m.bytes))),
-            SortColumn::Network => by(|row| current(row, |c| c.usage.network.map(|f| f.total()))),
-            SortColumn::Disk => by(|row| current(row, |c| c.usage.disk.map(|f| f.total()))),
-            SortColumn::Pids => by(|row| current(row, |c| c.number(Metric::Pids))),
-            SortColumn::Restarts => {
-                by(|row| row.container.restarts.map_or(0.0, |count| count as f64))
-            }
-            SortColumn::Uptime => by(|row| row.uptime_ms.map_or(-1.0, |ms| ms as f64)),
+            // The highest number comes first, and rows without one come last.
+            column => match (sort_number(a, column), sort_number(b, column)) {
+                (Some(a), Some(b)) => b.total_cmp(&a),
+                (a, b) => b.is_some().cmp(&a.is_some()),
+            },
         };
 
         // Ties are broken by name, and this order is the same whether the list is sorted ascending or
@@ -220,13 +220,20 @@ impl SortOrder {
     }
 }
 
-/// Returns the measurement that `value` selects from the row's container. If the container is not running or the
-/// measurement is unknown, returns -1, which is lower than any real value.
-fn current(row: &ContainerRow<'_>, value: fn(&Container) -> Option<f64>) -> f64 {
-    if row.is_running() {
-        value(row.container).unwrap_or(-1.0)
-    } else {
-        -1.0
+/// Returns the number that a row has in a column. The measurements of a container that has ended do not count.
+fn sort_number(row: &ContainerRow<'_>, column: SortColumn) -> Option<f64> {
+    let container = row.container;
+    let usage = &container.usage;
+    match column {
+        SortColumn::Name | SortColumn::State => None,
+        SortColumn::Restarts => Some(container.restarts.unwrap_or(0) as f64),
+        SortColumn::Uptime => row.uptime_ms.map(|ms| ms as f64),
+        _ if !row.is_running() => None,
+        SortColumn::Cpu => usage.cpu.map(|cpu| cpu.percent),
+        SortColumn::Memory => usage.memory.map(|memory| memory.bytes),
+        SortColumn::Network => usage.network.map(|network| network.total()),
+        SortColumn::Disk => usage.disk.map(|disk| disk.total()),
+        SortColumn::Pids => container.number(Metric::Pids),
     }
 }
 

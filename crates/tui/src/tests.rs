@@ -615,7 +615,7 @@ fn nothing_looks_current_while_the_connection_is_lost() {
         "refused".to_owned(),
     ));
     assert_shows(&mut app, 100, &["○ stale"]);
-    assert!(app.rows().iter().all(|row| row.stale));
+    assert!(app.rows().iter().all(|row| row.is_stale));
     press(&mut app, "2");
     assert_shows(&mut app, 100, &["Alerting state unknown"]);
     assert!(
@@ -626,7 +626,7 @@ fn nothing_looks_current_while_the_connection_is_lost() {
 
     show(&mut app, vec![running("db", 1.0, 1)]);
     assert_shows(&mut app, 100, &["Alerting active"]);
-    assert!(!app.rows()[0].stale);
+    assert!(!app.rows()[0].is_stale);
 }
 
 #[test]

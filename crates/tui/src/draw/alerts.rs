@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 
 use aklight_app::format::compact::duration;
 use aklight_cli_support::consumer_status::{ConsumerInfo, format_mute};
-use aklight_protocol::monitoring::NO_CONSUMER_MESSAGE;
+use aklight_protocol::api::Severity;
+use aklight_protocol::monitoring::{AlertState, NO_CONSUMER_MESSAGE};
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::style::Modifier;
@@ -45,13 +46,12 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
 
     let mut scroll = app.scroll;
     let alerts = app.alerts();
-    let count = |state: &str| {
-        alerts
-            .iter()
-            .filter(|(_, alert)| alert.state == state)
-            .count()
-    };
-    let counts = format!("{} firing · {} pending", count("firing"), count("pending"));
+    let firing = alerts.iter().filter(|(_, alert)| alert.is_firing()).count();
+    let pending = alerts
+        .iter()
+        .filter(|(_, alert)| alert.is_pending())
+        .count();
+    let counts = format!("{firing} firing · {pending} pending");
     let mut title = vec![Span::styled("Alerts ", theme.accent())];
     if !app.model.alerts_forbidden {
         title.push(Span::styled(counts, theme.dim()));
@@ -147,8 +147,8 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     let (_, alert) = alerts[selected];
     let subject = fit_name(&alert.subject_label(), usize::from(area.width) / 2);
     let mut title = vec![Span::styled(subject, theme.accent())];
-    if !alert.acknowledged_by.is_empty() {
-        let text = format!(" · acknowledged by {}", alert.acknowledged_by);
+    if let Some(user) = &alert.acknowledged_by {
+        let text = format!(" · acknowledged by {user}");
         title.push(Span::styled(text, theme.dim()));
     }
     if let Some(ms) = alert.muted_ms(app.now_ms) {
@@ -204,16 +204,21 @@ fn consumer_lines(app: &App, theme: Theme) -> Vec<Line<'static>> {
 }
 
 fn row(app: &App, theme: Theme, alert: &Alert, subject: String, rule_width: usize) -> Row<'static> {
-    let muted = alert.muted_ms(app.now_ms).is_some();
-    let acknowledged = !alert.acknowledged_by.is_empty();
-    let (glyph, label, level) = match (alert.state.as_str(), alert.severity.as_str()) {
-        ("firing" | "pending", _) if muted => ("●", "muted", StatusLevel::Neutral),
-        ("firing", _) if acknowledged => ("●", "acked", StatusLevel::Warn),
-        ("firing", "info") => ("●", "firing", StatusLevel::Warn),
-        ("firing", _) => ("●", "firing", StatusLevel::Bad),
-        ("pending", _) => ("◐", "pending", StatusLevel::Warn),
-        _ => ("○", alert.state.as_str(), StatusLevel::Neutral),
+    let is_muted = alert.muted_ms(app.now_ms).is_some();
+    let is_acknowledged = alert.acknowledged_by.is_some();
+    let is_info = alert.severity == Some(Severity::Info);
+    let (state, level) = match alert.state {
+        Some(AlertState::Firing | AlertState::Pending) if is_muted => {
+            ("● muted", StatusLevel::Neutral)
+        }
+        Some(AlertState::Firing) if is_acknowledged => ("● acked", StatusLevel::Warn),
+        Some(AlertState::Firing) if is_info => ("● firing", StatusLevel::Warn),
+        Some(AlertState::Firing) => ("● firing", StatusLevel::Bad),
+        Some(AlertState::Pending) => ("◐ pending", StatusLevel::Warn),
+        Some(AlertState::Ok) => ("○ ok", StatusLevel::Neutral),
+        None => ("○", StatusLevel::Neutral),
     };
+    let severity = alert.severity.map_or("", Severity::as_str);
 
     let resolved = alert.is_resolved();
     let dim = theme.dim();
@@ -223,8 +228,8 @@ fn row(app: &App, theme: Theme, alert: &Alert, subject: String, rule_width: usiz
         alert.since_ms
     };
     let row = Row::new([
-        Line::styled(format!("{glyph} {label}"), theme.level(level)),
-        Line::styled(alert.severity.clone(), theme.level(level)),
+        Line::styled(state, theme.level(level)),
+        Line::styled(severity, theme.level(level)),
         Line::raw(fit_name(&alert.rule, rule_width)),
         Line::raw(subject),
         Line::raw(alert.value.clone()),

@@ -120,10 +120,9 @@ fn summary(
     if row.is_running() {
         for number in &container.numbers {
             let metric = number.descriptor;
-            let suffix = if number.limit > 0.0 {
-                format!(" of {}", in_unit(number.limit, metric.unit))
-            } else {
-                String::new()
+            let suffix = match number.limit {
+                Some(limit) => format!(" of {}", in_unit(limit, metric.unit)),
+                None => String::new(),
             };
             add_field(
                 &metric.short.to_lowercase(),
@@ -227,7 +226,7 @@ fn chart_specs<'a>(
         ));
         memory.extend(bar(theme, utilization, 8));
 
-        let limited = info.is_some_and(|info| info.limit_bytes > 0.0);
+        let limited = info.is_some_and(|info| info.limit_bytes.is_some());
         let suffix = if limited { "limit" } else { "of" };
         let suffix = format!(
             " {} {suffix} {} ",

@@ -10,7 +10,7 @@ use ratatui::widgets::{Cell, Row, Table};
 use super::bars::{bar, fit_name, fit_names, sparkline};
 use super::theme::Theme;
 use crate::app::App;
-use crate::container::{MonitoredHost, Throughput};
+use crate::container::{FileSystemUsage, MonitoredHost, Throughput};
 use crate::record::unescape;
 use crate::rows::StatusLevel;
 
@@ -59,6 +59,9 @@ const LAYOUTS: [HostLayout; 4] = [
 /// The maximum width that is reserved for a host's name when a layout is chosen.
 const NAME_WIDTH: usize = 30;
 
+/// The width that the column of the disk has for a mount point.
+const MOUNT_POINT_WIDTH: usize = 8;
+
 /// The time range that one character of a host's sparkline covers.
 const SPARKLINE_STEP_MS: u64 = 5_000;
 
@@ -79,6 +82,7 @@ pub fn draw(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     } else {
         hosts.len()
     };
+
     let names: Vec<String> = hosts.iter().map(|(name, _)| unescape(name)).collect();
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
     let longest = names
@@ -86,7 +90,9 @@ pub fn draw(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
         .map(|name| Span::raw(*name).width())
         .max()
         .unwrap_or(0);
-    let (layout, name_width) = HostLayout::fitting(longest.min(NAME_WIDTH), area.width);
+    let layout = HostLayout::fitting(longest.min(NAME_WIDTH), area.width);
+    let name_width = layout.name_width(area.width);
+
     let mut rows: Vec<Row<'_>> = hosts[..shown]
         .iter()
         .zip(fit_names(&names, name_width))
@@ -124,20 +130,20 @@ impl HostLayout {
             .chain(optional)
     }
 
-    /// Chooses the widest layout that leaves space for a name of `longest` characters. Returns the layout and
-    /// the width that remains for names.
-    fn fitting(longest: usize, width: u16) -> (Self, usize) {
-        let name_width = |layout: Self| {
-            // Each column needs a blank before it. The status symbol before the host's name needs two characters.
-            let used: u16 = 2 + layout.widths().map(|width| width + 1).sum::<u16>();
-            usize::from(width.saturating_sub(used))
-        };
+    /// Returns the width that remains for names on a line of `width` characters.
+    fn name_width(self, width: u16) -> usize {
+        // Each column needs a blank before it. The status symbol before the host's name needs two characters.
+        let used: u16 = 2 + self.widths().map(|width| width + 1).sum::<u16>();
+        usize::from(width.saturating_sub(used))
+    }
+
+    /// Chooses the widest layout that leaves space for a name of `longest` characters.
+    fn fitting(longest: usize, width: u16) -> Self {
         let [.., narrowest] = LAYOUTS;
-        let layout = LAYOUTS
+        LAYOUTS
             .into_iter()
-            .find(|layout| name_width(*layout) >= longest)
-            .unwrap_or(narrowest);
-        (layout, name_width(layout))
+            .find(|layout| layout.name_width(width) >= longest)
+            .unwrap_or(narrowest)
     }
 }
 
@@ -151,12 +157,12 @@ fn row<'a>(
     let usage = &host.usage;
     let dim = theme.dim();
     let mark = if usage.is_stale {
-        ("○", StatusLevel::Neutral)
+        Span::styled("○", theme.level(StatusLevel::Neutral))
     } else {
-        ("●", StatusLevel::Good)
+        Span::styled("●", theme.level(StatusLevel::Good))
     };
     let mut cells = vec![
-        Cell::from(Span::styled(mark.0, theme.level(mark.1))),
+        Cell::from(mark),
         Cell::from(Span::styled(name, theme.accent())),
     ];
     match usage.cpu {
@@ -198,34 +204,41 @@ fn row<'a>(
     let skew_warning = clock_skew(usage.clock_lag_ms);
     // `skew_warning` is empty unless the host's clock is wrong. The warning replaces the network use
     // in this cell, because there is no space for both.
-    cells.push(match skew_warning.is_empty() {
-        true => throughput_cell(theme, "NET", usage.network.as_ref(), ["↓", "↑"]),
-        false => Line::styled(skew_warning, theme.level(StatusLevel::Warn))
-            .right_aligned()
-            .into(),
-    });
-
-    if layout.disk > 0 {
-        let full = host
-            .fullest_disk
-            .as_ref()
-            .map(|(mount, full)| match mount.as_str() {
-                "/" => format!("DISK {full:.0}%"),
-                mount => format!("{} {full:.0}%", fit_name(mount, 8)),
-            });
+    if skew_warning.is_empty() {
         cells.push(throughput_cell(
             theme,
-            &full.unwrap_or_default(),
+            "NET",
+            usage.network.as_ref(),
+            ["↓", "↑"],
+        ));
+    } else {
+        let warning = Line::styled(skew_warning, theme.level(StatusLevel::Warn));
+        cells.push(warning.right_aligned().into());
+    }
+
+    if layout.disk > 0 {
+        let label = host
+            .fullest_disk
+            .as_ref()
+            .map(disk_label)
+            .unwrap_or_default();
+        cells.push(throughput_cell(
+            theme,
+            &label,
             usage.disk.as_ref(),
             ["r", "w"],
         ));
     }
 
     if layout.agent_usage > 0 {
-        let agent_usage = host.agent_usage.map(|(cpu, memory)| {
+        let agent_usage = host.agent_usage.map(|agent| {
             Line::from(vec![
                 Span::styled("agent usage ", dim),
-                Span::raw(format!("{}% {}", percent(cpu), bytes(memory))),
+                Span::raw(format!(
+                    "{}% {}",
+                    percent(agent.cpu_percent),
+                    bytes(agent.memory_bytes)
+                )),
             ])
         });
         cells.push(agent_usage.unwrap_or_default().right_aligned().into());
@@ -234,20 +247,28 @@ fn row<'a>(
     if usage.is_stale { row.style(dim) } else { row }
 }
 
+fn disk_label(disk: &FileSystemUsage) -> String {
+    let name = match disk.mount_point.as_str() {
+        "/" => "DISK".to_owned(),
+        mount_point => fit_name(mount_point, MOUNT_POINT_WIDTH),
+    };
+    format!("{name} {:.0}%", disk.used_percent)
+}
+
 fn throughput_cell<'a>(
     theme: Theme,
     prefix: &str,
     throughput: Option<&Throughput>,
-    labels: [&'static str; 2],
+    [inbound_label, outbound_label]: [&'static str; 2],
 ) -> Cell<'a> {
     let Some(throughput) = throughput else {
         return Cell::from("");
     };
     Line::from(vec![
         Span::styled(format!("{prefix} "), theme.dim()),
-        Span::styled(labels[0], theme.primary_line()),
+        Span::styled(inbound_label, theme.primary_line()),
         Span::raw(format!("{:<6}", bytes(throughput.inbound))),
-        Span::styled(labels[1], theme.secondary_line()),
+        Span::styled(outbound_label, theme.secondary_line()),
         Span::raw(format!("{:<5}", bytes(throughput.outbound))),
     ])
     .right_aligned()

@@ -152,7 +152,7 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
                 kind => cell(app, theme, row, kind, *width),
             });
             let line = Row::new(cells.collect::<Vec<_>>());
-            match (row.stale, Some(row.key) == selected_key) {
+            match (row.is_stale, Some(row.key) == selected_key) {
                 (true, _) => line.style(theme.dim()),
                 (_, true) => line.style(theme.selected()),
                 _ => line,
@@ -307,12 +307,12 @@ fn cell<'a>(
     let cell_width = usize::from(width);
     let dim = theme.dim();
     let usage = &row.container.usage;
-    let live = row.is_running() && !row.stale;
+    let live = row.is_running() && !row.is_stale;
     let rate = |rate: Option<f64>| {
         let Some(rate) = rate else { return blank() };
         number(
             bytes(rate),
-            if row.stale || rate < 1.0 {
+            if row.is_stale || rate < 1.0 {
                 dim
             } else {
                 Style::new()
@@ -342,7 +342,7 @@ fn cell<'a>(
         ColumnKind::Sparkline => {
             let span_ms = (SPARKLINE_MS / u64::from(width)).max(1_000);
             let peaks = usage.cpu_series.peaks(app.now_ms, span_ms, cell_width);
-            let style = if row.stale {
+            let style = if row.is_stale {
                 theme.track()
             } else {
                 theme.sparkline()
@@ -350,7 +350,7 @@ fn cell<'a>(
             sparkline(&peaks, PERCENT_AXIS_MIN, style).into()
         }
         ColumnKind::Cpu => usage.cpu.map_or_else(blank, |cpu| {
-            let idle = row.stale || cpu.percent < 0.05;
+            let idle = row.is_stale || cpu.percent < 0.05;
             let style = if idle {
                 dim
             } else {
@@ -363,7 +363,7 @@ fn cell<'a>(
             Line::from(bar(theme, cpu.utilization(), width)).into()
         }),
         ColumnKind::Memory => usage.memory.map_or_else(blank, |memory| {
-            let style = if row.stale { dim } else { Style::new() };
+            let style = if row.is_stale { dim } else { Style::new() };
             number(bytes(memory.bytes), style)
         }),
         ColumnKind::MemoryBar => usage.memory.map_or_else(blank, |memory| {
@@ -374,12 +374,8 @@ fn cell<'a>(
                 .container
                 .info
                 .as_ref()
-                .map_or(0.0, |info| info.limit_bytes);
-            let text = if limit > 0.0 {
-                bytes(limit)
-            } else {
-                "–".to_owned()
-            };
+                .and_then(|info| info.limit_bytes);
+            let text = limit.map_or_else(|| "–".to_owned(), bytes);
             number(text, dim)
         }
         ColumnKind::Received => rate(usage.network.map(|network| network.inbound)),
@@ -392,7 +388,7 @@ fn cell<'a>(
             .map_or_else(blank, |count| {
                 number(
                     count.to_string(),
-                    if row.stale { dim } else { Style::new() },
+                    if row.is_stale { dim } else { Style::new() },
                 )
             }),
     }
