@@ -16,7 +16,7 @@ use super::detail::{ContainerCharts, ContainerDetail, TimeRange};
 use super::metrics::{MetricsEffect, MetricsPage};
 use super::model::MonitoredState;
 use super::record::ContainerKey;
-use super::requests::{BrokerRequest, BrokerResponse, CONTAINERS_MAX, RequestKind};
+use super::requests::{AlertScope, BrokerRequest, BrokerResponse, CONTAINERS_MAX, RequestKind};
 use super::rows::{ContainerRow, RowFilter, SortColumn, SortOrder, rows};
 use super::schedule::{PeriodicRequest, RequestSchedule};
 use super::snapshots::{ClusterSnapshot, JobsSnapshot, QueuesSnapshot};
@@ -80,8 +80,8 @@ pub enum ConnectionState {
     Connecting,
     /// A broker has responded. Holds its address.
     Connected(String),
-    /// The request has failed. Holds the reason and the time of the next attempt.
-    Lost(String, u64),
+    /// The request has failed.
+    Lost { reason: String, retry_at_ms: u64 },
 }
 
 /// An effect that the caller of [`App::press`] must perform.
@@ -125,8 +125,9 @@ pub struct App {
     pub selected_alert: Option<String>,
     /// How far the tables are scrolled, kept from one frame to the next.
     pub scroll: TableState,
-    /// The newest state of the cluster, and the one before it.
-    pub cluster: Option<(Box<ClusterSnapshot>, Option<Box<ClusterSnapshot>>)>,
+    pub cluster: Option<Box<ClusterSnapshot>>,
+    /// The state of the cluster before `cluster`. Rates are computed from the two.
+    pub previous_cluster: Option<Box<ClusterSnapshot>>,
     /// The queues and their workers, or the reason why they are not known.
     pub queues: Option<Result<QueuesSnapshot, String>>,
     /// The jobs and their server, or the reason why they are not known.
@@ -202,8 +203,7 @@ impl App {
                 self.alerts_loaded = true;
             }
             BrokerResponse::Cluster(cluster) => {
-                let before = self.cluster.take().map(|(cluster, _)| cluster);
-                self.cluster = Some((cluster, before));
+                self.previous_cluster = self.cluster.replace(cluster);
             }
             BrokerResponse::Queues(queues) => self.queues = Some(Ok(queues)),
             BrokerResponse::Jobs(jobs) => self.jobs = Some(Ok(jobs)),
@@ -226,23 +226,26 @@ impl App {
 
     /// Whether the last request for an overview has failed.
     pub fn is_connection_lost(&self) -> bool {
-        matches!(self.connection, ConnectionState::Lost(..))
+        matches!(self.connection, ConnectionState::Lost { .. })
     }
 
     fn on_failure(&mut self, request: BrokerRequest, error: String) {
         match request {
             BrokerRequest::Counts | BrokerRequest::Overview(_) => {
-                self.connection = ConnectionState::Lost(error, self.now_ms + RETRY_MS);
+                self.connection = ConnectionState::Lost {
+                    reason: error,
+                    retry_at_ms: self.now_ms + RETRY_MS,
+                };
                 // Only a broker reports staleness, so the last values would otherwise look current.
                 self.model.mark_stale();
             }
-            BrokerRequest::ContainerCharts(key, range, _) => {
+            BrokerRequest::ContainerCharts { key, range, .. } => {
                 self.set_charts(&key, range, Err(error))
             }
             BrokerRequest::Queues => self.queues = Some(Err(error)),
             BrokerRequest::Jobs => self.jobs = Some(Err(error)),
             BrokerRequest::Metrics(_) => self.metrics.listing = Some(Err(error)),
-            BrokerRequest::AlertAction(action, label, _) => {
+            BrokerRequest::AlertAction { action, label, .. } => {
                 self.show_error(format!("cannot {} {label}: {error}", action.verb()));
             }
             BrokerRequest::AddRule(rule) => {
@@ -253,8 +256,8 @@ impl App {
             // The top line already shows a lost connection.
             _ if self.is_connection_lost() => {}
             BrokerRequest::Container(_)
-            | BrokerRequest::ContainerEvents(..)
-            | BrokerRequest::Alerts { .. }
+            | BrokerRequest::ContainerEvents { .. }
+            | BrokerRequest::Alerts(_)
             | BrokerRequest::Cluster => self.show_error(error),
         }
     }
@@ -461,16 +464,18 @@ impl App {
         if self.page != Page::Containers || self.detail.is_some() {
             requests.push(self.overview_request(BrokerRequest::Counts, HEADER_REFRESH_MS));
         }
-        let with_resolved = self.page == Page::Alerts;
-        let alerts_ms = if with_resolved {
-            PAGE_REFRESH_MS
+        let alerts = if self.page == Page::Alerts {
+            PeriodicRequest::new(
+                BrokerRequest::Alerts(AlertScope::WithResolved),
+                PAGE_REFRESH_MS,
+            )
         } else {
-            HEADER_REFRESH_MS
+            PeriodicRequest::new(
+                BrokerRequest::Alerts(AlertScope::Unresolved),
+                HEADER_REFRESH_MS,
+            )
         };
-        requests.push(PeriodicRequest::new(
-            BrokerRequest::Alerts { with_resolved },
-            alerts_ms,
-        ));
+        requests.push(alerts);
         requests
     }
 
@@ -512,8 +517,15 @@ impl App {
         let key = &detail.key;
         let container = self.model.containers.get(key);
         let clock_lag_ms = container.map_or(0, |container| container.usage.clock_lag_ms);
-        let events = BrokerRequest::ContainerEvents(key.clone(), detail.events_from_ms);
-        let charts = BrokerRequest::ContainerCharts(key.clone(), detail.range, clock_lag_ms);
+        let events = BrokerRequest::ContainerEvents {
+            key: key.clone(),
+            from_ms: detail.events_from_ms,
+        };
+        let charts = BrokerRequest::ContainerCharts {
+            key: key.clone(),
+            range: detail.range,
+            clock_lag_ms,
+        };
         vec![
             PeriodicRequest::new(BrokerRequest::Container(key.clone()), CONTAINERS_REFRESH_MS),
             PeriodicRequest::new(events, PAGE_REFRESH_MS),
@@ -551,9 +563,8 @@ impl App {
                 let index = alerts
                     .iter()
                     .position(|(topic, _)| Some(*topic) == selected);
-                let to =
+                self.selected_alert =
                     move_index(index, alerts.len(), steps).map(|index| alerts[index].0.clone());
-                self.selected_alert = to;
             }
             (Page::Queues | Page::Jobs, _) => {
                 *self.scroll.offset_mut() = self.scroll.offset().saturating_add_signed(steps);
@@ -570,11 +581,11 @@ impl App {
     fn act_on_alert(&mut self, action: AlertAction) -> Option<KeyEffect> {
         let alerts = self.alerts();
         let selected = self.selected_alert.as_ref();
-        let found = alerts
+        let target = alerts
             .iter()
             .find(|(topic, _)| Some(*topic) == selected)
             .or(alerts.first());
-        let Some((topic, alert)) = found else {
+        let Some((topic, alert)) = target else {
             self.show_error("there is no alert in the list".to_owned());
             return None;
         };
@@ -582,9 +593,11 @@ impl App {
         let label = format!("{} of {}", alert.rule, alert.subject_label());
         let record = Box::new(action.to_record(alert, &self.user, self.now_ms));
         self.selected_alert = Some((*topic).clone());
-        Some(KeyEffect::Request(BrokerRequest::AlertAction(
-            action, label, record,
-        )))
+        Some(KeyEffect::Request(BrokerRequest::AlertAction {
+            action,
+            label,
+            record,
+        }))
     }
 
     /// Ignores a late response for another container or range.

@@ -35,6 +35,7 @@ mod snapshots;
 mod tests;
 
 use std::io::{IsTerminal, stdin, stdout};
+use std::ops::RangeInclusive;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -51,7 +52,8 @@ use requests::{BrokerResponse, RequestSender};
 use rows::RowFilter;
 
 /// The shortest and the longest update interval that the user can choose.
-const INTERVAL_RANGE: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(60)];
+const INTERVAL_RANGE: RangeInclusive<Duration> =
+    Duration::from_millis(100)..=Duration::from_secs(60);
 
 /// The arguments of `aklight top`.
 #[derive(Debug, Args)]
@@ -89,7 +91,7 @@ fn parse_filter(text: &str) -> Result<RowFilter, String> {
 
 fn parse_interval(text: &str) -> Result<Duration, String> {
     match humantime::parse_duration(text) {
-        Ok(interval) if (INTERVAL_RANGE[0]..=INTERVAL_RANGE[1]).contains(&interval) => Ok(interval),
+        Ok(interval) if INTERVAL_RANGE.contains(&interval) => Ok(interval),
         Ok(_) => Err("must be from 100ms to 60s".to_owned()),
         Err(error) => Err(format!("{error}: write 500ms or 2s")),
     }
@@ -125,7 +127,12 @@ pub fn run(args: &TopArgs) -> anyhow::Result<ExitCode> {
         ));
 
         let requester = RequestSender::new(args.http.brokers.config().await?, admin);
-        event_loop::run(app, Theme::new(!no_color()), requester, args.interval).await
+        let theme = if no_color() {
+            Theme::MONOCHROME
+        } else {
+            Theme::COLOURED
+        };
+        event_loop::run(app, theme, requester, args.interval).await
     })?;
     Ok(ExitCode::from(exit_code))
 }

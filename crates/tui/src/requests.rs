@@ -17,7 +17,7 @@ use aklight_protocol::api::{
     BrokerView, ClusterView, History, LatestRecords, Overview, RecordView, SettingKind,
 };
 use aklight_protocol::jobs::{SERVER, STATUS};
-use aklight_protocol::monitoring::{ActionRecord, topics};
+use aklight_protocol::monitoring::{ActionRecord, AlertState, topics};
 use aklight_protocol::worker_report::{REPORT_TTL_MS, REPORTS_PATTERN};
 use serde_json::json;
 
@@ -33,8 +33,6 @@ pub const CONTAINERS_MAX: usize = 1000;
 
 /// The maximum number of alerts in each state.
 const ALERTS_MAX: usize = 1000;
-
-const RESOLVED_CONDITION: &str = "state=ok";
 
 /// How long a resolved alert stays in the list.
 const RESOLVED_RETENTION_MS: u64 = 86_400_000;
@@ -54,25 +52,52 @@ pub enum BrokerRequest {
     RecentCpu,
     /// The state of one container.
     Container(ContainerKey),
-    /// The events of a container since a time, or those of the last day.
-    ContainerEvents(ContainerKey, Option<u64>),
-    /// The lines of a container's charts. The number says how far the clock of its host is behind the broker's.
-    ContainerCharts(ContainerKey, TimeRange, i64),
-    /// The consumers, and the alerts that have not ended.
-    Alerts {
-        /// Whether the alerts that ended in the last day are needed too.
-        with_resolved: bool,
+    ContainerEvents {
+        key: ContainerKey,
+        /// By default, the events of the last day are requested.
+        from_ms: Option<u64>,
     },
+    /// The lines of a container's charts.
+    ContainerCharts {
+        key: ContainerKey,
+        range: TimeRange,
+        /// How far the clock of the container's host is behind the broker's.
+        clock_lag_ms: i64,
+    },
+    /// The consumers and the alerts.
+    Alerts(AlertScope),
     /// The brokers of the cluster, and the leader of each partition.
     Cluster,
     Queues,
     Jobs,
     /// The list of application and custom metrics, and the chart of the selected metric.
     Metrics(MetricsQuery),
-    /// Stores a user's action on an alert. The text names the alert for the user.
-    AlertAction(AlertAction, String, Box<ActionRecord>),
+    /// Stores a user's action on an alert.
+    AlertAction {
+        action: AlertAction,
+        /// Names the alert for the user.
+        label: String,
+        record: Box<ActionRecord>,
+    },
     /// Stores a rule.
     AddRule(NewRule),
+}
+
+/// Which alerts are requested.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AlertScope {
+    /// Those that are pending or firing.
+    Unresolved,
+    /// Also those that ended in the last day.
+    WithResolved,
+}
+
+/// The parameters of one request for alerts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct AlertSelection {
+    pub state: AlertState,
+    /// The earliest time of a record, in Unix milliseconds.
+    pub from_ms: u64,
 }
 
 /// The variant of a [`BrokerRequest`].
@@ -180,18 +205,22 @@ impl RequestSender {
                 let overview = admin.overview_with(&options).await?;
                 BrokerResponse::Container(key.clone(), Box::new(overview))
             }
-            BrokerRequest::ContainerEvents(key, from_ms) => {
+            BrokerRequest::ContainerEvents { key, from_ms } => {
                 let events = self.fetch_events(key, *from_ms, now_ms).await?;
                 BrokerResponse::ContainerEvents(key.clone(), events)
             }
-            BrokerRequest::ContainerCharts(key, range, clock_lag_ms) => {
+            BrokerRequest::ContainerCharts {
+                key,
+                range,
+                clock_lag_ms,
+            } => {
                 let options = chart_options(key, *range, *clock_lag_ms, now_ms);
                 let history = admin.history(&options).await?;
                 let charts = ContainerCharts::new(&history, options.from_ms);
                 BrokerResponse::ContainerCharts(key.clone(), *range, charts)
             }
-            BrokerRequest::Alerts { with_resolved } => {
-                let alerts = self.fetch_alerts(*with_resolved, now_ms).await?;
+            BrokerRequest::Alerts(scope) => {
+                let alerts = self.fetch_alerts(*scope, now_ms).await?;
                 let request = admin.latest_records(topics::CONSUMER_STATUSES);
                 let consumers = self
                     .if_permitted(topics::CONSUMER_STATUSES, request)
@@ -207,7 +236,11 @@ impl RequestSender {
                 let listing = self.fetch_metrics(query, now_ms).await?;
                 BrokerResponse::Metrics(query.search.clone(), listing)
             }
-            BrokerRequest::AlertAction(action, label, record) => {
+            BrokerRequest::AlertAction {
+                action,
+                label,
+                record,
+            } => {
                 admin.submit_action(record).await?;
                 BrokerResponse::Stored(format!("{} {label}", action.confirmation()))
             }
@@ -273,21 +306,22 @@ impl RequestSender {
     /// if the user may not read the alerts.
     async fn fetch_alerts(
         &self,
-        with_resolved: bool,
+        scope: AlertScope,
         now_ms: u64,
     ) -> Result<Option<AlertList>, ClientError> {
         let mut alerts = AlertList::default();
-        for (condition, from_ms) in alert_selections(with_resolved, now_ms) {
+        for AlertSelection { state, from_ms } in alert_selections(scope, now_ms) {
+            let condition = format!("state={}", state.as_str());
             let request = self.admin.latest_records_matching(
                 topics::ALL_ALERTS,
-                condition,
+                &condition,
                 from_ms,
                 ALERTS_MAX,
             );
             let Some(response) = self.if_permitted(topics::ALL_ALERTS, request).await? else {
                 return Ok(None);
             };
-            if condition != RESOLVED_CONDITION {
+            if state != AlertState::Ok {
                 alerts.omitted += response.omitted;
             }
             alerts.records.extend(response.records);
@@ -348,12 +382,7 @@ impl RequestSender {
     /// another cluster than `info`, which happens if the user gave the wrong HTTP addresses.
     async fn fetch_cluster_view(&self, info: &ClusterInfo) -> Option<ClusterView> {
         let view = self.admin.cluster().await.ok()?;
-        let is_member = |BrokerView { id, address, .. }: &BrokerView| {
-            info.brokers
-                .iter()
-                .any(|broker| broker.id.get() == *id && broker.address == *address)
-        };
-        let is_same_cluster = view.brokers.iter().all(is_member);
+        let is_same_cluster = view.brokers.iter().all(|broker| is_member(info, broker));
         is_same_cluster.then_some(view)
     }
 
@@ -372,17 +401,26 @@ impl RequestSender {
     }
 }
 
-/// Returns the condition and the earliest time of each request for alerts. Pending alerts are requested before firing
-/// ones, so that an alert that fires between the two requests is not missed.
-pub fn alert_selections(with_resolved: bool, now_ms: u64) -> Vec<(&'static str, u64)> {
+fn is_member(cluster: &ClusterInfo, broker: &BrokerView) -> bool {
+    cluster
+        .brokers
+        .iter()
+        .any(|member| member.id.get() == broker.id && member.address == broker.address)
+}
+
+/// Returns the requests for the alerts of a scope. Pending alerts are requested before firing ones, so that an alert
+/// that fires between the two requests is not missed.
+pub fn alert_selections(scope: AlertScope, now_ms: u64) -> Vec<AlertSelection> {
     let mut selections = Vec::new();
-    if with_resolved {
-        selections.push((
-            RESOLVED_CONDITION,
-            now_ms.saturating_sub(RESOLVED_RETENTION_MS),
-        ));
+    if scope == AlertScope::WithResolved {
+        selections.push(AlertSelection {
+            state: AlertState::Ok,
+            from_ms: now_ms.saturating_sub(RESOLVED_RETENTION_MS),
+        });
     }
-    selections.extend([("state=pending", 0), ("state=firing", 0)]);
+    for state in [AlertState::Pending, AlertState::Firing] {
+        selections.push(AlertSelection { state, from_ms: 0 });
+    }
     selections
 }
 

@@ -7,6 +7,7 @@ use aklight_protocol::api::{
     ContainerOrder, EntityList, History, LatestRecords, MonitoredEntity, Overview, RecordView,
     StatusLevel,
 };
+use aklight_protocol::monitoring::AlertState;
 use bytes::Bytes;
 use ratatui::Terminal;
 use ratatui::backend::TestBackend;
@@ -19,7 +20,9 @@ use super::draw::{Theme, draw};
 use super::metrics::{MetricList, NewRule};
 use super::once::{AlertAccess, empty_list_hint, row_json};
 use super::record::ContainerKey;
-use super::requests::{AlertList, BrokerRequest, BrokerResponse, alert_selections};
+use super::requests::{
+    AlertList, AlertScope, AlertSelection, BrokerRequest, BrokerResponse, alert_selections,
+};
 use super::rows::{self, RowFilter};
 use super::snapshots::{ClusterSnapshot, JobsSnapshot, QueuesSnapshot};
 
@@ -243,7 +246,7 @@ fn control(app: &mut App, key: char) -> Option<KeyEffect> {
 fn screen(app: &mut App, columns: u16, lines: u16) -> Vec<String> {
     let mut terminal = Terminal::new(TestBackend::new(columns, lines)).expect("a terminal");
     terminal
-        .draw(|frame| draw(app, Theme::new(false), frame))
+        .draw(|frame| draw(app, Theme::MONOCHROME, frame))
         .expect("drawn");
     let buffer = terminal.backend().buffer();
     (0..lines)
@@ -402,7 +405,7 @@ fn a_sparkline_combines_the_history_with_each_overview() {
 /// Responds to the request for charts that is due.
 fn show_charts(app: &mut App, history: &History) {
     for request in due(app, 0) {
-        if let BrokerRequest::ContainerCharts(key, range, _) = request {
+        if let BrokerRequest::ContainerCharts { key, range, .. } = request {
             let charts = ContainerCharts::new(history, NOW_MS - range.ms);
             return app.on_response(BrokerResponse::ContainerCharts(key, range, charts));
         }
@@ -446,8 +449,11 @@ fn a_container_is_shown_with_its_charts_and_its_last_minute() {
         due(&mut app, 2_000)[..],
         [
             BrokerRequest::Container(_),
-            BrokerRequest::ContainerEvents(_, Some(_)),
-            BrokerRequest::ContainerCharts(..)
+            BrokerRequest::ContainerEvents {
+                from_ms: Some(_),
+                ..
+            },
+            BrokerRequest::ContainerCharts { .. }
         ]
     ));
 }
@@ -590,8 +596,8 @@ fn alerts_that_may_not_be_read_are_not_counted() {
 #[test]
 fn omitted_alerts_are_counted() {
     assert_eq!(
-        alert_selections(false, NOW_MS),
-        [("state=pending", 0), ("state=firing", 0)]
+        alert_selections(AlertScope::Unresolved, NOW_MS),
+        [AlertState::Pending, AlertState::Firing].map(|state| AlertSelection { state, from_ms: 0 })
     );
 
     let mut app = sample_app();
@@ -643,8 +649,11 @@ fn an_alert_action_produces_a_record() {
         ("u", json!({ "action": "unmute" })),
     ] {
         let expected = with_fields(common.clone(), &fields);
-        let Some(KeyEffect::Request(BrokerRequest::AlertAction(action, label, record))) =
-            press(&mut app, keys)
+        let Some(KeyEffect::Request(BrokerRequest::AlertAction {
+            action,
+            label,
+            record,
+        })) = press(&mut app, keys)
         else {
             panic!("{keys} does nothing");
         };
@@ -1002,9 +1011,7 @@ fn only_what_the_page_shows_is_requested() {
         [
             BrokerRequest::Overview(_),
             BrokerRequest::RecentCpu,
-            BrokerRequest::Alerts {
-                with_resolved: false
-            }
+            BrokerRequest::Alerts(AlertScope::Unresolved)
         ]
     ));
     assert!(due(&mut app, 900).is_empty());
@@ -1020,9 +1027,7 @@ fn only_what_the_page_shows_is_requested() {
         due(&mut app, 2_000)[..],
         [
             BrokerRequest::Counts,
-            BrokerRequest::Alerts {
-                with_resolved: true
-            }
+            BrokerRequest::Alerts(AlertScope::WithResolved)
         ]
     ));
 }
@@ -1032,7 +1037,7 @@ fn a_failed_request_is_shown_and_retried() {
     let mut app = sample_app();
     for after_ms in [0, 5_000] {
         let request = due(&mut app, after_ms).pop().expect("a request");
-        assert!(matches!(request, BrokerRequest::Alerts { .. }));
+        assert!(matches!(request, BrokerRequest::Alerts(_)));
         assert!(due(&mut app, after_ms).is_empty(), "requested only once");
         app.on_response(BrokerResponse::Failed(
             request,

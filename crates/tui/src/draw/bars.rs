@@ -146,7 +146,7 @@ mod tests {
 
     #[test]
     fn a_bar_has_the_given_width_and_shows_small_values() {
-        let render = |ratio| text(&bar(Theme::new(false), ratio, 4));
+        let render = |ratio| text(&bar(Theme::MONOCHROME, ratio, 4));
         let ratios = [0.0, 0.01, 0.5, 0.6, 1.0, 7.0, f64::NAN];
         let bars = ratios.map(render);
         assert_eq!(

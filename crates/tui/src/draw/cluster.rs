@@ -19,13 +19,16 @@ use crate::snapshots::ClusterSnapshot;
 type TableText = (Vec<String>, Vec<Vec<String>>);
 
 pub fn draw(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
-    let Some((snapshot, before)) = &app.cluster else {
+    let Some(snapshot) = &app.cluster else {
         return draw_placeholder(theme, frame, area, &["Loading…"]);
     };
     let replicas = snapshot.view.as_ref().map(groups_table);
     let sections = [
         ("Brokers", Some(brokers(snapshot))),
-        ("Partitions", Some(partitions(snapshot, before.as_deref()))),
+        (
+            "Partitions",
+            Some(partitions(snapshot, app.previous_cluster.as_deref())),
+        ),
         ("Replica lag", replicas),
     ];
     let lines = |texts: &Option<TableText>| {

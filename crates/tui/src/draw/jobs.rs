@@ -12,7 +12,7 @@ use ratatui::text::{Line, Span};
 use super::bars::{fit, fit_name};
 use super::queues::{NAME_WIDTH_DIVISOR, TableColumns, table};
 use super::theme::Theme;
-use super::{data_or_placeholder, draw_placeholder, draw_scrolled, format_ago, text_title};
+use super::{draw_placeholder, draw_scrolled, format_ago, response_or_placeholder, text_title};
 use crate::app::App;
 use crate::rows::StatusLevel;
 use crate::snapshots::{JobsSnapshot, ServerState};
@@ -44,7 +44,8 @@ const NO_JOBS: [&str; 4] = [
 ];
 
 pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
-    let Some(snapshot) = data_or_placeholder(app.jobs.as_ref(), "jobs", theme, frame, area) else {
+    let Some(snapshot) = response_or_placeholder(app.jobs.as_ref(), "jobs", theme, frame, area)
+    else {
         return;
     };
     let JobsSnapshot { jobs, server } = snapshot;

@@ -11,7 +11,7 @@ use super::bars::{fit, fit_name};
 use super::charts::{self, AxisUnit, ChartSpec};
 use super::queues::{TableColumns, table};
 use super::theme::Theme;
-use super::{data_or_placeholder, draw_placeholder, text_title};
+use super::{draw_placeholder, response_or_placeholder, text_title};
 use crate::app::App;
 use crate::metrics::{CHART_RANGE_MS, MetricRow};
 
@@ -33,7 +33,7 @@ const NO_METRICS: [&str; 5] = [
 pub fn draw(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     let query = &app.metrics.query;
     let listing = app.metrics.listing.as_ref();
-    let Some(listing) = data_or_placeholder(listing, "metrics", theme, frame, area) else {
+    let Some(listing) = response_or_placeholder(listing, "metrics", theme, frame, area) else {
         return;
     };
     let index = listing.selected_index(query);

@@ -148,8 +148,11 @@ fn connection_status(app: &App, theme: Theme, width_max: usize) -> Line<'static>
     let (text, level) = match &app.connection {
         ConnectionState::Connecting => ("○ connecting".to_owned(), StatusLevel::Warn),
         ConnectionState::Connected(broker) => (format!("● {broker}"), StatusLevel::Good),
-        ConnectionState::Lost(reason, retry_ms) => {
-            let seconds = retry_ms.saturating_sub(app.now_ms).div_ceil(1000);
+        ConnectionState::Lost {
+            reason,
+            retry_at_ms,
+        } => {
+            let seconds = retry_at_ms.saturating_sub(app.now_ms).div_ceil(1000);
             let retry = match seconds {
                 0 => "trying again".to_owned(),
                 seconds => format!("trying again in {seconds}s"),
@@ -162,7 +165,7 @@ fn connection_status(app: &App, theme: Theme, width_max: usize) -> Line<'static>
 }
 
 fn draw_footer(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
-    if let Some((text, hint)) = prompt(app, theme) {
+    if let Some(Prompt { text, hint }) = prompt(app, theme) {
         let typed = Line::raw(text.clone());
         let cursor = u16::try_from(typed.width())
             .unwrap_or(area.width)
@@ -215,8 +218,13 @@ fn draw_footer(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     frame.render_widget(Line::from(spans), area);
 }
 
-/// Returns the text that the user is typing, and a hint for it.
-fn prompt(app: &App, theme: Theme) -> Option<(String, Span<'static>)> {
+/// The text that the user is typing, and a hint for it.
+struct Prompt {
+    text: String,
+    hint: Span<'static>,
+}
+
+fn prompt(app: &App, theme: Theme) -> Option<Prompt> {
     let (text, hint) = match &app.metrics.typing {
         Some(InputMode::Search) => (
             format!(" / {}", app.metrics.query.search),
@@ -233,11 +241,13 @@ fn prompt(app: &App, theme: Theme) -> Option<(String, Span<'static>)> {
         None => return None,
     };
 
-    let error = if app.typing { app.filter.error() } else { None };
-    let (hint, style) = error.map_or((hint, theme.dim()), |error| {
-        (error, theme.level(StatusLevel::Warn))
-    });
-    Some((text, Span::styled(format!("   {hint}"), style)))
+    let hint = match app.filter.error() {
+        Some(error) if app.typing => {
+            Span::styled(format!("   {error}"), theme.level(StatusLevel::Warn))
+        }
+        _ => Span::styled(format!("   {hint}"), theme.dim()),
+    };
+    Some(Prompt { text, hint })
 }
 
 /// Returns a horizontal separator line that contains the title of the section below it.
@@ -258,19 +268,19 @@ fn text_title(theme: Theme, text: String, width: u16) -> Line<'static> {
     section_title(theme, vec![Span::styled(text, theme.accent())], width)
 }
 
-/// Returns the data of a page that shows `what`. If there is none, draws that it is being loaded, or the error.
-fn data_or_placeholder<'a, T>(
-    data: Option<&'a Result<T, String>>,
-    what: &str,
+/// Returns the response of a page that shows `subject`. If there is none, draws that it is being loaded, or the error.
+fn response_or_placeholder<'a, T>(
+    response: Option<&'a Result<T, String>>,
+    subject: &str,
     theme: Theme,
     frame: &mut Frame<'_>,
     area: Rect,
 ) -> Option<&'a T> {
-    match data {
-        Some(Ok(data)) => return Some(data),
+    match response {
+        Some(Ok(response)) => return Some(response),
         Some(Err(error)) => {
             let text = format!(
-                "The {what} cannot be loaded: {}",
+                "The {subject} cannot be loaded: {}",
                 printable(error.as_bytes())
             );
             let text = Paragraph::new(text).style(theme.level(StatusLevel::Warn));

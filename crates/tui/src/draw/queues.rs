@@ -11,7 +11,7 @@ use ratatui::text::{Line, Span};
 
 use super::bars::fit_name;
 use super::theme::Theme;
-use super::{data_or_placeholder, draw_placeholder, draw_scrolled, text_title};
+use super::{draw_placeholder, draw_scrolled, response_or_placeholder, text_title};
 use crate::app::App;
 use crate::rows::StatusLevel;
 use crate::snapshots::{QueueWorker, QueuesSnapshot};
@@ -52,7 +52,7 @@ const NO_QUEUES: [&str; 4] = [
 ];
 
 pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
-    let Some(snapshot) = data_or_placeholder(app.queues.as_ref(), "queues", theme, frame, area)
+    let Some(snapshot) = response_or_placeholder(app.queues.as_ref(), "queues", theme, frame, area)
     else {
         return;
     };

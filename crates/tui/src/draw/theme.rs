@@ -17,7 +17,8 @@ const TRACK: Color = Color::Indexed(239);
 const SECONDARY_LINE: Color = Color::Indexed(139);
 const PRIMARY_LINE: Color = Color::Indexed(73);
 const SPARKLINE: Color = Color::Indexed(67);
-const SELECTED: (Color, Color) = (Color::Indexed(255), Color::Indexed(237));
+const SELECTED_TEXT: Color = Color::Indexed(255);
+const SELECTED_BACKGROUND: Color = Color::Indexed(237);
 
 /// The thresholds for the used fraction of a resource. From the first threshold on, the value is shown
 /// in the warning colour. From the second on, it is shown in the problem colour.
@@ -31,10 +32,10 @@ pub struct Theme {
 }
 
 impl Theme {
-    /// Creates the styles, with or without colours.
-    pub fn new(uses_colours: bool) -> Self {
-        Self { uses_colours }
-    }
+    pub const COLOURED: Self = Self { uses_colours: true };
+    pub const MONOCHROME: Self = Self {
+        uses_colours: false,
+    };
 
     fn fg(self, colour: Color) -> Style {
         if self.uses_colours {
@@ -104,7 +105,7 @@ impl Theme {
     /// Returns the background of the selected line. The text on it keeps its colours.
     pub fn selected_background(self) -> Style {
         if self.uses_colours {
-            Style::new().bg(SELECTED.1)
+            Style::new().bg(SELECTED_BACKGROUND)
         } else {
             self.selected()
         }
@@ -113,7 +114,7 @@ impl Theme {
     /// Returns the style of selected text that has no colour of its own.
     pub fn selected(self) -> Style {
         if self.uses_colours {
-            Style::new().fg(SELECTED.0).bg(SELECTED.1)
+            Style::new().fg(SELECTED_TEXT).bg(SELECTED_BACKGROUND)
         } else {
             Style::new().add_modifier(Modifier::REVERSED)
         }
