@@ -10,30 +10,30 @@ use ratatui::style::Style;
 use ratatui::text::{Line, Span};
 
 use super::bars::{fit, fit_name};
-use super::queues::{NAME_WIDTH_DIVISOR, TableColumns, table};
+use super::queues::{NAME_WIDTH_DIVISOR, TableColumn, table};
 use super::theme::Theme;
 use super::{draw_placeholder, draw_scrolled, format_ago, response_or_placeholder, text_title};
 use crate::app::App;
 use crate::rows::StatusLevel;
 use crate::snapshots::{JobsSnapshot, ServerState};
 
-const JOB_COLUMNS: &TableColumns = &[
-    ("JOB", false),
-    ("STATE", false),
-    ("TASKS", true),
-    ("RUNS", true),
-    ("ROWS", true),
-    ("RETRIES", true),
-    ("DEAD", true),
-    ("COMPLETED", true),
+const JOB_COLUMNS: &[TableColumn] = &[
+    TableColumn::text("JOB"),
+    TableColumn::text("STATE"),
+    TableColumn::number("TASKS"),
+    TableColumn::number("RUNS"),
+    TableColumn::number("ROWS"),
+    TableColumn::number("RETRIES"),
+    TableColumn::number("DEAD"),
+    TableColumn::number("COMPLETED"),
 ];
 
-const WORKER_COLUMNS: &TableColumns = &[
-    ("WORKER", false),
-    ("SCORE", true),
-    ("BUSY", true),
-    ("DONE", true),
-    ("FAILED", true),
+const WORKER_COLUMNS: &[TableColumn] = &[
+    TableColumn::text("WORKER"),
+    TableColumn::number("SCORE"),
+    TableColumn::number("BUSY"),
+    TableColumn::number("DONE"),
+    TableColumn::number("FAILED"),
 ];
 
 const NO_JOBS: [&str; 4] = [

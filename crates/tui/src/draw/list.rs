@@ -27,6 +27,20 @@ const NAME_WIDTH_MAX: usize = 40;
 /// The maximum width of a sparkline. A sparkline covers one minute, so at this width each character covers two seconds.
 const SPARKLINE_WIDTH_MAX: u16 = 30;
 
+/// The width that a sparkline gets before the columns of images and hosts grow.
+const SPARKLINE_WIDTH_PREFERRED: u16 = 15;
+
+/// The shortest time that one character of a sparkline covers. Producers measure every second.
+const SPARKLINE_STEP_MS_MIN: u64 = 1_000;
+
+/// The maximum widths of the column of hosts, of a bar, and of the filter in the title.
+const HOST_WIDTH_MAX: usize = 20;
+const BAR_WIDTH_MAX: u16 = 12;
+const FILTER_WIDTH_MAX: usize = 40;
+
+/// A lower CPU use, in percent, is shown as 0.0.
+const IDLE_PERCENT: f64 = 0.05;
+
 /// The content of a column.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ColumnKind {
@@ -50,29 +64,56 @@ enum ColumnKind {
     Image,
 }
 
-/// A column of the list. The fields are its content, its heading, its minimum width, and its sort key, if it has one.
-struct ColumnSpec(ColumnKind, &'static str, u16, Option<SortColumn>);
+/// A column of the list.
+struct ColumnSpec {
+    kind: ColumnKind,
+    heading: &'static str,
+    width_min: u16,
+    sort_column: Option<SortColumn>,
+}
+
+impl ColumnSpec {
+    const fn new(kind: ColumnKind, heading: &'static str, width_min: u16) -> Self {
+        Self {
+            kind,
+            heading,
+            width_min,
+            sort_column: None,
+        }
+    }
+
+    const fn sorted_by(mut self, column: SortColumn) -> Self {
+        self.sort_column = Some(column);
+        self
+    }
+}
+
+/// A column with the width that it has on the screen.
+struct FittedColumn {
+    spec: &'static ColumnSpec,
+    width: u16,
+}
 
 /// The columns, from left to right.
 static COLUMNS: [ColumnSpec; 18] = [
-    ColumnSpec(ColumnKind::Mark, "", 1, None),
-    ColumnSpec(ColumnKind::Name, "NAME", 14, Some(SortColumn::Name)),
-    ColumnSpec(ColumnKind::Host, "HOST", 10, None),
-    ColumnSpec(ColumnKind::State, "STATE", 12, Some(SortColumn::State)),
-    ColumnSpec(ColumnKind::Cpu, "CPU%", 5, Some(SortColumn::Cpu)),
-    ColumnSpec(ColumnKind::CpuBar, "", 8, None),
-    ColumnSpec(ColumnKind::Sparkline, "MINUTE", 10, None),
-    ColumnSpec(ColumnKind::Memory, "MEM", 5, Some(SortColumn::Memory)),
-    ColumnSpec(ColumnKind::MemoryBar, "", 8, None),
-    ColumnSpec(ColumnKind::Limit, "LIMIT", 5, None),
-    ColumnSpec(ColumnKind::Received, "NET↓", 5, Some(SortColumn::Network)),
-    ColumnSpec(ColumnKind::Sent, "NET↑", 5, None),
-    ColumnSpec(ColumnKind::Read, "READ", 5, Some(SortColumn::Disk)),
-    ColumnSpec(ColumnKind::Written, "WRITE", 5, None),
-    ColumnSpec(ColumnKind::Pids, "PIDS", 5, Some(SortColumn::Pids)),
-    ColumnSpec(ColumnKind::Restarts, "RST", 4, Some(SortColumn::Restarts)),
-    ColumnSpec(ColumnKind::Uptime, "UP", 6, Some(SortColumn::Uptime)),
-    ColumnSpec(ColumnKind::Image, "IMAGE", 14, None),
+    ColumnSpec::new(ColumnKind::Mark, "", 1),
+    ColumnSpec::new(ColumnKind::Name, "NAME", 14).sorted_by(SortColumn::Name),
+    ColumnSpec::new(ColumnKind::Host, "HOST", 10),
+    ColumnSpec::new(ColumnKind::State, "STATE", 12).sorted_by(SortColumn::State),
+    ColumnSpec::new(ColumnKind::Cpu, "CPU%", 5).sorted_by(SortColumn::Cpu),
+    ColumnSpec::new(ColumnKind::CpuBar, "", 8),
+    ColumnSpec::new(ColumnKind::Sparkline, "MINUTE", 10),
+    ColumnSpec::new(ColumnKind::Memory, "MEM", 5).sorted_by(SortColumn::Memory),
+    ColumnSpec::new(ColumnKind::MemoryBar, "", 8),
+    ColumnSpec::new(ColumnKind::Limit, "LIMIT", 5),
+    ColumnSpec::new(ColumnKind::Received, "NET↓", 5).sorted_by(SortColumn::Network),
+    ColumnSpec::new(ColumnKind::Sent, "NET↑", 5),
+    ColumnSpec::new(ColumnKind::Read, "READ", 5).sorted_by(SortColumn::Disk),
+    ColumnSpec::new(ColumnKind::Written, "WRITE", 5),
+    ColumnSpec::new(ColumnKind::Pids, "PIDS", 5).sorted_by(SortColumn::Pids),
+    ColumnSpec::new(ColumnKind::Restarts, "RST", 4).sorted_by(SortColumn::Restarts),
+    ColumnSpec::new(ColumnKind::Uptime, "UP", 6).sorted_by(SortColumn::Uptime),
+    ColumnSpec::new(ColumnKind::Image, "IMAGE", 14),
 ];
 
 /// The columns that may be left out, the most useful ones first.
@@ -116,55 +157,63 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
         .iter()
         .position(|row| Some(row.key) == selected)
         .unwrap_or(0);
-    let selected_key = rows.get(selected).map(|row| row.key);
     scroll.select(Some(selected));
 
-    let columns = fit_columns(app, &rows, below.width);
-    let header = columns
-        .iter()
-        .map(|(column, width)| heading(app, theme, column, *width));
-    let widths: Vec<_> = columns
-        .iter()
-        .map(|(_, width)| Constraint::Length(*width))
-        .collect();
-    let fitted = |kind, names: Vec<&str>| {
-        let width = columns
-            .iter()
-            .find(|(column, _)| column.0 == kind)
-            .map_or(0, |(_, width)| *width);
-        fit_names(&names, usize::from(width))
-    };
-    let names = fitted(
-        ColumnKind::Name,
-        rows.iter().map(|row| row.name.as_str()).collect(),
-    );
-    let hosts = fitted(
-        ColumnKind::Host,
-        rows.iter().map(|row| row.key.producer.as_str()).collect(),
-    );
-    let lines: Vec<Row<'_>> = rows
-        .iter()
-        .zip(names.into_iter().zip(hosts))
-        .map(|(row, (name, host))| {
-            let cells = columns.iter().map(|(column, width)| match column.0 {
-                ColumnKind::Name => Span::raw(name.clone()).into(),
-                ColumnKind::Host => Span::styled(host.clone(), theme.dim()).into(),
-                kind => cell(app, theme, row, kind, *width),
-            });
-            let line = Row::new(cells.collect::<Vec<_>>());
-            match (row.is_stale, Some(row.key) == selected_key) {
-                (true, _) => line.style(theme.dim()),
-                (_, true) => line.style(theme.selected()),
-                _ => line,
-            }
-        })
-        .collect();
-
-    let table = Table::new(lines, widths)
-        .header(Row::new(header.collect::<Vec<_>>()))
-        .row_highlight_style(theme.selected_background());
+    let table = table(app, theme, &rows, selected, below.width);
     frame.render_stateful_widget(table, below, &mut scroll);
     app.scroll = scroll;
+}
+
+fn table(
+    app: &App,
+    theme: Theme,
+    rows: &[ContainerRow<'_>],
+    selected: usize,
+    width: u16,
+) -> Table<'static> {
+    let columns = fit_columns(app, rows, width);
+    let names: Vec<&str> = rows.iter().map(|row| row.name.as_str()).collect();
+    let names = fit_names(&names, column_width(&columns, ColumnKind::Name));
+    let hosts: Vec<&str> = rows.iter().map(|row| row.key.producer.as_str()).collect();
+    let hosts = fit_names(&hosts, column_width(&columns, ColumnKind::Host));
+
+    let mut lines = Vec::new();
+    for (index, row) in rows.iter().enumerate() {
+        let mut cells: Vec<Cell<'static>> = Vec::new();
+        for column in &columns {
+            cells.push(match column.spec.kind {
+                ColumnKind::Name => Span::raw(names[index].clone()).into(),
+                ColumnKind::Host => Span::styled(hosts[index].clone(), theme.dim()).into(),
+                kind => cell(app, theme, row, kind, column.width),
+            });
+        }
+        let style = if row.is_stale {
+            theme.dim()
+        } else if index == selected {
+            theme.selected()
+        } else {
+            Style::new()
+        };
+        lines.push(Row::new(cells).style(style));
+    }
+
+    let header: Vec<Cell<'static>> = columns
+        .iter()
+        .map(|column| heading(app, theme, column))
+        .collect();
+    let widths: Vec<_> = columns
+        .iter()
+        .map(|column| Constraint::Length(column.width))
+        .collect();
+    Table::new(lines, widths)
+        .header(Row::new(header))
+        .row_highlight_style(theme.selected_background())
+}
+
+/// Returns the width of a column. One that is left out has no width.
+fn column_width(columns: &[FittedColumn], kind: ColumnKind) -> usize {
+    let column = columns.iter().find(|column| column.spec.kind == kind);
+    column.map_or(0, |column| usize::from(column.width))
 }
 
 fn title(app: &App, theme: Theme, listed: usize) -> Vec<Span<'static>> {
@@ -181,7 +230,7 @@ fn title(app: &App, theme: Theme, listed: usize) -> Vec<Span<'static>> {
     if !app.filter.text().is_empty() {
         title.push(Span::styled(" · only ", theme.dim()));
         title.push(Span::styled(
-            fit(app.filter.text(), 40),
+            fit(app.filter.text(), FILTER_WIDTH_MAX),
             theme.level(StatusLevel::Warn),
         ));
     }
@@ -215,74 +264,80 @@ fn empty_text(app: &App) -> &'static [&'static str] {
 }
 
 /// Returns the columns that fit, with their widths.
-fn fit_columns(
-    app: &App,
-    rows: &[ContainerRow<'_>],
-    width: u16,
-) -> Vec<(&'static ColumnSpec, u16)> {
+fn fit_columns(app: &App, rows: &[ContainerRow<'_>], width: u16) -> Vec<FittedColumn> {
     let one_host = app.model.hosts.len() < 2
         && rows
             .windows(2)
             .all(|pair| pair[0].key.producer == pair[1].key.producer);
-    let mut shown: Vec<&ColumnSpec> = COLUMNS.iter().collect();
+    let mut shown: Vec<&'static ColumnSpec> = COLUMNS.iter().collect();
     if one_host {
-        shown.retain(|column| column.0 != ColumnKind::Host);
+        shown.retain(|column| column.kind != ColumnKind::Host);
     }
 
-    let used = |shown: &[&ColumnSpec]| shown.iter().map(|column| column.2 + 1).sum::<u16>() - 1;
+    let used =
+        |shown: &[&ColumnSpec]| shown.iter().map(|column| column.width_min + 1).sum::<u16>() - 1;
     for optional in OPTIONAL_COLUMNS.iter().rev() {
         if used(&shown) <= width {
             break;
         }
-        shown.retain(|column| column.0 != *optional);
+        shown.retain(|column| column.kind != *optional);
     }
 
     let mut remaining = width.saturating_sub(used(&shown));
-    let longest = |text: &dyn Fn(&ContainerRow<'_>) -> usize, max: usize| {
-        u16::try_from(rows.iter().map(text).max().unwrap_or(0).min(max)).unwrap_or(0)
-    };
+    let name_width = widest(rows.iter().map(|row| row.name.as_str()), NAME_WIDTH_MAX);
+    let image_width = widest(rows.iter().map(|row| row.image()), NAME_WIDTH_MAX);
+    let host_width = widest(
+        rows.iter().map(|row| row.key.producer.as_str()),
+        HOST_WIDTH_MAX,
+    );
     let preferred = [
-        (
-            ColumnKind::Name,
-            longest(&|row| Span::raw(row.name.as_str()).width(), NAME_WIDTH_MAX),
-        ),
-        (ColumnKind::Sparkline, 15),
-        (
-            ColumnKind::Image,
-            longest(&|row| Span::raw(row.image()).width(), NAME_WIDTH_MAX),
-        ),
-        (ColumnKind::Host, longest(&|row| row.key.producer.len(), 20)),
+        (ColumnKind::Name, name_width),
+        (ColumnKind::Sparkline, SPARKLINE_WIDTH_PREFERRED),
+        (ColumnKind::Image, image_width),
+        (ColumnKind::Host, host_width),
         (ColumnKind::Sparkline, SPARKLINE_WIDTH_MAX),
-        (ColumnKind::MemoryBar, 12),
-        (ColumnKind::CpuBar, 12),
+        (ColumnKind::MemoryBar, BAR_WIDTH_MAX),
+        (ColumnKind::CpuBar, BAR_WIDTH_MAX),
     ];
 
-    let mut columns: Vec<(&ColumnSpec, u16)> =
-        shown.into_iter().map(|column| (column, column.2)).collect();
+    let mut columns: Vec<FittedColumn> = shown
+        .into_iter()
+        .map(|spec| FittedColumn {
+            spec,
+            width: spec.width_min,
+        })
+        .collect();
     for (kind, preferred_width) in preferred {
-        if let Some((_, width)) = columns.iter_mut().find(|(column, _)| column.0 == kind) {
-            let extra = preferred_width.saturating_sub(*width).min(remaining);
-            *width += extra;
+        if let Some(column) = columns.iter_mut().find(|column| column.spec.kind == kind) {
+            let extra = preferred_width.saturating_sub(column.width).min(remaining);
+            column.width += extra;
             remaining -= extra;
         }
     }
     columns
 }
 
-fn heading<'a>(app: &App, theme: Theme, column: &ColumnSpec, width: u16) -> Cell<'a> {
-    let sorted = column.3 == Some(app.sort.column);
+/// Returns the width of the widest text, up to `width_max`.
+fn widest<'a>(texts: impl Iterator<Item = &'a str>, width_max: usize) -> u16 {
+    let width = texts.map(|text| Span::raw(text).width()).max().unwrap_or(0);
+    u16::try_from(width.min(width_max)).unwrap_or(u16::MAX)
+}
+
+fn heading<'a>(app: &App, theme: Theme, column: &FittedColumn) -> Cell<'a> {
+    let spec = column.spec;
+    let sorted = spec.sort_column == Some(app.sort.column);
     let text = match (sorted, app.sort.is_ascending()) {
-        (false, _) => column.1.to_owned(),
-        (true, true) => format!("{}▲", column.1),
-        (true, false) => format!("{}▼", column.1),
+        (false, _) => spec.heading.to_owned(),
+        (true, true) => format!("{}▲", spec.heading),
+        (true, false) => format!("{}▼", spec.heading),
     };
     let style = if sorted {
         theme.accent()
     } else {
         theme.dim().add_modifier(Modifier::BOLD)
     };
-    let line = Line::styled(fit(&text, usize::from(width)), style);
-    if is_number(column.0) {
+    let line = Line::styled(fit(&text, usize::from(column.width)), style);
+    if is_number(spec.kind) {
         line.right_aligned().into()
     } else {
         line.into()
@@ -308,17 +363,7 @@ fn cell<'a>(
     let dim = theme.dim();
     let usage = &row.container.usage;
     let live = row.is_running() && !row.is_stale;
-    let rate = |rate: Option<f64>| {
-        let Some(rate) = rate else { return blank() };
-        number(
-            bytes(rate),
-            if row.is_stale || rate < 1.0 {
-                dim
-            } else {
-                Style::new()
-            },
-        )
-    };
+    let rate = |bytes_s: Option<f64>| rate_cell(theme, row, bytes_s);
 
     match kind {
         ColumnKind::Mark if row.alerts > 0 => {
@@ -340,7 +385,7 @@ fn cell<'a>(
         _ if !row.is_running() => blank(),
         ColumnKind::Uptime => number(row.uptime_ms.map(duration).unwrap_or_default(), dim),
         ColumnKind::Sparkline => {
-            let span_ms = (SPARKLINE_MS / u64::from(width)).max(1_000);
+            let span_ms = (SPARKLINE_MS / u64::from(width)).max(SPARKLINE_STEP_MS_MIN);
             let peaks = usage.cpu_series.peaks(app.now_ms, span_ms, cell_width);
             let style = if row.is_stale {
                 theme.track()
@@ -350,7 +395,7 @@ fn cell<'a>(
             sparkline(&peaks, PERCENT_AXIS_MIN, style).into()
         }
         ColumnKind::Cpu => usage.cpu.map_or_else(blank, |cpu| {
-            let idle = row.is_stale || cpu.percent < 0.05;
+            let idle = row.is_stale || cpu.percent < IDLE_PERCENT;
             let style = if idle {
                 dim
             } else {
@@ -392,6 +437,18 @@ fn cell<'a>(
                 )
             }),
     }
+}
+
+fn rate_cell<'a>(theme: Theme, row: &ContainerRow<'_>, bytes_s: Option<f64>) -> Cell<'a> {
+    let Some(bytes_s) = bytes_s else {
+        return blank();
+    };
+    let style = if row.is_stale || bytes_s < 1.0 {
+        theme.dim()
+    } else {
+        Style::new()
+    };
+    number(bytes(bytes_s), style)
 }
 
 /// Returns an empty cell. The default cell of ratatui is not suitable, because its column span is 0.

@@ -9,13 +9,17 @@ use ratatui::widgets::{Paragraph, Wrap};
 
 use super::bars::{fit, fit_name};
 use super::charts::{self, AxisUnit, ChartSpec};
-use super::queues::{TableColumns, table};
+use super::queues::{TableColumn, table};
 use super::theme::Theme;
 use super::{draw_placeholder, response_or_placeholder, text_title};
 use crate::app::App;
 use crate::metrics::{CHART_RANGE_MS, MetricRow};
 
-const COLUMNS: &TableColumns = &[("METRIC", false), ("VALUE", true), ("LABELS", false)];
+const COLUMNS: &[TableColumn] = &[
+    TableColumn::text("METRIC"),
+    TableColumn::number("VALUE"),
+    TableColumn::text("LABELS"),
+];
 
 /// A line has a gap where two samples are further apart than `GAP_INTERVALS` sampling intervals. Samples that are at
 /// most `GAP_MS_MIN` apart are always connected.

@@ -16,28 +16,48 @@ use crate::app::App;
 use crate::rows::StatusLevel;
 use crate::snapshots::{QueueWorker, QueuesSnapshot};
 
-/// The titles of the columns, and whether each holds numbers, which are aligned to the right.
-pub type TableColumns = [(&'static str, bool)];
+/// A column of a [`table`].
+pub struct TableColumn {
+    title: &'static str,
+    /// Numbers are aligned to the right.
+    is_number: bool,
+}
 
-const QUEUE_COLUMNS: &TableColumns = &[
-    ("QUEUE", false),
-    ("READY", true),
-    ("DELAYED", true),
-    ("IN FLIGHT", true),
-    ("MOVING", true),
-    ("DONE", true),
-    ("SENT", true),
-    ("OLDEST", true),
+impl TableColumn {
+    pub const fn text(title: &'static str) -> Self {
+        Self {
+            title,
+            is_number: false,
+        }
+    }
+
+    pub const fn number(title: &'static str) -> Self {
+        Self {
+            title,
+            is_number: true,
+        }
+    }
+}
+
+const QUEUE_COLUMNS: &[TableColumn] = &[
+    TableColumn::text("QUEUE"),
+    TableColumn::number("READY"),
+    TableColumn::number("DELAYED"),
+    TableColumn::number("IN FLIGHT"),
+    TableColumn::number("MOVING"),
+    TableColumn::number("DONE"),
+    TableColumn::number("SENT"),
+    TableColumn::number("OLDEST"),
 ];
 
-const WORKER_COLUMNS: &TableColumns = &[
-    ("QUEUE", false),
-    ("WORKER", false),
-    ("BREAKER", false),
-    ("RUNNING", true),
-    ("DONE", true),
-    ("FAILED", true),
-    ("LAST FAILURE", false),
+const WORKER_COLUMNS: &[TableColumn] = &[
+    TableColumn::text("QUEUE"),
+    TableColumn::text("WORKER"),
+    TableColumn::text("BREAKER"),
+    TableColumn::number("RUNNING"),
+    TableColumn::number("DONE"),
+    TableColumn::number("FAILED"),
+    TableColumn::text("LAST FAILURE"),
 ];
 
 /// A name is shortened to the screen's width divided by this constant. That leaves space for the columns of numbers,
@@ -111,7 +131,9 @@ fn queue_row(view: &QueueView, now_ms: u64, theme: Theme, name_width: usize) -> 
         fit_name(view.name.as_str(), name_width),
         style,
     )];
-    cells.extend([ready, delayed, in_flight, moving, done, sent].map(|n| Span::raw(n.to_string())));
+    cells.extend(
+        [ready, delayed, in_flight, moving, done, sent].map(|count| Span::raw(count.to_string())),
+    );
 
     let age = view
         .oldest_ms
@@ -120,15 +142,8 @@ fn queue_row(view: &QueueView, now_ms: u64, theme: Theme, name_width: usize) -> 
     cells
 }
 
-fn worker_row(
-    QueueWorker {
-        queue,
-        name,
-        report,
-    }: &QueueWorker,
-    theme: Theme,
-    name_width: usize,
-) -> Vec<Span<'static>> {
+fn worker_row(worker: &QueueWorker, theme: Theme, name_width: usize) -> Vec<Span<'static>> {
+    let report = &worker.report;
     let fit = |text: &str| Span::raw(fit_name(&printable(text.as_bytes()), name_width));
     let level = match report.breaker {
         BreakerState::Closed => StatusLevel::Good,
@@ -137,8 +152,8 @@ fn worker_row(
     };
     let reason = printable(report.reason.as_deref().unwrap_or_default().as_bytes());
     vec![
-        fit(queue),
-        fit(name),
+        fit(&worker.queue),
+        fit(&worker.name),
         Span::styled(format!("● {}", report.breaker.as_str()), theme.level(level)),
         Span::raw(format!("{}/{}", report.running, report.jobs)),
         Span::raw(report.done.to_string()),
@@ -150,7 +165,7 @@ fn worker_row(
 /// Returns the lines of a table with its heading. Each column is as wide as its widest cell.
 pub fn table(
     theme: Theme,
-    columns: &TableColumns,
+    columns: &[TableColumn],
     mut rows: Vec<Vec<Span<'static>>>,
 ) -> Vec<Line<'static>> {
     let heading = theme.dim().add_modifier(Modifier::BOLD);
@@ -158,24 +173,27 @@ pub fn table(
         0,
         columns
             .iter()
-            .map(|(title, _)| Span::styled(*title, heading))
+            .map(|column| Span::styled(column.title, heading))
             .collect(),
     );
 
-    let width = |n: usize| rows.iter().map(|row| row[n].width()).max().unwrap_or(0);
+    let width = |index: usize| rows.iter().map(|row| row[index].width()).max().unwrap_or(0);
     let widths: Vec<usize> = (0..columns.len()).map(width).collect();
-    let line = |row: Vec<Span<'static>>| {
-        let cells = row.into_iter().zip(&widths).zip(columns);
-        let spans = cells.flat_map(|((cell, width), (_, is_number))| {
-            let fill = Span::raw(" ".repeat(width - cell.width()));
-            let gap = Span::raw("  ");
-            if *is_number {
-                [fill, cell, gap]
-            } else {
-                [cell, fill, gap]
-            }
-        });
-        spans.collect()
-    };
-    rows.into_iter().map(line).collect()
+    rows.into_iter()
+        .map(|row| table_line(row, columns, &widths))
+        .collect()
+}
+
+fn table_line(row: Vec<Span<'static>>, columns: &[TableColumn], widths: &[usize]) -> Line<'static> {
+    let mut spans = Vec::new();
+    for ((cell, column), width) in row.into_iter().zip(columns).zip(widths) {
+        let padding = Span::raw(" ".repeat(width - cell.width()));
+        if column.is_number {
+            spans.extend([padding, cell]);
+        } else {
+            spans.extend([cell, padding]);
+        }
+        spans.push(Span::raw("  "));
+    }
+    Line::from(spans)
 }
