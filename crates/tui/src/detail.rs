@@ -167,13 +167,11 @@ impl ContainerDetail {
     /// that comes with CPU samples from the minute before it.
     pub fn selected_event(&self) -> usize {
         let events = &self.events;
-        let latest_with_samples = || {
-            events
-                .iter()
-                .rev()
-                .position(|event| !event.last_cpu.is_empty())
-        };
-        let selected_index = self.event.or_else(latest_with_samples).unwrap_or(0);
+        let newest_with_samples = events
+            .iter()
+            .rev()
+            .position(|event| !event.last_cpu.is_empty());
+        let selected_index = self.event.or(newest_with_samples).unwrap_or(0);
         selected_index.min(events.len().saturating_sub(1))
     }
 

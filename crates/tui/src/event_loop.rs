@@ -140,11 +140,8 @@ impl FrameScheduler {
     }
 
     fn record_frame(&mut self, now_ms: u64) {
-        *self = Self {
-            drawn_ms: now_ms,
-            next_frame_ms: None,
-            ..*self
-        };
+        self.drawn_ms = now_ms;
+        self.next_frame_ms = None;
     }
 }
 

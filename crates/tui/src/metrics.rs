@@ -4,7 +4,6 @@
 use aklight_common::series;
 use aklight_protocol::api::{History, LatestRecords, RecordView};
 use ratatui::crossterm::event::KeyCode;
-use serde_json::Value;
 
 use super::series::Series;
 
@@ -91,6 +90,48 @@ pub struct NewRule {
 }
 
 impl MetricRow {
+    /// Reads the last sample of a metric. Returns `None` if it has no name.
+    fn from_record(record: &RecordView) -> Option<Self> {
+        let payload = &record.payload;
+        let name = match payload["metric"].as_str() {
+            None | Some("") => record.topic.strip_prefix("metrics/")?,
+            Some(metric) => metric,
+        };
+
+        let mut labels = Vec::new();
+        for (label, value) in payload["labels"].as_object().into_iter().flatten() {
+            labels.push(format!("{label}={}", value.as_str().unwrap_or_default()));
+        }
+
+        Some(Self {
+            name: name.to_owned(),
+            topic: record.topic.clone(),
+            labels: labels.join(" "),
+            value: payload["value"].as_f64().or(payload.as_f64()),
+            unit: payload["unit"].as_str().unwrap_or_default().to_owned(),
+            interval_ms: payload["interval_ms"].as_u64().unwrap_or(CHART_RANGE_MS),
+        })
+    }
+
+    /// Returns the rule for a limit such as `> 90`, or `None` if the text is not a limit.
+    fn rule_for_limit(&self, text: &str) -> Option<NewRule> {
+        let (sign, number) = text.trim().split_at_checked(1)?;
+        let direction = match sign {
+            ">" => "above",
+            "<" => "below",
+            _ => return None,
+        };
+        let number: f64 = number.trim().parse().ok()?;
+        if !number.is_finite() {
+            return None;
+        }
+        Some(NewRule {
+            name: format!("{}-{direction}", self.rule_prefix()),
+            topic: self.topic.clone(),
+            fire: format!("{sign} {number}"),
+        })
+    }
+
     /// Returns the prefix for the names of this metric's alert rules. The web UI uses the same prefix.
     fn rule_prefix(&self) -> String {
         let Some([.., hash]) = series::parts(&self.topic) else {
@@ -104,37 +145,12 @@ impl MetricRow {
 impl MetricList {
     /// Creates the list from the last sample of each series.
     pub fn new(response: &LatestRecords) -> Self {
-        let row = |record: &RecordView| {
-            let topic = record.topic.as_str();
-            let payload = &record.payload;
-            let [metric, unit] =
-                ["metric", "unit"].map(|name| payload[name].as_str().unwrap_or_default());
-            let label = |(name, value): (&String, &Value)| {
-                format!("{name}={}", value.as_str().unwrap_or_default())
-            };
-            let labels: Vec<_> = payload["labels"]
-                .as_object()
-                .into_iter()
-                .flatten()
-                .map(label)
-                .collect();
-            let name = if metric.is_empty() {
-                topic.strip_prefix("metrics/")?
-            } else {
-                metric
-            };
-            Some(MetricRow {
-                name: name.to_owned(),
-                topic: topic.to_owned(),
-                labels: labels.join(" "),
-                value: payload["value"].as_f64().or(payload.as_f64()),
-                unit: unit.to_owned(),
-                interval_ms: payload["interval_ms"].as_u64().unwrap_or(CHART_RANGE_MS),
-            })
-        };
-
         Self {
-            rows: response.records.iter().filter_map(row).collect(),
+            rows: response
+                .records
+                .iter()
+                .filter_map(MetricRow::from_record)
+                .collect(),
             omitted: response.omitted,
             chart: None,
         }
@@ -174,39 +190,32 @@ impl MetricsPage {
     }
 
     pub fn press(&mut self, code: KeyCode) -> Option<MetricsEffect> {
-        let text = match (&mut self.typing, code) {
-            (None, KeyCode::Char('/')) => return self.start_input(InputMode::Search),
-            (None, KeyCode::Char('a')) => {
-                return self.start_input(InputMode::Limit("> ".to_owned()));
-            }
+        match (&mut self.typing, code) {
+            (None, KeyCode::Char('/')) => self.start_input(InputMode::Search),
+            (None, KeyCode::Char('a')) => self.start_input(InputMode::Limit("> ".to_owned())),
             (None | Some(InputMode::Search), KeyCode::Esc) => {
                 self.typing = None;
                 self.query.search = String::new();
                 return Some(MetricsEffect::Load);
             }
-            (Some(InputMode::Limit(_)), KeyCode::Enter) => return Some(self.add_rule()),
+            (None, _) => {}
             (Some(InputMode::Search), KeyCode::Enter) => {
-                return self.typing.take().map(|_| MetricsEffect::Load);
+                self.typing = None;
+                return Some(MetricsEffect::Load);
             }
-            (_, KeyCode::Esc) | (None, _) => return self.typing.take().and(None),
-            (Some(InputMode::Search), _) => &mut self.query.search,
-            (Some(InputMode::Limit(text)), _) => text,
-        };
-
-        match code {
-            KeyCode::Backspace => _ = text.pop(),
-            KeyCode::Char(c) if text.len() < INPUT_BYTES_MAX => text.push(c),
-            _ => {}
+            (Some(InputMode::Search), _) => edit_text(&mut self.query.search, code),
+            (Some(InputMode::Limit(_)), KeyCode::Enter) => return Some(self.add_rule()),
+            (Some(InputMode::Limit(_)), KeyCode::Esc) => self.typing = None,
+            (Some(InputMode::Limit(text)), _) => edit_text(text, code),
         }
         None
     }
 
-    fn start_input(&mut self, typing: InputMode) -> Option<MetricsEffect> {
+    fn start_input(&mut self, typing: InputMode) {
         // A step of 0 pins the selection to the current row. The first row may change while the user types, and a new
         // rule must apply to the row that was shown.
         self.move_selection(0);
         self.typing = Some(typing);
-        None
     }
 
     fn add_rule(&mut self) -> MetricsEffect {
@@ -220,20 +229,19 @@ impl MetricsPage {
             return MetricsEffect::ShowError("no metric is selected");
         };
 
-        let limit = [(">", "above"), ("<", "below")]
-            .into_iter()
-            .find_map(|(sign, direction)| {
-                let number: f64 = text.trim().strip_prefix(sign)?.trim().parse().ok()?;
-                number.is_finite().then_some((sign, direction, number))
-            });
-        let Some((sign, direction, number)) = limit else {
-            return MetricsEffect::ShowError("write a limit as in > 90 or < 0.5");
-        };
+        match row.rule_for_limit(&text) {
+            Some(rule) => MetricsEffect::AddRule(rule),
+            None => MetricsEffect::ShowError("write a limit as in > 90 or < 0.5"),
+        }
+    }
+}
 
-        MetricsEffect::AddRule(NewRule {
-            name: format!("{}-{direction}", row.rule_prefix()),
-            topic: row.topic.clone(),
-            fire: format!("{sign} {number}"),
-        })
+fn edit_text(text: &mut String, code: KeyCode) {
+    match code {
+        KeyCode::Backspace => {
+            text.pop();
+        }
+        KeyCode::Char(c) if text.len() < INPUT_BYTES_MAX => text.push(c),
+        _ => {}
     }
 }

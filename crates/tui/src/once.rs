@@ -109,13 +109,6 @@ fn row_cells(row: &ContainerRow<'_>) -> Vec<String> {
         Some(text) if row.is_running() => text,
         _ => "-".to_owned(),
     };
-    let pair = |throughput: Throughput| {
-        format!(
-            "{} / {}",
-            bytes(throughput.inbound),
-            bytes(throughput.outbound)
-        )
-    };
 
     let memory = usage.memory;
     vec![
@@ -130,8 +123,8 @@ fn row_cells(row: &ContainerRow<'_>) -> Vec<String> {
             memory.map(|memory| format!("{} / {}", bytes(memory.bytes), bytes(memory.limit_bytes))),
         ),
         running(memory.map(|memory| format!("{}%", percent(memory.percent)))),
-        running(usage.network.map(pair)),
-        running(usage.disk.map(pair)),
+        running(usage.network.map(format_throughput)),
+        running(usage.disk.map(format_throughput)),
         running(
             row.container
                 .number(Metric::Pids)
@@ -142,6 +135,14 @@ fn row_cells(row: &ContainerRow<'_>) -> Vec<String> {
             .map_or_else(|| "-".to_owned(), |count| count.to_string()),
         running(row.uptime_ms.map(duration)),
     ]
+}
+
+fn format_throughput(throughput: Throughput) -> String {
+    format!(
+        "{} / {}",
+        bytes(throughput.inbound),
+        bytes(throughput.outbound)
+    )
 }
 
 /// Returns a container as JSON. Measured values are null if they are unknown or the container does not run.

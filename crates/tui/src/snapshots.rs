@@ -80,6 +80,18 @@ pub enum ServerState {
     Hidden,
 }
 
+impl ServerState {
+    fn from_leases(leases: &[Message], now_ms: u64) -> Self {
+        let Some(newest) = leases.last() else {
+            return Self::Absent;
+        };
+        match serde_json::from_slice::<JobsServerLease>(&newest.payload) {
+            Ok(lease) if lease.is_live(now_ms) => Self::Present(lease),
+            _ => Self::Absent,
+        }
+    }
+}
+
 /// All jobs that the user may see, and their server.
 #[derive(Debug)]
 pub struct JobsSnapshot {
@@ -95,24 +107,19 @@ impl JobsSnapshot {
     /// The lease's expiry is checked only once, against `now_ms`. If it were checked again when the page is drawn, a
     /// slow reply from the broker would make the lease look expired.
     pub fn new(statuses: &[Message], leases: Option<&[Message]>, now_ms: u64) -> Self {
-        let job = |message: &Message| {
-            let (_, name) = message.topic.as_str().rsplit_once('/')?;
-            Some((
-                name.to_owned(),
-                serde_json::from_slice(&message.payload).ok()?,
-            ))
-        };
-        let server = leases.map_or(ServerState::Hidden, |leases| {
-            let lease = leases
-                .last()
-                .and_then(|record| serde_json::from_slice::<JobsServerLease>(&record.payload).ok());
-            lease
-                .filter(|lease| lease.is_live(now_ms))
-                .map_or(ServerState::Absent, ServerState::Present)
-        });
-        Self {
-            jobs: statuses.iter().filter_map(job).collect(),
-            server,
+        let mut jobs = BTreeMap::new();
+        for message in statuses {
+            if let Some((_, name)) = message.topic.as_str().rsplit_once('/')
+                && let Ok(status) = serde_json::from_slice::<JobStatus>(&message.payload)
+            {
+                jobs.insert(name.to_owned(), status);
+            }
         }
+
+        let server = match leases {
+            Some(leases) => ServerState::from_leases(leases, now_ms),
+            None => ServerState::Hidden,
+        };
+        Self { jobs, server }
     }
 }

@@ -2,6 +2,7 @@
 //! full text of the selected one.
 
 use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 
 use aklight_app::format::compact::duration;
 use aklight_cli_support::consumer_status::{ConsumerInfo, format_mute};
@@ -23,8 +24,14 @@ use crate::rows::StatusLevel;
 /// The height, in lines, of the area that shows the full text of the selected alert, including the separator line.
 const TEXT_LINES: u16 = 4;
 
-/// The maximum width of the column of rule names.
-const RULE_WIDTH_MAX: usize = 24;
+/// The widths that the columns of rules, subjects and values can have.
+const RULE_WIDTHS: RangeInclusive<usize> = 12..=24;
+const SUBJECT_WIDTHS: RangeInclusive<usize> = 20..=40;
+const VALUE_WIDTHS: RangeInclusive<usize> = 10..=24;
+
+const HEADER: [&str; 7] = [
+    "STATE", "SEVERITY", "RULE", "SUBJECT", "VALUE", " SINCE", "TEXT",
+];
 
 /// The indexes of the table columns RULE and SUBJECT, which hold names that may have to be shortened.
 const RULE_COLUMN: usize = 2;
@@ -44,44 +51,11 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     let [line, above, list, text] = Layout::vertical(parts).areas(area);
     frame.render_widget(Text::from(consumers), above);
 
-    let mut scroll = app.scroll;
-    let alerts = app.alerts();
-    let firing = alerts.iter().filter(|(_, alert)| alert.is_firing()).count();
-    let pending = alerts
-        .iter()
-        .filter(|(_, alert)| alert.is_pending())
-        .count();
-    let counts = format!("{firing} firing · {pending} pending");
-    let mut title = vec![Span::styled("Alerts ", theme.accent())];
-    if !app.model.alerts_forbidden {
-        title.push(Span::styled(counts, theme.dim()));
-    }
-    let omitted = app.model.alerts_omitted;
-    if omitted > 0 {
-        let note = format!(" · {omitted} omitted");
-        title.push(Span::styled(note, theme.level(StatusLevel::Warn)));
-    }
-    frame.render_widget(section_title(theme, title, area.width), line);
+    frame.render_widget(section_title(theme, title(app, theme), area.width), line);
 
+    let alerts = app.alerts();
     if alerts.is_empty() {
-        let lines = if app.model.alerts_forbidden {
-            ["This key may not read alerts.", "", ""]
-        } else if omitted > 0 {
-            [
-                "Some alerts are firing or pending, but did not fit into the response.",
-                "",
-                "",
-            ]
-        } else if app.alerts_loaded {
-            [
-                "No alert in the last day.",
-                "",
-                "aklight consumer   applies rules to the samples",
-            ]
-        } else {
-            ["Reading stored records…", "", ""]
-        };
-        return draw_placeholder(theme, frame, list, &lines);
+        return draw_placeholder(theme, frame, list, &empty_text(app));
     }
 
     let selected = app.selected_alert.as_ref();
@@ -89,62 +63,111 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
         .iter()
         .position(|(topic, _)| Some(*topic) == selected)
         .unwrap_or(0);
+    let mut scroll = app.scroll;
     scroll.select(Some(selected));
 
-    let longest = |text: &dyn Fn(&Alert) -> String, min: usize, max: usize| {
-        let widths = alerts
-            .iter()
-            .map(|(_, alert)| Span::raw(text(alert)).width());
-        let width = widths.max().unwrap_or(0).clamp(min, max);
-        Constraint::Length(u16::try_from(width).unwrap_or(u16::MAX))
-    };
-    let widths = [
+    let alerts: Vec<&Alert> = alerts.into_iter().map(|(_, alert)| alert).collect();
+    let table = table(app, theme, &alerts, selected, list);
+    frame.render_stateful_widget(table, list, &mut scroll);
+    draw_full_text(app, theme, alerts[selected], frame, text);
+    app.scroll = scroll;
+}
+
+fn title(app: &App, theme: Theme) -> Vec<Span<'static>> {
+    let mut title = vec![Span::styled("Alerts ", theme.accent())];
+    if !app.model.alerts_forbidden {
+        let alerts = &app.model.alerts;
+        let firing = alerts.values().filter(|alert| alert.is_firing()).count();
+        let pending = alerts.values().filter(|alert| alert.is_pending()).count();
+        let counts = format!("{firing} firing · {pending} pending");
+        title.push(Span::styled(counts, theme.dim()));
+    }
+
+    let omitted = app.model.alerts_omitted;
+    if omitted > 0 {
+        let note = format!(" · {omitted} omitted");
+        title.push(Span::styled(note, theme.level(StatusLevel::Warn)));
+    }
+    title
+}
+
+/// Returns the text that is shown if the list is empty.
+fn empty_text(app: &App) -> [&'static str; 3] {
+    if app.model.alerts_forbidden {
+        return ["This key may not read alerts.", "", ""];
+    }
+    if app.model.alerts_omitted > 0 {
+        return [
+            "Some alerts are firing or pending, but did not fit into the response.",
+            "",
+            "",
+        ];
+    }
+    if !app.alerts_loaded {
+        return ["Reading stored records…", "", ""];
+    }
+    [
+        "No alert in the last day.",
+        "",
+        "aklight consumer   applies rules to the samples",
+    ]
+}
+
+fn table(
+    app: &App,
+    theme: Theme,
+    alerts: &[&Alert],
+    selected: usize,
+    area: Rect,
+) -> Table<'static> {
+    let subjects: Vec<String> = alerts.iter().map(|alert| alert.subject_label()).collect();
+    let subjects: Vec<&str> = subjects.iter().map(String::as_str).collect();
+    let constraints = [
         Constraint::Length(9),
         Constraint::Length(8),
-        longest(&|alert| alert.rule.clone(), 12, RULE_WIDTH_MAX),
-        longest(&Alert::subject_label, 20, 40),
-        longest(&|alert| alert.value.clone(), 10, 24),
+        column_width(alerts.iter().map(|alert| alert.rule.as_str()), RULE_WIDTHS),
+        column_width(subjects.iter().copied(), SUBJECT_WIDTHS),
+        column_width(
+            alerts.iter().map(|alert| alert.value.as_str()),
+            VALUE_WIDTHS,
+        ),
         Constraint::Length(6),
         Constraint::Fill(1),
     ];
 
-    let header = [
-        "STATE", "SEVERITY", "RULE", "SUBJECT", "VALUE", " SINCE", "TEXT",
-    ];
-    let heading = theme.dim().add_modifier(Modifier::BOLD);
-    let heading = Row::new(header.map(|name| Span::styled(name, heading)));
-
     // The column widths are computed here so that long names can be shortened in the middle. The table
     // widget would cut off their ends instead.
-    let widths = Layout::horizontal(widths).spacing(1).split(list);
-    let widths: Vec<u16> = widths.iter().map(|column| column.width).collect();
-    let subjects: Vec<String> = alerts
-        .iter()
-        .map(|(_, alert)| alert.subject_label())
-        .collect();
-    let subjects: Vec<&str> = subjects.iter().map(String::as_str).collect();
+    let columns = Layout::horizontal(constraints).spacing(1).split(area);
+    let widths: Vec<u16> = columns.iter().map(|column| column.width).collect();
     let subjects = fit_names(&subjects, usize::from(widths[SUBJECT_COLUMN]));
-    let rows = alerts
-        .iter()
-        .zip(subjects)
-        .enumerate()
-        .map(|(index, ((_, alert), subject))| {
-            let row = row(app, theme, alert, subject, usize::from(widths[RULE_COLUMN]));
-            if index == selected {
-                row.style(theme.selected())
-            } else {
-                row
-            }
-        });
 
-    let rows: Vec<Row<'_>> = rows.collect();
-    let table = Table::new(rows, widths)
-        .header(heading)
-        .row_highlight_style(theme.selected_background());
-    frame.render_stateful_widget(table, list, &mut scroll);
+    let mut rows = Vec::new();
+    for (index, (alert, subject)) in alerts.iter().zip(subjects).enumerate() {
+        let mut row = row(app, theme, alert, subject, usize::from(widths[RULE_COLUMN]));
+        if index == selected {
+            row = row.style(theme.selected());
+        }
+        rows.push(row);
+    }
 
-    let [line, below] = Layout::vertical([Constraint::Length(1), Constraint::Min(1)]).areas(text);
-    let (_, alert) = alerts[selected];
+    let heading = theme.dim().add_modifier(Modifier::BOLD);
+    Table::new(rows, widths)
+        .header(Row::new(HEADER.map(|name| Span::styled(name, heading))))
+        .row_highlight_style(theme.selected_background())
+}
+
+/// Returns the width of the widest text, within `limits`.
+fn column_width<'a>(
+    texts: impl Iterator<Item = &'a str>,
+    limits: RangeInclusive<usize>,
+) -> Constraint {
+    let widest = texts.map(|text| Span::raw(text).width()).max().unwrap_or(0);
+    let width = widest.clamp(*limits.start(), *limits.end());
+    Constraint::Length(u16::try_from(width).unwrap_or(u16::MAX))
+}
+
+fn draw_full_text(app: &App, theme: Theme, alert: &Alert, frame: &mut Frame<'_>, area: Rect) {
+    let [line, below] = Layout::vertical([Constraint::Length(1), Constraint::Min(1)]).areas(area);
     let subject = fit_name(&alert.subject_label(), usize::from(area.width) / 2);
     let mut title = vec![Span::styled(subject, theme.accent())];
     if let Some(user) = &alert.acknowledged_by {
@@ -161,7 +184,6 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
         Paragraph::new(alert.text.clone()).wrap(Wrap { trim: true }),
         below,
     );
-    app.scroll = scroll;
 }
 
 /// Returns the lines that say which consumers are active and what is muted.

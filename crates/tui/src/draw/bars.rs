@@ -44,15 +44,17 @@ pub fn bar(theme: Theme, ratio: f64, width: u16) -> Vec<Span<'static>> {
 /// lines do not touch.
 pub fn sparkline(peaks: &[Option<f64>], min_top: f64, style: Style) -> Span<'static> {
     let top = peaks.iter().flatten().copied().fold(min_top, f64::max);
-    let glyph = |peak: &Option<f64>| match peak {
-        None => ' ',
-        Some(value) => {
-            let steps = SPARKLINE_GLYPHS.len();
-            let step = (value / top * steps as f64).ceil().max(1.0) as usize - 1;
-            SPARKLINE_GLYPHS[step.min(steps - 1)]
-        }
-    };
-    Span::styled(peaks.iter().map(glyph).collect::<String>(), style)
+    let glyphs: String = peaks
+        .iter()
+        .map(|peak| peak.map_or(' ', |value| sparkline_glyph(value / top)))
+        .collect();
+    Span::styled(glyphs, style)
+}
+
+fn sparkline_glyph(fraction_of_top: f64) -> char {
+    let steps = SPARKLINE_GLYPHS.len();
+    let step = (fraction_of_top * steps as f64).ceil().max(1.0) as usize - 1;
+    SPARKLINE_GLYPHS[step.min(steps - 1)]
 }
 
 /// Returns as much of a text as fits, with an ellipsis if something is missing.
@@ -131,8 +133,11 @@ pub fn fit_names(names: &[&str], width: usize) -> Vec<String> {
     fitting
 }
 
-fn common_prefix_len(one: &str, other: &str) -> usize {
-    let same = one.chars().zip(other.chars()).take_while(|(a, b)| a == b);
+fn common_prefix_len(first: &str, second: &str) -> usize {
+    let same = first
+        .chars()
+        .zip(second.chars())
+        .take_while(|(a, b)| a == b);
     same.map(|(c, _)| c.len_utf8()).sum()
 }
 

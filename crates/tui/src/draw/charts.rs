@@ -77,26 +77,24 @@ pub fn draw(theme: Theme, spec: ChartSpec<'_>, now_ms: u64, frame: &mut Frame<'_
             segments.into_iter().map(|segment| (segment, *style))
         })
         .collect();
-    let values = || {
-        segments
-            .iter()
-            .flat_map(|(points, _)| points)
-            .map(|(_, y)| *y)
-    };
-    let lowest = values().fold(0.0, f64::min);
-    let highest = values().fold(0.0, f64::max);
-    let top = spec.scale.top(highest);
-
-    // The top of the axis is limited to `max`, the value for full use of the resource, unless a sample is higher.
-    let top = spec
-        .max
-        .filter(|max| highest <= *max)
-        .map_or(top, |max| top.min(max));
+    let values = segments
+        .iter()
+        .flat_map(|(points, _)| points)
+        .map(|(_, y)| *y);
+    let lowest = values.clone().fold(0.0, f64::min);
+    let highest = values.fold(0.0, f64::max);
+    let mut top = spec.scale.top(highest);
+    if let Some(max) = spec.max
+        && highest <= max
+    {
+        top = top.min(max);
+    }
     let bottom = if lowest < 0.0 {
         -round_up(-lowest)
     } else {
         0.0
     };
+
     let datasets = segments
         .iter()
         .map(|(points, style)| {

@@ -3,9 +3,10 @@
 
 use aklight_cli_support::cluster_view::{brokers_table, groups_table};
 use aklight_cli_support::output::printable;
+use aklight_client::{BrokerInfo, PartitionInfo};
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout, Rect};
-use ratatui::style::Modifier;
+use ratatui::style::{Modifier, Style};
 use ratatui::text::{Line, Span};
 use ratatui::widgets::{Cell, Row, Table};
 
@@ -31,11 +32,9 @@ pub fn draw(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
         ),
         ("Replica lag", replicas),
     ];
-    let lines = |texts: &Option<TableText>| {
-        let rows = texts.as_ref().map_or(1, |(_, rows)| rows.len() + 1);
-        Constraint::Length(u16::try_from(rows + 2).unwrap_or(u16::MAX))
-    };
-    let heights = sections.each_ref().map(|(_, texts)| lines(texts));
+    let heights = sections
+        .each_ref()
+        .map(|(_, texts)| section_height(texts.as_ref()));
     let areas: [Rect; 3] = Layout::vertical(heights).areas(area);
     for ((title, texts), area) in sections.into_iter().zip(areas) {
         let parts = [Constraint::Length(1), Constraint::Min(0)];
@@ -52,20 +51,29 @@ pub fn draw(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     }
 }
 
+/// Returns the height of a section: its title, its table or a hint, and an empty line.
+fn section_height(texts: Option<&TableText>) -> Constraint {
+    let body_lines = texts.map_or(1, |(_, rows)| rows.len() + 1);
+    Constraint::Length(u16::try_from(body_lines + 2).unwrap_or(u16::MAX))
+}
+
 fn brokers(snapshot: &ClusterSnapshot) -> TableText {
     if let Some(view) = &snapshot.view {
         return brokers_table(view);
     }
     let header = ["BROKER", "ADDRESS", "STATE"].map(str::to_owned).to_vec();
-    let row = |broker: &aklight_client::BrokerInfo| {
-        let text = |text: &str| printable(text.as_bytes());
-        vec![
-            broker.id.to_string(),
-            text(&broker.address),
-            text(&broker.state),
-        ]
-    };
-    (header, snapshot.info.brokers.iter().map(row).collect())
+    (
+        header,
+        snapshot.info.brokers.iter().map(broker_row).collect(),
+    )
+}
+
+fn broker_row(broker: &BrokerInfo) -> Vec<String> {
+    vec![
+        broker.id.to_string(),
+        printable(broker.address.as_bytes()),
+        printable(broker.state.as_bytes()),
+    ]
 }
 
 fn partitions(snapshot: &ClusterSnapshot, before: Option<&ClusterSnapshot>) -> TableText {
@@ -76,62 +84,71 @@ fn partitions(snapshot: &ClusterSnapshot, before: Option<&ClusterSnapshot>) -> T
         "NEXT OFFSET",
         "RECORDS/S",
     ];
-    let rows = snapshot.info.partitions.iter().map(|partition| {
-        let previous = before.and_then(|before| {
-            let seconds = snapshot.at_ms.saturating_sub(before.at_ms) as f64 / 1000.0;
-            let previous = before
-                .info
-                .partitions
-                .iter()
-                .find(|previous| previous.id == partition.id)?;
-            (seconds > 0.0).then(|| {
-                let added = partition.end.get().saturating_sub(previous.end.get());
-                format!("{:.0}", added as f64 / seconds)
-            })
-        });
-        vec![
+    let mut rows = Vec::new();
+    for partition in &snapshot.info.partitions {
+        let leader = partition
+            .leader
+            .map_or_else(|| "none".to_owned(), |id| id.to_string());
+        let retained = partition.end.get().saturating_sub(partition.start.get());
+        let rate = before.and_then(|before| records_per_second(partition, snapshot.at_ms, before));
+        rows.push(vec![
             partition.id.to_string(),
-            partition
-                .leader
-                .map_or_else(|| "none".to_owned(), |id| id.to_string()),
-            partition
-                .end
-                .get()
-                .saturating_sub(partition.start.get())
-                .to_string(),
+            leader,
+            retained.to_string(),
             partition.end.to_string(),
-            previous.unwrap_or_default(),
-        ]
-    });
-    (header.map(str::to_owned).to_vec(), rows.collect())
+            rate.map(|rate| format!("{rate:.0}")).unwrap_or_default(),
+        ]);
+    }
+    (header.map(str::to_owned).to_vec(), rows)
+}
+
+/// Returns how fast a partition has grown between an earlier snapshot and `at_ms`.
+fn records_per_second(
+    partition: &PartitionInfo,
+    at_ms: u64,
+    before: &ClusterSnapshot,
+) -> Option<f64> {
+    let elapsed_ms = at_ms.saturating_sub(before.at_ms);
+    if elapsed_ms == 0 {
+        return None;
+    }
+    let previous = before
+        .info
+        .partitions
+        .iter()
+        .find(|previous| previous.id == partition.id)?;
+    let added = partition.end.get().saturating_sub(previous.end.get());
+    Some(added as f64 / (elapsed_ms as f64 / 1000.0))
 }
 
 fn table(theme: Theme, (header, rows): TableText) -> Table<'static> {
-    let width = |n: usize| {
-        let cells = rows.iter().filter_map(|row| row.get(n)).chain([&header[n]]);
-        cells
+    let mut widths = Vec::new();
+    for (index, title) in header.iter().enumerate() {
+        let cells = rows.iter().filter_map(|row| row.get(index)).chain([title]);
+        let width = cells
             .map(|cell| Span::raw(cell.as_str()).width())
             .max()
-            .unwrap_or(0)
-    };
-    let widths: Vec<Constraint> = (0..header.len())
-        .map(|n| Constraint::Length(u16::try_from(width(n)).unwrap_or(u16::MAX)))
-        .collect();
+            .unwrap_or(0);
+        widths.push(Constraint::Length(u16::try_from(width).unwrap_or(u16::MAX)));
+    }
+
     let heading = theme.dim().add_modifier(Modifier::BOLD);
     let header = header
         .into_iter()
         .map(|text| Cell::from(Line::styled(text, heading)));
-    let lines = rows.into_iter().map(|row| {
-        Row::new(row.into_iter().map(|text| {
-            let style = match text.as_str() {
-                "alive" | "leader" => theme.level(StatusLevel::Good),
-                "dead" | "none" => theme.level(StatusLevel::Bad),
-                _ => ratatui::style::Style::new(),
-            };
-            Cell::from(Span::styled(text, style))
-        }))
-    });
+    let lines = rows
+        .into_iter()
+        .map(|row| Row::new(row.into_iter().map(|text| cell(theme, text))));
     Table::new(lines, widths)
         .header(Row::new(header))
         .column_spacing(3)
+}
+
+fn cell(theme: Theme, text: String) -> Cell<'static> {
+    let style = match text.as_str() {
+        "alive" | "leader" => theme.level(StatusLevel::Good),
+        "dead" | "none" => theme.level(StatusLevel::Bad),
+        _ => Style::new(),
+    };
+    Cell::from(Span::styled(text, style))
 }

@@ -5,6 +5,7 @@ use aklight_app::format::compact::{bytes, duration, in_unit, percent};
 use aklight_app::format::format_decimal;
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout, Rect};
+use ratatui::style::Style;
 use ratatui::text::{Line, Span, Text};
 use ratatui::widgets::{Row, Table, TableState};
 
@@ -14,16 +15,18 @@ use super::theme::Theme;
 use super::{draw_placeholder, format_ago, section_title};
 use crate::app::App;
 use crate::container::{Container, ContainerEvent, ContainerInfo, Throughput};
-use crate::detail::{ContainerDetail, TIME_RANGES};
+use crate::detail::{ContainerCharts, ContainerDetail, TIME_RANGES};
 use crate::rows::{ContainerRow, StatusLevel};
+use crate::series::Series;
 
 /// The number of screen lines for the container's description (`SUMMARY_LINES`) and for its events (`EVENT_LINES`).
 const SUMMARY_LINES: u16 = 3;
 const EVENT_LINES: u16 = 6;
 
-/// The two possible widths, in characters, of the small chart that shows the minute before an event. One
-/// character covers one second on a wide screen, and two seconds on a narrow screen.
-const LAST_MINUTE_WIDTHS: [usize; 2] = [60, 30];
+/// The width, in characters, of the small chart that shows the minute before an event, on a wide and on a narrow
+/// screen.
+const LAST_MINUTE_WIDTH_WIDE: usize = 60;
+const LAST_MINUTE_WIDTH_NARROW: usize = 30;
 
 /// From this screen width on, the chart of the minute before an event has one character per second.
 const WIDE_SCREEN_WIDTH: u16 = 130;
@@ -31,6 +34,12 @@ const WIDE_SCREEN_WIDTH: u16 = 130;
 /// The total width of the two labels next to the chart that shows the minute before an event. The left label is the
 /// metric's name, and the right label is the metric's highest value.
 const LABELS_WIDTH: usize = 11;
+
+/// The width of the bar in the title of a chart.
+const TITLE_BAR_WIDTH: u16 = 8;
+
+/// The minimum value, in percent, for the top of a CPU sparkline's scale. It keeps that of an idle container flat.
+const CPU_AXIS_MIN: f64 = 5.0;
 
 /// A chart connects two points with a line only if they are at most this far apart in time, or this many steps.
 const SAMPLE_GAP_MS: u64 = 15_000;
@@ -72,12 +81,19 @@ fn summary(
     width: u16,
 ) -> Text<'static> {
     let row = ContainerRow::new(&detail.key, container, app.now_ms);
-    let no_info = ContainerInfo::default();
-    let info = container.info.as_ref().unwrap_or(&no_info);
+    let name_width = usize::from(width) / 3;
+    Text::from(vec![
+        status_line(theme, &row, name_width),
+        description_line(theme, container, name_width),
+        section_title(theme, charts_title(theme, detail), width),
+    ])
+}
+
+fn status_line(theme: Theme, row: &ContainerRow<'_>, name_width: usize) -> Line<'static> {
     let dim = theme.dim();
-    let mut first = vec![
-        Span::styled(format!(" {}/", detail.key.producer), dim),
-        Span::styled(fit_name(&row.name, usize::from(width) / 3), theme.accent()),
+    let mut spans = vec![
+        Span::styled(format!(" {}/", row.key.producer), dim),
+        Span::styled(fit_name(&row.name, name_width), theme.accent()),
         Span::raw("  "),
         Span::styled(
             format!("{}{}", row.glyph(), row.status),
@@ -85,55 +101,63 @@ fn summary(
         ),
     ];
 
-    let mut add_field = |name: &str, value: String| {
-        first.push(Span::styled(format!("   {name} "), dim));
-        first.push(Span::raw(value));
-    };
     if let Some(ms) = row.uptime_ms {
-        add_field("up", duration(ms));
+        spans.push(Span::styled("   up ", dim));
+        spans.push(Span::raw(duration(ms)));
     }
-    if let Some(restarts) = container.restarts {
-        add_field("restarts", restarts.to_string());
+    if let Some(restarts) = row.container.restarts {
+        spans.push(Span::styled("   restarts ", dim));
+        spans.push(Span::raw(restarts.to_string()));
     }
-
     if row.alerts > 0 {
-        first.push(Span::styled(
-            format!("   ▲ {} firing", row.alerts),
-            theme.level(StatusLevel::Bad),
-        ));
+        let text = format!("   ▲ {} firing", row.alerts);
+        spans.push(Span::styled(text, theme.level(StatusLevel::Bad)));
     }
-
-    if container.is_removed {
-        first.push(Span::styled("   removed", theme.level(StatusLevel::Warn)));
+    if row.container.is_removed {
+        spans.push(Span::styled("   removed", theme.level(StatusLevel::Warn)));
     }
-    let mut second = vec![Span::raw(" ")];
-    let mut add_field = |name: &str, value: String| {
-        if !value.is_empty() {
-            second.push(Span::styled(format!("{name} "), dim));
-            second.push(Span::raw(value + "   "));
-        }
-    };
-    add_field("image", fit_name(&info.image, usize::from(width) / 3));
-    add_field("id", info.id.clone());
-    add_field("service", info.service.clone());
+    Line::from(spans)
+}
 
-    if row.is_running() {
+fn description_line(theme: Theme, container: &Container, name_width: usize) -> Line<'static> {
+    let no_info = ContainerInfo::default();
+    let info = container.info.as_ref().unwrap_or(&no_info);
+    let mut spans = vec![Span::raw(" ")];
+    spans.extend(field(theme, "image", &fit_name(&info.image, name_width)));
+    spans.extend(field(theme, "id", &info.id));
+    spans.extend(field(theme, "service", &info.service));
+
+    if container.is_running() {
         for number in &container.numbers {
             let metric = number.descriptor;
-            let suffix = match number.limit {
-                Some(limit) => format!(" of {}", in_unit(limit, metric.unit)),
-                None => String::new(),
-            };
-            add_field(
-                &metric.short.to_lowercase(),
-                in_unit(number.value, metric.unit) + &suffix,
-            );
+            let mut text = in_unit(number.value, metric.unit);
+            if let Some(limit) = number.limit {
+                text = format!("{text} of {}", in_unit(limit, metric.unit));
+            }
+            spans.extend(field(theme, &metric.short.to_lowercase(), &text));
         }
     }
 
-    add_field("previous name", info.previous_name.clone());
-    add_field("network", info.network.clone());
-    add_field("source", info.source.clone());
+    spans.extend(field(theme, "previous name", &info.previous_name));
+    spans.extend(field(theme, "network", &info.network));
+    spans.extend(field(theme, "source", &info.source));
+    Line::from(spans)
+}
+
+/// Returns a field of the description, or nothing if its value is empty.
+fn field(theme: Theme, name: &str, value: &str) -> Vec<Span<'static>> {
+    if value.is_empty() {
+        return Vec::new();
+    }
+    vec![
+        Span::styled(format!("{name} "), theme.dim()),
+        Span::raw(format!("{value}   ")),
+    ]
+}
+
+/// Returns the time ranges, and whether the charts have been read.
+fn charts_title(theme: Theme, detail: &ContainerDetail) -> Vec<Span<'static>> {
+    let dim = theme.dim();
     let mut spans = vec![Span::styled("Charts ", theme.accent())];
     for range in TIME_RANGES {
         let style = if range == detail.range {
@@ -159,23 +183,26 @@ fn summary(
             ));
         }
     }
-
-    Text::from(vec![
-        Line::from(first),
-        Line::from(second),
-        section_title(theme, spans, width),
-    ])
+    spans
 }
 
 fn chart_specs<'a>(
     theme: Theme,
     detail: &'a ContainerDetail,
-    container: &'a Container,
+    container: &Container,
 ) -> [ChartSpec<'a>; 4] {
     let usage = &container.usage;
-    let primary = theme.primary_line();
-    let second = theme.secondary_line();
-    let dim = theme.dim();
+    let mut cpu = vec![chart_name(theme, "CPU")];
+    let mut memory = vec![chart_name(theme, "Memory")];
+    let mut network = vec![chart_name(theme, "Network")];
+    let mut disk = vec![chart_name(theme, "Disk")];
+    if container.is_running() {
+        cpu.extend(cpu_spans(theme, container));
+        memory.extend(memory_spans(theme, container));
+        network.extend(throughput_spans(theme, usage.network, ["received", "sent"]));
+        disk.extend(throughput_spans(theme, usage.disk, ["read", "written"]));
+    }
+
     let charts = detail
         .charts
         .as_ref()
@@ -183,99 +210,121 @@ fn chart_specs<'a>(
     let step_ms = charts
         .map_or(0, |charts| charts.step_ms)
         .max(usage.interval_ms);
-    let spec = |title, series, scale, max| ChartSpec {
+    let spec = |title: Vec<Span<'static>>, line_names: &[&str], scale: AxisUnit| ChartSpec {
         title,
-        series,
+        series: chart_lines(theme, charts, line_names),
         scale,
-        max,
+        max: None,
         span_ms: detail.range.ms,
         gap_ms: step_ms.saturating_mul(GAP_STEPS).max(SAMPLE_GAP_MS),
         start_label: format!("-{}", detail.range.name),
     };
-
-    let title_span = |name: &'static str| Span::styled(format!("─ {name} "), theme.accent());
-    let info = container.info.as_ref();
-
-    let mut cpu = vec![title_span("CPU")];
-    if container.is_running()
-        && let Some(sample) = usage.cpu
-    {
-        let utilization = sample.utilization();
-        cpu.push(Span::styled(
-            format!("{}% ", percent(sample.percent)),
-            theme.utilization(utilization),
-        ));
-        cpu.extend(bar(theme, utilization, 8));
-        let limit_cpus = info.map_or(sample.limit_cpus, |info| info.limit_cpus);
-        let suffix = match (limit_cpus, sample.cpus) {
-            (Some(limit), _) => format!(" limit {} CPUs ", format_decimal(limit)),
-            (None, Some(cpus)) => format!(" of {} CPUs ", format_decimal(cpus)),
-            (None, None) => " ".to_owned(),
-        };
-        cpu.push(Span::styled(suffix, dim));
-    }
-
-    let mut memory = vec![title_span("Memory")];
-    if container.is_running()
-        && let Some(sample) = usage.memory
-    {
-        let utilization = sample.percent / 100.0;
-        memory.push(Span::styled(
-            format!("{}% ", percent(sample.percent)),
-            theme.utilization(utilization),
-        ));
-        memory.extend(bar(theme, utilization, 8));
-
-        let limited = info.is_some_and(|info| info.limit_bytes.is_some());
-        let suffix = if limited { "limit" } else { "of" };
-        let suffix = format!(
-            " {} {suffix} {} ",
-            bytes(sample.bytes),
-            bytes(sample.limit_bytes)
-        );
-        memory.push(Span::styled(suffix, dim));
-    }
-
-    let throughput_title = |name, throughput: Option<&Throughput>, labels: [&'static str; 2]| {
-        let mut title = vec![title_span(name)];
-        if container.is_running()
-            && let Some(throughput) = throughput
-        {
-            let [inbound, outbound] = [throughput.inbound, throughput.outbound].map(bytes);
-            title.push(Span::styled(format!("{} {inbound}/s ", labels[0]), primary));
-            title.push(Span::styled(format!("{} {outbound}/s ", labels[1]), second));
-        }
-        title
-    };
-    let network = throughput_title("Network", usage.network.as_ref(), ["received", "sent"]);
-    let disk = throughput_title("Disk", usage.disk.as_ref(), ["read", "written"]);
-
-    let lines = |names: &[&str]| {
-        let styled = names.iter().zip([primary, second]);
-        styled
-            .filter_map(|(name, style)| Some((charts?.lines.get(*name)?, style)))
-            .collect()
-    };
     [
-        spec(cpu, lines(&["cpu/value"]), AxisUnit::Percent, None),
-        spec(
-            memory,
-            lines(&["memory/value"]),
-            AxisUnit::Percent,
-            Some(100.0),
-        ),
+        spec(cpu, &["cpu/value"], AxisUnit::Percent),
+        ChartSpec {
+            max: Some(100.0),
+            ..spec(memory, &["memory/value"], AxisUnit::Percent)
+        },
         spec(
             network,
-            lines(&["network/rx_bytes_s", "network/tx_bytes_s"]),
+            &["network/rx_bytes_s", "network/tx_bytes_s"],
             AxisUnit::Bytes,
-            None,
         ),
         spec(
             disk,
-            lines(&["disk/read_bytes_s", "disk/written_bytes_s"]),
+            &["disk/read_bytes_s", "disk/written_bytes_s"],
             AxisUnit::Bytes,
-            None,
         ),
+    ]
+}
+
+/// Returns those of the named lines that have been read, each with its style.
+fn chart_lines<'a>(
+    theme: Theme,
+    charts: Option<&'a ContainerCharts>,
+    names: &[&str],
+) -> Vec<(&'a Series, Style)> {
+    let Some(charts) = charts else {
+        return Vec::new();
+    };
+    let mut lines = Vec::new();
+    for (name, style) in names
+        .iter()
+        .zip([theme.primary_line(), theme.secondary_line()])
+    {
+        if let Some(series) = charts.lines.get(*name) {
+            lines.push((series, style));
+        }
+    }
+    lines
+}
+
+fn chart_name(theme: Theme, name: &str) -> Span<'static> {
+    Span::styled(format!("─ {name} "), theme.accent())
+}
+
+/// Returns the current CPU use, for the title of its chart.
+fn cpu_spans(theme: Theme, container: &Container) -> Vec<Span<'static>> {
+    let Some(sample) = container.usage.cpu else {
+        return Vec::new();
+    };
+    let limit_cpus = container
+        .info
+        .as_ref()
+        .map_or(sample.limit_cpus, |info| info.limit_cpus);
+    let suffix = match (limit_cpus, sample.cpus) {
+        (Some(limit), _) => format!(" limit {} CPUs ", format_decimal(limit)),
+        (None, Some(cpus)) => format!(" of {} CPUs ", format_decimal(cpus)),
+        (None, None) => " ".to_owned(),
+    };
+    gauge_spans(theme, sample.percent, sample.utilization(), suffix)
+}
+
+/// Returns the current memory use, for the title of its chart.
+fn memory_spans(theme: Theme, container: &Container) -> Vec<Span<'static>> {
+    let Some(sample) = container.usage.memory else {
+        return Vec::new();
+    };
+    let has_limit = container
+        .info
+        .as_ref()
+        .is_some_and(|info| info.limit_bytes.is_some());
+    let relation = if has_limit { "limit" } else { "of" };
+    let suffix = format!(
+        " {} {relation} {} ",
+        bytes(sample.bytes),
+        bytes(sample.limit_bytes)
+    );
+    gauge_spans(theme, sample.percent, sample.percent / 100.0, suffix)
+}
+
+/// Returns a percentage, a bar that shows `utilization`, and `suffix`.
+fn gauge_spans(
+    theme: Theme,
+    used_percent: f64,
+    utilization: f64,
+    suffix: String,
+) -> Vec<Span<'static>> {
+    let text = format!("{}% ", percent(used_percent));
+    let mut spans = vec![Span::styled(text, theme.utilization(utilization))];
+    spans.extend(bar(theme, utilization, TITLE_BAR_WIDTH));
+    spans.push(Span::styled(suffix, theme.dim()));
+    spans
+}
+
+fn throughput_spans(
+    theme: Theme,
+    throughput: Option<Throughput>,
+    [inbound_label, outbound_label]: [&str; 2],
+) -> Vec<Span<'static>> {
+    let Some(throughput) = throughput else {
+        return Vec::new();
+    };
+    let inbound = format!("{inbound_label} {}/s ", bytes(throughput.inbound));
+    let outbound = format!("{outbound_label} {}/s ", bytes(throughput.outbound));
+    vec![
+        Span::styled(inbound, theme.primary_line()),
+        Span::styled(outbound, theme.secondary_line()),
     ]
 }
 
@@ -303,7 +352,11 @@ fn draw_events(
         return frame.render_widget(Span::styled(text, theme.dim()), below);
     }
 
-    let glyphs = LAST_MINUTE_WIDTHS[usize::from(area.width < WIDE_SCREEN_WIDTH)];
+    let glyphs = if area.width < WIDE_SCREEN_WIDTH {
+        LAST_MINUTE_WIDTH_NARROW
+    } else {
+        LAST_MINUTE_WIDTH_WIDE
+    };
     let width = u16::try_from(glyphs + LABELS_WIDTH).unwrap_or(u16::MAX);
     let halves = [Constraint::Fill(1), Constraint::Length(width)];
     let [list, last] = Layout::horizontal(halves).spacing(1).areas(below);
@@ -349,21 +402,32 @@ fn last_minute(theme: Theme, event: &ContainerEvent, glyphs: usize) -> Text<'sta
     if event.last_cpu.is_empty() && event.last_memory.is_empty() {
         return Text::default();
     }
-    let dim = theme.dim();
-    let line = |name: &str, samples: &[f64], min_top: f64| {
-        let per_glyph = samples.len().div_ceil(glyphs).max(1);
-        let peak = |samples: &[f64]| samples.iter().copied().reduce(f64::max);
-        let peaks: Vec<Option<f64>> = samples.chunks(per_glyph).map(peak).collect();
-        let highest = samples.iter().copied().fold(0.0, f64::max);
-        Line::from(vec![
-            Span::styled(format!("{name} "), dim),
-            sparkline(&peaks, min_top, theme.sparkline()),
-            Span::styled(format!(" {}%", percent(highest)), dim),
-        ])
-    };
     Text::from(vec![
-        Line::styled(format!("the last minute before {}", event.kind), dim),
-        line("CPU", &event.last_cpu, 5.0),
-        line("MEM", &event.last_memory, 100.0),
+        Line::styled(
+            format!("the last minute before {}", event.kind),
+            theme.dim(),
+        ),
+        last_minute_line(theme, "CPU", &event.last_cpu, CPU_AXIS_MIN, glyphs),
+        last_minute_line(theme, "MEM", &event.last_memory, 100.0, glyphs),
+    ])
+}
+
+fn last_minute_line(
+    theme: Theme,
+    name: &str,
+    samples: &[f64],
+    min_top: f64,
+    glyphs: usize,
+) -> Line<'static> {
+    let samples_per_glyph = samples.len().div_ceil(glyphs).max(1);
+    let peaks: Vec<Option<f64>> = samples
+        .chunks(samples_per_glyph)
+        .map(|chunk| chunk.iter().copied().reduce(f64::max))
+        .collect();
+    let highest = samples.iter().copied().fold(0.0, f64::max);
+    Line::from(vec![
+        Span::styled(format!("{name} "), theme.dim()),
+        sparkline(&peaks, min_top, theme.sparkline()),
+        Span::styled(format!(" {}%", percent(highest)), theme.dim()),
     ])
 }

@@ -63,13 +63,10 @@ pub fn draw(app: &mut App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     lines.extend(table(theme, JOB_COLUMNS, rows.collect()));
 
     for (name, status) in jobs {
-        let line = |(text, level): (String, StatusLevel)| {
-            Line::styled(
-                fit(&format!(" {}: {text}", shorten(name)), width),
-                theme.level(level),
-            )
-        };
-        lines.extend(problems(name, status).map(line));
+        for problem in problems(name, status) {
+            let text = fit(&format!(" {}: {}", shorten(name), problem.text), width);
+            lines.push(Line::styled(text, theme.level(problem.level)));
+        }
     }
 
     lines.extend([Line::default(), title("Server".to_owned())]);
@@ -137,27 +134,36 @@ fn job_row(
     ]
 }
 
-/// Returns the job's error, and the command that lists its dead letters.
-fn problems(name: &str, status: &JobStatus) -> impl Iterator<Item = (String, StatusLevel)> + use<> {
-    let level = if status.state == JobState::Failed {
-        StatusLevel::Bad
-    } else {
-        StatusLevel::Warn
-    };
-    let error = status
-        .error
-        .as_ref()
-        .map(|error| (printable(error.as_bytes()), level));
+/// A line about a job, below the table.
+struct JobProblem {
+    text: String,
+    level: StatusLevel,
+}
 
-    // Only a valid name is safe to copy into a shell.
-    let name = check_name(name).unwrap_or_default();
-    let hint = || {
-        (
-            format!("list the dead letters with: aklight job dead-letters {name}"),
-            StatusLevel::Warn,
-        )
-    };
-    error.into_iter().chain((status.dead > 0).then(hint))
+/// Returns the job's error, and the command that lists its dead letters.
+fn problems(name: &str, status: &JobStatus) -> Vec<JobProblem> {
+    let mut problems = Vec::new();
+    if let Some(error) = &status.error {
+        let level = if status.state == JobState::Failed {
+            StatusLevel::Bad
+        } else {
+            StatusLevel::Warn
+        };
+        problems.push(JobProblem {
+            text: printable(error.as_bytes()),
+            level,
+        });
+    }
+
+    if status.dead > 0 {
+        // Only a valid name is safe to copy into a shell.
+        let name = check_name(name).unwrap_or_default();
+        problems.push(JobProblem {
+            text: format!("list the dead letters with: aklight job dead-letters {name}"),
+            level: StatusLevel::Warn,
+        });
+    }
+    problems
 }
 
 fn worker_row(name: String, worker: &WorkerStatus) -> Vec<Span<'static>> {

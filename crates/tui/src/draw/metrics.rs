@@ -21,6 +21,9 @@ const COLUMNS: &[TableColumn] = &[
     TableColumn::text("LABELS"),
 ];
 
+/// The lines above the first row: the title of the page, and the headings of the columns.
+const HEADING_LINES: usize = 2;
+
 /// A line has a gap where two samples are further apart than `GAP_INTERVALS` sampling intervals. Samples that are at
 /// most `GAP_MS_MIN` apart are always connected.
 const GAP_INTERVALS: u64 = 3;
@@ -65,26 +68,23 @@ pub fn draw(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     );
     let mut lines = vec![text_title(theme, title.trim().to_owned(), area.width)];
     let width = usize::from(area.width);
-    let cells = |row: &MetricRow| {
-        let [name, labels] = [&row.name, &row.labels].map(|text| printable(text.as_bytes()));
-        vec![
-            Span::raw(fit_name(&name, width * 2 / 5)),
-            Span::raw(format_value(row)),
-            Span::styled(fit(&labels, width), theme.dim()),
-        ]
-    };
 
-    let page_size = usize::from(list.height).saturating_sub(2).max(1);
+    let page_size = usize::from(list.height)
+        .saturating_sub(HEADING_LINES)
+        .max(1);
     let shown = listing
         .rows
         .iter()
         .skip(index / page_size * page_size)
         .take(page_size);
-    lines.extend(table(theme, COLUMNS, shown.map(cells).collect()));
-    lines[2 + index % page_size]
-        .spans
-        .iter_mut()
-        .for_each(|span| span.style = theme.selected());
+    lines.extend(table(
+        theme,
+        COLUMNS,
+        shown.map(|row| cells(theme, row, width)).collect(),
+    ));
+    for span in &mut lines[HEADING_LINES + index % page_size].spans {
+        span.style = theme.selected();
+    }
     frame.render_widget(Paragraph::new(lines), list);
 
     let title = printable(format!("{} {} ", selected.name, format_value(selected)).as_bytes());
@@ -109,6 +109,16 @@ pub fn draw(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
     charts::draw(theme, spec, app.now_ms, frame, chart);
     let text = Line::styled(printable(selected.labels.as_bytes()), theme.dim());
     frame.render_widget(Paragraph::new(text).wrap(Wrap { trim: true }), labels);
+}
+
+fn cells(theme: Theme, row: &MetricRow, width: usize) -> Vec<Span<'static>> {
+    let name = printable(row.name.as_bytes());
+    let labels = printable(row.labels.as_bytes());
+    vec![
+        Span::raw(fit_name(&name, width * 2 / 5)),
+        Span::raw(format_value(row)),
+        Span::styled(fit(&labels, width), theme.dim()),
+    ]
 }
 
 fn format_value(row: &MetricRow) -> String {
