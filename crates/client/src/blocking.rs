@@ -28,7 +28,6 @@ use std::collections::VecDeque;
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::os::fd::{AsFd, BorrowedFd};
-use std::time::Duration;
 
 use aklight_common::clock::SharedClock;
 use aklight_common::record::RecordAttributes;
@@ -38,7 +37,7 @@ use bytes::Buf;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use socket2::{Domain, SockRef, Socket, Type};
 
-use super::config::ClientConfig;
+use super::config::{ClientConfig, timeout_to_ms};
 use super::dialer::Dialer;
 use super::disconnect::DisconnectReason;
 use super::dns_cache::DnsCache;
@@ -328,7 +327,7 @@ impl ProducerLink {
         while let Some(address) = addresses.pop_front() {
             match start_connect(address) {
                 Ok(socket) => {
-                    let deadline_ms = now_ms + millis(self.config.connect_timeout);
+                    let deadline_ms = now_ms + timeout_to_ms(self.config.connect_timeout);
                     self.state = LinkState::Connecting {
                         socket,
                         deadline_ms,
@@ -386,7 +385,7 @@ impl ProducerLink {
             (Ok(None), Err(_)) => {
                 format!(
                     "no connection within {} ms",
-                    millis(self.config.connect_timeout)
+                    timeout_to_ms(self.config.connect_timeout)
                 )
             }
             (Ok(Some(error)) | Err(error), _) => error_text(&error),
@@ -462,10 +461,6 @@ impl ProducerLink {
             self.dialer.on_progress();
         }
     }
-}
-
-fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX / 2)
 }
 
 fn resolve(broker: &str) -> Result<VecDeque<SocketAddr>, DisconnectReason> {

@@ -342,6 +342,14 @@ impl ClientBuilder {
     }
 }
 
+/// Converts a timeout to milliseconds.
+pub(crate) fn timeout_to_ms(timeout: Duration) -> u64 {
+    /// Replaces a timeout that does not fit. The current time can be added to it without an overflow.
+    const ENDLESS_MS: u64 = u64::MAX / 2;
+
+    u64::try_from(timeout.as_millis()).unwrap_or(ENDLESS_MS)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -30,6 +30,9 @@ use super::types::{
     TopicCount,
 };
 
+/// An offset beyond the end of every log.
+const BEYOND_END: Offset = Offset(u64::MAX);
+
 /// The buffer space that is reserved for each read from the socket, in bytes.
 const CHUNK_BYTES: usize = 64 << 10;
 
@@ -409,7 +412,7 @@ impl Client {
 
             let partitions = self.cluster().await?.partitions;
             match partitions.into_iter().find(|info| info.id == partition) {
-                None => return Ok((Vec::new(), Offset(u64::MAX))),
+                None => return Ok((Vec::new(), BEYOND_END)),
                 Some(PartitionInfo { start, .. }) if start > request.offset => {
                     tracing::warn!(%partition, from = %request.offset, %start, "records were deleted before they were read");
                     request.offset = start;
@@ -446,7 +449,7 @@ impl Client {
         // A request beyond the end of the log reads nothing, and its reply names the partitions that it covers.
         let request = FetchRequest {
             pattern: pattern.clone(),
-            offset: Offset(u64::MAX),
+            offset: BEYOND_END,
             partition: None,
             max: 1,
             wait_ms: 0,

@@ -28,6 +28,12 @@ pub(crate) enum ConnectionEvent {
     Warning(String),
 }
 
+#[derive(Debug)]
+struct BrokerFailure {
+    broker: String,
+    reason: String,
+}
+
 /// The connection state that a client logged last, and the connection failures since then.
 #[derive(Debug)]
 pub(crate) struct ConnectionLog {
@@ -36,7 +42,7 @@ pub(crate) struct ConnectionLog {
     current: Option<String>,
     /// The brokers that have failed since a request was last served, each with the reason for its latest
     /// failure. There is at most one entry per broker.
-    failed: Vec<(String, String)>,
+    failed: Vec<BrokerFailure>,
     failures: usize,
     /// Whether the client has written a log line about a new connection since a broker last served a request.
     change_logged: bool,
@@ -108,9 +114,16 @@ impl ConnectionLog {
             return self.on_login_failure(broker, &reason.to_string());
         }
 
-        match self.failed.iter_mut().find(|(failed, _)| failed == broker) {
-            Some((_, last_reason)) => *last_reason = reason.to_string(),
-            None => self.failed.push((broker.to_owned(), reason.to_string())),
+        match self
+            .failed
+            .iter_mut()
+            .find(|failure| failure.broker == broker)
+        {
+            Some(failure) => failure.reason = reason.to_string(),
+            None => self.failed.push(BrokerFailure {
+                broker: broker.to_owned(),
+                reason: reason.to_string(),
+            }),
         }
         self.failures += 1;
 
@@ -125,7 +138,7 @@ impl ConnectionLog {
         let reasons: Vec<_> = self
             .failed
             .iter()
-            .map(|(broker, reason)| format!("{broker}: {reason}"))
+            .map(|failure| format!("{}: {}", failure.broker, failure.reason))
             .collect();
         Some(ConnectionEvent::Warning(format!(
             "no broker is available ({}); trying again",
@@ -147,10 +160,13 @@ impl ConnectionLog {
     fn connection_event(&mut self, broker: &str) -> Option<ConnectionEvent> {
         let previous = self.current.replace(broker.to_owned());
         let failed = match &previous {
-            Some(previous) => self.failed.iter().find(|(failed, _)| failed == previous),
+            Some(previous) => self
+                .failed
+                .iter()
+                .find(|failure| failure.broker == *previous),
             None => self.failed.first(),
         };
-        let cause = failed.map(|(failed, reason)| format!("{failed} failed: {reason}"));
+        let cause = failed.map(|failure| format!("{} failed: {}", failure.broker, failure.reason));
         match (previous, cause) {
             (None, None) => Some(ConnectionEvent::Info(format!("connected to {broker}"))),
             (Some(previous), None) if previous == broker => None,

@@ -32,16 +32,16 @@ impl Client {
         from_ms: u64,
         time_of: impl Fn(&Message) -> Option<u64>,
     ) -> Result<Offset, ClientError> {
-        let is_older = |found: &Message| time_of(found).is_some_and(|ms| ms < from_ms);
+        let is_older = |message: &Message| time_of(message).is_some_and(|ms| ms < from_ms);
         let mut search = BinarySearch {
             low: partition.start,
             high: partition.end,
         };
         while let Some(offset) = search.next() {
-            let found = self.probe(pattern, partition, offset).await?;
-            let older = found.iter().filter(|found| is_older(found)).count();
-            let first = if 2 * older > found.len() {
-                found.first()
+            let messages = self.probe(pattern, partition, offset).await?;
+            let older = messages.iter().filter(|message| is_older(message)).count();
+            let first = if 2 * older > messages.len() {
+                messages.first()
             } else {
                 None
             };
@@ -50,8 +50,8 @@ impl Client {
 
         // The binary search ended at `search.low`. The first few records there may still be older than `from_ms`, so
         // they are skipped.
-        let found = self.probe(pattern, partition, search.low).await?;
-        let first = found.iter().find(|found| !is_older(found));
+        let messages = self.probe(pattern, partition, search.low).await?;
+        let first = messages.iter().find(|message| !is_older(message));
         Ok(first.map_or(search.low, |first| first.offset))
     }
 

@@ -41,7 +41,7 @@ use aklight_protocol::wire::{
 };
 use bytes::{Bytes, BytesMut};
 
-use super::config::{ClientConfig, Handshake, prefixed};
+use super::config::{ClientConfig, Handshake, prefixed, timeout_to_ms};
 use super::disconnect::DisconnectReason;
 use super::types::RecordMetadata;
 
@@ -559,7 +559,7 @@ impl ProducerPipeline {
             | ConnectionPhase::ChangingId => self.config.handshake_timeout,
             ConnectionPhase::Offline | ConnectionPhase::Ready => self.config.request_timeout,
         };
-        u64::try_from(limit.as_millis()).unwrap_or(u64::MAX / 2)
+        timeout_to_ms(limit)
     }
 
     /// Returns the result of each record that was completed since the last call.

@@ -317,8 +317,8 @@ async fn serve(
         input.reserve(CHUNK_BYTES);
 
         tokio::select! {
-            done = stream.transfer(Some(&mut input), &mut out) => {
-                done.map_err(DisconnectReason::other)?;
+            transferred = stream.transfer(Some(&mut input), &mut out) => {
+                transferred.map_err(DisconnectReason::other)?;
                 if input.is_empty() {
                     continue;
                 }

@@ -249,7 +249,7 @@ impl ConsumerConnection {
         buffer.reserve(CHUNK_BYTES);
         let io = self.stream.transfer(reads.then_some(buffer), &mut self.out);
         match timeout(self.reply_timeout, io).await {
-            Ok(done) => done.map_err(DisconnectReason::other),
+            Ok(transferred) => transferred.map_err(DisconnectReason::other),
             // Reading is paused (`!reads`) because the caller is slow to take records. So the timeout is not the
             // broker's fault.
             Err(_) if !reads => Ok(()),

@@ -237,7 +237,7 @@ impl ConsumerTask {
                     // The caller is closing the subscription or has dropped it.
                     Err(_) => self.pending.clear(),
                 },
-                done = connection.transfer(reads) => done?,
+                transferred = connection.transfer(reads) => transferred?,
                 () = self.shared.acked.notified(), if may_acknowledge => {}
                 _ = closing.wait_for(|closing| *closing), if !is_closing => is_closing = true,
             }
