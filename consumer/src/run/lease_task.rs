@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use aklight_client::{Client, ClientError, Consumer, FetchRequest};
+use aklight_client::{Client, ClientError, Consumer, ConsumerMode, FetchRequest};
 use aklight_common::{Offset, Pattern, series};
 use aklight_protocol::monitoring::{ConsumerStatus, MonitoringTopic};
 use aklight_protocol::wire::ErrorCode;
@@ -171,8 +171,12 @@ impl MainLoop {
             .collect::<Vec<_>>()
             .join(",");
         info!("subscribing to {list}");
-        let subscription =
-            Consumer::open(self.config.clone(), self.args.persistent, patterns.clone());
+        let mode = if self.args.persistent {
+            ConsumerMode::Persistent
+        } else {
+            ConsumerMode::Ephemeral
+        };
+        let subscription = Consumer::open(self.config.clone(), mode, patterns.clone());
         self.subscription = Some(subscription);
         self.subscribed = patterns;
     }

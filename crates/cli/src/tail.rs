@@ -13,7 +13,7 @@ use aklight_app::settings::{EXIT_INTERRUPTED, EXIT_SUCCESS};
 use aklight_cli_support::connect::{BrokerListArgs, block_on};
 use aklight_cli_support::merge_reader::{MergeReader, StartPosition, parse_time};
 use aklight_cli_support::output::{Output, OutputArgs};
-use aklight_client::{Client, Consumer, ConsumerEvent};
+use aklight_client::{Client, Consumer, ConsumerEvent, ConsumerMode};
 use aklight_common::limits::FETCH_RECORDS_MAX;
 use aklight_common::{Offset, PartitionOffsets, Pattern};
 use anyhow::bail;
@@ -72,7 +72,7 @@ async fn print_records(args: &TailArgs) -> anyhow::Result<u8> {
     let client = Client::connect(config.clone()).await?;
     let mut output = Output::new(&args.output);
     let patterns = vec![args.pattern.clone()];
-    let mut live = Consumer::open(config, false, patterns);
+    let mut live = Consumer::open(config, ConsumerMode::Ephemeral, patterns);
     let history = if args.from_start {
         Some(StartPosition::Offset(0))
     } else if let Some(offset) = args.offset {

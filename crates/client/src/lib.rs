@@ -95,6 +95,7 @@ pub use types::{
 #[doc(hidden)]
 pub use {
     config::{default_http_address, parse_brokers},
+    consumer::ConsumerMode,
     failover::FailoverConnection,
     pool::ConnectionPool,
     stream::can_connect,

@@ -46,6 +46,15 @@ use crate::disconnect::DisconnectReason;
 /// default).
 const EVENTS_MAX: usize = 256;
 
+/// Whether the brokers store the offsets of a [`Consumer`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ConsumerMode {
+    /// See [`Consumer::persistent`].
+    Persistent,
+    /// See [`Consumer::ephemeral`].
+    Ephemeral,
+}
+
 /// An event of a [`Consumer`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ConsumerEvent {
@@ -117,7 +126,7 @@ impl Consumer {
     /// [`ClientError::InvalidInput`] for an invalid pattern, [`ClientError::Rejected`] if the broker rejects the
     /// consumer, and the errors of [`Client::connect`]. A rejected pattern is reported by [`Self::recv`].
     pub async fn persistent(config: ClientConfig, patterns: &[&str]) -> Result<Self, ClientError> {
-        Self::connect(config, true, patterns).await
+        Self::connect(config, ConsumerMode::Persistent, patterns).await
     }
 
     /// Connects a consumer that receives every record that is stored from now on, and stores no offsets.
@@ -125,12 +134,12 @@ impl Consumer {
     /// # Errors
     /// Fails in the same cases as [`Self::persistent`], and if the broker rejects a pattern.
     pub async fn ephemeral(config: ClientConfig, patterns: &[&str]) -> Result<Self, ClientError> {
-        Self::connect(config, false, patterns).await
+        Self::connect(config, ConsumerMode::Ephemeral, patterns).await
     }
 
     async fn connect(
         config: ClientConfig,
-        persistent: bool,
+        mode: ConsumerMode,
         patterns: &[&str],
     ) -> Result<Self, ClientError> {
         let patterns = patterns
@@ -148,7 +157,7 @@ impl Consumer {
         let brokers = config.brokers.len();
         let mut failures = Vec::new();
         let mut is_starting = false;
-        let mut consumer = Self::open(config, persistent, patterns);
+        let mut consumer = Self::open(config, mode, patterns);
         while failures.len() < brokers {
             match consumer.next().await {
                 Some(ConsumerEvent::Connected { .. }) => return Ok(consumer),
@@ -173,7 +182,8 @@ impl Consumer {
     /// Starts the background task, without waiting for a broker. Call it within a tokio runtime.
     #[doc(hidden)]
     #[must_use]
-    pub fn open(config: ClientConfig, persistent: bool, patterns: Vec<Pattern>) -> Self {
+    pub fn open(config: ClientConfig, mode: ConsumerMode, patterns: Vec<Pattern>) -> Self {
+        let persistent = mode == ConsumerMode::Persistent;
         let shared = Arc::new(SharedAcks::default());
         let (sender, events) = mpsc::channel(EVENTS_MAX);
         let (closing, closed) = watch::channel(false);

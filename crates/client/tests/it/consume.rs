@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use aklight_client::{
-    Client, ClientError, Consumer, ConsumerEvent, FetchRequest, Message, Producer,
+    Client, ClientError, Consumer, ConsumerEvent, ConsumerMode, FetchRequest, Message, Producer,
 };
 use aklight_common::clock::SystemClock;
 use aklight_common::limits::SEQUENCE_WINDOW;
@@ -241,7 +241,13 @@ async fn a_producer_reports_rejections_and_its_shutdown() {
 #[tokio::test]
 async fn a_persistent_consumer_resumes_after_its_last_ack() {
     let broker = FakeBroker::start(vec![]);
-    let open = || Consumer::open(config(&[broker.name()]), true, vec![pattern("metrics/#")]);
+    let open = || {
+        Consumer::open(
+            config(&[broker.name()]),
+            ConsumerMode::Persistent,
+            vec![pattern("metrics/#")],
+        )
+    };
     let mut first = open();
     wait_connected(&mut first).await;
     for n in 0..10 {
@@ -285,7 +291,7 @@ async fn a_persistent_consumer_sees_each_record_once_over_reconnections() {
         ..FaultPlan::default()
     }]);
     let patterns = vec![pattern("metrics/a"), pattern("metrics/#")];
-    let mut consumer = Consumer::open(config(&[broker.name()]), true, patterns);
+    let mut consumer = Consumer::open(config(&[broker.name()]), ConsumerMode::Persistent, patterns);
     wait_connected(&mut consumer).await;
 
     let topic = Topic::new("metrics/a").expect("a topic");
@@ -335,7 +341,11 @@ async fn an_acknowledgement_lost_with_its_connection_is_sent_again_before_anythi
         lose_ack: true,
         ..FaultPlan::default()
     }]);
-    let mut consumer = Consumer::open(config(&[broker.name()]), true, vec![Pattern::all()]);
+    let mut consumer = Consumer::open(
+        config(&[broker.name()]),
+        ConsumerMode::Persistent,
+        vec![Pattern::all()],
+    );
     wait_connected(&mut consumer).await;
     broker.append("a", "0", 0);
     broker.append("a", "1", 0);
@@ -373,7 +383,7 @@ async fn an_early_record_does_not_acknowledge_another_pattern() {
     broker.append("a", "early", 0);
 
     let patterns = vec![pattern("a"), pattern("b")];
-    let mut consumer = Consumer::open(config(&[broker.name()]), true, patterns);
+    let mut consumer = Consumer::open(config(&[broker.name()]), ConsumerMode::Persistent, patterns);
     let first = next_message(&mut consumer).await;
     assert_eq!(
         &*first.payload, b"early",
@@ -408,7 +418,11 @@ async fn an_early_record_does_not_acknowledge_another_pattern() {
 async fn a_live_subscription_fetches_what_it_missed() {
     let broker = FakeBroker::start(vec![]);
     broker.append("metrics/a", "before subscribing", 0);
-    let mut live = Consumer::open(config(&[broker.name()]), false, vec![pattern("metrics/#")]);
+    let mut live = Consumer::open(
+        config(&[broker.name()]),
+        ConsumerMode::Ephemeral,
+        vec![pattern("metrics/#")],
+    );
     wait_connected(&mut live).await;
     broker.append("metrics/a", "pushed", 0);
     assert_eq!(next_payloads(&mut live, 1).await, ["pushed"]);
@@ -447,7 +461,11 @@ async fn a_live_subscription_follows_the_streams_that_changed_while_it_was_disco
     let broker = FakeBroker::start(vec![]);
     broker.append("a", "before subscribing", 4);
     broker.append("a", "deleted", 5);
-    let mut live = Consumer::open(config(&[broker.name()]), false, vec![pattern("a")]);
+    let mut live = Consumer::open(
+        config(&[broker.name()]),
+        ConsumerMode::Ephemeral,
+        vec![pattern("a")],
+    );
     wait_connected(&mut live).await;
     broker.disconnect_all(true);
     broker.lock().partitions[5].clear();
@@ -478,7 +496,7 @@ async fn a_live_subscription_follows_the_streams_that_changed_while_it_was_disco
 async fn a_live_subscription_under_load_misses_and_duplicates_nothing() {
     let broker = std::sync::Arc::new(FakeBroker::start(vec![]));
     let patterns = vec![pattern("metrics/a"), pattern("metrics/#")];
-    let mut live = Consumer::open(config(&[broker.name()]), false, patterns);
+    let mut live = Consumer::open(config(&[broker.name()]), ConsumerMode::Ephemeral, patterns);
     wait_connected(&mut live).await;
     const RECORDS: usize = 4000;
 
@@ -516,7 +534,11 @@ async fn a_subscription_fails_over_and_reports_it() {
     let first = FakeBroker::start(vec![]);
     let second = FakeBroker::start(vec![]);
     let brokers = [first.name(), second.name()];
-    let mut live = Consumer::open(config(&brokers), false, vec![Pattern::all()]);
+    let mut live = Consumer::open(
+        config(&brokers),
+        ConsumerMode::Ephemeral,
+        vec![Pattern::all()],
+    );
     assert_eq!(wait_connected(&mut live).await.0, first.name());
 
     first.stop();
@@ -535,7 +557,11 @@ async fn a_subscription_fails_over_and_reports_it() {
 #[tokio::test]
 async fn a_rejected_ack_is_reported_and_is_not_durable() {
     let broker = FakeBroker::start(vec![]);
-    let mut consumer = Consumer::open(config(&[broker.name()]), true, vec![Pattern::all()]);
+    let mut consumer = Consumer::open(
+        config(&[broker.name()]),
+        ConsumerMode::Persistent,
+        vec![Pattern::all()],
+    );
     wait_connected(&mut consumer).await;
     consumer.ack(
         &Topic::new("a").expect("a topic"),
@@ -566,7 +592,7 @@ async fn an_idle_connection_is_kept_while_health_checks_succeed() {
     config.handshake_timeout = SHORT_TIMEOUT;
     config.request_timeout = SHORT_TIMEOUT;
 
-    let mut live = Consumer::open(config, false, vec![Pattern::all()]);
+    let mut live = Consumer::open(config, ConsumerMode::Ephemeral, vec![Pattern::all()]);
     assert_eq!(wait_connected(&mut live).await.0, broker.name());
     // On an idle connection, the client sends CLUSTER to check that the broker is alive. This broker responds, so the
     // client must keep the connection and not subscribe again.
@@ -595,12 +621,12 @@ async fn an_idle_connection_is_kept_while_health_checks_succeed() {
 
 #[tokio::test]
 async fn a_consumer_fails_over_from_a_partitioned_broker() {
-    for persistent in [false, true] {
+    for mode in [ConsumerMode::Ephemeral, ConsumerMode::Persistent] {
         let first = FakeBroker::start(vec![]);
         let second = FakeBroker::start(vec![]);
         let mut config = config(&[first.name(), second.name()]);
         config.request_timeout = SHORT_TIMEOUT;
-        let mut live = Consumer::open(config, persistent, vec![Pattern::all()]);
+        let mut live = Consumer::open(config, mode, vec![Pattern::all()]);
         assert_eq!(wait_connected(&mut live).await.0, first.name());
         first.lock().isolated = true;
         assert_eq!(wait_connected(&mut live).await.0, second.name());
@@ -615,7 +641,11 @@ async fn a_registration_without_a_leader_fails_over() {
     partitioned.lock().isolated = true;
     let other = FakeBroker::start(vec![]);
     let brokers = [partitioned.name(), other.name()];
-    let mut live = Consumer::open(config(&brokers), true, vec![Pattern::all()]);
+    let mut live = Consumer::open(
+        config(&brokers),
+        ConsumerMode::Persistent,
+        vec![Pattern::all()],
+    );
     match live.next().await {
         Some(ConsumerEvent::Disconnected { reason, .. }) => {
             assert!(reason.to_string().contains("no leader"), "{reason}");
@@ -628,7 +658,11 @@ async fn a_registration_without_a_leader_fails_over() {
 #[tokio::test]
 async fn a_slow_consumer_applies_backpressure_and_still_acknowledges() {
     let broker = std::sync::Arc::new(FakeBroker::start(vec![]));
-    let mut consumer = Consumer::open(config(&[broker.name()]), true, vec![Pattern::all()]);
+    let mut consumer = Consumer::open(
+        config(&[broker.name()]),
+        ConsumerMode::Persistent,
+        vec![Pattern::all()],
+    );
     wait_connected(&mut consumer).await;
     let payload = "x".repeat(2_000);
     for n in 0..300 {
