@@ -27,6 +27,15 @@ pub struct QuerySample {
     pub value: Value,
 }
 
+/// A summary of the samples in a range of time, by which replicas are compared.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct SampleDigest {
+    /// The number of samples.
+    pub samples: u64,
+    /// A checksum of the samples.
+    pub checksum: u64,
+}
+
 /// A request for rows: the JSON objects with the fields that a topic below `metrics/` had at one time.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HistoryRequest {
@@ -185,11 +194,17 @@ impl Client {
     }
 
     /// Returns the number of samples in a range of Unix milliseconds, and a checksum of them.
-    pub async fn digest(&mut self, times: RangeInclusive<u64>) -> Result<(u64, u64), ClientError> {
-        let mut result = (0, 0);
+    pub async fn digest(
+        &mut self,
+        times: RangeInclusive<u64>,
+    ) -> Result<SampleDigest, ClientError> {
+        let mut result = SampleDigest::default();
         let mut visit = |_: &str, _, payload: &[u8]| {
             let json: serde_json::Value = aklight_common::json::from_slice(payload).ok()?;
-            result = (json["samples"].as_u64()?, json["digest"].as_u64()?);
+            result = SampleDigest {
+                samples: json["samples"].as_u64()?,
+                checksum: json["digest"].as_u64()?,
+            };
             Some(())
         };
         self.request_rows(&Command::Digest { times }, &mut visit)

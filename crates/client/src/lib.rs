@@ -79,7 +79,7 @@ pub use connection::Client;
 pub use consumer::{Consumer, ConsumerEvent};
 pub use disconnect::DisconnectReason;
 pub use error::ClientError;
-pub use history::{HistoryRequest, QuerySample};
+pub use history::{HistoryRequest, QuerySample, SampleDigest};
 #[cfg(feature = "clap")]
 pub use login::args::LoginArgs;
 pub use login::{Login, LoginError};

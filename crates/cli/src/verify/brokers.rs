@@ -18,7 +18,7 @@ use std::ops::{Range, RangeInclusive};
 
 use aklight_client::{
     AdminClient, Client, ClientConfig, ClientError, ClusterInfo, FetchRequest, Message,
-    PartitionInfo,
+    PartitionInfo, SampleDigest,
 };
 use aklight_common::limits::FETCH_RECORDS_DEFAULT;
 use aklight_common::{Offset, PartitionId, Pattern};
@@ -154,7 +154,7 @@ async fn compare_samples(clients: &mut [Client], findings: &mut Findings) -> any
         samples += digests
             .iter()
             .flatten()
-            .map(|(count, _)| *count)
+            .map(|digest| digest.samples)
             .max()
             .unwrap_or_default();
 
@@ -162,9 +162,13 @@ async fn compare_samples(clients: &mut [Client], findings: &mut Findings) -> any
             .iter()
             .any(|digest| digest.is_err() || *digest != digests[0])
         {
-            let describe = |(client, digest): (&Client, &Result<(u64, u64), String>)| match digest {
-                Ok((count, checksum)) => {
-                    format!("{} has {count} (checksum {checksum:016x})", client.broker())
+            let describe = |(client, digest): (&Client, &Result<SampleDigest, String>)| match digest
+            {
+                Ok(SampleDigest { samples, checksum }) => {
+                    format!(
+                        "{} has {samples} (checksum {checksum:016x})",
+                        client.broker()
+                    )
                 }
                 Err(text) => format!("{}: {text}", client.broker()),
             };
