@@ -12,11 +12,11 @@ mod queries;
 mod queues;
 mod settings;
 
-use std::fmt;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
+use std::{fmt, io};
 
 use aklight_common::{Offset, PartitionId, boxed};
 use aklight_protocol::api::{
@@ -86,13 +86,30 @@ impl fmt::Debug for AdminClient {
     }
 }
 
+/// The part of an error response that the client uses.
+#[derive(Default, serde::Deserialize)]
+struct ProblemDetails {
+    /// The broker's explanation. Another program's response has none.
+    error: Option<String>,
+}
+
 /// Why a request to one broker failed.
+#[derive(Debug, thiserror::Error)]
 enum RequestError {
-    /// The request was not sent, or the broker is still starting. Holds the reason.
-    NotSent(String),
-    /// The request may have arrived, but no response came. Holds the reason.
-    NoResponse(String),
+    #[error("{}", error_text(.0))]
+    Resolve(io::Error),
+    #[error("its name was not resolved in time")]
+    ResolveTimedOut,
+    #[error("{}", root_cause(.0))]
+    Connect(reqwest::Error),
+    /// The broker is starting, and has not executed the request. Holds its explanation.
+    #[error("{0}")]
+    Starting(String),
+    /// The request may have arrived, but no response came.
+    #[error("{}", root_cause(.0))]
+    NoResponse(reqwest::Error),
     /// The login failed, or the broker rejected the request.
+    #[error(transparent)]
     Rejected(ClientError),
 }
 
@@ -102,6 +119,39 @@ impl RequestError {
             broker: address.to_owned(),
             error,
         })
+    }
+}
+
+/// The failures of one request at the brokers that were tried.
+#[derive(Default)]
+struct FailedAttempts {
+    /// Each URL that has not responded, with the reason.
+    tried: Vec<String>,
+    is_starting: bool,
+    first_rejection: Option<ClientError>,
+}
+
+impl FailedAttempts {
+    fn add(&mut self, url: &str, error: RequestError) {
+        match error {
+            RequestError::Rejected(rejection) => {
+                self.first_rejection.get_or_insert(rejection);
+            }
+            error => {
+                self.is_starting |= matches!(error, RequestError::Starting(_));
+                self.tried.push(format!("{url} ({error})"));
+            }
+        }
+    }
+
+    fn into_error(self) -> ClientError {
+        match self.first_rejection {
+            Some(rejection) => rejection,
+            None => ClientError::NoHttpBroker {
+                tried: self.tried.join(", "),
+                is_starting: self.is_starting,
+            },
+        }
     }
 }
 
@@ -164,18 +214,12 @@ impl AdminClient {
     /// [`ClientError::Http`] or [`ClientError::Login`] if a broker rejects the request. [`ClientError::NoHttpBroker`],
     /// which is retryable, if none responds.
     pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, ClientError> {
-        let mut failures = Vec::new();
-        let mut rejection = None;
+        let mut failures = FailedAttempts::default();
         for index in self.attempt_order() {
-            let url = format!("http://{}{path}", self.addresses[index]);
+            let address = &self.addresses[index];
+            let url = format!("http://{address}{path}");
             match self
-                .send(
-                    &self.addresses[index],
-                    Method::GET,
-                    path,
-                    None,
-                    QUERY_TIMEOUT,
-                )
+                .send(address, Method::GET, path, None, QUERY_TIMEOUT)
                 .await
             {
                 Ok(response) => {
@@ -183,16 +227,10 @@ impl AdminClient {
                     self.preferred.store(index, Ordering::Relaxed);
                     return decode_json(&url, response).await;
                 }
-                Err(RequestError::Rejected(error)) => rejection = rejection.or(Some(error)),
-                Err(RequestError::NotSent(reason) | RequestError::NoResponse(reason)) => {
-                    failures.push(format!("{url} ({reason})"));
-                }
+                Err(error) => failures.add(&url, error),
             }
         }
-
-        Err(rejection.unwrap_or_else(|| ClientError::NoHttpBroker {
-            tried: failures.join(", "),
-        }))
+        Err(failures.into_error())
     }
 
     /// Sends a request that is not idempotent, so the next broker is tried only if the
@@ -222,7 +260,7 @@ impl AdminClient {
         body: Option<&Value>,
         wait: Duration,
     ) -> Result<T, ClientError> {
-        let mut failures = Vec::new();
+        let mut failures = FailedAttempts::default();
         for index in self.attempt_order() {
             let address = &self.addresses[index];
             let url = format!("http://{address}{path}");
@@ -232,26 +270,23 @@ impl AdminClient {
             {
                 Ok(response) => return decode_json(&url, response).await,
                 Err(RequestError::Rejected(error)) => return Err(error),
-                Err(RequestError::NotSent(reason)) => failures.push(format!("{url} ({reason})")),
-                Err(RequestError::NoResponse(reason)) => {
+                Err(RequestError::NoResponse(error)) => {
+                    let reason = root_cause(&error);
                     return Err(ClientError::OutcomeUnknown { url, reason });
                 }
+                Err(error) => failures.add(&url, error),
             }
         }
-
-        Err(ClientError::NoHttpBroker {
-            tried: failures.join(", "),
-        })
+        Err(failures.into_error())
     }
 
     /// Sends a request that changes nothing and has a body to one broker after another, and returns the bytes of the
     /// first response.
     async fn query_bytes(&self, path: &str, body: &Value) -> Result<Vec<u8>, ClientError> {
-        let mut failures = Vec::new();
-        let mut rejection = None;
+        let mut failures = FailedAttempts::default();
         for index in self.attempt_order() {
             let address = &self.addresses[index];
-            let reason = match self
+            let error = match self
                 .send(address, Method::POST, path, Some(body), MUTATION_TIMEOUT)
                 .await
             {
@@ -260,20 +295,13 @@ impl AdminClient {
                         self.preferred.store(index, Ordering::Relaxed);
                         return Ok(bytes.into());
                     }
-                    Err(error) => root_cause(&error),
+                    Err(error) => RequestError::NoResponse(error),
                 },
-                Err(RequestError::NotSent(reason) | RequestError::NoResponse(reason)) => reason,
-                Err(RequestError::Rejected(error)) => {
-                    rejection = rejection.or(Some(error));
-                    continue;
-                }
+                Err(error) => error,
             };
-            failures.push(format!("http://{address}{path} ({reason})"));
+            failures.add(&format!("http://{address}{path}"), error);
         }
-
-        Err(rejection.unwrap_or_else(|| ClientError::NoHttpBroker {
-            tried: failures.join(", "),
-        }))
+        Err(failures.into_error())
     }
 
     /// Returns the streams of which the client may read or write a topic.
@@ -477,9 +505,9 @@ impl AdminClient {
             Ok(response) => Err(error_from_response(address, path, response).await),
             Err(error) if error.is_connect() => Err(match LoginError::from_tls_error(&error) {
                 Some(error) => RequestError::login(address, error),
-                None => RequestError::NotSent(root_cause(&error)),
+                None => RequestError::Connect(error),
             }),
-            Err(error) => Err(RequestError::NoResponse(root_cause(&error))),
+            Err(error) => Err(RequestError::NoResponse(error)),
         }
     }
 
@@ -504,14 +532,8 @@ impl AdminClient {
             .read()
             .map_err(|error| RequestError::login(address, error))?;
         let peers: Vec<_> = match timeout(CONNECT_TIMEOUT, lookup_host(address)).await {
-            Ok(peers) => peers
-                .map_err(|error| RequestError::NotSent(error_text(&error)))?
-                .collect(),
-            Err(_) => {
-                return Err(RequestError::NotSent(
-                    "its name was not resolved in time".to_owned(),
-                ));
-            }
+            Ok(peers) => peers.map_err(RequestError::Resolve)?.collect(),
+            Err(_) => return Err(RequestError::ResolveTimedOut),
         };
 
         let mut key = None;
@@ -601,8 +623,17 @@ async fn decode_json<T: DeserializeOwned>(url: &str, response: Response) -> Resu
 async fn error_from_response(address: &str, path: &str, response: Response) -> RequestError {
     let status = response.status();
     let url = format!("{}://{address}{path}", response.url().scheme());
-    let response: Value = response.json().await.unwrap_or_default();
-    let message = match (response.get("error").and_then(Value::as_str), status) {
+    let problem: ProblemDetails = response.json().await.unwrap_or_default();
+    error_from_problem(address, &url, status, problem)
+}
+
+fn error_from_problem(
+    address: &str,
+    url: &str,
+    status: StatusCode,
+    problem: ProblemDetails,
+) -> RequestError {
+    let message = match (problem.error, status) {
         (Some(text), StatusCode::UNAUTHORIZED) => {
             return RequestError::login(
                 address,
@@ -610,9 +641,10 @@ async fn error_from_response(address: &str, path: &str, response: Response) -> R
             );
         }
         (Some(text), StatusCode::SERVICE_UNAVAILABLE) if text.starts_with(BROKER_STARTING) => {
-            return RequestError::NotSent(text.to_owned());
+            return RequestError::Starting(text);
         }
-        (Some(text), _) => format!("{url} refuses: {text}"),
+        // The reason comes first, because a status line may have space only for the beginning.
+        (Some(text), _) => format!("{text} (refused by {url})"),
         (None, StatusCode::NOT_FOUND) => {
             format!("{url} was not found: is this the HTTP port of a broker?")
         }
@@ -634,4 +666,42 @@ fn root_cause(error: &reqwest::Error) -> String {
         cause = source;
     }
     error_text(cause)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const URL: &str = "http://b1:7070/cluster";
+
+    fn request_error(status: StatusCode, text: &str) -> RequestError {
+        let problem = ProblemDetails {
+            error: Some(text.to_owned()),
+        };
+        error_from_problem("b1:7070", URL, status, problem)
+    }
+
+    #[test]
+    fn a_starting_broker_is_reported_among_other_failures() {
+        let mut failures = FailedAttempts::default();
+        failures.add(
+            URL,
+            request_error(StatusCode::SERVICE_UNAVAILABLE, BROKER_STARTING),
+        );
+        failures.add(URL, RequestError::ResolveTimedOut);
+        assert!(failures.into_error().is_broker_starting());
+
+        let mut failures = FailedAttempts::default();
+        failures.add(URL, RequestError::ResolveTimedOut);
+        assert!(!failures.into_error().is_broker_starting());
+    }
+
+    #[test]
+    fn a_refusal_begins_with_its_reason() {
+        let RequestError::Rejected(error) = request_error(StatusCode::FORBIDDEN, "ada may not")
+        else {
+            panic!("not a rejection");
+        };
+        assert_eq!(error.to_string(), format!("ada may not (refused by {URL})"));
+    }
 }

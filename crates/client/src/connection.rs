@@ -30,6 +30,9 @@ use super::types::{
     TopicCount,
 };
 
+/// An offset beyond the end of every log.
+const BEYOND_END: Offset = Offset(u64::MAX);
+
 /// The buffer space that is reserved for each read from the socket, in bytes.
 const CHUNK_BYTES: usize = 64 << 10;
 
@@ -71,6 +74,7 @@ impl Client {
     #[boxed]
     pub async fn connect(config: ClientConfig) -> Result<Self, ClientError> {
         let mut attempts = Vec::new();
+        let mut is_starting = false;
         let mut login_error = None;
         for broker in &config.brokers {
             match Self::open(&config, broker).await {
@@ -82,12 +86,16 @@ impl Client {
                         error,
                     });
                 }
-                Err(DialError::Other(reason)) => attempts.push(format!("{broker} ({reason})")),
+                Err(error) => {
+                    is_starting |= error.is_broker_starting();
+                    attempts.push(format!("{broker} ({error})"));
+                }
             }
         }
 
         Err(login_error.unwrap_or_else(|| ClientError::NoBroker {
             tried: attempts.join(", "),
+            is_starting,
         }))
     }
 
@@ -107,7 +115,7 @@ impl Client {
         match client.handshake(handshake.auth).await {
             Ok(()) => Ok(client),
             Err(ClientError::Login { error, .. }) => Err(error.into()),
-            Err(error) => Err(DialError::Other(error.to_string())),
+            Err(error) => Err(DialError::Handshake(error)),
         }
     }
 
@@ -125,8 +133,8 @@ impl Client {
                         error,
                     });
                 }
-                Err(DialError::Other(reason)) => {
-                    attempts.push(format!("{broker} ({reason})"));
+                Err(error) => {
+                    attempts.push(format!("{broker} ({error})"));
                     continue;
                 }
             };
@@ -146,6 +154,7 @@ impl Client {
 
         Err(ClientError::NoBroker {
             tried: attempts.join(", "),
+            is_starting: false,
         })
     }
 
@@ -403,7 +412,7 @@ impl Client {
 
             let partitions = self.cluster().await?.partitions;
             match partitions.into_iter().find(|info| info.id == partition) {
-                None => return Ok((Vec::new(), Offset(u64::MAX))),
+                None => return Ok((Vec::new(), BEYOND_END)),
                 Some(PartitionInfo { start, .. }) if start > request.offset => {
                     tracing::warn!(%partition, from = %request.offset, %start, "records were deleted before they were read");
                     request.offset = start;
@@ -440,7 +449,7 @@ impl Client {
         // A request beyond the end of the log reads nothing, and its reply names the partitions that it covers.
         let request = FetchRequest {
             pattern: pattern.clone(),
-            offset: Offset(u64::MAX),
+            offset: BEYOND_END,
             partition: None,
             max: 1,
             wait_ms: 0,

@@ -80,7 +80,7 @@ pub use connection::Client;
 pub use consumer::{Consumer, ConsumerEvent};
 pub use disconnect::DisconnectReason;
 pub use error::ClientError;
-pub use history::{HistoryRequest, QuerySample};
+pub use history::{HistoryRequest, QuerySample, SampleDigest};
 pub use login::Login;
 #[cfg(feature = "clap")]
 pub use login::args::LoginArgs;
@@ -97,6 +97,7 @@ pub use types::{
 #[doc(hidden)]
 pub use {
     config::{default_http_address, parse_brokers},
+    consumer::ConsumerMode,
     failover::FailoverConnection,
     pool::ConnectionPool,
     stream::can_connect,

@@ -4,6 +4,8 @@
 //! The selection identifies a container or an alert, not a line number, because the list may be sorted
 //! again at any time.
 
+use std::cmp::Reverse;
+
 use aklight_app::settings::{EXIT_INTERRUPTED, EXIT_SUCCESS};
 use aklight_client::OverviewOptions;
 use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
@@ -14,9 +16,9 @@ use super::detail::{ContainerCharts, ContainerDetail, TimeRange};
 use super::metrics::{MetricsEffect, MetricsPage};
 use super::model::MonitoredState;
 use super::record::ContainerKey;
-use super::requests::{BrokerRequest, BrokerResponse, CONTAINERS_MAX, RequestKind};
+use super::requests::{AlertScope, BrokerRequest, BrokerResponse, CONTAINERS_MAX, RequestKind};
 use super::rows::{ContainerRow, RowFilter, SortColumn, SortOrder, rows};
-use super::schedule::{Poll, PollSchedule};
+use super::schedule::{PeriodicRequest, RequestSchedule};
 use super::snapshots::{ClusterSnapshot, JobsSnapshot, QueuesSnapshot};
 
 /// How long a status message is shown.
@@ -78,8 +80,8 @@ pub enum ConnectionState {
     Connecting,
     /// A broker has responded. Holds its address.
     Connected(String),
-    /// The request has failed. Holds the reason and the time of the next attempt.
-    Lost(String, u64),
+    /// The request has failed.
+    Lost { reason: String, retry_at_ms: u64 },
 }
 
 /// An effect that the caller of [`App::press`] must perform.
@@ -123,8 +125,9 @@ pub struct App {
     pub selected_alert: Option<String>,
     /// How far the tables are scrolled, kept from one frame to the next.
     pub scroll: TableState,
-    /// The newest state of the cluster, and the one before it.
-    pub cluster: Option<(Box<ClusterSnapshot>, Option<Box<ClusterSnapshot>>)>,
+    pub cluster: Option<Box<ClusterSnapshot>>,
+    /// The state of the cluster before `cluster`. Rates are computed from the two.
+    pub previous_cluster: Option<Box<ClusterSnapshot>>,
     /// The queues and their workers, or the reason why they are not known.
     pub queues: Option<Result<QueuesSnapshot, String>>,
     /// The jobs and their server, or the reason why they are not known.
@@ -138,7 +141,7 @@ pub struct App {
     pub now_ms: u64,
     /// How far the broker's clock is ahead of this host's. Negative if the broker's clock is behind.
     clock_offset_ms: i64,
-    pub schedule: PollSchedule,
+    pub schedule: RequestSchedule,
 }
 
 impl App {
@@ -160,7 +163,7 @@ impl App {
     /// Returns the alerts in the order in which the screen lists them.
     pub fn alerts(&self) -> Vec<(&String, &Alert)> {
         let mut alerts: Vec<_> = self.model.alerts.iter().collect();
-        alerts.sort_by_key(|(topic, alert)| (alert.rank(), u64::MAX - alert.ts_ms, *topic));
+        alerts.sort_by_key(|(topic, alert)| (alert.rank(), Reverse(alert.ts_ms), *topic));
         alerts
     }
 
@@ -200,8 +203,7 @@ impl App {
                 self.alerts_loaded = true;
             }
             BrokerResponse::Cluster(cluster) => {
-                let before = self.cluster.take().map(|(cluster, _)| cluster);
-                self.cluster = Some((cluster, before));
+                self.previous_cluster = self.cluster.replace(cluster);
             }
             BrokerResponse::Queues(queues) => self.queues = Some(Ok(queues)),
             BrokerResponse::Jobs(jobs) => self.jobs = Some(Ok(jobs)),
@@ -224,23 +226,26 @@ impl App {
 
     /// Whether the last request for an overview has failed.
     pub fn is_connection_lost(&self) -> bool {
-        matches!(self.connection, ConnectionState::Lost(..))
+        matches!(self.connection, ConnectionState::Lost { .. })
     }
 
     fn on_failure(&mut self, request: BrokerRequest, error: String) {
         match request {
             BrokerRequest::Counts | BrokerRequest::Overview(_) => {
-                self.connection = ConnectionState::Lost(error, self.now_ms + RETRY_MS);
+                self.connection = ConnectionState::Lost {
+                    reason: error,
+                    retry_at_ms: self.now_ms + RETRY_MS,
+                };
                 // Only a broker reports staleness, so the last values would otherwise look current.
                 self.model.mark_stale();
             }
-            BrokerRequest::ContainerCharts(key, range, _) => {
+            BrokerRequest::ContainerCharts { key, range, .. } => {
                 self.set_charts(&key, range, Err(error))
             }
             BrokerRequest::Queues => self.queues = Some(Err(error)),
             BrokerRequest::Jobs => self.jobs = Some(Err(error)),
             BrokerRequest::Metrics(_) => self.metrics.listing = Some(Err(error)),
-            BrokerRequest::AlertAction(action, label, _) => {
+            BrokerRequest::AlertAction { action, label, .. } => {
                 self.show_error(format!("cannot {} {label}: {error}", action.verb()));
             }
             BrokerRequest::AddRule(rule) => {
@@ -251,8 +256,8 @@ impl App {
             // The top line already shows a lost connection.
             _ if self.is_connection_lost() => {}
             BrokerRequest::Container(_)
-            | BrokerRequest::ContainerEvents(..)
-            | BrokerRequest::Alerts { .. }
+            | BrokerRequest::ContainerEvents { .. }
+            | BrokerRequest::Alerts(_)
             | BrokerRequest::Cluster => self.show_error(error),
         }
     }
@@ -279,8 +284,8 @@ impl App {
         let now_ms = self.now_ms;
         self.status_message
             .take_if(|status_message| status_message.until_ms <= now_ms);
-        let polls = self.polls();
-        self.schedule.take_due(polls, in_flight, now_ms)
+        let requests = self.periodic_requests();
+        self.schedule.take_due(requests, in_flight, now_ms)
     }
 
     /// Shows a message for a while.
@@ -438,47 +443,52 @@ impl App {
     }
 
     /// Returns the requests for what the screen shows now.
-    fn polls(&self) -> Vec<Poll> {
-        let mut polls = match (self.page, &self.detail) {
-            (Page::Containers, None) => self.list_polls(),
-            (Page::Containers, Some(detail)) => self.detail_polls(detail),
+    fn periodic_requests(&self) -> Vec<PeriodicRequest> {
+        let mut requests = match (self.page, &self.detail) {
+            (Page::Containers, None) => self.list_requests(),
+            (Page::Containers, Some(detail)) => self.detail_requests(detail),
             (Page::Alerts, _) => Vec::new(),
-            (Page::Cluster, _) => vec![Poll::new(BrokerRequest::Cluster, PAGE_REFRESH_MS)],
-            (Page::Queues, _) => vec![Poll::new(BrokerRequest::Queues, PAGE_REFRESH_MS)],
-            (Page::Jobs, _) => vec![Poll::new(BrokerRequest::Jobs, PAGE_REFRESH_MS)],
+            (Page::Cluster, _) => vec![PeriodicRequest::new(
+                BrokerRequest::Cluster,
+                PAGE_REFRESH_MS,
+            )],
+            (Page::Queues, _) => vec![PeriodicRequest::new(BrokerRequest::Queues, PAGE_REFRESH_MS)],
+            (Page::Jobs, _) => vec![PeriodicRequest::new(BrokerRequest::Jobs, PAGE_REFRESH_MS)],
             (Page::Metrics, _) => {
                 let request = BrokerRequest::Metrics(self.metrics.query.clone());
-                vec![Poll::new(request, PAGE_REFRESH_MS)]
+                vec![PeriodicRequest::new(request, PAGE_REFRESH_MS)]
             }
         };
 
         // The top line of every page shows numbers of containers and of alerts.
         if self.page != Page::Containers || self.detail.is_some() {
-            polls.push(self.overview_poll(BrokerRequest::Counts, HEADER_REFRESH_MS));
+            requests.push(self.overview_request(BrokerRequest::Counts, HEADER_REFRESH_MS));
         }
-        let with_resolved = self.page == Page::Alerts;
-        let alerts_ms = if with_resolved {
-            PAGE_REFRESH_MS
+        let alerts = if self.page == Page::Alerts {
+            PeriodicRequest::new(
+                BrokerRequest::Alerts(AlertScope::WithResolved),
+                PAGE_REFRESH_MS,
+            )
         } else {
-            HEADER_REFRESH_MS
+            PeriodicRequest::new(
+                BrokerRequest::Alerts(AlertScope::Unresolved),
+                HEADER_REFRESH_MS,
+            )
         };
-        polls.push(Poll::new(
-            BrokerRequest::Alerts { with_resolved },
-            alerts_ms,
-        ));
-        polls
+        requests.push(alerts);
+        requests
     }
 
-    /// Returns the poll of a request whose result is the state of the connection.
-    fn overview_poll(&self, request: BrokerRequest, interval_ms: u64) -> Poll {
+    /// Sets the interval of a request whose result is the state of the connection.
+    fn overview_request(&self, request: BrokerRequest, interval_ms: u64) -> PeriodicRequest {
         if self.is_connection_lost() {
-            Poll::new(request, RETRY_MS)
+            PeriodicRequest::new(request, RETRY_MS)
         } else {
-            Poll::new(request, interval_ms)
+            PeriodicRequest::new(request, interval_ms)
         }
     }
 
-    fn list_polls(&self) -> Vec<Poll> {
+    fn list_requests(&self) -> Vec<PeriodicRequest> {
         let mut options = OverviewOptions {
             hosts: HOSTS_MAX,
             containers: CONTAINERS_MAX,
@@ -486,35 +496,40 @@ impl App {
         };
         // The list is sorted and filtered here. The broker does so too only if it must leave out containers.
         if self.has_too_many_containers() {
-            let (sort, reverse) = self.sort.for_broker();
-            options.sort = sort;
-            options.reverse = reverse;
+            self.sort.apply_to(&mut options);
             options.search = self.filter.for_broker();
         }
 
         let factor = 1 + (self.model.containers.len() / CONTAINERS_PER_INTERVAL) as u64;
         let overview = BrokerRequest::Overview(options);
-        let mut polls = vec![self.overview_poll(overview, factor * CONTAINERS_REFRESH_MS)];
+        let mut requests = vec![self.overview_request(overview, factor * CONTAINERS_REFRESH_MS)];
         // The history is added to the listed containers, so these must be known first.
         if self.loaded {
-            polls.push(Poll::new(
+            requests.push(PeriodicRequest::new(
                 BrokerRequest::RecentCpu,
                 factor * SPARKLINE_REFRESH_MS,
             ));
         }
-        polls
+        requests
     }
 
-    fn detail_polls(&self, detail: &ContainerDetail) -> Vec<Poll> {
+    fn detail_requests(&self, detail: &ContainerDetail) -> Vec<PeriodicRequest> {
         let key = &detail.key;
         let container = self.model.containers.get(key);
         let clock_lag_ms = container.map_or(0, |container| container.usage.clock_lag_ms);
-        let events = BrokerRequest::ContainerEvents(key.clone(), detail.events_from_ms);
-        let charts = BrokerRequest::ContainerCharts(key.clone(), detail.range, clock_lag_ms);
+        let events = BrokerRequest::ContainerEvents {
+            key: key.clone(),
+            from_ms: detail.events_from_ms,
+        };
+        let charts = BrokerRequest::ContainerCharts {
+            key: key.clone(),
+            range: detail.range,
+            clock_lag_ms,
+        };
         vec![
-            Poll::new(BrokerRequest::Container(key.clone()), CONTAINERS_REFRESH_MS),
-            Poll::new(events, PAGE_REFRESH_MS),
-            Poll::new(charts, detail.range.refresh_ms()),
+            PeriodicRequest::new(BrokerRequest::Container(key.clone()), CONTAINERS_REFRESH_MS),
+            PeriodicRequest::new(events, PAGE_REFRESH_MS),
+            PeriodicRequest::new(charts, detail.range.refresh_ms()),
         ]
     }
 
@@ -548,9 +563,8 @@ impl App {
                 let index = alerts
                     .iter()
                     .position(|(topic, _)| Some(*topic) == selected);
-                let to =
+                self.selected_alert =
                     move_index(index, alerts.len(), steps).map(|index| alerts[index].0.clone());
-                self.selected_alert = to;
             }
             (Page::Queues | Page::Jobs, _) => {
                 *self.scroll.offset_mut() = self.scroll.offset().saturating_add_signed(steps);
@@ -567,11 +581,11 @@ impl App {
     fn act_on_alert(&mut self, action: AlertAction) -> Option<KeyEffect> {
         let alerts = self.alerts();
         let selected = self.selected_alert.as_ref();
-        let found = alerts
+        let target = alerts
             .iter()
             .find(|(topic, _)| Some(*topic) == selected)
             .or(alerts.first());
-        let Some((topic, alert)) = found else {
+        let Some((topic, alert)) = target else {
             self.show_error("there is no alert in the list".to_owned());
             return None;
         };
@@ -579,9 +593,11 @@ impl App {
         let label = format!("{} of {}", alert.rule, alert.subject_label());
         let record = Box::new(action.to_record(alert, &self.user, self.now_ms));
         self.selected_alert = Some((*topic).clone());
-        Some(KeyEffect::Request(BrokerRequest::AlertAction(
-            action, label, record,
-        )))
+        Some(KeyEffect::Request(BrokerRequest::AlertAction {
+            action,
+            label,
+            record,
+        }))
     }
 
     /// Ignores a late response for another container or range.

@@ -35,30 +35,32 @@ fn amount(header: &SampleHeader) -> f64 {
     header.value.unwrap_or_default().max(0.0)
 }
 
+/// Returns a number if it is above 0. Producers write 0 for a limit or a count that they do not have.
+fn positive(number: f64) -> Option<f64> {
+    (number > 0.0).then_some(number)
+}
+
 /// The CPU use at one time.
 #[derive(Debug, Clone, Copy)]
 pub struct CpuSample {
     /// The CPU use, in percent of one CPU.
     pub percent: f64,
-    pub cpus: f64,
-    /// The limit of the CPU use, as a number of CPUs; 0 means that there is no limit.
-    pub limit_cpus: f64,
+    /// The number of the host's CPUs, if the sample states it.
+    pub cpus: Option<f64>,
+    /// The limit of the CPU use, as a number of CPUs.
+    pub limit_cpus: Option<f64>,
 }
 
 impl CpuSample {
-    /// Returns the CPU use as a fraction of the CPU limit, or of all CPUs if there is no limit. The result can exceed
-    /// 1.
+    /// Returns the CPU use as a fraction of the available CPUs, or of one CPU if their number is unknown. The result
+    /// can exceed 1.
     pub fn utilization(&self) -> f64 {
-        self.percent / 100.0 / self.available()
+        self.percent / 100.0 / self.available().unwrap_or(1.0)
     }
 
     /// Returns the number of CPUs that may be used: the limit, or all CPUs if there is none.
-    pub fn available(&self) -> f64 {
-        if self.limit_cpus > 0.0 {
-            self.limit_cpus
-        } else {
-            self.cpus.max(1.0)
-        }
+    pub fn available(&self) -> Option<f64> {
+        self.limit_cpus.or(self.cpus)
     }
 }
 
@@ -134,9 +136,9 @@ impl ResourceUsage {
             clock_lag_ms: clock_lag_ms(&newest, arrival_ms),
             interval_ms: newest.interval_ms.unwrap_or_default(),
             cpu: cpu.map(|cpu| CpuSample {
-                percent: cpu.value.max(0.0),
-                cpus: cpu.cpus as f64,
-                limit_cpus: cpu.limit_cpus.max(0.0),
+percent: cpu.value.max(0.0),
+cpus: positive(cpu.cpus as f64),
+limit_cpus: positive(cpu.limit_cpus),
             }),
             memory: memory.map(|memory| MemorySample {
                 percent: memory.value.max(0.0),
@@ -170,10 +172,22 @@ fn clock_lag_ms(sample: &SampleHeader, arrival_ms: u64) -> i64 {
 #[derive(Debug, Clone)]
 pub struct MonitoredHost {
     pub usage: ResourceUsage,
-    /// The mount point and the used percentage of the fullest file system.
-    pub fullest_disk: Option<(String, f64)>,
-    /// The resources that the producer itself uses: percent of one CPU, and bytes of memory.
-    pub agent_usage: Option<(f64, f64)>,
+    pub fullest_disk: Option<FileSystemUsage>,
+    pub agent_usage: Option<AgentUsage>,
+}
+
+#[derive(Debug, Clone)]
+pub struct FileSystemUsage {
+    pub mount_point: String,
+    pub used_percent: f64,
+}
+
+/// The resources that the producer itself uses.
+#[derive(Debug, Clone, Copy)]
+pub struct AgentUsage {
+    /// In percent of one CPU.
+    pub cpu_percent: f64,
+    pub memory_bytes: f64,
 }
 
 impl MonitoredHost {
@@ -182,29 +196,32 @@ impl MonitoredHost {
         Self {
             usage: ResourceUsage::new(entity, cpu_series),
             fullest_disk: fullest_disk(entity),
-            agent_usage: entity
-                .payload::<UsageSample>("cost")
-                .map(|cost| (cost.value.max(0.0), cost.bytes as f64)),
+agent_usage: entity.payload::<UsageSample>("cost").map(|cost| AgentUsage {
+cpu_percent: cost.value.max(0.0),
+memory_bytes: cost.bytes as f64,
+}),
         }
     }
 }
 
-fn fullest_disk(entity: &MonitoredEntity) -> Option<(String, f64)> {
+fn fullest_disk(entity: &MonitoredEntity) -> Option<FileSystemUsage> {
     let mut disks = Vec::new();
-    for metric in entity.metrics.keys() {
-        let mount = match metric.strip_prefix("disk/fs/") {
+for metric in entity.metrics.keys() {
+let mount_point = match metric.strip_prefix("disk/fs/") {
             Some(level) => unescape(level),
             None if metric == "disk" => "/".to_owned(),
             None => continue,
         };
-        let disk: DiskSample = entity.payload(metric).unwrap_or_default();
-        let arrival_ms = entity.arrival_ms(metric).unwrap_or_default();
-        let is_mounted = entity.last_seen.saturating_sub(arrival_ms) < DISK_EXPIRY_MS;
-        if is_mounted && let Some(percent) = disk.fs_used_percent {
-            disks.push((mount, percent));
+let disk: DiskSample = entity.payload(metric).unwrap_or_default();
+let arrival_ms = entity.arrival_ms(metric).unwrap_or_default();
+let is_mounted = entity.last_seen.saturating_sub(arrival_ms) < DISK_EXPIRY_MS;
+if is_mounted && let Some(used_percent) = disk.fs_used_percent {
+disks.push(FileSystemUsage { mount_point, used_percent });
         }
     }
-    disks.into_iter().max_by(|(_, a), (_, b)| a.total_cmp(b))
+    disks
+        .into_iter()
+        .max_by(|a, b| a.used_percent.total_cmp(&b.used_percent))
 }
 
 /// The state of a container, as the container engine reports it.
@@ -237,12 +254,10 @@ pub struct ContainerInfo {
     /// The container's short ID, which has twelve hexadecimal digits.
     pub id: String,
     pub image: String,
-    /// When the container was started, in Unix milliseconds by the broker's clock; 0 if that is not known.
-    pub started_ms: u64,
-    /// The CPU limit; 0 means none.
-    pub limit_cpus: f64,
-    /// The memory limit; 0 means none.
-    pub limit_bytes: f64,
+    /// When the container was started, in Unix milliseconds by the broker's clock.
+    pub started_ms: Option<u64>,
+    pub limit_cpus: Option<f64>,
+    pub limit_bytes: Option<f64>,
     pub previous_name: String,
     /// The network that the container shares, if it has none of its own: `host`, `container:web`.
     pub network: String,
@@ -253,21 +268,21 @@ pub struct ContainerInfo {
 }
 
 impl ContainerInfo {
-    fn from_payload(description: &ContainerDescription, clock_lag_ms: i64) -> Self {
-        let started_ms = match description.started {
-            None | Some(0) => 0,
-            Some(started_ms) => started_ms.saturating_add_signed(clock_lag_ms),
+fn from_payload(description: &ContainerDescription, clock_lag_ms: i64) -> Self {
+let started_ms = match description.started {
+None | Some(0) => None,
+Some(started_ms) => Some(started_ms.saturating_add_signed(clock_lag_ms)),
         };
         Self {
             id: printable(description.id.as_bytes()),
             image: printable_text(description.image.as_deref()),
             started_ms,
-            limit_cpus: description.limit_cpus.unwrap_or_default().max(0.0),
-            limit_bytes: description.limit_bytes.unwrap_or_default() as f64,
-            previous_name: printable_text(description.formerly.as_deref()),
-            network: printable_text(description.network.as_deref()),
-            source: printable_text(description.source.as_deref()),
-            service: printable_text(description.service.as_deref()),
+limit_cpus: description.limit_cpus.and_then(positive),
+limit_bytes: description.limit_bytes.and_then(|bytes| positive(bytes as f64)),
+previous_name: printable_text(description.formerly.as_deref()),
+network: printable_text(description.network.as_deref()),
+source: printable_text(description.source.as_deref()),
+service: printable_text(description.service.as_deref()),
         }
     }
 }
@@ -335,8 +350,7 @@ fn last_minute(values: Option<Vec<f64>>) -> Vec<f64> {
 pub struct MetricValue {
     pub descriptor: MetricDescriptor,
     pub value: f64,
-    /// The limit; 0 means none.
-    pub limit: f64,
+    pub limit: Option<f64>,
 }
 
 #[derive(Debug, Clone)]
@@ -372,8 +386,8 @@ impl Container {
                     .and_then(|pids| pids.limit);
                 numbers.push(MetricValue {
                     descriptor,
-                    value: amount(&header),
-                    limit: limit.unwrap_or_default() as f64,
+value: amount(&header),
+limit: limit.and_then(|limit| positive(limit as f64)),
                 });
             }
         }
@@ -413,7 +427,10 @@ impl Container {
     }
 
     pub fn uptime_ms(&self, now_ms: u64) -> Option<u64> {
-        let started = self.info.as_ref()?.started_ms;
-        (self.is_running() && started > 0).then(|| now_ms.saturating_sub(started))
+        if !self.is_running() {
+            return None;
+        }
+        let started_ms = self.info.as_ref()?.started_ms?;
+        Some(now_ms.saturating_sub(started_ms))
     }
 }

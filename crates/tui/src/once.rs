@@ -29,6 +29,13 @@ const HEADER: [&str; 11] = [
     "UPTIME",
 ];
 
+/// Whether the user may read the alerts. If not, an overview lists none, even if some are firing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AlertAccess {
+    Allowed,
+    Forbidden,
+}
+
 /// Prints the list of containers.
 pub async fn print(mut app: App, http: &HttpArgs, output: &OutputArgs) -> anyhow::Result<()> {
     let overview = all_containers(http).await?;
@@ -43,19 +50,29 @@ pub async fn print(mut app: App, http: &HttpArgs, output: &OutputArgs) -> anyhow
     let mut output = Output::new(output);
     let cells: Vec<Vec<String>> = rows.iter().map(row_cells).collect();
     // The table has no column of alerts, and a broker audits each refused request.
-    let alerts_forbidden =
-        output.format() != Format::Table && http.any_broker().call(are_alerts_forbidden).await?;
-    let values: Vec<Value> = rows
-        .iter()
-        .map(|row| row_json(row, alerts_forbidden))
-        .collect();
+    let alert_access = if output.format() == Format::Table {
+        AlertAccess::Allowed
+    } else {
+        http.any_broker().call(fetch_alert_access).await?
+    };
+    let values: Vec<Value> = rows.iter().map(|row| row_json(row, alert_access)).collect();
     output.table(&HEADER, &cells, &values.into())?;
     if rows.is_empty() && output.format() == Format::Table {
-        anstream::eprintln!(
-            "no container is listed: `aklight producer` monitors a host and its containers"
-        );
+        anstream::eprintln!("{}", empty_list_hint(&app));
     }
     Ok(())
+}
+
+/// Explains why the list has no rows.
+pub fn empty_list_hint(app: &App) -> String {
+    match app.model.container_count {
+        0 => "no container is listed: `aklight producer` monitors a host and its containers"
+            .to_owned(),
+        count => format!(
+            "no container matches '{}': without --match, the list has {count}",
+            app.filter.text()
+        ),
+    }
 }
 
 /// Returns an overview with all containers. It takes several requests if there are more than one response can list.
@@ -75,14 +92,13 @@ async fn all_containers(http: &HttpArgs) -> anyhow::Result<Overview> {
     Ok(overview)
 }
 
-/// Whether the user may not read the alerts. An overview then lists none, even if some are firing.
-async fn are_alerts_forbidden(admin: &AdminClient) -> Result<bool, ClientError> {
+async fn fetch_alert_access(admin: &AdminClient) -> Result<AlertAccess, ClientError> {
     match admin
         .latest_records_matching(topics::ALL_ALERTS, "state=firing", 0, 1)
         .await
     {
-        Ok(_) => Ok(false),
-        Err(ClientError::Http { status: 403, .. }) => Ok(true),
+        Ok(_) => Ok(AlertAccess::Allowed),
+        Err(ClientError::Http { status: 403, .. }) => Ok(AlertAccess::Forbidden),
         Err(error) => Err(error),
     }
 }
@@ -92,13 +108,6 @@ fn row_cells(row: &ContainerRow<'_>) -> Vec<String> {
     let running = |text: Option<String>| match text {
         Some(text) if row.is_running() => text,
         _ => "-".to_owned(),
-    };
-    let pair = |throughput: Throughput| {
-        format!(
-            "{} / {}",
-            bytes(throughput.inbound),
-            bytes(throughput.outbound)
-        )
     };
 
     let memory = usage.memory;
@@ -110,10 +119,12 @@ fn row_cells(row: &ContainerRow<'_>) -> Vec<String> {
             .trim_end()
             .to_owned(),
         running(usage.cpu.map(|cpu| format!("{}%", percent(cpu.percent)))),
-        running(memory.map(|m| format!("{} / {}", bytes(m.bytes), bytes(m.limit_bytes)))),
+        running(
+            memory.map(|memory| format!("{} / {}", bytes(memory.bytes), bytes(memory.limit_bytes))),
+        ),
         running(memory.map(|memory| format!("{}%", percent(memory.percent)))),
-        running(usage.network.map(pair)),
-        running(usage.disk.map(pair)),
+        running(usage.network.map(format_throughput)),
+        running(usage.disk.map(format_throughput)),
         running(
             row.container
                 .number(Metric::Pids)
@@ -126,8 +137,18 @@ fn row_cells(row: &ContainerRow<'_>) -> Vec<String> {
     ]
 }
 
+fn format_throughput(throughput: Throughput) -> String {
+    format!(
+        "{} / {}",
+        bytes(throughput.inbound),
+        bytes(throughput.outbound)
+    )
+}
+
 /// Returns a container as JSON. Measured values are null if they are unknown or the container does not run.
-pub fn row_json(row: &ContainerRow<'_>, alerts_forbidden: bool) -> Value {
+///
+/// `alerts_firing` is null if the user may not read the alerts, because 0 would claim that none is firing.
+pub fn row_json(row: &ContainerRow<'_>, alert_access: AlertAccess) -> Value {
     let container = row.container;
     let usage = &container.usage;
     let state = container.state.as_ref();
@@ -138,7 +159,8 @@ pub fn row_json(row: &ContainerRow<'_>, alerts_forbidden: bool) -> Value {
     let network = if is_running { usage.network } else { None };
     let disk = if is_running { usage.disk } else { None };
 
-    let alerts_firing = (row.alerts > 0 || !alerts_forbidden).then_some(row.alerts);
+    let is_count_known = row.alerts > 0 || alert_access == AlertAccess::Allowed;
+    let alerts_firing = is_count_known.then_some(row.alerts);
 
     let mut value = json!({
         "name": row.name,
@@ -149,7 +171,7 @@ pub fn row_json(row: &ContainerRow<'_>, alerts_forbidden: bool) -> Value {
         "health": state.map(|state| &state.health),
         "exit_code": state.map(|state| state.exit_code),
         "oom_killed": state.map(|state| state.oom_killed),
-        "silent": row.stale,
+        "silent": row.is_stale,
         "clock_behind_seconds": usage.clock_lag_ms / 1000,
         "alerts_firing": alerts_firing,
         "cpu_percent": cpu.map(|cpu| cpu.percent),

@@ -4,11 +4,10 @@ use std::collections::BTreeMap;
 
 use aklight_client::{ClusterInfo, Message};
 use aklight_common::queue::QueueView;
-use aklight_protocol::api::ClusterView;
+use aklight_protocol::api::{ClusterView, LatestRecords, RecordView};
 use aklight_protocol::jobs::{JobStatus, JobsServerLease};
 use aklight_protocol::worker_report::{WorkerReport, parse_topic};
 use serde::Deserialize;
-use serde_json::Value;
 
 /// Two descriptions of the cluster: the one that clients get (`info`), and the brokers' internal state (`view`).
 #[derive(Debug, Default)]
@@ -31,6 +30,22 @@ pub struct QueueWorker {
     pub report: WorkerReport,
 }
 
+impl QueueWorker {
+    /// Returns `None` if the record is not a report, or if its worker has ended.
+    fn from_record(record: &RecordView) -> Option<Self> {
+        let (queue, name) = parse_topic(&record.topic)?;
+        let report = WorkerReport::deserialize(&record.payload).ok()?;
+        if report.ended {
+            return None;
+        }
+        Some(Self {
+            queue: queue.to_owned(),
+            name: name.to_owned(),
+            report,
+        })
+    }
+}
+
 /// All queues and workers that the user may see.
 #[derive(Debug)]
 pub struct QueuesSnapshot {
@@ -41,26 +56,16 @@ pub struct QueuesSnapshot {
 }
 
 impl QueuesSnapshot {
-    /// Reads the responses of `/messages/queues` and `/api/last`. A record that is not a report is left out.
-    pub fn new(queues: &Value, reports: Option<&Value>) -> serde_json::Result<Self> {
-        let worker = |record: &Value| {
-            let (queue, name) = parse_topic(record["topic"].as_str()?)?;
-            let report = WorkerReport::deserialize(&record["payload"])
-                .ok()
-                .filter(|report| !report.ended)?;
-            Some(QueueWorker {
-                queue: queue.to_owned(),
-                name: name.to_owned(),
-                report,
-            })
-        };
-
-        let records = reports.and_then(|reports| reports["records"].as_array());
-        let workers = records.map(|records| records.iter().filter_map(worker).collect());
-        Ok(Self {
-            queues: Vec::deserialize(&queues["queues"])?,
-            workers,
-        })
+    /// `reports` holds the newest record of each worker, or is `None` if these could not be read.
+    pub fn new(queues: Vec<QueueView>, reports: Option<&LatestRecords>) -> Self {
+        let workers = reports.map(|reports| {
+            reports
+                .records
+                .iter()
+                .filter_map(QueueWorker::from_record)
+                .collect()
+        });
+        Self { queues, workers }
     }
 }
 
@@ -73,6 +78,18 @@ pub enum ServerState {
     Absent,
     /// The user may not read the lease.
     Hidden,
+}
+
+impl ServerState {
+    fn from_leases(leases: &[Message], now_ms: u64) -> Self {
+        let Some(newest) = leases.last() else {
+            return Self::Absent;
+        };
+        match serde_json::from_slice::<JobsServerLease>(&newest.payload) {
+            Ok(lease) if lease.is_live(now_ms) => Self::Present(lease),
+            _ => Self::Absent,
+        }
+    }
 }
 
 /// All jobs that the user may see, and their server.
@@ -90,24 +107,19 @@ impl JobsSnapshot {
     /// The lease's expiry is checked only once, against `now_ms`. If it were checked again when the page is drawn, a
     /// slow reply from the broker would make the lease look expired.
     pub fn new(statuses: &[Message], leases: Option<&[Message]>, now_ms: u64) -> Self {
-        let job = |message: &Message| {
-            let (_, name) = message.topic.as_str().rsplit_once('/')?;
-            Some((
-                name.to_owned(),
-                serde_json::from_slice(&message.payload).ok()?,
-            ))
-        };
-        let server = leases.map_or(ServerState::Hidden, |leases| {
-            let lease = leases
-                .last()
-                .and_then(|record| serde_json::from_slice::<JobsServerLease>(&record.payload).ok());
-            lease
-                .filter(|lease| lease.is_live(now_ms))
-                .map_or(ServerState::Absent, ServerState::Present)
-        });
-        Self {
-            jobs: statuses.iter().filter_map(job).collect(),
-            server,
+        let mut jobs = BTreeMap::new();
+        for message in statuses {
+            if let Some((_, name)) = message.topic.as_str().rsplit_once('/')
+                && let Ok(status) = serde_json::from_slice::<JobStatus>(&message.payload)
+            {
+                jobs.insert(name.to_owned(), status);
+            }
         }
+
+        let server = match leases {
+            Some(leases) => ServerState::from_leases(leases, now_ms),
+            None => ServerState::Hidden,
+        };
+        Self { jobs, server }
     }
 }

@@ -1,11 +1,13 @@
 //! Tests of `aklight top`. The input is the responses of a broker. The output is the text on a terminal of 80 columns.
 
 use aklight_client::{BrokerInfo, ClusterInfo, Message, PartitionInfo};
+use aklight_common::queue::QueueView;
 use aklight_common::{BrokerId, Offset, PartitionId, Topic};
 use aklight_protocol::api::{
     ContainerOrder, EntityList, History, LatestRecords, MonitoredEntity, Overview, RecordView,
     StatusLevel,
 };
+use aklight_protocol::monitoring::AlertState;
 use bytes::Bytes;
 use ratatui::Terminal;
 use ratatui::backend::TestBackend;
@@ -16,9 +18,11 @@ use super::app::{App, KeyEffect};
 use super::detail::ContainerCharts;
 use super::draw::{Theme, draw};
 use super::metrics::{MetricList, NewRule};
-use super::once::row_json;
+use super::once::{AlertAccess, empty_list_hint, row_json};
 use super::record::ContainerKey;
-use super::requests::{AlertList, BrokerRequest, BrokerResponse, alert_selections};
+use super::requests::{
+    AlertList, AlertScope, AlertSelection, BrokerRequest, BrokerResponse, alert_selections,
+};
 use super::rows::{self, RowFilter};
 use super::snapshots::{ClusterSnapshot, JobsSnapshot, QueuesSnapshot};
 
@@ -242,7 +246,7 @@ fn control(app: &mut App, key: char) -> Option<KeyEffect> {
 fn screen(app: &mut App, columns: u16, lines: u16) -> Vec<String> {
     let mut terminal = Terminal::new(TestBackend::new(columns, lines)).expect("a terminal");
     terminal
-        .draw(|frame| draw(app, Theme::new(false), frame))
+        .draw(|frame| draw(app, Theme::MONOCHROME, frame))
         .expect("drawn");
     let buffer = terminal.backend().buffer();
     (0..lines)
@@ -364,6 +368,20 @@ fn a_host_shows_the_fullest_of_its_disks() {
 }
 
 #[test]
+fn hosts_that_are_down_are_listed_first() {
+    let mut app = app();
+    let mut hosts: Vec<_> = (1..=5)
+        .map(|number| entity(&format!("host{number}"), "", "up", &json!({})))
+        .collect();
+    hosts.push(entity("host6", "", "down", &json!({})));
+    show(&mut app, hosts);
+
+    let shown = screen(&mut app, 80, 24);
+    assert!(shown[1].starts_with("○ host6"), "{shown:?}");
+    assert!(shown[4].contains("and 3 more"), "{shown:?}");
+}
+
+#[test]
 fn a_sparkline_combines_the_history_with_each_overview() {
     let mut app = sample_app();
     let cpu = line("metrics/docker/web/db/cpu", "value", &[(30, 400.0)]);
@@ -387,7 +405,7 @@ fn a_sparkline_combines_the_history_with_each_overview() {
 /// Responds to the request for charts that is due.
 fn show_charts(app: &mut App, history: &History) {
     for request in due(app, 0) {
-        if let BrokerRequest::ContainerCharts(key, range, _) = request {
+        if let BrokerRequest::ContainerCharts { key, range, .. } = request {
             let charts = ContainerCharts::new(history, NOW_MS - range.ms);
             return app.on_response(BrokerResponse::ContainerCharts(key, range, charts));
         }
@@ -431,10 +449,34 @@ fn a_container_is_shown_with_its_charts_and_its_last_minute() {
         due(&mut app, 2_000)[..],
         [
             BrokerRequest::Container(_),
-            BrokerRequest::ContainerEvents(_, Some(_)),
-            BrokerRequest::ContainerCharts(..)
+            BrokerRequest::ContainerEvents {
+                from_ms: Some(_),
+                ..
+            },
+            BrokerRequest::ContainerCharts { .. }
         ]
     ));
+}
+
+#[test]
+fn an_unknown_number_of_cpus_is_not_shown() {
+    let mut app = app();
+    let metrics = json!({ "cpu": { "value": 12.5 } });
+    let host = entity("web", "", "up", &metrics);
+    let container = entity("web", "db", "running", &metrics);
+    show(&mut app, vec![host, container]);
+    let host_line = screen(&mut app, 80, 24).remove(1);
+    assert!(
+        host_line.contains("12.5%") && !host_line.contains(" of "),
+        "{host_line}"
+    );
+
+    press(&mut app, "⏎");
+    let shown = screen(&mut app, 80, 24).join("\n");
+    assert!(
+        shown.contains("CPU 12.5%") && !shown.contains("CPUs"),
+        "{shown}"
+    );
 }
 
 #[test]
@@ -547,15 +589,15 @@ fn alerts_that_may_not_be_read_are_not_counted() {
     assert!(!screen(&mut app, 80, 24).join("\n").contains("0 firing"));
 
     let rows = app.rows();
-    assert!(row_json(&rows[0], true)["alerts_firing"].is_null());
-    assert_eq!(row_json(&rows[0], false)["alerts_firing"], 0);
+    assert!(row_json(&rows[0], AlertAccess::Forbidden)["alerts_firing"].is_null());
+    assert_eq!(row_json(&rows[0], AlertAccess::Allowed)["alerts_firing"], 0);
 }
 
 #[test]
 fn omitted_alerts_are_counted() {
     assert_eq!(
-        alert_selections(false, NOW_MS),
-        [("state=pending", 0), ("state=firing", 0)]
+        alert_selections(AlertScope::Unresolved, NOW_MS),
+        [AlertState::Pending, AlertState::Firing].map(|state| AlertSelection { state, from_ms: 0 })
     );
 
     let mut app = sample_app();
@@ -579,7 +621,7 @@ fn nothing_looks_current_while_the_connection_is_lost() {
         "refused".to_owned(),
     ));
     assert_shows(&mut app, 100, &["○ stale"]);
-    assert!(app.rows().iter().all(|row| row.stale));
+    assert!(app.rows().iter().all(|row| row.is_stale));
     press(&mut app, "2");
     assert_shows(&mut app, 100, &["Alerting state unknown"]);
     assert!(
@@ -590,7 +632,7 @@ fn nothing_looks_current_while_the_connection_is_lost() {
 
     show(&mut app, vec![running("db", 1.0, 1)]);
     assert_shows(&mut app, 100, &["Alerting active"]);
-    assert!(!app.rows()[0].stale);
+    assert!(!app.rows()[0].is_stale);
 }
 
 #[test]
@@ -607,8 +649,11 @@ fn an_alert_action_produces_a_record() {
         ("u", json!({ "action": "unmute" })),
     ] {
         let expected = with_fields(common.clone(), &fields);
-        let Some(KeyEffect::Request(BrokerRequest::AlertAction(action, label, record))) =
-            press(&mut app, keys)
+        let Some(KeyEffect::Request(BrokerRequest::AlertAction {
+            action,
+            label,
+            record,
+        })) = press(&mut app, keys)
         else {
             panic!("{keys} does nothing");
         };
@@ -658,20 +703,18 @@ fn the_cluster_page_works_without_the_lag_of_replicas() {
     assert_screen(&mut app, include_str!("tests/cluster.txt"));
 }
 
-fn queue(name: &str, [waiting, delayed, in_flight, done]: [u64; 4]) -> Value {
+fn queue(name: &str, [waiting, delayed, in_flight, done]: [u64; 4]) -> QueueView {
     let unfinished = waiting + delayed + in_flight;
-    json!({ "name": name, "partition": 0, "settings": {}, "created_ms": 0, "changed_ms": 0, "bytes": 0,
+    let view = json!({ "name": name, "partition": 0, "settings": {}, "created_ms": 0, "changed_ms": 0, "bytes": 0,
             "oldest_ms": (unfinished > 0).then_some(NOW_MS - 245_000),
             "counts": { "sent": unfinished + done, "ready": waiting, "delayed": delayed, "in_flight": in_flight,
-                        "moving": 0, "done": done, "dead_lettered": 0 } })
+                        "moving": 0, "done": done, "dead_lettered": 0 } });
+    serde_json::from_value(view).expect("a queue")
 }
 
-fn show_queues(app: &mut App, queues: &[Value], reports: &[Value]) {
-    let queues = QueuesSnapshot::new(
-        &json!({ "queues": queues }),
-        Some(&json!({ "records": reports })),
-    );
-    app.on_response(BrokerResponse::Queues(queues.expect("queues")));
+fn show_queues(app: &mut App, queues: &[QueueView], reports: &[RecordView]) {
+    let snapshot = QueuesSnapshot::new(queues.to_vec(), Some(&records(reports.to_vec())));
+    app.on_response(BrokerResponse::Queues(snapshot));
 }
 
 #[test]
@@ -679,7 +722,12 @@ fn queues_are_shown_with_their_workers() {
     let report = |names: &str, breaker: &str, reason: Option<&str>, exited: bool| {
         let payload = json!({ "ts": 0, "breaker": breaker, "jobs": 4, "running": 2, "done": 917,
                               "failed": reason.map_or(0, |_| 5), "reason": reason, "ended": exited });
-        json!({ "topic": format!("workers/{names}"), "payload": payload })
+        RecordView {
+            topic: format!("workers/{names}"),
+            time: NOW_MS,
+            payload,
+            other: serde_json::Map::new(),
+        }
     };
     let mut app = sample_app();
     press(&mut app, "4");
@@ -944,6 +992,18 @@ fn an_empty_list_shows_how_to_get_started() {
 }
 
 #[test]
+fn a_printed_list_without_a_match_names_the_filter() {
+    assert!(empty_list_hint(&app()).contains("aklight producer"));
+
+    let mut app = sample_app();
+    app.filter = RowFilter::new("nobody");
+    assert_eq!(
+        empty_list_hint(&app),
+        "no container matches 'nobody': without --match, the list has 3"
+    );
+}
+
+#[test]
 fn only_what_the_page_shows_is_requested() {
     let mut app = sample_app();
     assert!(matches!(
@@ -951,9 +1011,7 @@ fn only_what_the_page_shows_is_requested() {
         [
             BrokerRequest::Overview(_),
             BrokerRequest::RecentCpu,
-            BrokerRequest::Alerts {
-                with_resolved: false
-            }
+            BrokerRequest::Alerts(AlertScope::Unresolved)
         ]
     ));
     assert!(due(&mut app, 900).is_empty());
@@ -969,9 +1027,7 @@ fn only_what_the_page_shows_is_requested() {
         due(&mut app, 2_000)[..],
         [
             BrokerRequest::Counts,
-            BrokerRequest::Alerts {
-                with_resolved: true
-            }
+            BrokerRequest::Alerts(AlertScope::WithResolved)
         ]
     ));
 }
@@ -981,7 +1037,7 @@ fn a_failed_request_is_shown_and_retried() {
     let mut app = sample_app();
     for after_ms in [0, 5_000] {
         let request = due(&mut app, after_ms).pop().expect("a request");
-        assert!(matches!(request, BrokerRequest::Alerts { .. }));
+        assert!(matches!(request, BrokerRequest::Alerts(_)));
         assert!(due(&mut app, after_ms).is_empty(), "requested only once");
         app.on_response(BrokerResponse::Failed(
             request,
