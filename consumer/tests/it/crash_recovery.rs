@@ -437,6 +437,15 @@ async fn lose_host(group_wait: &str) {
         return;
     }
 
+    // Twilio can have the resolution before the broker has its record, without which a successor would repeat it.
+    until("the resolution is recorded", || {
+        broker
+            .alert_states("hot")
+            .last()
+            .is_some_and(|state| state == "ok")
+    })
+    .await;
+
     // The first consumer is started again with its old state file, which still lists the alert's notification as
     // unsent. It must not send that notification, because the second consumer has already done so.
     let first = fixture.start(&fixture.first_dir);

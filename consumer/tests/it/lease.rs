@@ -163,7 +163,11 @@ async fn a_consumer_whose_renewals_are_refused_logs_that_alerting_is_paused() {
     let (broker, dir) = broker_and_dir();
     let consumer = ConsumerProcess::register(&broker, dir.path(), &["--samples"], &[]).await;
     broker.lock().refuses_leases = true;
-    until("the error is logged", || consumer.log().contains("ERROR")).await;
+    until("the error is logged", || {
+        let log = consumer.log();
+        log.contains("ERROR") && log.contains("alerting paused")
+    })
+    .await;
     let log = consumer.log();
     assert!(
         log.contains("alerting paused: cannot renew the lease"),

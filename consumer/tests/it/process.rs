@@ -288,6 +288,10 @@ async fn a_secret_on_the_command_line_logs_one_warning() {
     let file = ["--smtp-url-file", from_file.to_str().expect("text")];
     let consumer =
         ConsumerProcess::register(&broker, dir.path(), &[args, file].concat(), &[]).await;
+    until("the start is logged", || {
+        consumer.log().contains("subscribing to")
+    })
+    .await;
     let log = consumer.log();
     assert_eq!(
         log.matches("can read --webhook-url in the process list")

@@ -115,9 +115,9 @@ fn the_samples_of_a_busy_container_agree_with_docker_stats() {
     );
 
     let last = |metric: &str| {
-        samples(&broker, &busy.topic("metrics", metric))
-            .pop()
-            .expect(metric)
+        wait_until(metric, || {
+            samples(&broker, &busy.topic("metrics", metric)).pop()
+        })
     };
     assert_eq!(last("/cpu")["limit_cpus"], 0.1);
     assert_eq!(last("/memory")["limit_bytes"], 64 << 20);
@@ -223,6 +223,9 @@ fn a_removed_container_has_no_more_samples() {
         info["value"] == 0
     });
     assert!(info["ts"].is_u64());
+    wait_for(&broker, &before.topic("events", ""), |event| {
+        event["event"] == "destroy"
+    });
 
     let events: Vec<String> = samples(&broker, &before.topic("events", ""))
         .iter()

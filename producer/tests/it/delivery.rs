@@ -327,28 +327,20 @@ fn every_sample_of_an_outage_arrives_once_in_order_and_late() {
         "no longer late"
     );
 
-    let log = producer.log();
     for line in [
         "connected to",
         "no broker is",
         "connected again to",
         "late samples to send",
     ] {
-        assert_eq!(log.matches(line).count(), 1, "{line}: {log}");
+        assert_eq!(producer.wait_and_count_in_log(line), 1, "{line}");
     }
 
-    let spooled = std::fs::read_dir(dir.path()).expect("listed");
-    let names: Vec<_> = spooled
-        .map(|entry| entry.expect("an entry").file_name())
-        .collect();
-    assert!(
-        names.iter().all(|name| name != "spool"),
-        "all records were acknowledged: {names:?}"
-    );
-    assert!(
-        !names.iter().any(|n| Path::new(n).extension().is_some()),
-        "{names:?}"
-    );
+    // The producer deletes its spool only after the acknowledgements have arrived.
+    wait_until("the spool is deleted", || {
+        let mut files = std::fs::read_dir(dir.path()).expect("listed").flatten();
+        files.all(|file| file.file_name() != "spool" && file.path().extension().is_none())
+    });
 }
 
 #[test]
@@ -469,10 +461,7 @@ fn without_a_spool_a_short_outage_is_buffered_in_memory() {
     let producer = ProducerProcess::start(&broker.name(), &file.join("spool"));
     wait_for_each(&broker, 2);
     assert_eq!(
-        producer
-            .log()
-            .matches("specify a writable directory")
-            .count(),
+        producer.wait_and_count_in_log("specify a writable directory"),
         1
     );
 
@@ -494,10 +483,10 @@ fn a_long_backlog_is_sent_once_in_order_despite_crashes() {
     write_spool(dir.path(), SPOOLED);
     let broker = FakeBroker::start_ordered();
     for limit in [5_000, 12_000] {
-        let mut producer = ProducerProcess::start(&broker.name(), dir.path());
         broker.lock().stop_acking_after = Some(limit);
+        let mut producer = ProducerProcess::start(&broker.name(), dir.path());
         wait_until("a part of the backlog", || {
-            broker.lock().partitions[0].len() >= limit
+            broker.lock().partitions[0].len() > limit
         });
         producer.kill();
         broker.stop();
@@ -606,6 +595,9 @@ fn a_cloned_spool_is_stored_once_and_both_hosts_continue() {
         let names: HashSet<_> = broker.records().into_iter().map(|r| r.producer).collect();
         names.len() == 3
     });
+    wait_until("both copies are sent", || {
+        broker.lock().duplicates >= SPOOLED
+    });
     assert_eq!(broker.lock().duplicates, SPOOLED);
     assert_eq!(broker.lock().below_window, 0);
     check_spooled(&broker, SPOOLED);
@@ -627,10 +619,7 @@ fn records_rejected_for_a_duplicate_id_are_resent_under_a_new_one() {
         "the broker rejected some records"
     );
     assert_eq!(
-        producer
-            .log()
-            .matches("producer id 'p1' is used by another producer")
-            .count(),
+        producer.wait_and_count_in_log("producer id 'p1' is used by another producer"),
         1
     );
     check_spooled(&broker, SPOOLED);

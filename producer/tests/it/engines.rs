@@ -122,7 +122,7 @@ fn each_engine_gets_only_get_requests_in_a_supported_version() {
         for request in requests.iter().filter(|request| *request != "GET /version") {
             assert!(request.starts_with(&format!("GET {path}")), "{request}");
         }
-        assert!(producer.log().contains(name), "{}", producer.log());
+        wait_until(name, || producer.log().contains(name));
     }
 }
 
@@ -476,6 +476,10 @@ fn after_an_engine_restart_the_watcher_reconnects_and_lists_again() {
         .records_in("metrics/docker/p1/web/state")
         .len();
     assert_eq!(count, last, "no new sample");
+
+    wait_until("the second list is logged", || {
+        producer.log().matches("watching 1 containers").count() >= 2
+    });
     assert_eq!(
         producer
             .log()
@@ -577,11 +581,9 @@ fn include_and_exclude_select_containers() {
         );
     }
 
-    assert!(
-        producer.log().contains("watching 1 containers"),
-        "{}",
-        producer.log()
-    );
+    wait_until("the list is logged", || {
+        producer.log().contains("watching 1 containers")
+    });
 }
 
 #[test]
@@ -654,8 +656,8 @@ fn a_container_that_cannot_be_inspected_is_skipped() {
         !log.contains("the container engine is unavailable"),
         "{log}"
     );
-    assert_eq!(log.matches("layer does not exist").count(), 1, "{log}");
-    assert_eq!(log.matches("/containers/bbbb/stats").count(), 1, "{log}");
+    assert_eq!(producer.wait_and_count_in_log("layer does not exist"), 1);
+    assert_eq!(producer.wait_and_count_in_log("/containers/bbbb/stats"), 1);
 }
 
 #[test]

@@ -316,11 +316,10 @@ async fn idle_system() {
         "{:?}",
         fixture.notifications()
     );
-    assert!(
-        standby.log().contains("waiting as standby"),
-        "{}",
-        standby.log()
-    );
+    until("the standby waits", || {
+        standby.log().contains("waiting as standby")
+    })
+    .await;
     assert!(
         [active, standby, stateless]
             .iter()

@@ -138,11 +138,9 @@ fn an_alert_is_listed_acknowledged_muted_and_its_deliveries_shown() {
     wait_until("the mute is listed", || {
         listed().contains("metrics/docker/+/web/# (deploy)")
     });
-    assert!(
-        listed().contains("Alerting active: c1, 2 containers on 1 host,"),
-        "{}",
-        listed()
-    );
+    wait_until("the status counts both containers", || {
+        listed().contains("Alerting active: c1, 2 containers on 1 host,")
+    });
 
     let error = refused(&["unmute", "hot"]);
     assert!(
@@ -381,6 +379,7 @@ fn a_stopped_host_fires_an_absence_alert_until_it_is_forgotten() {
             .count()
             >= 5
     });
+    wait_until("the alert is recorded", || !firing().is_empty());
     assert_eq!(firing(), ["used"]);
 
     running.kill();

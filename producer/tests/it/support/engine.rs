@@ -256,8 +256,9 @@ fn serve(mut stream: UnixStream, shared: &SharedEngineState) {
 
     if path == "/events" {
         let headers = "HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nTransfer-Encoding: chunked\r\n\r\n";
-        stream.write_all(headers.as_bytes()).expect("written");
+        // The lock is taken first, so that a client that has received the headers misses no event.
         let mut state = shared.state();
+        stream.write_all(headers.as_bytes()).expect("written");
         stream
             .write_all(state.past_events.concat().as_bytes())
             .expect("written");

@@ -52,6 +52,13 @@ impl ProducerProcess {
         ["cpu_collector", "mem_collector", "disk_collector"]
             .map(|name| wait_until(name, || self.collector(name)))
     }
+
+    /// Waits until the log contains `text`, and returns how often it does. A thread collects the log, so a line may
+    /// appear only after a later record has reached the broker.
+    pub fn wait_and_count_in_log(&self, text: &str) -> usize {
+        wait_until(text, || self.log().contains(text));
+        self.log().matches(text).count()
+    }
 }
 
 impl Deref for ProducerProcess {

@@ -215,19 +215,19 @@ fn rules_fire_through_every_protocol_and_doctor_names_the_one_that_cannot() {
         ("old", 0.0..=0.0),
     ] {
         let query = format!("query=increase({counter}_total[5m])");
-        let response = post(
-            http,
-            "/api/v1/query",
-            "application/x-www-form-urlencoded",
-            &query,
-        );
-        let response: Value = serde_json::from_str(&response).expect("JSON");
-        let value = response["data"]["result"][0]["value"][1].as_str();
-        let value = value.and_then(|text| text.parse::<f64>().ok());
-        assert!(
-            value.is_some_and(|value| expected.contains(&value)),
-            "{counter}: {response}"
-        );
+        // The series store ingests a sample independently of the consumer that has notified of it.
+        wait_until(&format!("{query} is within {expected:?}"), || {
+            let response = post(
+                http,
+                "/api/v1/query",
+                "application/x-www-form-urlencoded",
+                &query,
+            );
+            let response: Value = serde_json::from_str(&response).expect("JSON");
+            let value = response["data"]["result"][0]["value"][1].as_str();
+            let value = value.and_then(|text| text.parse::<f64>().ok());
+            value.is_some_and(|value| expected.contains(&value))
+        });
     }
 
     wait_until("doctor names the misspelt field", || {
