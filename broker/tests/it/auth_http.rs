@@ -734,6 +734,35 @@ fn a_stream_shows_what_may_be_read_and_ends_when_its_key_is_deleted() {
 }
 
 #[test]
+fn one_account_cannot_take_all_event_streams() {
+    // With so few open files, a broker has the minimum of 32 connections for messaging.
+    let dir = tempfile::tempdir().expect("a directory");
+    let broker = BrokerProcess::start_with_fd_limit(dir.path(), &["--require-auth"], 1024);
+    let fixture = TestBroker { broker, dir };
+    let [hog, shop] = ["hog", "shop"].map(|name| bearer(&fixture.create_key(name, &["read a"])));
+    let open = |key: &str, expected: &str| {
+        let mut stream = fixture.send(&format!(
+            "GET /messages/messages/topic/a HTTP/1.1\r\nHost: x\r\n{key}\r\n"
+        ));
+        let status_line = read_until(&mut stream, "HTTP/1.1");
+        assert!(status_line.contains(expected), "{status_line}");
+        stream
+    };
+
+    let mut streams: Vec<_> = (0..22).map(|_| open(&hog, "200")).collect();
+    open(&hog, "429");
+    streams.push(open(&shop, "200"));
+
+    // `root` has no quota, so it can take the remaining connections.
+    let root = fixture.root();
+    while streams.len() < 32 {
+        streams.push(open(&root, "200"));
+    }
+    open(&root, "503");
+    fixture.request("GET /livez", "").expect_status(200);
+}
+
+#[test]
 fn a_scrape_shows_what_may_be_read() {
     let fixture = TestBroker::with_auth();
     for name in [

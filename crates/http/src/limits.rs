@@ -6,7 +6,7 @@
 //! - A new connection takes one of [`UNAUTHENTICATED_MAX`] permits. With authentication off, it stays in that pool.
 //! - An authenticated connection moves to a pool of [`AUTHENTICATED_MAX`] permits.
 //! - A connection that sends, receives or subscribes to messages ([`RequestClass::Messages`]) moves to a pool of
-//!   [`MESSAGING_MAX`] permits, and stays there.
+//!   [`MESSAGING_MAX`] permits, and stays there. One account can take only its quota of that pool.
 //!
 //! When a limit is reached, a new connection replaces one whose client is idle, sends slowly or does not read its
 //! response.
@@ -105,11 +105,19 @@ struct ConnectionPermits {
     long_body: Mutex<Option<ConnectionPermit>>,
     /// The account whose connection limit this connection counts towards. The account can change, because a proxy may
     /// use one connection for several accounts.
-    account: Mutex<Option<(String, ConnectionGuard)>>,
+    account: Mutex<Option<AccountConnection>>,
     is_stream: AtomicBool,
     /// Whether the broker is working on a request that sends or receives messages, and has not begun to write the
     /// response. Meanwhile, the time limit of the connection does not apply.
     is_response_pending: AtomicBool,
+}
+
+/// A connection as it is counted towards the quota of an account.
+struct AccountConnection {
+    account: String,
+    /// The name under which the connections of its pool are counted.
+    pool: &'static str,
+    _guard: ConnectionGuard,
 }
 
 impl ConnectionContext {
@@ -143,10 +151,26 @@ impl ConnectionContext {
         let Some(name) = principal.account_name() else {
             return Ok(());
         };
-        let mut account = self.permits.account.lock();
-        if account.as_ref().is_none_or(|(account, _)| account != name) {
-            let guard = principal.connect("http", AUTHENTICATED_MAX + limits.messaging.limit())?;
-            *account = Some((name.to_owned(), guard));
+
+        // Messaging connections have a quota of their own. Their pool can be so small that an account's share of all
+        // connections would fill it.
+        let (pool, limit) = if self.permits.messaging.get().is_some() {
+            ("http messaging", limits.messaging.limit())
+        } else {
+            ("http", AUTHENTICATED_MAX + limits.messaging.limit())
+        };
+        let mut counted = self.permits.account.lock();
+        if counted
+            .as_ref()
+            .is_none_or(|counted| counted.account != name || counted.pool != pool)
+        {
+            // The old guard is dropped first, so that the connection is never counted twice.
+            *counted = None;
+            *counted = Some(AccountConnection {
+                account: name.to_owned(),
+                pool,
+                _guard: principal.connect(pool, limit)?,
+            });
         }
 
         if self.is_unauthenticated() {
@@ -318,7 +342,7 @@ impl ConcurrencyLimits {
         let RequestClass::Interactive = effective_class else {
             return None;
         };
-        let account = conn.permits.account.lock().as_ref()?.0.clone();
+        let account = conn.permits.account.lock().as_ref()?.account.clone();
         Some(self.account_interactive.acquire(&account).await)
     }
 

@@ -31,7 +31,29 @@ impl BrokerProcess {
 
     /// Like [`Self::start`], with more flags.
     pub fn start_with(data_dir: &Path, flags: &[&str]) -> Self {
-        let mut broker = Self::spawn(data_dir, flags);
+        Self::start_command(broker_command(data_dir, flags))
+    }
+
+    /// Like [`Self::start_with`], with a limit on open files that the broker cannot raise.
+    pub fn start_with_fd_limit(data_dir: &Path, flags: &[&str], limit: u64) -> Self {
+        let broker = broker_command(data_dir, flags);
+        let mut command = Command::new("prlimit");
+        command
+            .arg(format!("--nofile={limit}"))
+            .arg(broker.get_program())
+            .args(broker.get_args())
+            .stdin(Stdio::null());
+        for (name, value) in broker.get_envs() {
+            match value {
+                Some(value) => command.env(name, value),
+                None => command.env_remove(name),
+            };
+        }
+        Self::start_command(command)
+    }
+
+    fn start_command(command: Command) -> Self {
+        let mut broker = Self::spawn_command(command);
         let line = broker.wait_for_log(READY_LOG_TEXT);
         (broker.address, broker.http) = parse_addresses(&line).expect("both addresses");
         broker
@@ -48,8 +70,11 @@ impl BrokerProcess {
 
     /// Starts the process, and does not wait until it serves clients.
     pub fn spawn(data_dir: &Path, flags: &[&str]) -> Self {
+        Self::spawn_command(broker_command(data_dir, flags))
+    }
+
+    fn spawn_command(mut command: Command) -> Self {
         let unspecified = SocketAddr::from(([0, 0, 0, 0], 0));
-        let mut command = broker_command(data_dir, flags);
         command.stderr(Stdio::piped());
         let process = RunningProcess::start_with_timeout(command, TIMEOUT);
         Self {
