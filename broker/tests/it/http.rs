@@ -104,6 +104,32 @@ fn last_shows_the_newest_record_of_each_topic() {
 }
 
 #[test]
+fn an_overview_is_bounded_and_counts_what_it_omits() {
+    let (_dir, broker) = start_broker(&[]);
+    let mut client = broker.connect();
+    let running = json!({"value": 1, "state": "running", "interval_ms": 600_000});
+    for name in ["a", "b", "c"] {
+        produce(&mut client, &format!("metrics/docker/{name}/cpu"), &running);
+        produce(
+            &mut client,
+            &format!("metrics/docker/{name}/web/state"),
+            &running,
+        );
+    }
+
+    // A removed container is neither listed nor counted, although a sample arrives after its removal.
+    produce(&mut client, "info/docker/a/job", &json!({"value": 0}));
+    produce(&mut client, "metrics/docker/a/job/state", &running);
+
+    let overview = json(broker.http, "/api/overview?hosts=1&containers=2");
+    for (list, length) in [("hosts", 1), ("containers", 2)] {
+        let items = overview[list]["items"].as_array().expect("a list");
+        assert_eq!(items.len(), length, "{overview}");
+        assert_eq!(overview[list]["total"], 3, "{overview}");
+    }
+}
+
+#[test]
 fn a_short_history_buckets_samples_by_their_timestamps() {
     let (_dir, broker) = start_broker(&[]);
     let mut client = broker.connect();
@@ -356,6 +382,8 @@ fn invalid_requests_get_a_reason() {
         ("/api/history?match=a&from=2&to=1", "before to"),
         ("/api/history?match=a&from=yesterday", "from"),
         ("/api/history?match=a&from=-1", "from"),
+        ("/api/overview?hosts=1001", "at most 1000"),
+        ("/api/overview?containers=1001", "at most 1000"),
         (
             "/api/history?match=a&from=0&to=18446744073709551615&points=1",
             "the year 9999",

@@ -339,6 +339,31 @@ fn the_clock_skew_of_a_host_is_shown() {
 }
 
 #[test]
+fn the_model_size_is_bounded() {
+    let mut app = app();
+    let BrokerRequest::Overview(options) = due(&mut app, 0).remove(0) else {
+        panic!("no request")
+    };
+    assert!(
+        options.hosts <= 512 && options.containers <= 4000,
+        "{options:?}"
+    );
+
+    // Each response replaces the previous one, so the limits of the request also bound the model.
+    for name in ["a", "b", "c"] {
+        let host = entity(name, "", "up", &json!({ "cpu": { "cpus": 4 } }));
+        show(&mut app, vec![host, running(name, 1.0, 1)]);
+        let mut firing = alert("firing", &json!({ "rule": name }));
+        firing.topic = format!("alerts/{name}/metrics/docker/web/db/memory");
+        show_alerts(&mut app, vec![firing], consumer("working", &[]));
+    }
+
+    assert_eq!(app.model.hosts.len(), 1);
+    assert_eq!(app.model.containers.len(), 1);
+    assert_eq!(app.model.alerts.len(), 1);
+}
+
+#[test]
 fn the_local_clock_may_be_skewed() {
     let local_ms = NOW_MS + 3_600_000;
     let mut app = App::new(RowFilter::default(), String::new(), local_ms);

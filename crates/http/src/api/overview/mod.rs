@@ -490,6 +490,7 @@ fn matches(entity: &MonitoredEntity, search: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use aklight_common::{Offset, PartitionId};
     use serde_json::json;
 
     use super::*;
@@ -502,6 +503,28 @@ mod tests {
             last_seen: 10,
             metrics: serde_json::from_value(metrics).expect("an object"),
             ..MonitoredEntity::default()
+        }
+    }
+
+    #[test]
+    fn a_container_is_hidden_an_hour_after_its_last_sample_and_a_host_is_not() {
+        let query: OverviewQuery = serde_json::from_value(json!({})).expect("a query");
+        for (topic, age_ms, expected) in [
+            ("metrics/docker/web/db/state", 3_599_999, true),
+            ("metrics/docker/web/db/state", 3_600_000, false),
+            ("metrics/docker/web/cpu", 3_600_000, true),
+        ] {
+            let record = LatestRecord {
+                topic: topic.to_owned(),
+                partition: PartitionId(0),
+                offset: Offset(0),
+                time_us: 0,
+            };
+            assert_eq!(
+                is_listed(&record, &query, age_ms),
+                expected,
+                "{topic} {age_ms}"
+            );
         }
     }
 
