@@ -23,7 +23,7 @@ const PAGE_ROWS = 100;
 function header({ title, className = '', order = '' }) {
   if (!order) {
     const content = title || el('span', { class: 'visually-hidden' }, 'Actions');
-    return el('th', { scope: 'col', class: className, 'aria-sort': '' }, content);
+    return el('th', { scope: 'col', class: className }, content);
   }
 
   const { sort, reverse } = currentParameters();
