@@ -8,7 +8,7 @@ use aklight_oracle::{
     Event, Oracle, ProduceOutcome, ProducerSequence, QueueCounts, RecordCounts, RecordId,
     StreamEvent, StreamOracle, TimeLimits, Violation,
 };
-use aklight_workloads::Recorder;
+use aklight_workloads::EventRecorder;
 use parking_lot::Mutex;
 
 use crate::trace::Trace;
@@ -109,7 +109,7 @@ impl HistoryRecorder {
 }
 
 /// Each event is also recorded in the trace.
-impl Recorder for HistoryRecorder {
+impl EventRecorder for HistoryRecorder {
     fn now_us(&self) -> u64 {
         self.trace.now_us()
     }

@@ -24,7 +24,7 @@ use aklight_store::{StoreError, StoreHandle};
 use aklight_workloads::consumer::{ConsumerSpec, consume};
 use aklight_workloads::producer::{ProducerSpec, produce};
 use aklight_workloads::queues::{WorkerSpec, send, work};
-use aklight_workloads::{Environment, Recorder, RunPhase};
+use aklight_workloads::{ClientHarness, EventRecorder, RunPhase};
 pub use scenarios::Scenario;
 use tokio::runtime::Runtime;
 use tokio::sync::{oneshot, watch};

@@ -8,14 +8,14 @@ use aklight_oracle::{Event, ObservedRecord, ProduceOutcome, ProducerSequence};
 use aklight_protocol::wire::Reply;
 
 use crate::producer::produce_command;
-use crate::{Connection, ConnectionError, Environment, OffsetRange, Recorder};
+use crate::{ClientHarness, Connection, ConnectionError, EventRecorder, OffsetRange};
 
 /// The maximum number of records in one FETCH of the audit.
 const FETCH_RECORDS: u64 = 500;
 
 /// Sends a new record, and waits for its acknowledgement.
 pub async fn probe(
-    ctx: &impl Environment,
+    ctx: &impl ClientHarness,
     connection: &mut Connection,
     key: u32,
     topic: u16,
@@ -56,7 +56,7 @@ pub async fn probe(
 /// # Errors
 /// A description of what the audit must wait for.
 pub async fn agreed_offset_ranges(
-    ctx: &impl Environment,
+    ctx: &impl ClientHarness,
     brokers: &[u64],
     is_selected: impl Fn(PartitionId) -> bool,
 ) -> Result<Vec<OffsetRange>, String> {
@@ -91,7 +91,7 @@ pub async fn agreed_offset_ranges(
 
 /// Reads the records of one replica. The result goes past the end of `range` if records were appended meanwhile.
 pub async fn read_replica(
-    ctx: &impl Environment,
+    ctx: &impl ClientHarness,
     broker: u64,
     range: OffsetRange,
 ) -> Result<Vec<ObservedRecord>, ConnectionError> {
@@ -112,7 +112,7 @@ pub async fn read_replica(
 }
 
 async fn fetch_range(
-    ctx: &impl Environment,
+    ctx: &impl ClientHarness,
     connection: &mut Connection,
     pattern: &str,
     range: OffsetRange,
@@ -135,7 +135,7 @@ async fn fetch_range(
 
 /// Reports the contents of a replica to the oracle.
 pub fn report_replica(
-    ctx: &impl Environment,
+    ctx: &impl ClientHarness,
     broker: u64,
     range: OffsetRange,
     records: &[ObservedRecord],

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::{Duration, timeout};
 
-use crate::{Environment, Recorder};
+use crate::{ClientHarness, EventRecorder};
 
 /// Why a client leaves its connection.
 #[derive(Debug, thiserror::Error)]
@@ -99,7 +99,7 @@ impl Connection {
     }
 
     /// Connects to a random broker. The broker `avoid` is chosen only if no other broker is available.
-    pub async fn connect_any(ctx: &mut impl Environment, avoid: Option<u64>) -> Option<Self> {
+    pub async fn connect_any(ctx: &mut impl ClientHarness, avoid: Option<u64>) -> Option<Self> {
         let mut brokers = ctx.brokers();
         if brokers.len() > 1 {
             brokers.retain(|broker| Some(*broker) != avoid);
@@ -205,7 +205,7 @@ impl Connection {
     /// Fetches records from one partition. Returns `None` if the broker refuses.
     pub async fn fetch(
         &mut self,
-        ctx: &impl Environment,
+        ctx: &impl ClientHarness,
         pattern: &str,
         partition: PartitionId,
         offset: Offset,
@@ -269,7 +269,7 @@ impl Connection {
     /// Like [`Self::offset_ranges`], and reports the end offsets to the oracle.
     pub async fn report_offset_ranges(
         &mut self,
-        ctx: &impl Environment,
+        ctx: &impl ClientHarness,
     ) -> Result<Vec<OffsetRange>, ConnectionError> {
         let ranges = self.offset_ranges().await?;
         for range in &ranges {
@@ -281,7 +281,7 @@ impl Connection {
     /// Reports an end offset that the broker has returned. `request_id` is `None` if the offset may be stale.
     pub fn report_end_offset(
         &self,
-        ctx: &impl Environment,
+        ctx: &impl ClientHarness,
         partition: PartitionId,
         end: Offset,
         request_id: Option<u64>,

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::Duration;
 
-use crate::{Connection, ConnectionError, Environment, Recorder, parse_number};
+use crate::{ClientHarness, Connection, ConnectionError, EventRecorder, parse_number};
 
 /// The settings of a consumer.
 #[derive(Debug, Clone)]
@@ -108,9 +108,9 @@ impl ConsumerTracker {
 /// received records with a probability of one half.
 const POLL_TIMEOUT: Duration = Duration::from_millis(250);
 
-struct ConsumerSession<'a, E> {
+struct ConsumerSession<'a, H> {
     consumer: &'a ConsumerSpec,
-    ctx: &'a mut E,
+    ctx: &'a mut H,
     connection: Connection,
     /// The last record of each partition that was received and not yet acknowledged.
     unacked: BTreeMap<PartitionId, ObservedRecord>,
@@ -123,7 +123,7 @@ struct ConsumerSession<'a, E> {
 }
 
 /// Consumes records until it is cancelled.
-pub async fn consume(consumer: ConsumerSpec, mut ctx: impl Environment) {
+pub async fn consume(consumer: ConsumerSpec, mut ctx: impl ClientHarness) {
     let mut last_broker = None;
     loop {
         let Some(connection) = Connection::connect_any(&mut ctx, last_broker).await else {
@@ -151,7 +151,7 @@ pub async fn consume(consumer: ConsumerSpec, mut ctx: impl Environment) {
     }
 }
 
-impl<E: Environment> ConsumerSession<'_, E> {
+impl<H: ClientHarness> ConsumerSession<'_, H> {
     async fn run(&mut self) -> Result<(), ConnectionError> {
         self.register().await?;
         let commands: Vec<_> = self

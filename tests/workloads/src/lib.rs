@@ -2,7 +2,7 @@
 //! [`queues`], the clients of [`streams`], and the steps of the final [`audit`].
 //!
 //! They speak the line protocol without the client library, because the oracle must see every response and every lost
-//! connection. They reach brokers, the clock and the oracle only through an [`Environment`], and spawn no tasks.
+//! connection. They reach brokers, the clock and the oracle only through a [`ClientHarness`], and spawn no tasks.
 //!
 //! A simulated run depends on the order in which a client draws random numbers, writes and waits. A change to that
 //! order changes the run of every seed.
@@ -10,7 +10,7 @@
 pub mod audit;
 mod connection;
 pub mod consumer;
-mod environment;
+mod harness;
 pub mod producer;
 pub mod queues;
 pub mod rng;
@@ -19,7 +19,7 @@ pub mod streams;
 use std::str::FromStr;
 
 pub use connection::{Connection, ConnectionError, ConnectionInfo, FetchResult, OffsetRange};
-pub use environment::{Environment, Recorder, RunPhase};
+pub use harness::{ClientHarness, EventRecorder, RunPhase};
 
 /// The number of different record keys, not counting the empty key.
 pub const KEYS: u32 = 12;

@@ -7,7 +7,7 @@ use aklight_oracle::{Event, ProduceOutcome, ProducerSequence, RecordId};
 use aklight_protocol::wire::{Command, ErrorCode, Reply};
 use tokio::time::{Duration, sleep};
 
-use crate::{Connection, ConnectionError, Environment, KEYS, Recorder, key_name};
+use crate::{ClientHarness, Connection, ConnectionError, EventRecorder, KEYS, key_name};
 
 /// How far a producer with a fixed rate may fall behind and still make up for it, in microseconds.
 const BACKLOG_US_MAX: u64 = 500_000;
@@ -34,9 +34,9 @@ struct PendingRecord {
     sequence: u64,
 }
 
-struct ProducerState<E> {
+struct ProducerState<H> {
     producer: ProducerSpec,
-    ctx: E,
+    ctx: H,
     sequence: u64,
     /// The records to send again, in order.
     retries: VecDeque<PendingRecord>,
@@ -47,7 +47,7 @@ struct ProducerState<E> {
 }
 
 /// Produces records until the load ends. Returns when no record needs to be resent any more.
-pub async fn produce(producer: ProducerSpec, ctx: impl Environment) {
+pub async fn produce(producer: ProducerSpec, ctx: impl ClientHarness) {
     let mut run = ProducerState {
         producer,
         ctx,
@@ -76,7 +76,7 @@ pub async fn produce(producer: ProducerSpec, ctx: impl Environment) {
     }
 }
 
-impl<E: Environment> ProducerState<E> {
+impl<H: ClientHarness> ProducerState<H> {
     fn is_done(&self) -> bool {
         self.ctx.is_draining() && self.retries.is_empty()
     }
@@ -168,7 +168,7 @@ impl<E: Environment> ProducerState<E> {
             return None;
         }
         let key = u32::try_from(self.ctx.rng().below(u64::from(KEYS) + 1)).unwrap_or(0);
-        let topic = u16::try_from(self.ctx.rng().below(u64::from(E::TOPICS))).unwrap_or(0);
+        let topic = u16::try_from(self.ctx.rng().below(u64::from(H::TOPICS))).unwrap_or(0);
         let mut sequence = None;
         if self.producer.is_idempotent {
             self.sequence += 1;

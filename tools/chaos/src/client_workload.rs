@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use aklight_client::{ClientConfig, DeliveryHandle, Producer};
 use aklight_oracle::{ProduceOutcome, ProducerSequence, RecordId};
-use aklight_workloads::{Environment, KEYS, Recorder, key_name};
+use aklight_workloads::{ClientHarness, EventRecorder, KEYS, key_name};
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval};
 

@@ -17,7 +17,7 @@ use aklight_oracle::ObservedRecord;
 use aklight_protocol::wire::Reply;
 use aklight_workloads::consumer::ConsumerTracker;
 use aklight_workloads::rng::SeededRng;
-use aklight_workloads::{Connection, ConnectionError, Environment, Recorder, RunPhase};
+use aklight_workloads::{ClientHarness, Connection, ConnectionError, EventRecorder, RunPhase};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -124,7 +124,7 @@ impl ChaosContext {
     }
 }
 
-impl Environment for ChaosContext {
+impl ClientHarness for ChaosContext {
     const TOPICS: u16 = TOPICS;
 
     type Recorder = HistoryRecorder;

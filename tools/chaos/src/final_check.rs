@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use aklight_common::PartitionId;
 use aklight_oracle::{Event, ObservedRecord, ProducerSequence};
-use aklight_workloads::{ConnectionError, Environment, Recorder, audit};
+use aklight_workloads::{ClientHarness, ConnectionError, EventRecorder, audit};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};

@@ -65,7 +65,7 @@ use aklight_client::parse_brokers;
 use aklight_common::clock::{SharedClock, SystemClock};
 use aklight_verify::findings::Findings;
 use aklight_verify::log_check::{self, CheckStats};
-use aklight_workloads::Environment;
+use aklight_workloads::ClientHarness;
 use anyhow::{Context, bail};
 use clap::Parser;
 use rand::SeedableRng;

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use aklight_common::queue::QueueSettings;
-use aklight_workloads::Recorder;
+use aklight_workloads::EventRecorder;
 use aklight_workloads::queues::{QueueSpec, WorkerSpec, send, work};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};

@@ -18,7 +18,7 @@ use aklight_oracle::{
     RecordId, StreamEvent, StreamOracle, TimeLimits, Violation,
 };
 use aklight_protocol::wire::Reply;
-use aklight_workloads::{Recorder, parse_key};
+use aklight_workloads::{EventRecorder, parse_key};
 
 /// The number of topics to which records are sent. Each consumer reads either all topics, or only the even-numbered
 /// ones, or only the odd-numbered ones.
@@ -289,7 +289,7 @@ impl HistoryRecorder {
     }
 }
 
-impl Recorder for HistoryRecorder {
+impl EventRecorder for HistoryRecorder {
     fn observe(&self, event: &Event) {
         self.state().oracle.observe(event);
     }

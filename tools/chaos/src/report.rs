@@ -6,7 +6,7 @@ use std::io::Write;
 
 use aklight_common::clock::SharedClock;
 use aklight_oracle::{QueueCounts, RecordCounts, Rule, StreamOracle};
-use aklight_workloads::Recorder;
+use aklight_workloads::EventRecorder;
 
 use super::nemesis::FaultCounts;
 use super::recorder::{AckGap, HistoryRecorder, RunFindings};

@@ -14,7 +14,7 @@ use aklight_workloads::streams::{
     CLAIMS, COMPACTED, CONSUMERS, PRODUCERS, StreamAdmin, StreamChange, StreamProducerSpec,
     StreamRequest, administer, consume, list_streams, produce,
 };
-use aklight_workloads::{Connection, ConnectionError, Environment, Recorder};
+use aklight_workloads::{ClientHarness, Connection, ConnectionError, EventRecorder};
 use anyhow::{anyhow, bail, ensure};
 use reqwest::Method;
 use serde_json::{Value, json};

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 
 use aklight_oracle::{Event, ObservedRecord};
 use aklight_workloads::audit::{agreed_offset_ranges, probe, read_replica, report_replica};
-use aklight_workloads::{ConnectionError, Environment, KEYS, OffsetRange, Recorder};
+use aklight_workloads::{ClientHarness, ConnectionError, EventRecorder, KEYS, OffsetRange};
 use parking_lot::Mutex;
 
 use super::ClientContext;

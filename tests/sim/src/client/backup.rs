@@ -3,7 +3,7 @@
 use std::io;
 
 use aklight_store::backup::{BackupRequest, copy_cluster};
-use aklight_workloads::{Environment, Recorder};
+use aklight_workloads::{ClientHarness, EventRecorder};
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;

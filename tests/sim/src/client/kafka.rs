@@ -11,7 +11,7 @@ use aklight_kafka::codec::api::ApiKey;
 use aklight_kafka::codec::batch::{BatchEncoder, BatchProducer, ProducedBatch};
 use aklight_kafka::codec::wire::{Decoder, Encoder, frame_length};
 use aklight_oracle::{ProduceOutcome, ProducerSequence, RecordId};
-use aklight_workloads::{Environment, Recorder, parse_number};
+use aklight_workloads::{ClientHarness, EventRecorder, parse_number};
 
 use super::ClientContext;
 use super::frames::{FramedConnection, SessionError, ensure, run_sessions};

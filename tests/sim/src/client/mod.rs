@@ -26,7 +26,7 @@ use aklight_oracle::{ObservedRecord, RecordId, Rule};
 use aklight_protocol::wire::Reply;
 use aklight_workloads::consumer::ConsumerTracker;
 use aklight_workloads::{
-    Connection, ConnectionError, ConnectionInfo, Environment, Recorder, RunPhase, parse_key,
+    ClientHarness, Connection, ConnectionError, ConnectionInfo, EventRecorder, RunPhase, parse_key,
     parse_number,
 };
 pub use auditor::{AuditStatus, audit};
@@ -116,7 +116,7 @@ impl ClientContext {
     }
 }
 
-impl Environment for ClientContext {
+impl ClientHarness for ClientContext {
     const TOPICS: u16 = 4;
 
     type Recorder = HistoryRecorder;

@@ -10,7 +10,7 @@ use aklight_mqtt::codec::packet::{
     CONNACK, PUBACK, PUBCOMP, PUBLISH, PUBREC, PUBREL, Packet, SUBACK,
 };
 use aklight_oracle::{ProducerSequence, RecordId};
-use aklight_workloads::{Environment, Recorder, parse_number};
+use aklight_workloads::{ClientHarness, EventRecorder, parse_number};
 
 use super::ClientContext;
 use super::frames::{FramedConnection, SessionError, ensure, run_sessions};

@@ -14,7 +14,7 @@ use aklight_protocol::api::{NewStream, StreamSettings};
 use aklight_protocol::wire::{Command, Reply};
 use aklight_store::reading::ReadScope;
 use aklight_store::{StoreError, StoreHandle};
-use aklight_workloads::{Connection, ConnectionError, Environment, Recorder, parse_number};
+use aklight_workloads::{ClientHarness, Connection, ConnectionError, EventRecorder, parse_number};
 use tokio::runtime::Runtime;
 
 use super::auditor::set_status;

@@ -8,7 +8,7 @@ use aklight_oracle::Event;
 use aklight_protocol::wire::{Command, Reply};
 use aklight_store::reading::READ_TIMEOUT;
 use aklight_workloads::{
-    Connection, ConnectionError, Environment, FetchResult, OffsetRange, Recorder,
+    ClientHarness, Connection, ConnectionError, EventRecorder, FetchResult, OffsetRange,
 };
 
 use super::ClientContext;

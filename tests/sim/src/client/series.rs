@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 use aklight_common::PartitionOffsets;
 use aklight_oracle::{Event, Rule};
 use aklight_protocol::wire::{Command, HistoryScope, Reply};
-use aklight_workloads::{Connection, ConnectionError, Environment, Recorder};
+use aklight_workloads::{ClientHarness, Connection, ConnectionError, EventRecorder};
 use parking_lot::Mutex;
 use tokio::runtime::Runtime;
 

@@ -8,7 +8,7 @@ use aklight_oracle::QueueClientEvent;
 use aklight_protocol::wire::{Command, ProduceOptions, Reply};
 
 use super::QueueSpec;
-use crate::{Connection, ConnectionError, Environment, Recorder, key_name};
+use crate::{ClientHarness, Connection, ConnectionError, EventRecorder, key_name};
 
 /// The number of message groups in a queue. It is small, so that a message often has to wait for an earlier message of
 /// its group.
@@ -20,15 +20,15 @@ struct PendingMessage {
     delay_ms: Option<u64>,
 }
 
-struct SenderState<E> {
+struct SenderState<H> {
     queue: QueueSpec,
-    ctx: E,
+    ctx: H,
     /// The messages that are not acknowledged, by their numbers.
     pending: BTreeMap<u64, PendingMessage>,
 }
 
 /// Sends messages until the load ends, and all messages are acknowledged.
-pub async fn send(queue: QueueSpec, ctx: impl Environment) {
+pub async fn send(queue: QueueSpec, ctx: impl ClientHarness) {
     let mut run = SenderState {
         queue,
         ctx,
@@ -45,7 +45,7 @@ pub async fn send(queue: QueueSpec, ctx: impl Environment) {
     }
 }
 
-impl<E: Environment> SenderState<E> {
+impl<H: ClientHarness> SenderState<H> {
     fn is_done(&self) -> bool {
         self.ctx.is_draining() && self.pending.is_empty()
     }

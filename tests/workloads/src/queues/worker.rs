@@ -13,7 +13,7 @@ use bytes::Bytes;
 
 use super::QueueSpec;
 use crate::{
-    Connection, ConnectionError, Environment, Recorder, RunPhase, parse_key, parse_number,
+    ClientHarness, Connection, ConnectionError, EventRecorder, RunPhase, parse_key, parse_number,
 };
 
 /// Every message whose number is a multiple of this is a poison message: workers always fail to process it, so it must
@@ -41,18 +41,18 @@ struct InFlightMessage {
     action_at_us: u64,
 }
 
-struct WorkerState<E> {
+struct WorkerState<H> {
     worker: WorkerSpec,
     /// The name of the queue from which the worker receives.
     queue: &'static str,
-    ctx: E,
+    ctx: H,
     in_flight: Vec<InFlightMessage>,
     /// The messages whose DONE has no response yet.
     pending_acks: Vec<ReceivedMessage>,
 }
 
 /// Works until the queues are empty and every DONE has a response.
-pub async fn work(worker: WorkerSpec, ctx: impl Environment) {
+pub async fn work(worker: WorkerSpec, ctx: impl ClientHarness) {
     let queue = if worker.is_dead_letter {
         worker.queue.dead_letter_queue
     } else {
@@ -87,7 +87,7 @@ const fn receipt(received: ReceivedMessage) -> Receipt {
     Receipt::new(received.id, received.attempt)
 }
 
-impl<E: Environment> WorkerState<E> {
+impl<H: ClientHarness> WorkerState<H> {
     fn is_done(&self) -> bool {
         self.ctx.phase() >= RunPhase::Audit && self.pending_acks.is_empty()
     }

@@ -7,13 +7,13 @@ use aklight_protocol::api::StreamView;
 
 use super::CLAIMS;
 use crate::rng::SeededRng;
-use crate::{Environment, Recorder};
+use crate::{ClientHarness, EventRecorder};
 
 /// The maximum number of partitions of a stream. Each one slows a run down.
 const PARTITIONS_MAX: u32 = 4;
 
 /// Administers streams, for which the line protocol has no commands.
-pub trait StreamAdmin: Environment {
+pub trait StreamAdmin: ClientHarness {
     /// A retention that is longer than any run, in microseconds.
     const RETENTION_US: u64;
 

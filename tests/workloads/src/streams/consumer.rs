@@ -6,7 +6,7 @@ use aklight_oracle::{StoredRecord, StreamEvent};
 use aklight_protocol::wire::{Command, Reply};
 
 use super::PROBE_PAYLOAD;
-use crate::{Connection, ConnectionError, Environment, Recorder};
+use crate::{ClientHarness, Connection, ConnectionError, EventRecorder};
 
 /// The settings of a persistent consumer.
 #[derive(Debug, Clone, Copy)]
@@ -35,7 +35,7 @@ pub const CONSUMERS: [StreamConsumerSpec; 2] = [
 
 impl StreamConsumerSpec {
     /// Reports that the consumer is registered, and must receive all records that are sent from now on.
-    pub fn report_subscribed(self, recorder: &impl Recorder) {
+    pub fn report_subscribed(self, recorder: &impl EventRecorder) {
         let pattern = Pattern::new(self.pattern).expect("the pattern of a consumer is valid");
         recorder.stream(&StreamEvent::Subscribed {
             consumer: self.number,
@@ -45,7 +45,7 @@ impl StreamConsumerSpec {
 }
 
 /// Consumes records until it is cancelled.
-pub async fn consume(consumer: StreamConsumerSpec, mut ctx: impl Environment) {
+pub async fn consume(consumer: StreamConsumerSpec, mut ctx: impl ClientHarness) {
     let mut last_broker = None;
     loop {
         if let Some(connection) = Connection::connect_any(&mut ctx, last_broker).await {
@@ -64,7 +64,7 @@ pub async fn consume(consumer: StreamConsumerSpec, mut ctx: impl Environment) {
 
 async fn run_session(
     consumer: StreamConsumerSpec,
-    ctx: &mut impl Environment,
+    ctx: &mut impl ClientHarness,
     mut connection: Connection,
 ) -> Result<(), ConnectionError> {
     connection.register_consumer(consumer.id, true).await?;

@@ -8,7 +8,7 @@ use aklight_oracle::{RecordId, RecordKind, StreamEvent, StreamOracle};
 use aklight_protocol::wire::{Command, ProduceOptions, Reply};
 
 use super::{COMPACTED, TOPICS};
-use crate::{Connection, ConnectionError, Environment, Recorder};
+use crate::{ClientHarness, Connection, ConnectionError, EventRecorder};
 
 /// All producers pause for the last `IDLE_US` of each `CYCLE_US`. A partition becomes quiescent after three seconds.
 const CYCLE_US: u64 = 16_000_000;
@@ -90,15 +90,15 @@ impl PendingRecord {
     }
 }
 
-struct ProducerState<E> {
+struct ProducerState<H> {
     producer: StreamProducerSpec,
-    ctx: E,
+    ctx: H,
     pending: VecDeque<PendingRecord>,
     acked: Vec<PendingRecord>,
 }
 
 /// Sends records until the load ends, and all records are acknowledged.
-pub async fn produce(producer: StreamProducerSpec, ctx: impl Environment) {
+pub async fn produce(producer: StreamProducerSpec, ctx: impl ClientHarness) {
     let mut run = ProducerState {
         producer,
         ctx,
@@ -116,7 +116,7 @@ pub async fn produce(producer: StreamProducerSpec, ctx: impl Environment) {
     }
 }
 
-impl<E: Environment> ProducerState<E> {
+impl<H: ClientHarness> ProducerState<H> {
     fn is_done(&self) -> bool {
         self.ctx.is_draining() && self.pending.is_empty()
     }

@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 
 use aklight_protocol::api::{NewStream, StreamSettings, StreamView};
 use aklight_store::{StoreError, StoreHandle};
-use aklight_workloads::Recorder;
+use aklight_workloads::EventRecorder;
 use aklight_workloads::streams::{StreamAdmin, StreamChange, StreamRequest};
 
 use super::request;

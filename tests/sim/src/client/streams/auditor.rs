@@ -8,7 +8,7 @@ use aklight_oracle::{Event, StoredRecord, StreamEvent, StreamOracle};
 use aklight_store::reading::ReadScope;
 use aklight_store::{StoreError, StoreHandle};
 use aklight_workloads::streams::{COMPACTED, PROBE_PAYLOAD, TOPICS};
-use aklight_workloads::{Environment, Recorder};
+use aklight_workloads::{ClientHarness, EventRecorder};
 
 use super::request;
 use crate::client::auditor::set_status;

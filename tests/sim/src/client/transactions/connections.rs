@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use aklight_kafka::codec::api::ApiKey;
 use aklight_kafka::codec::wire::{Decoder, Encoder, frame_length};
-use aklight_workloads::Environment;
+use aklight_workloads::ClientHarness;
 
 use crate::client::ClientContext;
 use crate::client::frames::FramedConnection;

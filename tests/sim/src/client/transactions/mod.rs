@@ -15,7 +15,7 @@ use aklight_oracle::{Event, Rule};
 use aklight_protocol::api::{CleanupPolicy, NewStream, StreamSettings};
 use aklight_store::reading::ReadScope;
 use aklight_store::{StoreError, StoreHandle};
-use aklight_workloads::{Environment, Recorder};
+use aklight_workloads::{ClientHarness, EventRecorder};
 use connections::KafkaConnections;
 use history::WorkloadRecord;
 pub use history::{TransactionHistory, TransactionOutcome};

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use aklight_kafka::codec::api::ApiKey;
 use aklight_kafka::codec::wire::Decoder;
-use aklight_workloads::Environment;
+use aklight_workloads::ClientHarness;
 
 use super::connections::{ErrorCode, KafkaConnections, skip_to_partition};
 use super::history::WorkloadRecord;

@@ -6,7 +6,7 @@ use aklight_kafka::codec::api::ApiKey;
 use aklight_kafka::codec::batch::BatchProducer;
 use aklight_kafka::codec::wire::{Decoder, Encoder};
 use aklight_store::ProducerEpoch;
-use aklight_workloads::Environment;
+use aklight_workloads::ClientHarness;
 
 use super::connections::{ErrorCode, KafkaConnections, skip_to_partition};
 use super::history::{TransactionOutcome, WorkloadRecord};

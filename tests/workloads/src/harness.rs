@@ -23,12 +23,12 @@ pub enum RunPhase {
 }
 
 /// The cluster and the run, as one client sees them. Each client has its own instance.
-pub trait Environment: Send + Sync {
+pub trait ClientHarness: Send + Sync {
     /// The number of topics to which producers send records.
     const TOPICS: u16;
 
     /// Receives the events of all clients.
-    type Recorder: Recorder;
+    type Recorder: EventRecorder;
 
     /// Returns the ids of the brokers that may accept a connection.
     fn brokers(&self) -> Vec<u64>;
@@ -94,7 +94,7 @@ pub trait Environment: Send + Sync {
 }
 
 /// Passes events to the oracles, and assigns the numbers that identify records and connections in these events.
-pub trait Recorder: Send + Sync {
+pub trait EventRecorder: Send + Sync {
     /// Returns the time of the run's monotonic clock, in microseconds.
     fn now_us(&self) -> u64;
 
