@@ -54,7 +54,7 @@
     setTimeout(() => location.reload(), BACKOFF_MS[attempts]);
   }
 
-  addEventListener('error', onError, true);
+  addEventListener('error', onError, { capture: true });
   addEventListener('load', () => {
     if (!isBroken) {
       setAttempts(0);

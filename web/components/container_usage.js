@@ -5,7 +5,7 @@ import { formatBytes, formatPercent, formatRate } from '../lib/format.js';
 import { loadHistory, scalePoints } from '../lib/history.js';
 import { entityLink } from '../lib/overview.js';
 import { decodeLevel, parseTopic } from '../lib/topics.js';
-import { currentParameters, setParameters } from '../lib/view_state.js';
+import { currentParameters, replaceParameters } from '../lib/view_state.js';
 import { COLOR_COUNT, chart } from './chart.js';
 import { card, choices, dimmed, link, whenLoaded } from './layout.js';
 import { table } from './table.js';
@@ -158,8 +158,6 @@ export function containerUsage(host, range) {
   }
 
   const resources = [...RESOURCES].map(([id, { name }]) => [id, name]);
-  const picker = choices('Resource', selected, resources, (id) =>
-    setParameters({ usage: id }, true),
-  );
+  const picker = choices('Resource', selected, resources, (id) => replaceParameters({ usage: id }));
   return card(['Usage by container', picker], whenLoaded(usage, drawUsage));
 }

@@ -1,7 +1,7 @@
 // The parts that views are made of.
 
 import { el } from '../lib/dom.js';
-import { currentParameters, linkWith, setParameters } from '../lib/view_state.js';
+import { currentParameters, linkWith, replaceParameters } from '../lib/view_state.js';
 
 /** A text with a dot before it. `level` is `critical`, `warning`, `info`, `ok` or `off`. */
 export function badge(level, ...children) {
@@ -110,7 +110,7 @@ export function meter(percent, level = usageLevel(percent)) {
 
 /** An input for the parameter `search` of the URL. The key / moves the focus to it. */
 export function searchInput(label, placeholder = label) {
-  const search = (text) => setParameters({ search: text }, true);
+  const search = (text) => replaceParameters({ search: text });
   const input = el('input', {
     type: 'search',
     id: 'filter',

@@ -7,13 +7,12 @@ const VISIBLE_MS = 6000;
 
 let timer = 0;
 
-function statusMessage(text, isError) {
+function statusMessage(text, level) {
   const dismiss = el('button', { type: 'button', onclick: () => showStatus('') }, 'Dismiss');
-  return el('p', { 'data-level': isError ? 'critical' : 'ok' }, el('span', {}, text), dismiss);
+  return el('p', { 'data-level': level }, el('span', {}, text), dismiss);
 }
 
-/** Shows a text. An error stays until the user closes it. */
-export function showStatus(text, isError = false) {
+function display(message) {
   const root = document.getElementById('status');
   // A dialog covers everything outside of it.
   const parent = document.querySelector('dialog[open]') ?? document.body;
@@ -22,10 +21,20 @@ export function showStatus(text, isError = false) {
   }
 
   clearTimeout(timer);
-  render(root, text && statusMessage(text, isError));
-  if (text && !isError) {
+  render(root, message);
+}
+
+/** Shows a text for some seconds. An empty text removes the present message. */
+export function showStatus(text) {
+  display(text && statusMessage(text, 'ok'));
+  if (text) {
     timer = setTimeout(() => showStatus(''), VISIBLE_MS);
   }
+}
+
+/** Shows an error until the user closes it. */
+function showError(error) {
+  display(statusMessage(`Error: ${error.message}`, 'critical'));
 }
 
 /** A button that runs an async function, and shows the text that it returns, or its error. */
@@ -41,7 +50,7 @@ export function actionButton(title, action, attributes = {}) {
         showStatus(text);
       }
     } catch (error) {
-      showStatus(`Error: ${error.message}`, true);
+      showError(error);
     }
     button.removeAttribute('aria-busy');
     refresh();

@@ -3,7 +3,7 @@
 
 import { el } from '../lib/dom.js';
 import { formatCount } from '../lib/format.js';
-import { currentParameters, setParameters } from '../lib/view_state.js';
+import { currentParameters, replaceParameters } from '../lib/view_state.js';
 import { muted } from './layout.js';
 
 // A browser draws many more rows than this too slowly.
@@ -32,7 +32,7 @@ function header({ title, className = '', order = '' }) {
   const isAscending = order === 'name' ? !reverse : Boolean(reverse);
   const direction = isAscending ? 'ascending' : 'descending';
   const next = { sort: isSorted && reverse ? '' : order, reverse: isSorted && !reverse };
-  const button = el('button', { type: 'button', onclick: () => setParameters(next, true) }, title);
+  const button = el('button', { type: 'button', onclick: () => replaceParameters(next) }, title);
   return el('th', { scope: 'col', class: className, 'aria-sort': isSorted && direction }, button);
 }
 
@@ -115,7 +115,7 @@ export function table({
 
 /** A button that raises a parameter of the URL by `step`, if anything is `omitted`. */
 export function showMore(parameter, limit, omitted, step) {
-  const onclick = () => setParameters({ [parameter]: limit + step }, true);
+  const onclick = () => replaceParameters({ [parameter]: limit + step });
   const button = el('button', { type: 'button', onclick }, 'Show more');
   return omitted > 0 && el('p', { class: 'more muted' }, `${formatCount(omitted)} more `, button);
 }

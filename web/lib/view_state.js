@@ -201,12 +201,14 @@ export function linkTo(path, parameters = {}) {
 /** Returns the link to the current view with some other parameters. */
 export const linkWith = (changes) => linkTo(currentPath(), { ...currentParameters(), ...changes });
 
-/** Changes parameters. The browser's Back button undoes that, unless `replace` is set. */
-export function setParameters(changes, replace = false) {
-  if (replace) {
-    history.replaceState(null, '', linkWith(changes));
-  } else {
-    history.pushState(null, '', linkWith(changes));
-  }
+/** Changes parameters. The browser's Back button undoes that. */
+export function setParameters(changes) {
+  history.pushState(null, '', linkWith(changes));
+  redraw();
+}
+
+/** Changes parameters without adding an entry to the browser's history. */
+export function replaceParameters(changes) {
+  history.replaceState(null, '', linkWith(changes));
   redraw();
 }

@@ -178,7 +178,7 @@ function stateCell({ in_flight: isInFlight, attempts }) {
 function messageCell({ data, encoding, group, attributes }) {
   const ownAttributes = Object.entries(attributes).filter(([key]) => !key.startsWith('$'));
   return [
-    messageBody(data, encoding === 'base64'),
+    messageBody(data, { isBase64: encoding === 'base64' }),
     group && small(`group: ${group}`),
     ownAttributes.map(([key, value]) => small(`${key}: ${value}`)),
   ];

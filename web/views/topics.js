@@ -27,6 +27,7 @@ import {
   linkWith,
   poll,
   redraw,
+  replaceParameters,
   retain,
   setParameters,
 } from '../lib/view_state.js';
@@ -51,7 +52,7 @@ export function offsetLink(match, partition, offset) {
 const isPattern = (match) => /[+#]/.test(match);
 
 /** Shows the beginning of a message, and all of it on demand. */
-export function messageBody(text, isBase64 = false) {
+export function messageBody(text, { isBase64 = false } = {}) {
   const note = isBase64 && small('binary, shown as Base64');
   if (text.length <= MAX_PREVIEW_CHARS) {
     return [el('code', { class: 'payload' }, text), note];
@@ -131,7 +132,7 @@ function internalCheckbox(isChecked) {
     type: 'checkbox',
     key: String(isChecked),
     checked: isChecked,
-    onchange: () => setParameters({ internal: !isChecked }, true),
+    onchange: () => replaceParameters({ internal: !isChecked }),
   });
   return el('label', { class: 'checkbox' }, checkbox, 'Show AKLight’s own topics');
 }
@@ -203,7 +204,7 @@ function payloadCell({ payload, payload_base64: base64 }) {
   if (payload === null) {
     return small('no payload (null)');
   }
-  return messageBody(base64 ?? payload, Boolean(base64));
+  return messageBody(base64 ?? payload, { isBase64: Boolean(base64) });
 }
 
 function recordTable(records, match, empty) {
