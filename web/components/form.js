@@ -75,6 +75,36 @@ function fieldNote(id, errorText, help) {
   return help ? el('small', { id }, help) : null;
 }
 
+function drawField(
+  { name, label, options: { help, ...options } },
+  { formId, values, typed, error },
+) {
+  const inputId = `${formId}-${name}`;
+  const isInvalid = error?.field === name;
+  const errorText = isInvalid ? `${label}: ${error.message.replace(`${name}: `, '')}` : null;
+  const note = fieldNote(`${inputId}-note`, errorText, help);
+
+  const attributes = {
+    ...options,
+    name,
+    id: inputId,
+    'aria-invalid': isInvalid && 'true',
+    'aria-describedby': note && `${inputId}-note`,
+  };
+  // A field that is hidden and shown again has kept its text.
+  const control =
+    name in typed
+      ? input({ ...attributes, quantity: null }, typed[name])
+      : input(attributes, values[name]);
+  return el(
+    'div',
+    { class: options.rows ? 'field wide' : 'field', key: name },
+    el('label', { for: inputId }, label),
+    control,
+    note,
+  );
+}
+
 /**
  * Creates a form, and returns its DOM element.
  *
@@ -110,35 +140,9 @@ export function form({
     return items.flat().filter(Boolean);
   }
 
-  function drawField({ name, label, options: { help, ...options } }) {
-    const inputId = `${id}-${name}`;
-    const isInvalid = error?.field === name;
-    const errorText = isInvalid ? `${label}: ${error.message.replace(`${name}: `, '')}` : null;
-    const note = fieldNote(`${inputId}-note`, errorText, help);
-
-    const attributes = {
-      ...options,
-      name,
-      id: inputId,
-      'aria-invalid': isInvalid && 'true',
-      'aria-describedby': note && `${inputId}-note`,
-    };
-    // A field that is hidden and shown again has kept its text.
-    const control =
-      name in typed
-        ? input({ ...attributes, quantity: null }, typed[name])
-        : input(attributes, values[name]);
-    return el(
-      'div',
-      { class: options.rows ? 'field wide' : 'field', key: name },
-      el('label', { for: inputId }, label),
-      control,
-      note,
-    );
-  }
-
   function draw() {
     const items = visibleItems();
+    const state = { formId: id, values, typed, error };
     const isGeneralError = error && !items.some(({ name }) => name && name === error.field);
     const submitButton = el(
       'button',
@@ -151,7 +155,7 @@ export function form({
     );
     render(
       root,
-      items.map((item) => (item.isField ? drawField(item) : item)),
+      items.map((item) => (item.isField ? drawField(item, state) : item)),
       isGeneralError &&
         el('p', { class: 'error wide', role: 'alert', key: 'error' }, `Error: ${error.message}`),
       el('div', { class: 'buttons wide', key: 'buttons' }, submitButton, otherButtons),

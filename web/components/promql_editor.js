@@ -6,6 +6,9 @@ import { createElement, el, render } from '../lib/dom.js';
 
 const MAX_COMPLETIONS = 10;
 const MAX_VALUES = 5000;
+
+// The position before the first completion.
+const NO_SELECTION = -1;
 const FUNCTIONS =
   `abs absent absent_over_time avg avg_over_time bottomk ceil changes clamp clamp_max clamp_min count count_over_time
   count_values delta deriv floor histogram_avg histogram_count histogram_fraction histogram_quantile histogram_sum idelta increase irate
@@ -68,12 +71,9 @@ function bestMatches(candidates, word) {
     .slice(0, MAX_COMPLETIONS);
 }
 
-/**
- * Creates an editor for the option `editor` of a field. Enter accepts a selected completion, or
- * submits the form.
- */
-export function promqlEditor() {
-  const list = createElement(
+/** A text area for PromQL, and the list of completions for the word at its cursor. */
+class PromqlEditor {
+  list = createElement(
     el('ul', {
       class: 'completions',
       id: 'completions',
@@ -82,78 +82,94 @@ export function promqlEditor() {
       hidden: true,
     }),
   );
-  const cache = new Map();
-  let input = null;
-  let completions = [];
-  let selected = -1;
-  let word = '';
+  namesByRequest = new Map();
+  input = null;
+  completions = [];
+  selected = NO_SELECTION;
+  word = '';
 
-  function completionItem(completion, index) {
-    function onmousedown(event) {
-      // The default action of the mouse would take the focus from the input.
-      event.preventDefault();
-      accept(completion);
-    }
-
-    return el(
-      'li',
+  draw(attributes, text) {
+    const textarea = el(
+      'textarea',
       {
-        id: `completion-${index}`,
-        role: 'option',
-        'aria-selected': String(index === selected),
-        onmousedown,
+        ...attributes,
+        'aria-autocomplete': 'list',
+        'aria-controls': this.list.id,
+        oninput: (event) => this.onInput(event),
+        onkeydown: (event) => this.onKeyDown(event),
+        onblur: () => this.onBlur(),
       },
-      completion,
+      text,
     );
+    return el('div', { class: 'editor' }, textarea, this.list);
   }
 
-  function show(items, index = -1) {
-    completions = items;
-    selected = index;
-    list.hidden = items.length === 0;
-    render(list, items.map(completionItem));
-    if (selected < 0) {
-      input.removeAttribute('aria-activedescendant');
+  drawCompletion(completion, index) {
+    const attributes = {
+      id: `completion-${index}`,
+      role: 'option',
+      'aria-selected': String(index === this.selected),
+      onmousedown: (event) => {
+        // The default action of the mouse would take the focus from the input.
+        event.preventDefault();
+        this.accept(completion);
+      },
+    };
+    return el('li', attributes, completion);
+  }
+
+  show(completions, selected = NO_SELECTION) {
+    this.completions = completions;
+    this.selected = selected;
+    this.list.hidden = completions.length === 0;
+    render(
+      this.list,
+      completions.map((completion, index) => this.drawCompletion(completion, index)),
+    );
+    if (selected === NO_SELECTION) {
+      this.input.removeAttribute('aria-activedescendant');
     } else {
-      input.setAttribute('aria-activedescendant', `completion-${selected}`);
+      this.input.setAttribute('aria-activedescendant', `completion-${selected}`);
     }
   }
 
-  function accept(completion) {
-    input.setRangeText(completion, input.selectionStart - word.length, input.selectionStart, 'end');
-    show([]);
-    input.dispatchEvent(new Event('input', { bubbles: true }));
+  accept(completion) {
+    const cursor = this.input.selectionStart;
+    this.input.setRangeText(completion, cursor - this.word.length, cursor, 'end');
+    this.show([]);
+    this.input.dispatchEvent(new Event('input', { bubbles: true }));
   }
 
-  async function oninput({ target }) {
-    input = target;
-    const text = input.value;
-    const context = completionContext(text.slice(0, input.selectionStart));
-    show([]);
+  async onInput({ target }) {
+    this.input = target;
+    const text = target.value;
+    const context = completionContext(text.slice(0, target.selectionStart));
+    this.show([]);
     if (!context) {
       return;
     }
 
     const { path, metric = '', others = [], format = (name) => name } = context;
     const key = `${path} ${metric}`;
-    if (!cache.has(key)) {
-      cache.set(key, loadNames(path, metric));
+    if (!this.namesByRequest.has(key)) {
+      this.namesByRequest.set(key, loadNames(path, metric));
     }
-    const names = await cache.get(key);
+    const names = await this.namesByRequest.get(key);
     const candidates = [...others, ...names.filter((name) => name !== '__name__').map(format)];
 
-    if (input.value !== text || document.activeElement !== input) {
+    if (this.input.value !== text || document.activeElement !== this.input) {
       return;
     }
-    word = context.word;
-    show(bestMatches(candidates, word));
+    this.word = context.word;
+    this.show(bestMatches(candidates, this.word));
   }
 
   /** Returns whether the key has a meaning in the editor. */
-  function handleKey({ key, shiftKey }) {
-    if (key === 'Enter' && !shiftKey && selected < 0) {
-      show([]);
-      input.form.requestSubmit();
+  handleKey({ key, shiftKey }) {
+    const { completions, selected } = this;
+    if (key === 'Enter' && !shiftKey && selected === NO_SELECTION) {
+      this.show([]);
+      this.input.form.requestSubmit();
       return true;
     }
     if (completions.length === 0 || shiftKey) {
@@ -163,48 +179,41 @@ export function promqlEditor() {
     switch (key) {
       case 'Enter':
       case 'Tab':
-        accept(completions[Math.max(0, selected)]);
+        this.accept(completions[Math.max(0, selected)]);
         return true;
       case 'ArrowDown':
-        show(completions, Math.min(completions.length - 1, selected + 1));
+        this.show(completions, Math.min(completions.length - 1, selected + 1));
         return true;
       case 'ArrowUp':
-        show(completions, Math.max(-1, selected - 1));
+        this.show(completions, Math.max(NO_SELECTION, selected - 1));
         return true;
       case 'Escape':
-        show([]);
+        this.show([]);
         return true;
       default:
         return false;
     }
   }
 
-  function onkeydown(event) {
-    input = event.target;
-    if (handleKey(event)) {
+  onKeyDown(event) {
+    this.input = event.target;
+    if (this.handleKey(event)) {
       event.preventDefault();
     }
   }
 
-  function onblur() {
-    if (input) {
-      show([]);
+  onBlur() {
+    if (this.input) {
+      this.show([]);
     }
   }
+}
 
-  return (attributes, text) => {
-    const textarea = el(
-      'textarea',
-      {
-        ...attributes,
-        'aria-autocomplete': 'list',
-        'aria-controls': list.id,
-        oninput,
-        onkeydown,
-        onblur,
-      },
-      text,
-    );
-    return el('div', { class: 'editor' }, textarea, list);
-  };
+/**
+ * Creates an editor for the option `editor` of a field. Enter accepts a selected completion, or
+ * submits the form.
+ */
+export function promqlEditor() {
+  const editor = new PromqlEditor();
+  return (attributes, text) => editor.draw(attributes, text);
 }

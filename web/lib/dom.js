@@ -55,9 +55,14 @@ function withoutResult(listener) {
 function setProperty(element, name, value) {
   if (name.startsWith('on')) {
     element[name] = value && withoutResult(value);
-  } else if (name === 'widthPercent') {
+    return;
+  }
+  if (name === 'widthPercent') {
     element.style.width = `${value}%`;
-  } else if (value === undefined || value === null || value === false) {
+    return;
+  }
+
+  if (value === undefined || value === null || value === false) {
     element.removeAttribute(name);
   } else {
     element.setAttribute(name, value === true ? '' : value);
