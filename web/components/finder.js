@@ -68,8 +68,8 @@ async function find(search, views) {
   }
 
   const requests = [findEntities(search), findQueues(search), findTopics(search)];
-  const found = await Promise.all(requests.map((request) => request.catch(errorResults)));
-  return [...viewResults, ...found.flat()];
+  const resultLists = await Promise.all(requests.map((request) => request.catch(errorResults)));
+  return [...viewResults, ...resultLists.flat()];
 }
 
 /** @param {Result} result */

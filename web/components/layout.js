@@ -83,11 +83,11 @@ export function choices(label, selected, items, select) {
 
 /** Pairs of a name and a value. Those without a value are omitted. */
 export function properties(pairs) {
-  const known = pairs.filter(([, value]) => (value ?? '') !== '' && value !== false);
+  const pairsWithValue = pairs.filter(([, value]) => (value ?? '') !== '' && value !== false);
   return el(
     'dl',
     { class: 'properties' },
-    known.map(([name, value]) => el('div', {}, el('dt', {}, name), el('dd', {}, value))),
+    pairsWithValue.map(([name, value]) => el('div', {}, el('dt', {}, name), el('dd', {}, value))),
   );
 }
 

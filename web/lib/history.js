@@ -61,10 +61,10 @@ export async function loadHistory({
 
   /** @returns {Point[]} */
   function line(metric, field = 'value') {
-    const found = series.find(
+    const matching = series.find(
       (candidate) => candidate.field === field && parseTopic(candidate.topic).metric === metric,
     );
-    return found?.points ?? [];
+    return matching?.points ?? [];
   }
 
   return { from, to, step: response.step, series, line };
@@ -179,15 +179,15 @@ export async function loadAlertHistory({ match, from, to, before = undefined }) 
   const periods = new Map();
   for (const { topic, time, payload: alert } of parseRecords(records).reverse()) {
     const key = `${topic} ${alert.since}`;
-    const known = periods.get(key);
+    const earlier = periods.get(key);
     // An alert that was only pending also returns to `ok`.
-    const hasFired = known || alert.firing_notified;
+    const hasFired = earlier || alert.firing_notified;
     if (alert.state === 'firing') {
       periods.set(key, { since: time, ...alert, key });
     } else if (alert.state === 'ok' && hasFired) {
       periods.set(key, {
         since: time,
-        ...(known ?? alert),
+        ...(earlier ?? alert),
         key,
         state: 'ok',
         until: alert.ts ?? time,

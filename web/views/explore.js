@@ -88,10 +88,10 @@ async function loadMetrics() {
     get('api/v1/label/__name__/values', { start: (now() - NAMES_RANGE_MS) / 1000 }),
     get('api/v1/metadata'),
   ]);
-  const known = new Set(names.data);
+  const allNames = new Set(names.data);
   const metadataByName = new Map(Object.entries(metadata.data));
   const isHistogramPart = (series) =>
-    /_(sum|count)$/.test(series) && known.has(series.replace(/[a-z]+$/, 'bucket'));
+    /_(sum|count)$/.test(series) && allNames.has(series.replace(/[a-z]+$/, 'bucket'));
   return names.data
     .filter((series) => !isHistogramPart(series))
     .map((series) => describeMetric(series, metadataByName));

@@ -72,7 +72,7 @@ function progressOf(job) {
   const stages = asObjects(job.stages).filter(
     ({ tasks, done }) => isNumber(tasks) && isNumber(done),
   );
-  const done = stages.reduce((sum, stage) => sum + stage.done, 0);
+  const doneTasks = stages.reduce((sum, stage) => sum + stage.done, 0);
   const tasks = stages.reduce((sum, stage) => sum + stage.tasks, 0);
   if (tasks <= 0) {
     return NO_VALUE;
@@ -83,8 +83,8 @@ function progressOf(job) {
     .map((stage) => `${formatCount(stage.done)}/${formatCount(stage.tasks)}`);
   const stageList = small(`stages: ${stageTexts.join(' · ')}`, stages.length > MAX_STAGES && ' …');
   return [
-    `${formatCount(done)} of ${formatCount(tasks)} tasks`,
-    meter((100 * done) / tasks, null),
+    `${formatCount(doneTasks)} of ${formatCount(tasks)} tasks`,
+    meter((100 * doneTasks) / tasks, null),
     stages.length > 1 && stageList,
   ];
 }
