@@ -24,7 +24,7 @@ use tempfile::TempDir;
 use crate::connection::Connection;
 use crate::port_reservation::ReservedPort;
 use crate::programs::find_in_path;
-use crate::server::{ServerGroup, spawn};
+use crate::server::{ServerGroup, ServerTuning, spawn};
 use crate::systems::aklight::{Aklight, clear_aklight_env};
 use crate::systems::{Durability, SystemDriver as _};
 use crate::usage::{disk_bytes, process_tree};
@@ -156,7 +156,7 @@ fn start_producer_broker<'a>(
     producer: &mut Command,
     dir: &Path,
 ) -> Result<ServerGroup<'a>> {
-    let broker = ServerGroup::start(aklight, Durability::Synced, false, 1)?;
+    let broker = ServerGroup::start(aklight, Durability::Synced, ServerTuning::Throughput, 1)?;
     clear_aklight_env(producer);
     producer.args(["--id", "bench", "--interval", "1s"]);
     producer.arg("--brokers").arg(broker.address(0).to_string());

@@ -134,12 +134,10 @@ fn measured_systems<'a>(
                 drivers.filter(|driver| is_in_row(driver.name()) && driver.program().is_some());
             let to_system = |driver: &'a dyn SystemDriver| {
                 let load = Arc::clone(&load);
-                let durability = row.durability;
-                let low_latency = row.low_latency;
                 let mut ctx = WorkloadContext {
                     driver,
-                    durability,
-                    low_latency,
+                    durability: row.durability,
+                    tuning: row.tuning,
                     sizes,
                     load,
                     servers: None,

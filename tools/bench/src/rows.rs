@@ -12,7 +12,9 @@
 use anyhow::Result;
 
 use self::GoalTarget::{Absolute, Best, Times};
+use crate::server::ServerTuning;
 use crate::systems::Durability::{self, Cached, Synced};
+use crate::systems::aklight::MessageGrouping;
 use crate::workloads::agent::AgentContext;
 use crate::workloads::{
     MESSAGE_CPU, Measurement, WorkloadContext, agent, crash_recovery, delivery_latency, failover,
@@ -27,7 +29,7 @@ pub struct ReportRow {
     pub title: &'static str,
     pub durability: Durability,
     /// Whether servers are configured for low latency and not for high throughput.
-    pub low_latency: bool,
+    pub tuning: ServerTuning,
     /// Whether the row takes too long for the quick run.
     pub is_full_only: bool,
     pub systems: &'static [&'static str],
@@ -85,7 +87,7 @@ const fn row(
         key,
         title,
         durability,
-        low_latency: false,
+        tuning: ServerTuning::Throughput,
         is_full_only: false,
         systems,
         workload,
@@ -96,7 +98,7 @@ const fn row(
 impl ReportRow {
     const fn with_low_latency(self) -> Self {
         Self {
-            low_latency: true,
+            tuning: ServerTuning::LowLatency,
             ..self
         }
     }
@@ -341,7 +343,7 @@ pub const ROWS: &[ReportRow] = &[
         key: "agent",
         title: "measuring the host each second",
         durability: Synced,
-        low_latency: false,
+        tuning: ServerTuning::Throughput,
         is_full_only: false,
         systems: &[PRODUCER, COLLECTD, NODE_EXPORTER],
         workload: Workload::Agents(agent::cost),
@@ -355,7 +357,7 @@ pub const ROWS: &[ReportRow] = &[
         key: "agent-containers",
         title: "measuring 50 containers each second",
         durability: Synced,
-        low_latency: false,
+        tuning: ServerTuning::Throughput,
         is_full_only: true,
         systems: &[STANDALONE_PRODUCER, DOCKER_STATS, NODE_EXPORTER, NETDATA],
         workload: Workload::Agents(agent::cost_with_containers),
@@ -465,7 +467,7 @@ pub const QUEUE_ROWS: &[ReportRow] = &[
         "memory, no groups",
         Synced,
         &[AKLIGHT],
-        |ctx| queue::memory(ctx, false),
+        |ctx| queue::memory(ctx, MessageGrouping::Ungrouped),
         MEMORY_GOALS,
     ),
     row(
@@ -473,7 +475,7 @@ pub const QUEUE_ROWS: &[ReportRow] = &[
         "memory, a group each",
         Synced,
         &[AKLIGHT],
-        |ctx| queue::memory(ctx, true),
+        |ctx| queue::memory(ctx, MessageGrouping::GroupPerMessage),
         MEMORY_GOALS,
     ),
     row(

@@ -30,12 +30,19 @@ const POLL_INTERVAL: Duration = Duration::from_micros(200);
 /// before it responds.
 const START_SECONDS_MAX: f64 = 60.0;
 
+/// What a server's configuration favours, if the system has such a setting.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ServerTuning {
+    Throughput,
+    LowLatency,
+}
+
 /// A single server, or the servers of one cluster.
 pub struct ServerGroup<'a> {
     driver: &'a dyn SystemDriver,
     program: PathBuf,
     durability: Durability,
-    low_latency: bool,
+    tuning: ServerTuning,
     /// How long the first start of all servers took, in seconds.
     pub startup_seconds: f64,
     dir: TempDir,
@@ -54,7 +61,7 @@ impl<'a> ServerGroup<'a> {
     pub fn start(
         driver: &'a dyn SystemDriver,
         durability: Durability,
-        low_latency: bool,
+        tuning: ServerTuning,
         count: usize,
     ) -> Result<Self> {
         let program = driver
@@ -75,7 +82,7 @@ impl<'a> ServerGroup<'a> {
             driver,
             program,
             durability,
-            low_latency,
+            tuning,
             startup_seconds: 0.0,
             dir,
             members,
@@ -183,7 +190,7 @@ impl<'a> ServerGroup<'a> {
             dir: &dir,
             own: self.members[number],
             durability: self.durability,
-            low_latency: self.low_latency,
+            low_latency: self.tuning == ServerTuning::LowLatency,
             members,
             number,
         };

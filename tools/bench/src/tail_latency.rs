@@ -26,7 +26,7 @@ use crate::order_checker::OrderChecker;
 use crate::receiver::RecordReceiver;
 use crate::record_generator::RecordGenerator;
 use crate::sender::{RecordSender, new_histogram, send_pipelined};
-use crate::server::ServerGroup;
+use crate::server::{ServerGroup, ServerTuning};
 use crate::systems::aklight::Aklight;
 use crate::systems::{Durability, LoadShard, ReadSelection, SystemDriver};
 use crate::usage::{CpuTime, disk_bytes, own_cpu_seconds};
@@ -144,7 +144,7 @@ pub fn run(program: &Path, config: TailConfig) -> Result<TailResults> {
         retention_bytes: Some(retention_bytes),
         ..config
     };
-    let servers = ServerGroup::start(&driver, config.durability, false, 1)?;
+    let servers = ServerGroup::start(&driver, config.durability, ServerTuning::Throughput, 1)?;
     let mut tail_run = TailRun::start(
         &driver,
         &load,
@@ -164,7 +164,7 @@ fn measure_max_rate(
     load: &Arc<RecordGenerator>,
     config: &TailConfig,
 ) -> Result<f64> {
-    let servers = ServerGroup::start(driver, config.durability, false, 1)?;
+    let servers = ServerGroup::start(driver, config.durability, ServerTuning::Throughput, 1)?;
     let publisher = driver.publisher(load, LoadShard::ALL);
     let mut senders = [RecordSender::connect(servers.address(0), publisher)?];
     send_pipelined(&mut senders, u64::MAX / 2, config.window, MAX_RATE_SECONDS)?;

@@ -20,7 +20,7 @@ use crate::receiver::RecordReceiver;
 use crate::record_generator::RecordGenerator;
 use crate::rows;
 use crate::sender::{RecordSender, SendStats, send_pipelined};
-use crate::server::ServerGroup;
+use crate::server::{ServerGroup, ServerTuning};
 use crate::sizes::WorkloadSizes;
 use crate::systems::aklight::{Aklight, AklightMode};
 use crate::systems::listeners::{AklightListener, ListenerProtocol};
@@ -115,7 +115,8 @@ fn sent_records_are_acknowledged_and_read_back() {
     for kind in [AklightMode::PerRecord, AklightMode::Cumulative] {
         let driver = aklight(kind);
         let load = Arc::new(RecordGenerator::new(8, 100).expect("a load"));
-        let servers = ServerGroup::start(&driver, Durability::Synced, false, 1).expect("a broker");
+        let servers = ServerGroup::start(&driver, Durability::Synced, ServerTuning::Throughput, 1)
+            .expect("a broker");
         let publisher = driver.publisher(&load, LoadShard::ALL);
         let sender = RecordSender::connect(servers.address(0), publisher).expect("connected");
         let sent =

@@ -30,7 +30,7 @@ use serde::Serialize;
 use crate::receiver::RecordReceiver;
 use crate::record_generator::RecordGenerator;
 use crate::sender::{RecordSender, SendStats};
-use crate::server::ServerGroup;
+use crate::server::{ServerGroup, ServerTuning};
 use crate::sizes::WorkloadSizes;
 use crate::systems::{Durability, LoadShard, ReadSelection, SystemDriver};
 use crate::usage::CpuTime;
@@ -131,8 +131,7 @@ pub const PEAK_MEMORY: &str = "peak memory";
 pub struct WorkloadContext<'a> {
     pub driver: &'a dyn SystemDriver,
     pub durability: Durability,
-    /// Whether the system's servers are configured for low latency and not for high throughput.
-    pub low_latency: bool,
+    pub tuning: ServerTuning,
     pub sizes: &'a WorkloadSizes,
     pub load: Arc<RecordGenerator>,
     /// The running servers, if they are kept from one round to the next.
@@ -143,7 +142,7 @@ pub struct WorkloadContext<'a> {
 
 impl<'a> WorkloadContext<'a> {
     pub fn start(&self, server_count: usize) -> Result<ServerGroup<'a>> {
-        ServerGroup::start(self.driver, self.durability, self.low_latency, server_count)
+        ServerGroup::start(self.driver, self.durability, self.tuning, server_count)
     }
 
     /// Returns the index of the server that leads the records, as soon as `server` knows one. A new cluster may have

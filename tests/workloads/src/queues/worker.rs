@@ -41,6 +41,23 @@ struct InFlightMessage {
     action_at_us: u64,
 }
 
+/// How long a worker works on a message before its next action.
+#[derive(Debug, Clone, Copy)]
+enum WorkPace {
+    Immediate,
+    /// Up to one and a half visibility timeouts.
+    Slow,
+}
+
+/// What the response to a DONE, a RETURN or a HOLD says about its receipt.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum ReceiptStatus {
+    Valid,
+    Stale,
+    /// The request has failed for another reason.
+    Unknown,
+}
+
 struct WorkerState<H> {
     worker: WorkerSpec,
     /// The name of the queue from which the worker receives.
@@ -167,23 +184,25 @@ impl<H: ClientHarness> WorkerState<H> {
                 at_us,
             });
 
-            let is_slow = !self.ctx.is_draining() && self.ctx.rng().one_in(12);
+            let pace = if !self.ctx.is_draining() && self.ctx.rng().one_in(12) {
+                WorkPace::Slow
+            } else {
+                WorkPace::Immediate
+            };
             let message = InFlightMessage {
                 received,
                 visibility_timeout_ms,
                 action_at_us: at_us,
             };
-            self.schedule(message, is_slow);
+            self.schedule(message, pace);
         }
     }
 
-    /// Simulates work on a message by scheduling the worker's next action on it. The action runs at once or, if
-    /// `is_slow` is set, after up to one and a half visibility timeouts.
-    fn schedule(&mut self, message: InFlightMessage, is_slow: bool) {
-        let longest_us = if is_slow {
-            u64::from(message.visibility_timeout_ms) * 1500
-        } else {
-            0
+    /// Simulates work on a message by scheduling the worker's next action on it.
+    fn schedule(&mut self, message: InFlightMessage, pace: WorkPace) {
+        let longest_us = match pace {
+            WorkPace::Immediate => 0,
+            WorkPace::Slow => u64::from(message.visibility_timeout_ms) * 1500,
         };
         let action_at_us = self.ctx.recorder().now_us() + self.ctx.rng().below(longest_us);
         self.in_flight.push(InFlightMessage {
@@ -217,13 +236,13 @@ impl<H: ClientHarness> WorkerState<H> {
         }
 
         if extends {
-            self.schedule(message, true);
+            self.schedule(message, WorkPace::Slow);
             let hold = Command::Hold {
                 queue,
                 receipt,
                 visibility_timeout_ms,
             };
-            if self.request(connection, hold).await? == Some(true) {
+            if self.request(connection, hold).await? == ReceiptStatus::Valid {
                 self.ctx.recorder().queue(QueueClientEvent::Extended {
                     received,
                     requested_us: at_us,
@@ -270,11 +289,12 @@ impl<H: ClientHarness> WorkerState<H> {
 
         connection.send(&commands).await?;
         for received in acks {
-            let Some(is_done) = self.receive_response(connection, at_us).await? else {
+            let status = self.receive_response(connection, at_us).await?;
+            if status == ReceiptStatus::Unknown {
                 continue;
-            };
+            }
             self.pending_acks.retain(|other| *other != received);
-            if is_done {
+            if status == ReceiptStatus::Valid {
                 let at_us = self.ctx.recorder().now_us();
                 self.ctx
                     .recorder()
@@ -288,27 +308,28 @@ impl<H: ClientHarness> WorkerState<H> {
         &mut self,
         connection: &mut Connection,
         command: Command<'_>,
-    ) -> Result<Option<bool>, ConnectionError> {
+    ) -> Result<ReceiptStatus, ConnectionError> {
         let requested_us = self.ctx.recorder().now_us();
         connection.send(&[command]).await?;
         self.receive_response(connection, requested_us).await
     }
 
-    /// Receives the response to a DONE, a RETURN or a HOLD. Returns whether the receipt was valid, or `None` if that is
-    /// not known.
+    /// Receives the response to a DONE, a RETURN or a HOLD.
     async fn receive_response(
         &mut self,
         connection: &mut Connection,
         requested_us: u64,
-    ) -> Result<Option<bool>, ConnectionError> {
+    ) -> Result<ReceiptStatus, ConnectionError> {
         let line = connection.read_response().await?;
         self.report_alive(connection.number(), requested_us);
         match Reply::decode(&line) {
-            Ok(Reply::Ok) => Ok(Some(true)),
-            Ok(Reply::Err(error)) if error.code == ErrorCode::StaleReceipt => Ok(Some(false)),
+            Ok(Reply::Ok) => Ok(ReceiptStatus::Valid),
+            Ok(Reply::Err(error)) if error.code == ErrorCode::StaleReceipt => {
+                Ok(ReceiptStatus::Stale)
+            }
             _ => {
                 self.after_error(&line).await?;
-                Ok(None)
+                Ok(ReceiptStatus::Unknown)
             }
         }
     }

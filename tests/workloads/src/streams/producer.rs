@@ -37,16 +37,19 @@ pub struct StreamProducerSpec {
 
 /// The producers of the workload.
 pub const PRODUCERS: [StreamProducerSpec; 3] = [
-    StreamProducerSpec::new("p0", false),
-    StreamProducerSpec::new("p1", false),
-    StreamProducerSpec::new("p2", true),
+    StreamProducerSpec::new("p0"),
+    StreamProducerSpec::new("p1"),
+    StreamProducerSpec {
+        is_compacted: true,
+        ..StreamProducerSpec::new("p2")
+    },
 ];
 
 impl StreamProducerSpec {
-    const fn new(id: &'static str, is_compacted: bool) -> Self {
+    const fn new(id: &'static str) -> Self {
         Self {
             id,
-            is_compacted,
+            is_compacted: false,
             cycle_start_us: 0,
             repeat_distance_max: u64::MAX,
         }

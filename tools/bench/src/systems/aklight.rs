@@ -16,7 +16,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use memchr::{memchr, memmem};
 
-pub use self::queue::QueueSender;
+pub use self::queue::{MessageGrouping, QueueSender};
 pub use self::reader::{AklightFetcher, AklightSubscriber};
 use super::{
     ConsumeCodec, Durability, LoadShard, PublishCodec, QueueDriver, ReadSelection, RecordPosition,

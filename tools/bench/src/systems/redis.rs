@@ -250,16 +250,19 @@ impl RangeReader {
         self.in_flight.push_back(topic);
     }
 
-    // Called when a response from Redis is complete. Requests more entries of the same topic, or begins the next topic
-    // if the response was empty.
-    fn on_response(&mut self, empty: bool, out: &mut Vec<u8>) {
-        let Some(topic) = self.in_flight.pop_front() else {
-            return;
-        };
-        if !empty {
+    // Called when a response with entries is complete. Requests more entries of the same topic.
+    fn continue_topic(&mut self, out: &mut Vec<u8>) {
+        if let Some(topic) = self.in_flight.pop_front() {
             let from = [b"(", self.entries.last_id.as_slice()].concat();
             self.request(topic, &from, out);
-        } else if let Some(next) = self.topics.pop_front() {
+        }
+    }
+
+    // Called for an empty response. Begins the next topic.
+    fn finish_topic(&mut self, out: &mut Vec<u8>) {
+        if self.in_flight.pop_front().is_some()
+            && let Some(next) = self.topics.pop_front()
+        {
             self.request(next, b"-", out);
         }
     }
@@ -285,13 +288,13 @@ impl ConsumeCodec for RangeReader {
                 Token::Array(count) if self.entries.remaining == 0 => {
                     self.entries.begin(count);
                     if count == 0 {
-                        self.on_response(true, out);
+                        self.finish_topic(out);
                     }
                 }
                 _ => {
                     self.entries.parse(token, sink)?;
                     if self.entries.remaining == 0 {
-                        self.on_response(false, out);
+                        self.continue_topic(out);
                     }
                 }
             }

@@ -20,7 +20,7 @@ use crate::queue_consumer::QueueConsumer;
 use crate::record_generator::RecordGenerator;
 use crate::sender::{RecordSender, SendStats, new_histogram, send_pipelined};
 use crate::server::ServerGroup;
-use crate::systems::aklight::QueueSender;
+use crate::systems::aklight::{MessageGrouping, QueueSender};
 use crate::systems::{BATCH_SIZE, QUEUE_NAME, QueueDriver};
 use crate::usage::own_cpu_seconds;
 
@@ -183,10 +183,25 @@ pub fn round_trip(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
     let mut worker = fixture.worker()?;
     let seconds = ctx.sizes.single_seconds;
     // The first cycles create files and buffers, and are not measured.
-    run_cycles(&mut sender, &mut worker, true, seconds / 4.0)?;
+    run_cycles(
+        &mut sender,
+        &mut worker,
+        RequestTime::BeforeSend,
+        seconds / 4.0,
+    )?;
 
-    let [p50, p99, _] = percentiles(&run_cycles(&mut sender, &mut worker, true, seconds)?);
-    let [late_request, ..] = percentiles(&run_cycles(&mut sender, &mut worker, false, seconds)?);
+    let [p50, p99, _] = percentiles(&run_cycles(
+        &mut sender,
+        &mut worker,
+        RequestTime::BeforeSend,
+        seconds,
+    )?);
+    let [late_request, ..] = percentiles(&run_cycles(
+        &mut sender,
+        &mut worker,
+        RequestTime::AfterSend,
+        seconds,
+    )?);
     Ok(vec![
         p50,
         p99,
@@ -197,22 +212,30 @@ pub fn round_trip(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> {
     ])
 }
 
+/// When a worker requests the next message.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum RequestTime {
+    /// The worker is waiting when the message arrives.
+    BeforeSend,
+    AfterSend,
+}
+
 fn run_cycles(
     sender: &mut RecordSender,
     worker: &mut QueueConsumer,
-    is_waiting: bool,
+    request_time: RequestTime,
     seconds: f64,
 ) -> Result<Histogram<u64>> {
     let mut latencies = new_histogram();
     let begin_ns = now_ns();
     while seconds_since(begin_ns) < seconds {
-        if is_waiting {
+        if request_time == RequestTime::BeforeSend {
             worker.request(1)?;
         }
         sleep(PAUSE);
         let sent_ns = now_ns();
         sender.send_one()?;
-        if !is_waiting {
+        if request_time == RequestTime::AfterSend {
             worker.request(1)?;
         }
         worker.await_and_ack()?;
@@ -222,10 +245,9 @@ fn run_cycles(
 }
 
 /// Measures how much the anonymous memory grows while messages are sent, and then while a worker takes some of them.
-/// If `is_grouped` is set, each message belongs to a different message group.
-pub fn memory(ctx: &WorkloadContext<'_>, is_grouped: bool) -> Result<Vec<Measurement>> {
+pub fn memory(ctx: &WorkloadContext<'_>, grouping: MessageGrouping) -> Result<Vec<Measurement>> {
     let waiting_messages = ctx.sizes.waiting_messages;
-    let messages = if is_grouped {
+    let messages = if grouping == MessageGrouping::GroupPerMessage {
         waiting_messages.min(GROUPS_MAX)
     } else {
         waiting_messages
@@ -236,7 +258,7 @@ pub fn memory(ctx: &WorkloadContext<'_>, is_grouped: bool) -> Result<Vec<Measure
     let (warm_up_messages, _) = fixture.fill(ctx)?;
     fixture.drain(warm_up_messages)?;
 
-    let publisher = Box::new(QueueSender::new(&fixture.load, is_grouped));
+    let publisher = Box::new(QueueSender::new(&fixture.load, grouping));
     let mut sender = RecordSender::connect(fixture.address, publisher)?;
     let mut worker = fixture.worker()?;
     let empty = fixture.servers.memory().anonymous;

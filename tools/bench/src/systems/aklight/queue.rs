@@ -41,7 +41,7 @@ impl QueueDriver for Aklight {
     }
 
     fn sender(&self, load: &Arc<RecordGenerator>) -> Box<dyn PublishCodec> {
-        Box::new(QueueSender::new(load, false))
+        Box::new(QueueSender::new(load, MessageGrouping::Ungrouped))
     }
 
     fn worker(&self) -> Box<dyn WorkerCodec> {
@@ -49,23 +49,30 @@ impl QueueDriver for Aklight {
     }
 }
 
+/// Whether the messages of a queue belong to message groups.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MessageGrouping {
+    Ungrouped,
+    GroupPerMessage,
+}
+
 /// A connection that sends messages to the queue. Each message gets an `ACK` of its own.
 pub struct QueueSender {
     load: Arc<RecordGenerator>,
-    is_grouped: bool,
+    grouping: MessageGrouping,
     produce: String,
     ack: String,
     sent: u64,
 }
 
 impl QueueSender {
-    /// Creates the encoder and parser. If `is_grouped` is set, each message belongs to a different message group.
-    pub fn new(load: &Arc<RecordGenerator>, is_grouped: bool) -> Self {
+    /// Creates the encoder and parser.
+    pub fn new(load: &Arc<RecordGenerator>, grouping: MessageGrouping) -> Self {
         let produce = format!("PRODUCE|$queue/{QUEUE_NAME}|");
         let ack = format!("ACK|$queue/{QUEUE_NAME}|");
         Self {
             load: Arc::clone(load),
-            is_grouped,
+            grouping,
             produce,
             ack,
             sent: 0,
@@ -76,7 +83,7 @@ impl QueueSender {
 impl PublishCodec for QueueSender {
     fn publish(&mut self, out: &mut Vec<u8>) {
         out.extend_from_slice(self.produce.as_bytes());
-        if self.is_grouped {
+        if self.grouping == MessageGrouping::GroupPerMessage {
             // Writing to a Vec cannot fail, here and below.
             let _ = write!(out, "group-{}", self.sent);
         }
