@@ -32,15 +32,26 @@ pub enum AdminOp {
     Replace,
 }
 
-type OutcomeSlot = Arc<Mutex<Option<bool>>>;
+#[derive(Debug, Clone, Copy)]
+enum ChangeOutcome {
+    Awaited,
+    Succeeded,
+    Failed,
+}
+
+/// A requested change that has no response yet.
+struct PendingChange {
+    /// Shared with the task that waits for the response.
+    outcome: Arc<Mutex<ChangeOutcome>>,
+    /// The broker that the change adds. It is started if the change succeeds.
+    new_broker: Option<u64>,
+}
 
 /// Acts as an operator: requests changes of the cluster's members and leaders, and starts or removes hosts.
 pub struct ClusterAdmin {
     rng: SeededRng,
     last_id: u64,
-    /// The requested changes that have no response yet. If a change adds a broker, the second value is the id of that
-    /// broker. The broker is started if the change succeeds.
-    pending: Vec<(OutcomeSlot, Option<u64>)>,
+    pending: Vec<PendingChange>,
     /// The number of changes that succeeded.
     pub succeeded: u64,
     has_decommissioned: bool,
@@ -131,7 +142,7 @@ impl ClusterAdmin {
             return;
         };
 
-        let outcome = OutcomeSlot::default();
+        let outcome = Arc::new(Mutex::new(ChangeOutcome::Awaited));
         let slot = outcome.clone();
         let spawned = target_host.spawn(move |store| async move {
             let target = BrokerId(target);
@@ -151,7 +162,12 @@ impl ClusterAdmin {
                     peer: address,
                 },
             };
-            *slot.lock() = Some(store.cluster().change(command).await.is_ok());
+            let has_succeeded = store.cluster().change(command).await.is_ok();
+            *slot.lock() = if has_succeeded {
+                ChangeOutcome::Succeeded
+            } else {
+                ChangeOutcome::Failed
+            };
         });
 
         if spawned {
@@ -159,7 +175,10 @@ impl ClusterAdmin {
                 self.has_decommissioned = true;
             }
             self.last_id = new_broker.unwrap_or(self.last_id);
-            self.pending.push((outcome, new_broker));
+            self.pending.push(PendingChange {
+                outcome,
+                new_broker,
+            });
         }
     }
 
@@ -168,19 +187,19 @@ impl ClusterAdmin {
     /// # Errors
     /// When a host cannot be started.
     pub fn step(&mut self, sim: &SimContext, hosts: &mut Vec<SimHost>) -> std::io::Result<()> {
-        for (outcome, new_broker) in std::mem::take(&mut self.pending) {
-            let done = *outcome.lock();
-            match (done, new_broker) {
-                (None, _) if Arc::strong_count(&outcome) > 1 => {
-                    self.pending.push((outcome, new_broker))
+        for change in std::mem::take(&mut self.pending) {
+            let outcome = *change.outcome.lock();
+            match outcome {
+                ChangeOutcome::Awaited if Arc::strong_count(&change.outcome) > 1 => {
+                    self.pending.push(change)
                 }
-                (Some(true), new_broker) => {
+                ChangeOutcome::Succeeded => {
                     self.succeeded += 1;
-                    if let Some(id) = new_broker {
+                    if let Some(id) = change.new_broker {
                         start_new_host(id, sim, hosts)?;
                     }
                 }
-                _ => {}
+                ChangeOutcome::Awaited | ChangeOutcome::Failed => {}
             }
         }
         Ok(())

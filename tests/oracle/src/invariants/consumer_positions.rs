@@ -15,6 +15,14 @@ use crate::{Event, EventHistory};
 
 type ConsumerPartition = (u32, PartitionId);
 
+/// A broker's instruction to a consumer to resume behind records that it has not acknowledged.
+struct SkippedRecords {
+    consumer: u32,
+    partition: PartitionId,
+    position: Offset,
+    first_unacked: Offset,
+}
+
 #[derive(Default)]
 pub(super) struct ConsumerPositions {
     /// For each consumer and partition, the offset after the last confirmed acknowledgement. An
@@ -23,10 +31,9 @@ pub(super) struct ConsumerPositions {
     /// For each consumer and partition, the first offset that the consumer has not acknowledged. Before any
     /// acknowledgement, this is the consumer's starting position.
     acking: BTreeMap<ConsumerPartition, Offset>,
-    /// The cases in which a broker instructed a consumer to skip unacknowledged records, as (key, position given, first
-    /// unacknowledged offset). Skipping is allowed only if retention deleted the records. The cases are checked at the
-    /// end of the run, when the deletions are known.
-    skips: Vec<(ConsumerPartition, Offset, Offset)>,
+    /// Skipping is allowed only if retention deleted the records. The cases are checked at the end of the run, when the
+    /// deletions are known.
+    skips: Vec<SkippedRecords>,
 }
 
 /// The maximum length of `skips`. One wrong position is enough to show a bug.
@@ -39,16 +46,21 @@ impl ConsumerPositions {
         position: Offset,
         violations: &mut Violations,
     ) {
+        let (consumer, partition) = key;
         if let Some(confirmed) = self.confirmed.get(&key).filter(|next| position < **next) {
             let text = format!(
-                "consumer {} had confirmed partition {} up to {confirmed} (exclusive), but was resumed at {position}",
-                key.0, key.1
+                "consumer {consumer} had confirmed partition {partition} up to {confirmed} (exclusive), but was resumed at {position}"
             );
             violations.add(Rule::ConsumerPositions, text);
         }
         let first_unacked = *self.acking.entry(key).or_insert(position);
         if position > first_unacked && self.skips.len() < SKIPS_MAX {
-            self.skips.push((key, position, first_unacked));
+            self.skips.push(SkippedRecords {
+                consumer,
+                partition,
+                position,
+                first_unacked,
+            });
         }
     }
 }
@@ -96,7 +108,13 @@ impl Invariant for ConsumerPositions {
     }
 
     fn finish(&mut self, history: &EventHistory, violations: &mut Violations) {
-        for ((consumer, partition), position, first_unacked) in &self.skips {
+        for skip in &self.skips {
+            let SkippedRecords {
+                consumer,
+                partition,
+                position,
+                first_unacked,
+            } = skip;
             if history
                 .start(*partition)
                 .is_none_or(|start| position > &start)

@@ -14,15 +14,22 @@ use crate::{Event, EventHistory};
 
 type OffsetsByPartition = BTreeMap<PartitionId, Offset>;
 
+/// A broker's replica of a partition between two restarts. Its end offset may decrease only with a restart.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct ReplicaIncarnation {
+    broker: BrokerId,
+    incarnation: u32,
+    partition: PartitionId,
+}
+
 #[derive(Default)]
 pub(super) struct HighWatermarks {
-    /// The end offset that each broker last reported for each partition. The `u32` in the key is the broker's
-    /// incarnation, because the offset may decrease after a restart.
-    last: BTreeMap<(BrokerId, u32, PartitionId), Offset>,
+    /// The end offset that each broker last reported for each partition.
+    last: BTreeMap<ReplicaIncarnation, Offset>,
     /// The highest end offset that was ever reported for each partition.
     highest: OffsetsByPartition,
     /// For each partition, the offset after the newest record that a broker has acknowledged or sent to any client.
-    known: OffsetsByPartition,
+    visible_ends: OffsetsByPartition,
     /// For each request, the end offsets that clients already knew when it was sent. The broker's response must not
     /// report lower ones.
     requests: BTreeMap<u64, OffsetsByPartition>,
@@ -48,8 +55,8 @@ impl HighWatermarks {
         }
     }
 
-    fn advance_known(&mut self, partition: PartitionId, offset: Offset) {
-        let end = self.known.entry(partition).or_default();
+    fn advance_visible_end(&mut self, partition: PartitionId, offset: Offset) {
+        let end = self.visible_ends.entry(partition).or_default();
         *end = (*end).max(offset.next());
     }
 }
@@ -57,17 +64,17 @@ impl HighWatermarks {
 impl Invariant for HighWatermarks {
     fn observe(&mut self, event: &Event, _history: &EventHistory, violations: &mut Violations) {
         if let Some((_, partition, offset)) = event.acked() {
-            self.advance_known(partition, offset);
+            self.advance_visible_end(partition, offset);
         }
         match event {
             Event::Read(observed) | Event::Delivered { observed, .. } => {
-                self.advance_known(observed.partition, observed.offset);
+                self.advance_visible_end(observed.partition, observed.offset);
             }
             Event::EndOffsetsRequested { request_id } => {
                 if self.requests.len() >= REQUESTS_MAX {
                     self.requests.pop_first();
                 }
-                self.requests.insert(*request_id, self.known.clone());
+                self.requests.insert(*request_id, self.visible_ends.clone());
             }
             Event::EndOffsetObserved {
                 broker,
@@ -76,10 +83,12 @@ impl Invariant for HighWatermarks {
                 end,
                 request_id,
             } => {
-                let last = self
-                    .last
-                    .entry((*broker, *incarnation, *partition))
-                    .or_insert(*end);
+                let replica = ReplicaIncarnation {
+                    broker: *broker,
+                    incarnation: *incarnation,
+                    partition: *partition,
+                };
+                let last = self.last.entry(replica).or_insert(*end);
                 if end < last {
                     let text = format!(
                         "broker {broker} reported that partition {partition} ends at {last}, and later at {end}"

@@ -26,12 +26,18 @@ const SUBSCRIBE_PACKET: &[u8] = b"\x82\x08\0\x01\0\x03t/2\x02";
 /// 1 to this limit, and reuses a packet identifier as soon as it is free.
 const IN_FLIGHT_MAX: u16 = 6;
 
+/// A published message whose delivery to the broker is not complete.
+struct PublishedMessage {
+    record: RecordId,
+    /// Whether the broker has responded with PUBREC.
+    is_received: bool,
+}
+
 #[derive(Default)]
 struct MqttClient {
     is_subscribed: bool,
-    /// The published messages that are not complete yet, by packet identifier. The flag is true once the broker has
-    /// responded with PUBREC.
-    sent: BTreeMap<u16, (RecordId, bool)>,
+    /// The published messages that are not complete yet, by packet identifier.
+    sent: BTreeMap<u16, PublishedMessage>,
     /// The packet identifiers of received messages for which the broker has not yet sent PUBREL.
     received: BTreeSet<u16>,
     /// The messages that were sent and not received yet, in their order.
@@ -58,7 +64,13 @@ pub async fn run(mut ctx: ClientContext) {
                     sequence: 0,
                 });
                 let record = ctx.recorder.send(frames.number, 0, TOPIC, sequence);
-                client.sent.insert(id, (record, false));
+                client.sent.insert(
+                    id,
+                    PublishedMessage {
+                        record,
+                        is_received: false,
+                    },
+                );
                 client.unread.push_back(record);
                 client.produced.insert(record);
                 frames.send(&publish(id, record)).await?;
@@ -99,12 +111,12 @@ impl MqttClient {
         }
 
         let mut resends: Vec<_> = self.sent.iter().collect();
-        resends.sort_by_key(|(_, (record, _))| *record);
-        for (id, (record, is_received)) in resends {
-            let packet = if *is_received {
+        resends.sort_by_key(|(_, message)| message.record);
+        for (id, message) in resends {
+            let packet = if message.is_received {
                 ack(PUBREL, *id)
             } else {
-                publish(*id, *record)
+                publish(*id, message.record)
             };
             frames.send(&packet).await?;
         }
@@ -130,7 +142,7 @@ impl MqttClient {
             }) => {
                 self.sent
                     .entry(id)
-                    .and_modify(|(_, is_received)| *is_received = true);
+                    .and_modify(|message| message.is_received = true);
                 ack(PUBREL, id)
             }
             Ok(Packet::Ack {

@@ -56,6 +56,13 @@ impl StreamProducerSpec {
     }
 }
 
+/// A record that has no id yet.
+struct RecordDraft {
+    topic: &'static str,
+    key: String,
+    kind: RecordKind,
+}
+
 #[derive(Clone)]
 struct PendingRecord {
     record: RecordId,
@@ -147,7 +154,7 @@ impl<H: ClientHarness> ProducerState<H> {
 
     fn add_burst(&mut self) {
         for _ in 0..self.ctx.rng().between(1, 5) {
-            let (topic, key, kind) = self.random_record();
+            let RecordDraft { topic, key, kind } = self.random_record();
             if self
                 .pending
                 .iter()
@@ -188,17 +195,16 @@ impl<H: ClientHarness> ProducerState<H> {
         self.acked.retain(|acked| acked.record.0 >= oldest);
     }
 
-    /// Returns the topic, the key and the kind of a new record.
-    fn random_record(&mut self) -> (&'static str, String, RecordKind) {
+    fn random_record(&mut self) -> RecordDraft {
         let newest = RECENT_KEYS + self.ctx.recorder().now_us() / NEW_KEY_INTERVAL_US;
         let rng = self.ctx.rng();
         if !self.producer.is_compacted {
             let topic = TOPICS[rng.below(TOPICS.len() as u64) as usize];
-            return (
+            return RecordDraft {
                 topic,
-                format!("{}k{}", self.producer.id, rng.below(KEYS)),
-                RecordKind::Plain,
-            );
+                key: format!("{}k{}", self.producer.id, rng.below(KEYS)),
+                kind: RecordKind::Plain,
+            };
         }
 
         let oldest = if rng.one_in(10) {
@@ -211,7 +217,11 @@ impl<H: ClientHarness> ProducerState<H> {
         } else {
             RecordKind::Value
         };
-        (COMPACTED, format!("k{}", rng.between(oldest, newest)), kind)
+        RecordDraft {
+            topic: COMPACTED,
+            key: format!("k{}", rng.between(oldest, newest)),
+            kind,
+        }
     }
 
     /// Sends the pending records. Those that are not acknowledged remain pending.
