@@ -219,29 +219,29 @@ fn record_panics() -> mpsc::Receiver<String> {
     receiver
 }
 
-fn run_many(args: &Args) -> anyhow::Result<ExitCode> {
-    let program = std::env::current_exe()?;
-    let has_failed_seed = |runs| {
-        let summary = runner::run(&SeedBatch {
-            program: program.clone(),
-            runs,
-            time_max: args
-                .minutes
-                .map(|minutes| Duration::from_secs_f64(minutes * 60.0)),
-            jobs: args.jobs,
-            clock: SystemClock::shared(),
-        });
-        println!("{summary}");
-        !summary.failed.is_empty()
-    };
+/// Runs seeds in child processes, and prints their summary.
+fn has_failed_seed(args: &Args, runs: Vec<RunSpec>) -> anyhow::Result<bool> {
+    let summary = runner::run(&SeedBatch {
+        program: std::env::current_exe()?,
+        runs,
+        time_max: args
+            .minutes
+            .map(|minutes| Duration::from_secs_f64(minutes * 60.0)),
+        jobs: args.jobs,
+        clock: SystemClock::shared(),
+    });
+    println!("{summary}");
+    Ok(!summary.failed.is_empty())
+}
 
+fn run_many(args: &Args) -> anyhow::Result<ExitCode> {
     if args.inject_bug.is_none() {
         let runs = if args.regressions {
             regressions()?
         } else {
             args.runs(None)
         };
-        return Ok(if has_failed_seed(runs) {
+        return Ok(if has_failed_seed(args, runs)? {
             ExitCode::FAILURE
         } else {
             ExitCode::SUCCESS
@@ -251,7 +251,7 @@ fn run_many(args: &Args) -> anyhow::Result<ExitCode> {
     let mut missed = Vec::new();
     for bug in args.bugs() {
         println!("injected bug {bug}:");
-        if !has_failed_seed(args.runs(Some(bug))) {
+        if !has_failed_seed(args, args.runs(Some(bug)))? {
             missed.push(bug.to_string());
         }
     }
@@ -269,21 +269,22 @@ fn regressions() -> anyhow::Result<Vec<RunSpec>> {
     let lines = REGRESSIONS
         .lines()
         .filter_map(|line| line.split('#').next());
-    let parse = |line: &str| -> anyhow::Result<RunSpec> {
-        let words = ["aklight-sim", "--seed"]
-            .into_iter()
-            .chain(line.split_whitespace());
-        let args = Args::try_parse_from(words)?;
-        Ok(RunSpec {
-            seed: args.seed.context("no seed")?,
-            mode: args.mode,
-            bug: None,
-        })
-    };
     lines
         .filter(|line| !line.trim().is_empty())
-        .map(|line| parse(line).with_context(|| format!("regressions.txt: {line}")))
+        .map(|line| parse_regression(line).with_context(|| format!("regressions.txt: {line}")))
         .collect()
+}
+
+fn parse_regression(line: &str) -> anyhow::Result<RunSpec> {
+    let words = ["aklight-sim", "--seed"]
+        .into_iter()
+        .chain(line.split_whitespace());
+    let args = Args::try_parse_from(words)?;
+    Ok(RunSpec {
+        seed: args.seed.context("no seed")?,
+        mode: args.mode,
+        bug: None,
+    })
 }
 
 fn parse_seeds(text: &str) -> Result<RangeInclusive<u64>, String> {

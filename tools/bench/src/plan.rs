@@ -77,6 +77,20 @@ impl<'a> MeasuredSystem<'a> {
             failures: 0,
         }
     }
+
+    fn with_servers(
+        mut ctx: WorkloadContext<'a>,
+        work: fn(&mut WorkloadContext<'_>) -> Result<Vec<Measurement>>,
+    ) -> Self {
+        Self::new(ctx.driver.name(), move || {
+            let result = work(&mut ctx);
+            if result.is_err() {
+                // After a failure, the running servers are dropped, so that the next round starts new ones.
+                ctx.servers = None;
+            }
+            result
+        })
+    }
 }
 
 /// The number of failures after which a system is left out of the remaining rounds of a measurement. One
@@ -132,28 +146,18 @@ fn measured_systems<'a>(
             let drivers = systems.drivers.iter().copied();
             let drivers =
                 drivers.filter(|driver| is_in_row(driver.name()) && driver.program().is_some());
-            let to_system = |driver: &'a dyn SystemDriver| {
-                let load = Arc::clone(&load);
-                let mut ctx = WorkloadContext {
-                    driver,
-                    durability: row.durability,
-                    tuning: row.tuning,
-                    sizes,
-                    load,
-                    servers: None,
-                    stored: 0,
-                };
-                MeasuredSystem::new(driver.name(), move || {
-                    let result = work(&mut ctx);
-                    if result.is_err() {
-                        // After a failure, the running servers are dropped, so that the next round starts new
-                        // ones.
-                        ctx.servers = None;
-                    }
-                    result
-                })
-            };
-            drivers.map(to_system).collect()
+            let contexts = drivers.map(|driver| WorkloadContext {
+                driver,
+                durability: row.durability,
+                tuning: row.tuning,
+                sizes,
+                load: Arc::clone(&load),
+                servers: None,
+                stored: 0,
+            });
+            contexts
+                .map(|ctx| MeasuredSystem::with_servers(ctx, work))
+                .collect()
         }
         Workload::Agents(work) => {
             let agents = systems.agents.iter().copied();

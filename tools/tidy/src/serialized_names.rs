@@ -87,29 +87,41 @@ impl SerdeOptions {
     }
 }
 
-fn describe_fields(fields: &Fields, case: Option<&str>) -> String {
-    let describe = |field: &syn::Field| {
-        let options = SerdeOptions::new(&field.attrs);
-        let name = match &field.ident {
-            Some(ident) if options.get("flatten").is_none() => options.name(ident, case),
-            _ => "_".to_owned(),
-        };
-        options
-            .get("skip")
-            .is_none()
-            .then(|| name + &options.suffix())
-    };
-    match fields {
-        Fields::Unit => String::new(),
-        _ => format!(
-            "({})",
-            fields
-                .iter()
-                .filter_map(describe)
-                .collect::<Vec<_>>()
-                .join(" ")
-        ),
+/// Returns `None` for a field that is not serialized.
+fn describe_field(field: &syn::Field, case: Option<&str>) -> Option<String> {
+    let options = SerdeOptions::new(&field.attrs);
+    if options.get("skip").is_some() {
+        return None;
     }
+
+    let name = match &field.ident {
+        Some(ident) if options.get("flatten").is_none() => options.name(ident, case),
+        _ => "_".to_owned(),
+    };
+    Some(name + &options.suffix())
+}
+
+fn describe_fields(fields: &Fields, case: Option<&str>) -> String {
+    if matches!(fields, Fields::Unit) {
+        return String::new();
+    }
+    let descriptions: Vec<_> = fields
+        .iter()
+        .filter_map(|field| describe_field(field, case))
+        .collect();
+    format!("({})", descriptions.join(" "))
+}
+
+fn describe_variant(variant: &syn::Variant, enum_options: &SerdeOptions) -> String {
+    let options = SerdeOptions::new(&variant.attrs);
+    let name = match enum_options.get("untagged") {
+        Some(_) => "_".to_owned(),
+        None => options.name(&variant.ident, enum_options.get("rename_all")),
+    };
+    let case = options
+        .get("rename_all")
+        .or(enum_options.get("rename_all_fields"));
+    name + &options.suffix() + &describe_fields(&variant.fields, case)
 }
 
 fn derives_serde(attributes: &[Attribute]) -> bool {
@@ -149,16 +161,11 @@ impl Visit<'_> for FormatCollector {
             return;
         }
         let options = SerdeOptions::new(&item.attrs);
-        let describe = |variant: &syn::Variant| {
-            let own = SerdeOptions::new(&variant.attrs);
-            let name = match options.get("untagged") {
-                Some(_) => "_".to_owned(),
-                None => own.name(&variant.ident, options.get("rename_all")),
-            };
-            let case = own.get("rename_all").or(options.get("rename_all_fields"));
-            name + &own.suffix() + &describe_fields(&variant.fields, case)
-        };
-        let variants: Vec<_> = item.variants.iter().map(describe).collect();
+        let variants: Vec<_> = item
+            .variants
+            .iter()
+            .map(|variant| describe_variant(variant, &options))
+            .collect();
         let line = format!("enum{} {}", options.suffix(), variants.join(" | "));
         self.formats
             .insert(line, format!("{} in {}", item.ident, self.path));

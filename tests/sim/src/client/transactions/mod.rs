@@ -131,25 +131,25 @@ fn partitions_of(store: &StoreHandle, topic: &str) -> (Pattern, Vec<PartitionId>
     (pattern, partitions)
 }
 
-async fn read(ctx: &ClientContext, broker: u64) -> Result<TopicContents, String> {
-    let read_topics = |store: StoreHandle| async move {
-        store.strict_read_barrier(ReadScope::All).await?;
-        let mut contents = TopicContents::new();
-        for topic in STREAMS {
-            let (pattern, partitions) = partitions_of(&store, topic);
-            for (number, id) in (0..).zip(partitions) {
-                let records = contents.entry((topic, number)).or_default();
-                let filter = store.filter(&pattern)?;
-                let reading = store.read_from(id, Offset(0), &filter, |offset, record| {
-                    records.push((offset, WorkloadRecord::decode(record.payload)));
-                    true
-                });
-                reading.await?;
-            }
+async fn read_topics(store: StoreHandle) -> Result<TopicContents, StoreError> {
+    store.strict_read_barrier(ReadScope::All).await?;
+    let mut contents = TopicContents::new();
+    for topic in STREAMS {
+        let (pattern, partitions) = partitions_of(&store, topic);
+        for (number, id) in (0..).zip(partitions) {
+            let records = contents.entry((topic, number)).or_default();
+            let filter = store.filter(&pattern)?;
+            let reading = store.read_from(id, Offset(0), &filter, |offset, record| {
+                records.push((offset, WorkloadRecord::decode(record.payload)));
+                true
+            });
+            reading.await?;
         }
-        Ok(contents)
-    };
+    }
+    Ok(contents)
+}
 
+async fn read(ctx: &ClientContext, broker: u64) -> Result<TopicContents, String> {
     let contents = request(ctx, broker, read_topics).await?;
     report_read(
         ctx,
