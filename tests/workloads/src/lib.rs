@@ -24,6 +24,12 @@ pub use harness::{ClientHarness, EventRecorder, RunPhase};
 /// The number of different record keys, not counting the empty key.
 pub const KEYS: u32 = 12;
 
+/// The id that stands for a key that no client has sent.
+pub const UNKNOWN_KEY: u32 = u32::MAX;
+
+/// The number that stands for a payload that no client has sent.
+pub const UNKNOWN_PAYLOAD: u64 = u64::MAX;
+
 /// Returns the record key with the id `key`, such as `k7`. Id 0 stands for the empty key.
 pub fn key_name(key: u32) -> String {
     if key == 0 {

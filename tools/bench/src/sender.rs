@@ -15,6 +15,9 @@ use crate::connection::{Connection, WRITE_BYTES, wait};
 use crate::systems::PublishCodec;
 use crate::usage::own_cpu_seconds;
 
+/// A number of records that a sender never reaches, and to which those already sent can be added without overflow.
+pub const UNLIMITED_RECORDS: u64 = u64::MAX / 2;
+
 /// The result of sending records.
 #[derive(Debug, Clone)]
 pub struct SendStats {

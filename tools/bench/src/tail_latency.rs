@@ -25,7 +25,7 @@ use crate::connection::wait_ns;
 use crate::order_checker::OrderChecker;
 use crate::receiver::RecordReceiver;
 use crate::record_generator::RecordGenerator;
-use crate::sender::{RecordSender, new_histogram, send_pipelined};
+use crate::sender::{RecordSender, UNLIMITED_RECORDS, new_histogram, send_pipelined};
 use crate::server::{ServerGroup, ServerTuning};
 use crate::systems::aklight::Aklight;
 use crate::systems::{Durability, LoadShard, ReadSelection, SystemDriver};
@@ -167,8 +167,18 @@ fn measure_max_rate(
     let servers = ServerGroup::start(driver, config.durability, ServerTuning::Throughput, 1)?;
     let publisher = driver.publisher(load, LoadShard::ALL);
     let mut senders = [RecordSender::connect(servers.address(0), publisher)?];
-    send_pipelined(&mut senders, u64::MAX / 2, config.window, MAX_RATE_SECONDS)?;
-    let sent = send_pipelined(&mut senders, u64::MAX / 2, config.window, MAX_RATE_SECONDS)?;
+    send_pipelined(
+        &mut senders,
+        UNLIMITED_RECORDS,
+        config.window,
+        MAX_RATE_SECONDS,
+    )?;
+    let sent = send_pipelined(
+        &mut senders,
+        UNLIMITED_RECORDS,
+        config.window,
+        MAX_RATE_SECONDS,
+    )?;
     Ok(to_f64(sent.records) / sent.seconds)
 }
 

@@ -35,6 +35,10 @@ use crate::sizes::WorkloadSizes;
 use crate::systems::{Durability, LoadShard, ReadSelection, SystemDriver};
 use crate::usage::CpuTime;
 
+/// How long a new cluster may take to elect a leader, and the pause between two checks.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(30);
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
 /// The unit of a figure, which also determines whether more or less is better.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
@@ -148,13 +152,13 @@ impl<'a> WorkloadContext<'a> {
     /// Returns the index of the server that leads the records, as soon as `server` knows one. A new cluster may have
     /// none for a moment even after it has accepted records.
     pub fn wait_for_leader(&self, server: SocketAddr) -> Result<usize> {
-        let deadline = Instant::now() + Duration::from_secs(30);
+        let deadline = Instant::now() + LEADER_TIMEOUT;
         loop {
             if let Some(leader) = self.driver.leader(server)? {
                 return Ok(leader);
             }
             ensure!(Instant::now() < deadline, "the cluster has no leader");
-            sleep(Duration::from_millis(20));
+            sleep(LEADER_POLL_INTERVAL);
         }
     }
 

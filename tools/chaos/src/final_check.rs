@@ -22,6 +22,9 @@ use super::queue;
 use super::recorder::CONVERGENCE_TIMEOUT_S;
 use super::records::CONSUMERS;
 
+/// The number by which the oracle knows the sender of probe records. No producer of the load has it.
+const PROBE_PRODUCER: u32 = u32::MAX;
+
 /// The interval between two checks while the run waits for a condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -105,7 +108,7 @@ async fn write_probes_at(context: &ChaosContext, broker: u64) -> Result<Probes, 
         let first = 1 + u64::from(topic) * partitions;
         for sequence in first..first + partitions {
             let sequence = ProducerSequence {
-                producer: u32::MAX,
+                producer: PROBE_PRODUCER,
                 sequence,
             };
             let probe = audit::probe(context, &mut connection, 0, topic, Some(sequence)).await?;

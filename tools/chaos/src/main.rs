@@ -83,6 +83,9 @@ use self::nemesis::Nemesis;
 use self::recorder::HistoryRecorder;
 use self::report::{ChaosReport, Timeline};
 
+/// The pause between two checks of a broker that does not serve clients yet.
+const SERVING_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
 /// How long a new cluster may take until it serves clients.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -440,7 +443,7 @@ impl ChaosRun {
                 if self.clock.monotonic_ms() >= until_ms {
                     return Err(format!("{address} does not serve ({reason})"));
                 }
-                sleep(Duration::from_millis(200)).await;
+                sleep(SERVING_POLL_INTERVAL).await;
             }
         }
         Ok(())

@@ -25,13 +25,16 @@ use super::context::{ChaosContext, RunStage};
 use super::process::POLL_INTERVAL;
 use super::recorder::{CONVERGENCE_TIMEOUT_S, RETENTION_US};
 
+/// The pause after a failed request. It leaves the cluster time for an election.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
 /// The workload writes at most this many records per second, on average.
 pub const RECORDS_PER_SECOND_MAX: f64 = 130.0;
 
 /// How far back a producer may go to repeat a record on purpose. The record's topic has often moved since.
 const REPEAT_DISTANCE_MAX: u64 = 1000;
 
-/// How often the creation of the compacted stream is tried, once a second. A new cluster refuses it at first.
+/// How often the creation of the compacted stream is tried. A new cluster refuses it at first.
 const SET_UP_ATTEMPTS_MAX: u32 = 20;
 
 /// How long the administrator waits for a response. A broker responds within 5 s.
@@ -59,7 +62,7 @@ pub async fn set_up(context: &ChaosContext) -> anyhow::Result<()> {
             bail!("the compacted stream cannot be created: {reason}");
         }
         attempts += 1;
-        sleep(Duration::from_secs(1)).await;
+        sleep(RETRY_INTERVAL).await;
     }
 
     for consumer in CONSUMERS {
@@ -113,7 +116,7 @@ async fn audit(context: &ChaosContext, writers: JoinSet<()>) {
         while let Err(reason) = read_broker(context, broker).await {
             let text = format!("the streams cannot be read yet: {reason}");
             context.timeline.event(&text);
-            sleep(Duration::from_secs(1)).await;
+            sleep(RETRY_INTERVAL).await;
         }
     }
 }

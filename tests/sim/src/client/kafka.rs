@@ -11,7 +11,7 @@ use aklight_kafka::codec::api::ApiKey;
 use aklight_kafka::codec::batch::{BatchEncoder, BatchProducer, ProducedBatch};
 use aklight_kafka::codec::wire::{Decoder, Encoder, frame_length};
 use aklight_oracle::{ProduceOutcome, ProducerSequence, RecordId};
-use aklight_workloads::{ClientHarness, EventRecorder, parse_number};
+use aklight_workloads::{ClientHarness, EventRecorder, UNKNOWN_PAYLOAD, parse_number};
 
 use super::ClientContext;
 use super::frames::{FramedConnection, SessionError, ensure, run_sessions};
@@ -249,7 +249,7 @@ impl KafkaClient {
         self.position = next.unwrap_or(self.position);
         let read = payloads
             .iter()
-            .map(|payload| RecordId(parse_number(payload, "", u64::MAX)));
+            .map(|payload| RecordId(parse_number(payload, "", UNKNOWN_PAYLOAD)));
         for record in read.filter(|record| self.produced.contains(record)) {
             let next = self.unread.pop_front();
             ensure(next == Some(record), || {

@@ -26,8 +26,8 @@ use aklight_oracle::{ObservedRecord, RecordId, Rule};
 use aklight_protocol::wire::Reply;
 use aklight_workloads::consumer::ConsumerTracker;
 use aklight_workloads::{
-    ClientHarness, Connection, ConnectionError, ConnectionInfo, EventRecorder, RunPhase, parse_key,
-    parse_number,
+    ClientHarness, Connection, ConnectionError, ConnectionInfo, EventRecorder, RunPhase,
+    UNKNOWN_KEY, parse_key, parse_number,
 };
 pub use auditor::{AuditStatus, audit};
 use parking_lot::Mutex;
@@ -40,6 +40,10 @@ use tokio::time::Duration;
 use crate::listeners::{Protocol, SimListeners};
 use crate::recorder::HistoryRecorder;
 use crate::rng::SeededRng;
+
+/// The numbers that stand for a topic and a record that no client has sent.
+const UNKNOWN_TOPIC: u16 = u16::MAX;
+const UNKNOWN_RECORD: u64 = u64::MAX >> 1;
 
 /// How long a client waits for a response. A broker takes at most 5 s to acknowledge or refuse a record. The other 3 s
 /// allow for a broker that is paused in the meantime.
@@ -194,17 +198,17 @@ impl ClientHarness for ClientContext {
                 partition: *partition,
                 offset: *offset,
                 record: RecordId::foreign(digest.into()),
-                key: u32::MAX,
-                topic: u16::MAX,
+                key: UNKNOWN_KEY,
+                topic: UNKNOWN_TOPIC,
             });
         }
 
         Some(ObservedRecord {
             partition: *partition,
             offset: *offset,
-            record: RecordId(parse_number(payload, "", u64::MAX >> 1)),
-            key: parse_key(key).unwrap_or(u32::MAX),
-            topic: parse_number(topic.as_bytes(), "t/", u16::MAX),
+            record: RecordId(parse_number(payload, "", UNKNOWN_RECORD)),
+            key: parse_key(key).unwrap_or(UNKNOWN_KEY),
+            topic: parse_number(topic.as_bytes(), "t/", UNKNOWN_TOPIC),
         })
     }
 }

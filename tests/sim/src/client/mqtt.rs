@@ -10,7 +10,7 @@ use aklight_mqtt::codec::packet::{
     CONNACK, PUBACK, PUBCOMP, PUBLISH, PUBREC, PUBREL, Packet, SUBACK,
 };
 use aklight_oracle::{ProducerSequence, RecordId};
-use aklight_workloads::{ClientHarness, EventRecorder, parse_number};
+use aklight_workloads::{ClientHarness, EventRecorder, UNKNOWN_PAYLOAD, parse_number};
 
 use super::ClientContext;
 use super::frames::{FramedConnection, SessionError, ensure, run_sessions};
@@ -127,7 +127,7 @@ impl MqttClient {
         let frame = frames.next(packet::frame_length).await?;
         let response = match packet::decode(&frame, false) {
             Ok(Packet::Publish { id, message }) if message.qos == 2 => {
-                let record = RecordId(parse_number(message.payload, "", u64::MAX));
+                let record = RecordId(parse_number(message.payload, "", UNKNOWN_PAYLOAD));
                 if self.received.insert(id) && self.produced.contains(&record) {
                     let next = self.unread.pop_front();
                     ensure(next == Some(record), || {

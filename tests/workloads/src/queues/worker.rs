@@ -13,7 +13,8 @@ use bytes::Bytes;
 
 use super::QueueSpec;
 use crate::{
-    ClientHarness, Connection, ConnectionError, EventRecorder, RunPhase, parse_key, parse_number,
+    ClientHarness, Connection, ConnectionError, EventRecorder, RunPhase, UNKNOWN_KEY,
+    UNKNOWN_PAYLOAD, parse_key, parse_number,
 };
 
 /// Every message whose number is a multiple of this is a poison message: workers always fail to process it, so it must
@@ -139,7 +140,8 @@ impl<H: ClientHarness> WorkerState<H> {
             .min();
 
         let rng = self.ctx.rng();
-        let wait_ms = (rng.below(4) * 300).min(next_ms.unwrap_or(u64::MAX)) as u32;
+        let longest_wait_ms = rng.below(4) * 300;
+        let wait_ms = next_ms.map_or(longest_wait_ms, |ms| ms.min(longest_wait_ms)) as u32;
         let max = rng.between(1, 8) as u32;
         let longest_ms = self.worker.queue.visibility_timeout_ms_max;
         let visibility_timeout_ms = rng.between(VISIBILITY_TIMEOUT_MS_MIN, longest_ms) as u32;
@@ -165,10 +167,10 @@ impl<H: ClientHarness> WorkerState<H> {
                 _ => return self.after_error(&line).await,
             };
             let received = ReceivedMessage {
-                message: parse_number(&payload, "", u64::MAX),
+                message: parse_number(&payload, "", UNKNOWN_PAYLOAD),
                 queue: self.worker.queue.number,
                 is_dead_letter: self.worker.is_dead_letter,
-                group: parse_key(&group).unwrap_or(u32::MAX),
+                group: parse_key(&group).unwrap_or(UNKNOWN_KEY),
                 id: receipt.id,
                 attempt: receipt.attempt,
             };

@@ -23,7 +23,7 @@ use super::{Measurement, Unit, WorkloadContext, measure, to_f64};
 use crate::clock::now_ns;
 use crate::connection::{is_io_error, wait};
 use crate::record_generator::RecordGenerator;
-use crate::sender::RecordSender;
+use crate::sender::{RecordSender, UNLIMITED_RECORDS};
 use crate::systems::{LoadShard, ReadSelection, ReceivedRecord, RecordPosition, SystemDriver};
 
 /// The number of times that the server is killed.
@@ -106,7 +106,7 @@ fn send_until_killed(
 ) -> Result<()> {
     let pid = Pid::from_raw(i32::try_from(pid)?);
     let mut killer = None;
-    sender.set_remaining(u64::MAX / 2);
+    sender.set_remaining(UNLIMITED_RECORDS);
     let broken = loop {
         if killer.is_none() && sender.acknowledged() >= min_acked {
             let delay = Duration::from_nanos(now_ns() % KILL_DELAY_MAX_NS);
