@@ -405,25 +405,25 @@ impl Nemesis {
             rest
         };
 
-        for one in minority {
+        for isolated in minority {
             for other in rest {
                 if outbound {
                     net.set_link(
-                        *one,
+                        *isolated,
                         *other,
                         Link {
                             is_cut: true,
-                            ..net.link(*one, *other)
+                            ..net.link(*isolated, *other)
                         },
                     );
                 }
                 if inbound {
                     net.set_link(
                         *other,
-                        *one,
+                        *isolated,
                         Link {
                             is_cut: true,
-                            ..net.link(*other, *one)
+                            ..net.link(*other, *isolated)
                         },
                     );
                 }

@@ -169,17 +169,17 @@ fn run_seed(batch: &SeedBatch, spec: RunSpec, summary: &Mutex<BatchSummary>) -> 
         ),
         Err(error) => (String::new(), error.to_string()),
     };
-    let done = stdout.lines().find_map(|line| line.strip_prefix("done "));
+    let summary_line = stdout.lines().find_map(|line| line.strip_prefix("done "));
     let violations: Vec<_> = stdout
         .lines()
         .filter_map(|line| line.strip_prefix("violation "))
         .collect();
-    if done.is_some() {
+    if summary_line.is_some() {
         errors.clear();
     }
 
     let has_failed = match spec.bug {
-        None => !violations.is_empty() || done.is_none(),
+        None => !violations.is_empty() || summary_line.is_none(),
         Some(bug) => violations
             .iter()
             .any(|violation| bug.is_found_by(violation)),
@@ -187,9 +187,9 @@ fn run_seed(batch: &SeedBatch, spec: RunSpec, summary: &Mutex<BatchSummary>) -> 
     let mut summary = summary.lock();
     summary.seeds += 1;
 
-    for (name, value) in done
+    for (name, value) in summary_line
         .into_iter()
-        .flat_map(|done| done.split(' '))
+        .flat_map(|line| line.split(' '))
         .filter_map(|word| {
             let (name, value) = word.split_once('=')?;
             Some((name, value.parse::<u64>().ok()?))

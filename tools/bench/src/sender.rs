@@ -221,13 +221,13 @@ pub fn send_pipelined(
         }
 
         let mut progress = false;
-        let mut done = true;
+        let mut is_all_acked = true;
         for sender in senders.iter_mut() {
             progress |= sender.pump(window)?;
-            done &= sender.acknowledged == sender.target;
+            is_all_acked &= sender.acknowledged == sender.target;
         }
 
-        if done {
+        if is_all_acked {
             break;
         }
         if !progress {

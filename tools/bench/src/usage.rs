@@ -149,10 +149,10 @@ pub fn process_tree(root: u32) -> Vec<u32> {
     let parents: Vec<(u32, u32)> = all_pids()
         .filter_map(|pid| Some((pid, parent(pid)?)))
         .collect();
-    let mut found = vec![root];
+    let mut tree = vec![root];
     let mut index = 0;
-    while let Some(current) = found.get(index).copied() {
-        found.extend(
+    while let Some(current) = tree.get(index).copied() {
+        tree.extend(
             parents
                 .iter()
                 .filter(|(_, parent)| *parent == current)
@@ -160,7 +160,7 @@ pub fn process_tree(root: u32) -> Vec<u32> {
         );
         index += 1;
     }
-    found
+    tree
 }
 
 fn parent(pid: u32) -> Option<u32> {

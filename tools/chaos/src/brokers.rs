@@ -50,7 +50,7 @@ pub fn prepare(dir: &Path, count: usize) -> anyhow::Result<Vec<TestBroker>> {
         let broker_dir = dir.join(format!("broker{id}"));
         fs::create_dir_all(&broker_dir)
             .with_context(|| format!("{} cannot be created", broker_dir.display()))?;
-        let data = broker_dir.join("data");
+        let data_dir = broker_dir.join("data");
         let port = port_reservation::reserve_with_offsets(&[HTTP_PORT_OFFSET])
             .context("no port is free")?;
         let local = |port: u16| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
@@ -59,7 +59,7 @@ pub fn prepare(dir: &Path, count: usize) -> anyhow::Result<Vec<TestBroker>> {
         let mut args = vec![
             "broker".to_owned(),
             format!("--node-id={id}"),
-            format!("--data-dir={}", data.display()),
+            format!("--data-dir={}", data_dir.display()),
             format!("--listen={line}"),
             format!("--listen-http={http}"),
             format!("--segment-size={SEGMENT_BYTES}"),
@@ -75,7 +75,7 @@ pub fn prepare(dir: &Path, count: usize) -> anyhow::Result<Vec<TestBroker>> {
         brokers.push(TestBroker {
             id: BrokerId(id),
             dir: broker_dir,
-            data_dir: data,
+            data_dir,
             line_address: line,
             http_address: http,
             process,

@@ -264,13 +264,13 @@ impl StreamOracle {
     }
 
     fn check_position(&mut self, id: RecordId, position: Position, observer: &str) {
-        let known = &self.records[&id].positions;
-        if known.contains(&position) {
+        let positions = &self.records[&id].positions;
+        if positions.contains(&position) {
             return;
         }
 
         let is_duplicate = !self.is_deleting(position.0)
-            && known
+            && positions
                 .iter()
                 .any(|(partition, _)| !self.is_deleting(*partition));
         self.records
@@ -321,10 +321,10 @@ impl StreamOracle {
     fn check_read(&mut self, broker: BrokerId, started_us: u64, records: &[StoredRecord]) {
         self.counts.read += records.len() as u64;
         let observer = format!("a read at broker {broker}, from {},", seconds(started_us));
-        let mut found = BTreeSet::new();
+        let mut read_records = BTreeSet::new();
         for stored in records {
             if self.check_record(stored, &observer) {
-                found.insert(stored.record);
+                read_records.insert(stored.record);
             }
         }
 
@@ -342,8 +342,9 @@ impl StreamOracle {
 
             let lacks = |id: RecordId| (Rule::Durability, id, format!("{observer} lacks"));
             if kind(last) == RecordKind::Plain {
-                let is_lost =
-                    |id: &RecordId| *id <= last && !found.contains(id) && self.must_exist(*id);
+                let is_lost = |id: &RecordId| {
+                    *id <= last && !read_records.contains(id) && self.must_exist(*id)
+                };
                 violations.extend(ids.iter().copied().filter(is_lost).map(lacks));
                 continue;
             }
@@ -351,7 +352,7 @@ impl StreamOracle {
             let may_be_absent = ids
                 .iter()
                 .any(|id| *id >= last && kind(*id) == RecordKind::Tombstone);
-            match ids.iter().copied().rfind(|id| found.contains(id)) {
+            match ids.iter().copied().rfind(|id| read_records.contains(id)) {
                 Some(newest) if newest >= last => {}
                 Some(newest) if kind(newest) == RecordKind::Value => {
                     let is_deleted = kind(last) == RecordKind::Tombstone;

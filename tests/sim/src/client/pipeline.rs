@@ -298,12 +298,12 @@ pub async fn audit(mut ctx: ClientContext, brokers: Vec<u64>, status: AuditStatu
 
 /// Reads the stream at a broker, and reports a wrong result as a violation. Returns the reason if there is no result.
 pub(super) async fn check(ctx: &ClientContext, broker: u64, as_of_us: u64) -> Result<(), String> {
-    let found = request(ctx, broker, |store| read_numbers(store, STREAM)).await?;
-    let checked = ctx
-        .progress
-        .pipeline
-        .lock()
-        .check(&found, as_of_us, ctx.recorder.now_us());
+    let stored_numbers = request(ctx, broker, |store| read_numbers(store, STREAM)).await?;
+    let checked =
+        ctx.progress
+            .pipeline
+            .lock()
+            .check(&stored_numbers, as_of_us, ctx.recorder.now_us());
     if let Err((rule, text)) = checked {
         ctx.report(
             rule,

@@ -161,7 +161,7 @@ pub(super) async fn check_first(
     let lost = |_| "the connection is lost".to_owned();
     connection.send(&[command]).await.map_err(lost)?;
 
-    let mut found = BTreeSet::new();
+    let mut stored_samples = BTreeSet::new();
     let mut wrong = None;
     loop {
         let line = connection.read_response().await.map_err(lost)?;
@@ -170,7 +170,9 @@ pub(super) async fn check_first(
             Ok(Reply::Row { ms, payload, .. }) => {
                 let value =
                     aklight_common::metrics::number(&payload, "value").unwrap_or(f64::MAX) as u64;
-                if history.lock().times.get(value as usize) != Some(&ms) || !found.insert(value) {
+                if history.lock().times.get(value as usize) != Some(&ms)
+                    || !stored_samples.insert(value)
+                {
                     wrong = Some(format!(
                         "returns {} twice, or nobody has sent it",
                         payload.escape_ascii()
@@ -185,7 +187,7 @@ pub(super) async fn check_first(
     history.queries += 1;
     let missing: Vec<_> = history.acknowledged[..required]
         .iter()
-        .filter(|sample| !found.contains(*sample))
+        .filter(|sample| !stored_samples.contains(*sample))
         .collect();
     if let Some(text) = wrong.or(missing
         .first()

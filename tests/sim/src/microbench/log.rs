@@ -67,7 +67,7 @@ pub fn index(rounds: u64) -> anyhow::Result<u64> {
         let end = log.bounds().end_offset;
         let mut search = log.topic_search(&filter);
         let mut next = Offset(0);
-        let mut found = 0;
+        let mut match_count = 0;
         loop {
             next = search.next(next, end);
             if next == end {
@@ -75,9 +75,12 @@ pub fn index(rounds: u64) -> anyhow::Result<u64> {
             }
             // Skip one batch, because a real reader reads at least one batch before it searches again.
             next = end.min(Offset(next.0 + BATCH_RECORDS));
-            found += 1;
+            match_count += 1;
         }
-        ensure!(found >= STORED_ROUNDS, "the topic was found {found} times");
+        ensure!(
+            match_count >= STORED_ROUNDS,
+            "the topic was found {match_count} times"
+        );
         log.close();
     }
     Ok(rounds * STORED_ROUNDS * TOPICS)

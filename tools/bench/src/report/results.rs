@@ -38,11 +38,11 @@ impl<'a> ResultSet<'a> {
             .iter()
             .filter(|outcome| outcome.row == row && outcome.system == system)
             .filter_map(|outcome| {
-                let found = outcome
+                let matching = outcome
                     .measurements
                     .iter()
                     .find(|measurement| measurement.name == measure)?;
-                Some((outcome.round, found.value))
+                Some((outcome.round, matching.value))
             })
             .collect()
     }
@@ -57,16 +57,16 @@ impl<'a> ResultSet<'a> {
     /// Returns the names and units of the figures in one row of the report, in the order in which they were measured.
     /// CPU time and peak memory are left out.
     pub fn measures(&self, row: &str) -> Vec<(&'static str, Unit)> {
-        let mut found: Vec<(&'static str, Unit)> = Vec::new();
+        let mut measures: Vec<(&'static str, Unit)> = Vec::new();
         for outcome in self.outcomes.iter().filter(|outcome| outcome.row == row) {
             for measure in &outcome.measurements {
                 let is_cost = [SERVER_CPU, CLIENT_CPU, PEAK_MEMORY].contains(&measure.name);
-                if !is_cost && found.iter().all(|(name, _)| *name != measure.name) {
-                    found.push((measure.name, measure.unit));
+                if !is_cost && measures.iter().all(|(name, _)| *name != measure.name) {
+                    measures.push((measure.name, measure.unit));
                 }
             }
         }
-        found
+        measures
     }
 
     /// Returns the outcomes that failed, with their errors.

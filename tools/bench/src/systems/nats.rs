@@ -319,21 +319,21 @@ fn parse_message(bytes: &[u8]) -> Result<Option<(ServerMessage<'_>, usize)>> {
     if let Some(rest) = line.strip_prefix(b"HMSG ") {
         let (before, _) = last_word(rest)?;
         let (_, headers) = last_word(before)?;
-        let found = parse_msg(rest, parse_number(headers)?, bytes, body_start)?;
+        let parsed = parse_msg(rest, parse_number(headers)?, bytes, body_start)?;
         ensure!(
-            found.is_none() || !bytes[body_start..].starts_with(b"NATS/1.0 503"),
+            parsed.is_none() || !bytes[body_start..].starts_with(b"NATS/1.0 503"),
             "the message has no receiver"
         );
-        return Ok(found);
+        return Ok(parsed);
     }
 
-    let found = match line {
+    let parsed = match line {
         b"PING" => ServerMessage::Ping,
         b"PONG" => ServerMessage::Pong,
         _ if line.starts_with(b"-ERR") => bail!("the server reports: {}", line.escape_ascii()),
         _ => ServerMessage::Ignored,
     };
-    Ok(Some((found, body_start)))
+    Ok(Some((parsed, body_start)))
 }
 
 // Parses a NATS message. `line` holds its first line, `<subject> <sid> [reply] <length>`. The rest of the message

@@ -36,7 +36,7 @@ pub fn parse_token(bytes: &[u8]) -> Result<Option<(Token<'_>, usize)>> {
     };
 
     let line_len = end + 1;
-    let found = match kind {
+    let parsed = match kind {
         b'+' => Token::Status(rest),
         b':' => Token::Number(parse_number(rest)?),
         b'*' | b'$' if rest == b"-1" => Token::Nil,
@@ -51,7 +51,7 @@ pub fn parse_token(bytes: &[u8]) -> Result<Option<(Token<'_>, usize)>> {
         b'-' => bail!("the server reports: {}", rest.escape_ascii()),
         _ => bail!("not Redis's protocol: {}", line.escape_ascii()),
     };
-    Ok(Some((found, line_len)))
+    Ok(Some((parsed, line_len)))
 }
 
 fn parse_number(digits: &[u8]) -> Result<i64> {

@@ -70,8 +70,8 @@ pub fn during_ingest(ctx: &mut WorkloadContext<'_>) -> Result<Vec<Measurement>> 
     let mut receiver = ctx.receiver(&servers, ReadSelection::All)?;
     let mut error = None;
     receiver.read_to_end(&mut |number, record| {
-        let found = check_record(&mut statuses, ctx.driver, &ctx.load, number, record);
-        error = error.take().or(found.err());
+        let checked = check_record(&mut statuses, ctx.driver, &ctx.load, number, record);
+        error = error.take().or(checked.err());
     })?;
     if let Some(error) = error {
         return Err(error);

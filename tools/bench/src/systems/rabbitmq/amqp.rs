@@ -71,7 +71,7 @@ pub fn parse_frame(bytes: &[u8]) -> Result<Option<(Frame<'_>, usize)>> {
     };
     ensure!(*end == FRAME_END, "a frame without its end");
 
-    let found = match (*kind, &rest[..length]) {
+    let parsed = match (*kind, &rest[..length]) {
         (METHOD, [0, class, 0, number, arguments @ ..]) => {
             let method = (*class, *number);
             let is_close = method == CLOSE || method == CHANNEL_CLOSE;
@@ -86,7 +86,7 @@ pub fn parse_frame(bytes: &[u8]) -> Result<Option<(Frame<'_>, usize)>> {
         (BODY, payload) => Frame::Body(payload),
         (_, content) => bail!("not a method: {}", content.escape_ascii()),
     };
-    Ok(Some((found, FRAME_HEADER_BYTES + length + 1)))
+    Ok(Some((parsed, FRAME_HEADER_BYTES + length + 1)))
 }
 
 /// Parses the delivery tag at the beginning of `arguments`, and returns it with the bytes after it.
