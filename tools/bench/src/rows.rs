@@ -28,7 +28,6 @@ pub struct ReportRow {
     /// The row's name in the report.
     pub title: &'static str,
     pub durability: Durability,
-    /// Whether servers are configured for low latency and not for high throughput.
     pub tuning: ServerTuning,
     /// Whether the row takes too long for the quick run.
     pub is_full_only: bool,
