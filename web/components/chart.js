@@ -12,6 +12,9 @@ import { retain } from '../lib/view_state.js';
 import { muted, whenLoaded } from './layout.js';
 import { pollRange, selectRange } from './time_range.js';
 
+// A line is never interrupted between points that are closer than this.
+const MIN_GAP_MS = 5000;
+
 const HEIGHT = 170;
 // The minimum distance in pixels that the pressed pointer must move to select a time range. A
 // shorter movement is a click.
@@ -202,7 +205,7 @@ class Chart {
   }
 
   get minGap() {
-    return Math.max(3 * this.options.step, 5000);
+    return Math.max(3 * this.options.step, MIN_GAP_MS);
   }
 
   get right() {

@@ -9,6 +9,10 @@ import { currentParameters, POLL_INTERVAL_MS, poll, setParameters } from '../lib
 import { choices } from './layout.js';
 
 const MINUTE_MS = 60000;
+
+// The default ranges of views, in minutes.
+export const LAST_HOUR = 60;
+export const LAST_DAY = 1440;
 const RANGES = [
   [5, '5 min'],
   [15, '15 min'],

@@ -5,6 +5,12 @@ import { clockOffsetOf, parseRecords, validFields } from './records.js';
 import { decodeLevel } from './topics.js';
 import { linkTo } from './view_state.js';
 
+const CLOCK_STEP_MS = 10000;
+
+// A file system counts as unmounted if it has no sample for this time and three of its intervals.
+const UNMOUNTED_AFTER_MS = 60000;
+const DEFAULT_INTERVAL_MS = 5000;
+
 /**
  * A host or a container. It also has the fields that `MonitoredEntity` in crates/http describes.
  */
@@ -23,7 +29,8 @@ class Entity {
     const newest =
       this.metrics.get(item.container ? 'state' : 'cpu') ?? this.metrics.get('memory') ?? {};
     // It is rounded, so that it does not change with the delay of each record.
-    this.clockOffset = Math.round(clockOffsetOf(newest, newest.time) / 10000) * 10000;
+    this.clockOffset =
+      Math.round(clockOffsetOf(newest, newest.time) / CLOCK_STEP_MS) * CLOCK_STEP_MS;
     this.isStale = ['stale', 'down'].includes(item.state);
     this.isRunning = !this.isStale && this.metrics.get('state')?.value !== 0;
   }
@@ -54,9 +61,9 @@ class Entity {
     const newest = this.number('cpu', 'time') ?? 0;
     const fileSystems = [];
     for (const [metric, sample] of this.metrics) {
-      const { time = 0, interval_ms: intervalMs = 5000 } = sample;
+      const { time = 0, interval_ms: intervalMs = DEFAULT_INTERVAL_MS } = sample;
       const isMounted =
-        sample.fs_used_percent !== undefined && newest - time < 60000 + 3 * intervalMs;
+        sample.fs_used_percent !== undefined && newest - time < UNMOUNTED_AFTER_MS + 3 * intervalMs;
       if (/^disk($|\/fs\/)/.test(metric) && isMounted) {
         fileSystems.push(toFileSystem(metric, sample));
       }

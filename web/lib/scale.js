@@ -1,5 +1,6 @@
 // The scales of charts: round numbers on the vertical axis, round times on the horizontal axis.
 
+const MINUTE_MS = 60000;
 const DAY_MS = 86400000;
 
 const STEP_SECONDS = [10, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 10800, 14400, 21600, 43200];
@@ -34,7 +35,7 @@ function formatTick(time, step) {
   if (step >= DAY_MS) {
     return date.toLocaleDateString('en-GB', { day: 'numeric', month: 'short' });
   }
-  const second = step < 60000 ? '2-digit' : undefined;
+  const second = step < MINUTE_MS ? '2-digit' : undefined;
   return date.toLocaleTimeString('en-GB', { hour: '2-digit', minute: '2-digit', second });
 }
 
@@ -46,7 +47,7 @@ function formatTick(time, step) {
  */
 export function timeTicks(from, to, maxTicks) {
   const step = TIME_STEPS_MS.find((ms) => (to - from) / ms <= maxTicks) ?? TIME_STEPS_MS.at(-1);
-  const zoneOffset = new Date(from).getTimezoneOffset() * 60000;
+  const zoneOffset = new Date(from).getTimezoneOffset() * MINUTE_MS;
   const first = Math.ceil((from - zoneOffset) / step) * step + zoneOffset;
 
   const ticks = [];

@@ -22,7 +22,7 @@ import {
 } from '../components/layout.js';
 import { actionButton } from '../components/status_message.js';
 import { table } from '../components/table.js';
-import { pollRange, selectedRange, timeRangePicker } from '../components/time_range.js';
+import { LAST_DAY, pollRange, selectedRange, timeRangePicker } from '../components/time_range.js';
 import { currentUser, fieldError, get, isAuthRequired, send } from '../lib/api.js';
 import { el } from '../lib/dom.js';
 import { COUNT, formatTime, SIZE } from '../lib/format.js';
@@ -366,7 +366,7 @@ function auditTable(records) {
 }
 
 function auditView() {
-  const range = selectedRange(1440);
+  const range = selectedRange(LAST_DAY);
   const { before } = currentParameters();
   const load = ({ from, to }) =>
     get('api/records', {

@@ -26,7 +26,13 @@ import {
 } from '../components/layout.js';
 import { actionButton } from '../components/status_message.js';
 import { showMore, table } from '../components/table.js';
-import { boundsOf, pollRange, selectedRange, timeRangePicker } from '../components/time_range.js';
+import {
+  boundsOf,
+  LAST_DAY,
+  pollRange,
+  selectedRange,
+  timeRangePicker,
+} from '../components/time_range.js';
 import { fieldError, get, send } from '../lib/api.js';
 import { el } from '../lib/dom.js';
 import { DURATION, formatCount, formatTime, joinPresent, pluralize } from '../lib/format.js';
@@ -152,7 +158,7 @@ function withPresentState(period) {
 }
 
 function historyView() {
-  const range = selectedRange(1440);
+  const range = selectedRange(LAST_DAY);
   const { before } = currentParameters();
   const history = pollRange('history', before, range, (bounds) =>
     loadAlertHistory({ match: 'alerts/#', ...bounds, before }),
@@ -272,7 +278,7 @@ function testAllChannels() {
 }
 
 function deliveriesView() {
-  const range = selectedRange(1440);
+  const range = selectedRange(LAST_DAY);
   const { before } = currentParameters();
   const deliveries = poll('deliveries', [range, before], () => loadDeliveries(range, before));
   const testButton = mayChangeAlerts() && actionButton('Send test notification', testAllChannels);

@@ -16,7 +16,7 @@ import {
   whenLoaded,
 } from '../components/layout.js';
 import { countCell, table } from '../components/table.js';
-import { selectedRange, timeRangePicker } from '../components/time_range.js';
+import { LAST_HOUR, selectedRange, timeRangePicker } from '../components/time_range.js';
 import { currentUser, get, send } from '../lib/api.js';
 import { el } from '../lib/dom.js';
 import { COUNT, formatCount, formatDuration } from '../lib/format.js';
@@ -158,7 +158,7 @@ function offsetTable(consumer) {
 
 function consumerView(kind, id) {
   const { account } = currentParameters();
-  const range = selectedRange(60);
+  const range = selectedRange(LAST_HOUR);
   const query = new URLSearchParams(account ? { kind, account } : { kind });
   const pathOf = (action) => `messages/consumers/${encodeURIComponent(id)}${action}?${query}`;
   const poller = poll('consumer', account, () => get(pathOf('')), LAG_INTERVAL_MS);

@@ -18,7 +18,7 @@ import {
 } from '../components/layout.js';
 import { promqlEditor } from '../components/promql_editor.js';
 import { table } from '../components/table.js';
-import { pollRange, selectedRange, timeRangePicker } from '../components/time_range.js';
+import { LAST_HOUR, pollRange, selectedRange, timeRangePicker } from '../components/time_range.js';
 import { changeSetting, get } from '../lib/api.js';
 import { el } from '../lib/dom.js';
 import {
@@ -286,7 +286,7 @@ function createQueryForm(expr, editor) {
 
 function promqlView() {
   const { expr = '', topic } = currentParameters();
-  const range = selectedRange(60);
+  const range = selectedRange(LAST_HOUR);
   const editor = retain('editor', promqlEditor);
   const queryForm = retain(`form ${expr}`, () => createQueryForm(expr, editor));
   return [

@@ -21,7 +21,7 @@ import {
 } from '../components/layout.js';
 import { actionButton } from '../components/status_message.js';
 import { countCell, table } from '../components/table.js';
-import { selectedRange, timeRangePicker } from '../components/time_range.js';
+import { LAST_HOUR, selectedRange, timeRangePicker } from '../components/time_range.js';
 import { CLI } from '../generated/settings.js';
 import { get, send } from '../lib/api.js';
 import { el } from '../lib/dom.js';
@@ -306,7 +306,7 @@ function queueCards(name, queues, range) {
 }
 
 function queueView(name) {
-  const range = selectedRange(60);
+  const range = selectedRange(LAST_HOUR);
   return [
     heading(name, link('#/queues', 'All queues'), timeRangePicker(range)),
     whenLoaded(pollQueues(), (queues) => queueCards(name, queues, range)),

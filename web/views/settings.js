@@ -32,6 +32,9 @@ import { decodeLevel } from '../lib/topics.js';
 import { linkTo, poll } from '../lib/view_state.js';
 import { settingStatus } from './rules.js';
 
+// An instant query finds no scrape that is older than this.
+const LOOKBACK_MS = 300000;
+
 const CHANNEL_TYPES = new Map([
   ['webhook', 'Webhook: ntfy, Telegram, Slack and others'],
   ['email', 'E-mail'],
@@ -287,7 +290,7 @@ function targetStatus(target, scrapes) {
     return scrapeStatus(scrape);
   }
   const ageMs = now() - target.revision / 1000;
-  return badge('warning', `not scraped in ${formatDuration(Math.min(300000, ageMs))}`);
+  return badge('warning', `not scraped in ${formatDuration(Math.min(LOOKBACK_MS, ageMs))}`);
 }
 
 function targetButtons(setting) {
