@@ -18,7 +18,7 @@ import {
 } from '../components/layout.js';
 import { promqlEditor } from '../components/promql_editor.js';
 import { table } from '../components/table.js';
-import { pollRange, selectedRange, timeRangePicker } from '../components/time_range.js';
+import { LAST_HOUR, pollRange, selectedRange, timeRangePicker } from '../components/time_range.js';
 import { changeSetting, get } from '../lib/api.js';
 import { el } from '../lib/dom.js';
 import {
@@ -88,10 +88,10 @@ async function loadMetrics() {
     get('api/v1/label/__name__/values', { start: (now() - NAMES_RANGE_MS) / 1000 }),
     get('api/v1/metadata'),
   ]);
-  const known = new Set(names.data);
+  const allNames = new Set(names.data);
   const metadataByName = new Map(Object.entries(metadata.data));
   const isHistogramPart = (series) =>
-    /_(sum|count)$/.test(series) && known.has(series.replace(/[a-z]+$/, 'bucket'));
+    /_(sum|count)$/.test(series) && allNames.has(series.replace(/[a-z]+$/, 'bucket'));
   return names.data
     .filter((series) => !isHistogramPart(series))
     .map((series) => describeMetric(series, metadataByName));
@@ -286,7 +286,7 @@ function createQueryForm(expr, editor) {
 
 function promqlView() {
   const { expr = '', topic } = currentParameters();
-  const range = selectedRange(60);
+  const range = selectedRange(LAST_HOUR);
   const editor = retain('editor', promqlEditor);
   const queryForm = retain(`form ${expr}`, () => createQueryForm(expr, editor));
   return [

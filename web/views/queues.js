@@ -21,7 +21,7 @@ import {
 } from '../components/layout.js';
 import { actionButton } from '../components/status_message.js';
 import { countCell, table } from '../components/table.js';
-import { selectedRange, timeRangePicker } from '../components/time_range.js';
+import { LAST_HOUR, selectedRange, timeRangePicker } from '../components/time_range.js';
 import { CLI } from '../generated/settings.js';
 import { get, send } from '../lib/api.js';
 import { el } from '../lib/dom.js';
@@ -178,7 +178,7 @@ function stateCell({ in_flight: isInFlight, attempts }) {
 function messageCell({ data, encoding, group, attributes }) {
   const ownAttributes = Object.entries(attributes).filter(([key]) => !key.startsWith('$'));
   return [
-    messageBody(data, encoding === 'base64'),
+    messageBody(data, { isBase64: encoding === 'base64' }),
     group && small(`group: ${group}`),
     ownAttributes.map(([key, value]) => small(`${key}: ${value}`)),
   ];
@@ -306,7 +306,7 @@ function queueCards(name, queues, range) {
 }
 
 function queueView(name) {
-  const range = selectedRange(60);
+  const range = selectedRange(LAST_HOUR);
   return [
     heading(name, link('#/queues', 'All queues'), timeRangePicker(range)),
     whenLoaded(pollQueues(), (queues) => queueCards(name, queues, range)),

@@ -15,6 +15,9 @@ use crate::connection::{Connection, WRITE_BYTES, wait};
 use crate::systems::PublishCodec;
 use crate::usage::own_cpu_seconds;
 
+/// A number of records that a sender never reaches, and to which those already sent can be added without overflow.
+pub const UNLIMITED_RECORDS: u64 = u64::MAX / 2;
+
 /// The result of sending records.
 #[derive(Debug, Clone)]
 pub struct SendStats {
@@ -218,13 +221,13 @@ pub fn send_pipelined(
         }
 
         let mut progress = false;
-        let mut done = true;
+        let mut is_all_acked = true;
         for sender in senders.iter_mut() {
             progress |= sender.pump(window)?;
-            done &= sender.acknowledged == sender.target;
+            is_all_acked &= sender.acknowledged == sender.target;
         }
 
-        if done {
+        if is_all_acked {
             break;
         }
         if !progress {

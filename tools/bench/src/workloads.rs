@@ -30,10 +30,14 @@ use serde::Serialize;
 use crate::receiver::RecordReceiver;
 use crate::record_generator::RecordGenerator;
 use crate::sender::{RecordSender, SendStats};
-use crate::server::ServerGroup;
+use crate::server::{ServerGroup, ServerTuning};
 use crate::sizes::WorkloadSizes;
 use crate::systems::{Durability, LoadShard, ReadSelection, SystemDriver};
 use crate::usage::CpuTime;
+
+/// How long a new cluster may take to elect a leader, and the pause between two checks.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(30);
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The unit of a figure, which also determines whether more or less is better.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -131,8 +135,7 @@ pub const PEAK_MEMORY: &str = "peak memory";
 pub struct WorkloadContext<'a> {
     pub driver: &'a dyn SystemDriver,
     pub durability: Durability,
-    /// Whether the system's servers are configured for low latency and not for high throughput.
-    pub low_latency: bool,
+    pub tuning: ServerTuning,
     pub sizes: &'a WorkloadSizes,
     pub load: Arc<RecordGenerator>,
     /// The running servers, if they are kept from one round to the next.
@@ -143,19 +146,19 @@ pub struct WorkloadContext<'a> {
 
 impl<'a> WorkloadContext<'a> {
     pub fn start(&self, server_count: usize) -> Result<ServerGroup<'a>> {
-        ServerGroup::start(self.driver, self.durability, self.low_latency, server_count)
+        ServerGroup::start(self.driver, self.durability, self.tuning, server_count)
     }
 
     /// Returns the index of the server that leads the records, as soon as `server` knows one. A new cluster may have
     /// none for a moment even after it has accepted records.
     pub fn wait_for_leader(&self, server: SocketAddr) -> Result<usize> {
-        let deadline = Instant::now() + Duration::from_secs(30);
+        let deadline = Instant::now() + LEADER_TIMEOUT;
         loop {
             if let Some(leader) = self.driver.leader(server)? {
                 return Ok(leader);
             }
             ensure!(Instant::now() < deadline, "the cluster has no leader");
-            sleep(Duration::from_millis(20));
+            sleep(LEADER_POLL_INTERVAL);
         }
     }
 

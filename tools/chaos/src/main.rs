@@ -65,7 +65,7 @@ use aklight_client::parse_brokers;
 use aklight_common::clock::{SharedClock, SystemClock};
 use aklight_verify::findings::Findings;
 use aklight_verify::log_check::{self, CheckStats};
-use aklight_workloads::Environment;
+use aklight_workloads::ClientHarness;
 use anyhow::{Context, bail};
 use clap::Parser;
 use rand::SeedableRng;
@@ -82,6 +82,9 @@ use self::disk::SmallDisk;
 use self::nemesis::Nemesis;
 use self::recorder::HistoryRecorder;
 use self::report::{ChaosReport, Timeline};
+
+/// The pause between two checks of a broker that does not serve clients yet.
+const SERVING_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How long a new cluster may take until it serves clients.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -440,7 +443,7 @@ impl ChaosRun {
                 if self.clock.monotonic_ms() >= until_ms {
                     return Err(format!("{address} does not serve ({reason})"));
                 }
-                sleep(Duration::from_millis(200)).await;
+                sleep(SERVING_POLL_INTERVAL).await;
             }
         }
         Ok(())

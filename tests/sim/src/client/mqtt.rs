@@ -10,7 +10,7 @@ use aklight_mqtt::codec::packet::{
     CONNACK, PUBACK, PUBCOMP, PUBLISH, PUBREC, PUBREL, Packet, SUBACK,
 };
 use aklight_oracle::{ProducerSequence, RecordId};
-use aklight_workloads::{Environment, Recorder, parse_number};
+use aklight_workloads::{ClientHarness, EventRecorder, UNKNOWN_PAYLOAD, parse_number};
 
 use super::ClientContext;
 use super::frames::{FramedConnection, SessionError, ensure, run_sessions};
@@ -26,12 +26,18 @@ const SUBSCRIBE_PACKET: &[u8] = b"\x82\x08\0\x01\0\x03t/2\x02";
 /// 1 to this limit, and reuses a packet identifier as soon as it is free.
 const IN_FLIGHT_MAX: u16 = 6;
 
+/// A published message whose delivery to the broker is not complete.
+struct PublishedMessage {
+    record: RecordId,
+    /// Whether the broker has responded with PUBREC.
+    is_received: bool,
+}
+
 #[derive(Default)]
 struct MqttClient {
     is_subscribed: bool,
-    /// The published messages that are not complete yet, by packet identifier. The flag is true once the broker has
-    /// responded with PUBREC.
-    sent: BTreeMap<u16, (RecordId, bool)>,
+    /// The published messages that are not complete yet, by packet identifier.
+    sent: BTreeMap<u16, PublishedMessage>,
     /// The packet identifiers of received messages for which the broker has not yet sent PUBREL.
     received: BTreeSet<u16>,
     /// The messages that were sent and not received yet, in their order.
@@ -58,7 +64,13 @@ pub async fn run(mut ctx: ClientContext) {
                     sequence: 0,
                 });
                 let record = ctx.recorder.send(frames.number, 0, TOPIC, sequence);
-                client.sent.insert(id, (record, false));
+                client.sent.insert(
+                    id,
+                    PublishedMessage {
+                        record,
+                        is_received: false,
+                    },
+                );
                 client.unread.push_back(record);
                 client.produced.insert(record);
                 frames.send(&publish(id, record)).await?;
@@ -99,12 +111,12 @@ impl MqttClient {
         }
 
         let mut resends: Vec<_> = self.sent.iter().collect();
-        resends.sort_by_key(|(_, (record, _))| *record);
-        for (id, (record, is_received)) in resends {
-            let packet = if *is_received {
+        resends.sort_by_key(|(_, message)| message.record);
+        for (id, message) in resends {
+            let packet = if message.is_received {
                 ack(PUBREL, *id)
             } else {
-                publish(*id, *record)
+                publish(*id, message.record)
             };
             frames.send(&packet).await?;
         }
@@ -115,7 +127,7 @@ impl MqttClient {
         let frame = frames.next(packet::frame_length).await?;
         let response = match packet::decode(&frame, false) {
             Ok(Packet::Publish { id, message }) if message.qos == 2 => {
-                let record = RecordId(parse_number(message.payload, "", u64::MAX));
+                let record = RecordId(parse_number(message.payload, "", UNKNOWN_PAYLOAD));
                 if self.received.insert(id) && self.produced.contains(&record) {
                     let next = self.unread.pop_front();
                     ensure(next == Some(record), || {
@@ -130,7 +142,7 @@ impl MqttClient {
             }) => {
                 self.sent
                     .entry(id)
-                    .and_modify(|(_, is_received)| *is_received = true);
+                    .and_modify(|message| message.is_received = true);
                 ack(PUBREL, id)
             }
             Ok(Packet::Ack {

@@ -13,7 +13,8 @@ use bytes::Bytes;
 
 use super::QueueSpec;
 use crate::{
-    Connection, ConnectionError, Environment, Recorder, RunPhase, parse_key, parse_number,
+    ClientHarness, Connection, ConnectionError, EventRecorder, RunPhase, UNKNOWN_KEY,
+    UNKNOWN_PAYLOAD, parse_key, parse_number,
 };
 
 /// Every message whose number is a multiple of this is a poison message: workers always fail to process it, so it must
@@ -41,18 +42,35 @@ struct InFlightMessage {
     action_at_us: u64,
 }
 
-struct WorkerState<E> {
+/// How long a worker works on a message before its next action.
+#[derive(Debug, Clone, Copy)]
+enum WorkPace {
+    Immediate,
+    /// Up to one and a half visibility timeouts.
+    Slow,
+}
+
+/// What the response to a DONE, a RETURN or a HOLD says about its receipt.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum ReceiptStatus {
+    Valid,
+    Stale,
+    /// The request has failed for another reason.
+    Unknown,
+}
+
+struct WorkerState<H> {
     worker: WorkerSpec,
     /// The name of the queue from which the worker receives.
     queue: &'static str,
-    ctx: E,
+    ctx: H,
     in_flight: Vec<InFlightMessage>,
     /// The messages whose DONE has no response yet.
     pending_acks: Vec<ReceivedMessage>,
 }
 
 /// Works until the queues are empty and every DONE has a response.
-pub async fn work(worker: WorkerSpec, ctx: impl Environment) {
+pub async fn work(worker: WorkerSpec, ctx: impl ClientHarness) {
     let queue = if worker.is_dead_letter {
         worker.queue.dead_letter_queue
     } else {
@@ -87,7 +105,7 @@ const fn receipt(received: ReceivedMessage) -> Receipt {
     Receipt::new(received.id, received.attempt)
 }
 
-impl<E: Environment> WorkerState<E> {
+impl<H: ClientHarness> WorkerState<H> {
     fn is_done(&self) -> bool {
         self.ctx.phase() >= RunPhase::Audit && self.pending_acks.is_empty()
     }
@@ -122,7 +140,8 @@ impl<E: Environment> WorkerState<E> {
             .min();
 
         let rng = self.ctx.rng();
-        let wait_ms = (rng.below(4) * 300).min(next_ms.unwrap_or(u64::MAX)) as u32;
+        let longest_wait_ms = rng.below(4) * 300;
+        let wait_ms = next_ms.map_or(longest_wait_ms, |ms| ms.min(longest_wait_ms)) as u32;
         let max = rng.between(1, 8) as u32;
         let longest_ms = self.worker.queue.visibility_timeout_ms_max;
         let visibility_timeout_ms = rng.between(VISIBILITY_TIMEOUT_MS_MIN, longest_ms) as u32;
@@ -148,10 +167,10 @@ impl<E: Environment> WorkerState<E> {
                 _ => return self.after_error(&line).await,
             };
             let received = ReceivedMessage {
-                message: parse_number(&payload, "", u64::MAX),
+                message: parse_number(&payload, "", UNKNOWN_PAYLOAD),
                 queue: self.worker.queue.number,
                 is_dead_letter: self.worker.is_dead_letter,
-                group: parse_key(&group).unwrap_or(u32::MAX),
+                group: parse_key(&group).unwrap_or(UNKNOWN_KEY),
                 id: receipt.id,
                 attempt: receipt.attempt,
             };
@@ -167,23 +186,25 @@ impl<E: Environment> WorkerState<E> {
                 at_us,
             });
 
-            let is_slow = !self.ctx.is_draining() && self.ctx.rng().one_in(12);
+            let pace = if !self.ctx.is_draining() && self.ctx.rng().one_in(12) {
+                WorkPace::Slow
+            } else {
+                WorkPace::Immediate
+            };
             let message = InFlightMessage {
                 received,
                 visibility_timeout_ms,
                 action_at_us: at_us,
             };
-            self.schedule(message, is_slow);
+            self.schedule(message, pace);
         }
     }
 
-    /// Simulates work on a message by scheduling the worker's next action on it. The action runs at once or, if
-    /// `is_slow` is set, after up to one and a half visibility timeouts.
-    fn schedule(&mut self, message: InFlightMessage, is_slow: bool) {
-        let longest_us = if is_slow {
-            u64::from(message.visibility_timeout_ms) * 1500
-        } else {
-            0
+    /// Simulates work on a message by scheduling the worker's next action on it.
+    fn schedule(&mut self, message: InFlightMessage, pace: WorkPace) {
+        let longest_us = match pace {
+            WorkPace::Immediate => 0,
+            WorkPace::Slow => u64::from(message.visibility_timeout_ms) * 1500,
         };
         let action_at_us = self.ctx.recorder().now_us() + self.ctx.rng().below(longest_us);
         self.in_flight.push(InFlightMessage {
@@ -217,13 +238,13 @@ impl<E: Environment> WorkerState<E> {
         }
 
         if extends {
-            self.schedule(message, true);
+            self.schedule(message, WorkPace::Slow);
             let hold = Command::Hold {
                 queue,
                 receipt,
                 visibility_timeout_ms,
             };
-            if self.request(connection, hold).await? == Some(true) {
+            if self.request(connection, hold).await? == ReceiptStatus::Valid {
                 self.ctx.recorder().queue(QueueClientEvent::Extended {
                     received,
                     requested_us: at_us,
@@ -270,11 +291,12 @@ impl<E: Environment> WorkerState<E> {
 
         connection.send(&commands).await?;
         for received in acks {
-            let Some(is_done) = self.receive_response(connection, at_us).await? else {
+            let status = self.receive_response(connection, at_us).await?;
+            if status == ReceiptStatus::Unknown {
                 continue;
-            };
+            }
             self.pending_acks.retain(|other| *other != received);
-            if is_done {
+            if status == ReceiptStatus::Valid {
                 let at_us = self.ctx.recorder().now_us();
                 self.ctx
                     .recorder()
@@ -288,27 +310,28 @@ impl<E: Environment> WorkerState<E> {
         &mut self,
         connection: &mut Connection,
         command: Command<'_>,
-    ) -> Result<Option<bool>, ConnectionError> {
+    ) -> Result<ReceiptStatus, ConnectionError> {
         let requested_us = self.ctx.recorder().now_us();
         connection.send(&[command]).await?;
         self.receive_response(connection, requested_us).await
     }
 
-    /// Receives the response to a DONE, a RETURN or a HOLD. Returns whether the receipt was valid, or `None` if that is
-    /// not known.
+    /// Receives the response to a DONE, a RETURN or a HOLD.
     async fn receive_response(
         &mut self,
         connection: &mut Connection,
         requested_us: u64,
-    ) -> Result<Option<bool>, ConnectionError> {
+    ) -> Result<ReceiptStatus, ConnectionError> {
         let line = connection.read_response().await?;
         self.report_alive(connection.number(), requested_us);
         match Reply::decode(&line) {
-            Ok(Reply::Ok) => Ok(Some(true)),
-            Ok(Reply::Err(error)) if error.code == ErrorCode::StaleReceipt => Ok(Some(false)),
+            Ok(Reply::Ok) => Ok(ReceiptStatus::Valid),
+            Ok(Reply::Err(error)) if error.code == ErrorCode::StaleReceipt => {
+                Ok(ReceiptStatus::Stale)
+            }
             _ => {
                 self.after_error(&line).await?;
-                Ok(None)
+                Ok(ReceiptStatus::Unknown)
             }
         }
     }

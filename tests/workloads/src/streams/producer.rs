@@ -8,7 +8,7 @@ use aklight_oracle::{RecordId, RecordKind, StreamEvent, StreamOracle};
 use aklight_protocol::wire::{Command, ProduceOptions, Reply};
 
 use super::{COMPACTED, TOPICS};
-use crate::{Connection, ConnectionError, Environment, Recorder};
+use crate::{ClientHarness, Connection, ConnectionError, EventRecorder};
 
 /// All producers pause for the last `IDLE_US` of each `CYCLE_US`. A partition becomes quiescent after three seconds.
 const CYCLE_US: u64 = 16_000_000;
@@ -37,20 +37,30 @@ pub struct StreamProducerSpec {
 
 /// The producers of the workload.
 pub const PRODUCERS: [StreamProducerSpec; 3] = [
-    StreamProducerSpec::new("p0", false),
-    StreamProducerSpec::new("p1", false),
-    StreamProducerSpec::new("p2", true),
+    StreamProducerSpec::new("p0"),
+    StreamProducerSpec::new("p1"),
+    StreamProducerSpec {
+        is_compacted: true,
+        ..StreamProducerSpec::new("p2")
+    },
 ];
 
 impl StreamProducerSpec {
-    const fn new(id: &'static str, is_compacted: bool) -> Self {
+    const fn new(id: &'static str) -> Self {
         Self {
             id,
-            is_compacted,
+            is_compacted: false,
             cycle_start_us: 0,
             repeat_distance_max: u64::MAX,
         }
     }
+}
+
+/// A record that has no id yet.
+struct RecordDraft {
+    topic: &'static str,
+    key: String,
+    kind: RecordKind,
 }
 
 #[derive(Clone)]
@@ -90,15 +100,15 @@ impl PendingRecord {
     }
 }
 
-struct ProducerState<E> {
+struct ProducerState<H> {
     producer: StreamProducerSpec,
-    ctx: E,
+    ctx: H,
     pending: VecDeque<PendingRecord>,
     acked: Vec<PendingRecord>,
 }
 
 /// Sends records until the load ends, and all records are acknowledged.
-pub async fn produce(producer: StreamProducerSpec, ctx: impl Environment) {
+pub async fn produce(producer: StreamProducerSpec, ctx: impl ClientHarness) {
     let mut run = ProducerState {
         producer,
         ctx,
@@ -116,7 +126,7 @@ pub async fn produce(producer: StreamProducerSpec, ctx: impl Environment) {
     }
 }
 
-impl<E: Environment> ProducerState<E> {
+impl<H: ClientHarness> ProducerState<H> {
     fn is_done(&self) -> bool {
         self.ctx.is_draining() && self.pending.is_empty()
     }
@@ -144,7 +154,7 @@ impl<E: Environment> ProducerState<E> {
 
     fn add_burst(&mut self) {
         for _ in 0..self.ctx.rng().between(1, 5) {
-            let (topic, key, kind) = self.random_record();
+            let RecordDraft { topic, key, kind } = self.random_record();
             if self
                 .pending
                 .iter()
@@ -185,17 +195,16 @@ impl<E: Environment> ProducerState<E> {
         self.acked.retain(|acked| acked.record.0 >= oldest);
     }
 
-    /// Returns the topic, the key and the kind of a new record.
-    fn random_record(&mut self) -> (&'static str, String, RecordKind) {
+    fn random_record(&mut self) -> RecordDraft {
         let newest = RECENT_KEYS + self.ctx.recorder().now_us() / NEW_KEY_INTERVAL_US;
         let rng = self.ctx.rng();
         if !self.producer.is_compacted {
             let topic = TOPICS[rng.below(TOPICS.len() as u64) as usize];
-            return (
+            return RecordDraft {
                 topic,
-                format!("{}k{}", self.producer.id, rng.below(KEYS)),
-                RecordKind::Plain,
-            );
+                key: format!("{}k{}", self.producer.id, rng.below(KEYS)),
+                kind: RecordKind::Plain,
+            };
         }
 
         let oldest = if rng.one_in(10) {
@@ -208,7 +217,11 @@ impl<E: Environment> ProducerState<E> {
         } else {
             RecordKind::Value
         };
-        (COMPACTED, format!("k{}", rng.between(oldest, newest)), kind)
+        RecordDraft {
+            topic: COMPACTED,
+            key: format!("k{}", rng.between(oldest, newest)),
+            kind,
+        }
     }
 
     /// Sends the pending records. Those that are not acknowledged remain pending.
