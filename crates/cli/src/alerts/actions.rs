@@ -18,8 +18,7 @@ use clap::Args;
 #[derive(Debug, Args)]
 pub struct ActionArgs {
     /// The name of the rule; + for all rules
-    #[arg(default_value = ALL_RULES, hide_default_value = true)]
-    rule: String,
+    rule: Option<String>,
     /// The topics of the samples: + stands for one level, # for all below
     #[arg(default_value = "#", hide_default_value = true, value_parser = Pattern::new)]
     pattern: Pattern,
@@ -31,6 +30,12 @@ pub struct ActionArgs {
     by: String,
     #[command(flatten)]
     admin: AdminArgs,
+}
+
+impl ActionArgs {
+    fn rule_or_all(&self) -> &str {
+        self.rule.as_deref().unwrap_or(ALL_RULES)
+    }
 }
 
 #[derive(Debug, Args)]
@@ -67,6 +72,12 @@ pub fn acknowledge(args: &ActionArgs) -> anyhow::Result<()> {
 
 /// Suppresses notifications for the matching alerts for some time.
 pub fn mute(args: &MuteArgs) -> anyhow::Result<()> {
+    // A forgotten argument must not suppress every notification.
+    ensure!(
+        args.action.rule.is_some() || args.action.container.is_some(),
+        "name a rule, or a container with --container. To mute everything, run: aklight alerts mute +"
+    );
+
     let for_ms = u64::try_from(args.duration.as_millis()).unwrap_or(u64::MAX);
     let until = SystemClock::new().wall_ms().saturating_add(for_ms);
     let terms = MuteTerms {
@@ -101,7 +112,8 @@ async fn submit(
 ) -> anyhow::Result<()> {
     let pattern = resolve_pattern(args)?;
     let now_ms = SystemClock::new().wall_ms();
-    let mut action = ActionRecord::new(kind, &args.rule, pattern.as_str(), &args.by, now_ms);
+    let mut action =
+        ActionRecord::new(kind, args.rule_or_all(), pattern.as_str(), &args.by, now_ms);
     if let Some(MuteTerms { until, reason }) = mute {
         action.until = Some(until);
         action.reason = Some(reason.to_owned());
@@ -111,7 +123,7 @@ async fn submit(
     http.call(|admin| admin.submit_strict_action(&action))
         .await?;
 
-    let rule = match args.rule.as_str() {
+    let rule = match args.rule_or_all() {
         ALL_RULES => "every rule".to_owned(),
         rule => format!("the rule {rule}"),
     };

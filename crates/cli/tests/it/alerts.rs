@@ -117,6 +117,8 @@ fn an_alert_is_listed_acknowledged_muted_and_its_deliveries_shown() {
     let refused = |args: &[&str]| error_of(&[&["alerts"], args, &[&*broker.brokers]].concat());
     for (args, text) in [
         (&["mute", "web"][..], "write --container web"),
+        (&["mute"], "aklight alerts mute +"),
+        (&["mute", "--for=2h"], "name a rule"),
         (&["mute", "hott"], "did you mean 'hot'?"),
         (&["mute", "--container=wep"], "did you mean 'web'?"),
         (&["mute", "hot", "metrics/x/#"], "no topic matches"),
