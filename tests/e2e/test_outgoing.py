@@ -143,7 +143,7 @@ def send_test_alert(broker, processes, aklight):
         flags = [f"--brokers={broker.address}", f"--offsets-dir={processes.directory}/offsets"]
         processes.start("consumer", aklight, "consumer", *flags, env={"NO_PROXY": "", "no_proxy": ""} | environment)
         wait_for(lambda: len(broker.listing("LAST|consumers/+")) > 1, what="the consumer runs")
-        return run(aklight, "alerts", "test", flags[0])
+        return run(aklight, "alerts", "test", f"--http={broker.host}:{broker.http_port}")
 
     return send
 

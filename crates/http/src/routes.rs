@@ -106,7 +106,7 @@ fn settings_routes() -> Vec<Route> {
         delete!("/settings/{kind}/{name}", editor, settings::delete).with_class(Interactive),
         post!(
             "/api/alerts/test",
-            AllTopics(Admin, "#"),
+            AllTopics(Write, ACTIONS),
             channel_test::handler
         )
         .with_class(Messages),

@@ -1,36 +1,31 @@
 //! `aklight alerts test`: sends a test notification through every notification channel, and shows the
 //! results.
 //!
-//! The consumers send the notifications, so the test uses the same channels as real alerts. A channel may
-//! also be configured for this command only. The command then sends that test notification itself, and
-//! reports that no consumer uses the channel.
+//! The consumers send the notifications, on a request to the HTTP API, so the test uses the same channels as real
+//! alerts. A channel may also be configured for this command only. The command then sends that test notification
+//! itself, and reports that no consumer uses the channel.
 
-use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use aklight_cli_support::connect::{BrokerListArgs, block_on};
-use aklight_cli_support::consumer_status::{ConsumerInfo, fetch_consumers};
-use aklight_cli_support::output::{Output, OutputArgs, printable};
-use aklight_client::Client;
-use aklight_common::Pattern;
+use aklight_cli_support::connect::block_on;
+use aklight_cli_support::consumer_status::ConsumerInfo;
+use aklight_cli_support::http::{AdminArgs, HttpSession};
+use aklight_cli_support::output::{Output, printable};
 use aklight_common::clock::{Clock as _, SystemClock};
 use aklight_consumer::manual_send::{ChannelTestResult, test_channels};
 use aklight_notify::ChannelArgs;
-use aklight_protocol::monitoring::{
-    ALL_RULES, ActionKind, ActionRecord, DeliveryRecord, DeliveryStatus, MonitoringTopic,
-    NO_CONSUMER_MESSAGE, Payload as _, topics,
-};
+use aklight_protocol::api::{ChannelTest, ChannelTestResponse, TestDelivery};
+use aklight_protocol::monitoring::{DeliveryStatus, NO_CONSUMER_MESSAGE, topics};
 use aklight_rules::Channel;
 use clap::Args;
-use serde::Serialize;
 use serde_json::json;
-
-/// The timeout is long, because a mail server may scan a message for viruses first.
-const DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long the command waits for a consumer to start, after the broker has responded.
 const CONSUMER_START_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// How often the command asks whether a consumer has started.
+const CONSUMER_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Args)]
 pub struct SendTestArgs {
@@ -38,87 +33,9 @@ pub struct SendTestArgs {
     #[arg(long, env = "USER", default_value = "somebody")]
     by: String,
     #[command(flatten)]
-    brokers: BrokerListArgs,
-    #[command(flatten)]
-    output: OutputArgs,
+    admin: AdminArgs,
     #[command(flatten)]
     channels: ChannelArgs,
-}
-
-/// The result of one test notification.
-#[derive(Serialize)]
-#[serde(untagged)]
-enum TestResult {
-    /// A consumer has sent it.
-    Consumer {
-        consumer: String,
-        channel: String,
-        #[serde(flatten)]
-        delivery: Box<DeliveryRecord>,
-    },
-    /// This command has sent it.
-    Local {
-        consumer: &'static str,
-        channel: &'static str,
-        to: String,
-        status: DeliveryStatus,
-        reason: Option<String>,
-    },
-}
-
-impl TestResult {
-    fn local(ChannelTestResult { channel, to, error }: ChannelTestResult) -> Self {
-        let status = if error.is_none() {
-            DeliveryStatus::Sent
-        } else {
-            DeliveryStatus::Failed
-        };
-        Self::Local {
-            consumer: "this command",
-            channel: channel.as_str(),
-            to,
-            status,
-            reason: error,
-        }
-    }
-
-    fn status(&self) -> Option<DeliveryStatus> {
-        match self {
-            Self::Consumer { delivery, .. } => delivery.status,
-            Self::Local { status, .. } => Some(*status),
-        }
-    }
-
-    fn row(&self) -> Vec<String> {
-        let status = self.status().map_or("", DeliveryStatus::as_str);
-        let cells = match self {
-            Self::Consumer {
-                consumer,
-                channel,
-                delivery,
-            } => [
-                consumer.as_str(),
-                channel,
-                delivery.to.as_deref().unwrap_or_default(),
-                status,
-                delivery.reason.as_deref().unwrap_or_default(),
-            ],
-            Self::Local {
-                consumer,
-                channel,
-                to,
-                reason,
-                ..
-            } => [
-                *consumer,
-                channel,
-                to,
-                status,
-                reason.as_deref().unwrap_or_default(),
-            ],
-        };
-        cells.map(printable).to_vec()
-    }
 }
 
 /// Sends the test notifications and shows their results. The exit code is 1 in any of these cases:
@@ -128,15 +45,15 @@ impl TestResult {
 /// - A channel is configured for this command, but no consumer uses it.
 /// - The consumers only print alerts in their own logs.
 pub fn run(args: &SendTestArgs) -> anyhow::Result<ExitCode> {
-    let (mut results, consumers) = block_on(async {
-        let mut client = args.brokers.connect().await?;
-        let consumers = wait_for_consumers(&mut client).await?;
-        let results = if consumers.is_empty() {
-            Vec::new()
+    let (consumers, response) = block_on(async {
+        let mut http = args.admin.http.any_broker();
+        let consumers = wait_for_consumers(&mut http).await?;
+        let response = if consumers.is_empty() {
+            ChannelTestResponse::default()
         } else {
-            request_tests(&mut client, &consumers, &args.by).await?
+            request_tests(&http, &args.by).await?
         };
-        Ok((results, consumers))
+        Ok((consumers, response))
     })?;
 
     let has_consumer = |channel: Channel| {
@@ -146,63 +63,107 @@ pub fn run(args: &SendTestArgs) -> anyhow::Result<ExitCode> {
             .any(|consumer| consumer.channels().any(|configured| configured == name))
     };
     let local_results = test_channels(&args.channels, &args.by, |channel| !has_consumer(channel))?;
-    let channels_without_consumer: Vec<_> = local_results
-        .iter()
-        .map(|result| result.channel.as_str())
-        .collect();
+    let setup_error = setup_error(&consumers, &response, &local_results);
 
-    results.extend(local_results.into_iter().map(TestResult::local));
-    let rows: Vec<_> = results.iter().map(TestResult::row).collect();
-    let is_delivered =
-        |result: &TestResult| result.status().is_some_and(DeliveryStatus::is_accepted);
-    let mut is_success = results.iter().all(is_delivered)
-        && channels_without_consumer.is_empty()
-        && !consumers.is_empty();
-    let header = ["FROM", "CHANNEL", "TO", "STATUS", "REASON"];
-    if !rows.is_empty() {
-        Output::new(&args.output).table(&header, &rows, &json!(results))?;
+    let mut deliveries = response.deliveries;
+    deliveries.extend(local_results.into_iter().map(local_delivery));
+    if !deliveries.is_empty() {
+        let header = ["FROM", "CHANNEL", "TO", "STATUS", "REASON"];
+        let rows: Vec<_> = deliveries.iter().map(delivery_row).collect();
+        Output::new(&args.admin.output).table(&header, &rows, &json!(deliveries))?;
     }
 
-    if consumers.is_empty() {
-        anstream::eprintln!("{NO_CONSUMER_MESSAGE}");
-    } else if !channels_without_consumer.is_empty() {
-        anstream::eprintln!(
-            "No consumer has this channel: {}. Restart {} with this shell's environment variables",
-            channels_without_consumer.join(", "),
-            printable(consumers[0].id.as_bytes())
-        );
-    } else if rows.is_empty()
-        && consumers
-            .iter()
-            .any(|consumer| external_channels(consumer) > 0)
-    {
-        is_success = false;
-        anstream::eprintln!(
-            "No consumer has responded within {} s: check that its patterns include {}, and see its log",
-            DELIVERY_TIMEOUT.as_secs(),
-            topics::ACTIONS
-        );
-    } else if rows.is_empty() {
-        is_success = false;
-        anstream::eprintln!(
-            "The consumer only prints alerts: to get notifications, add a channel in the web UI or with `aklight channels add`"
-        );
+    if let Some(error) = setup_error {
+        anstream::eprintln!("{error}");
+        return Ok(ExitCode::FAILURE);
     }
-
-    Ok(if is_success {
+    Ok(if response.is_success {
         ExitCode::SUCCESS
     } else {
         ExitCode::FAILURE
     })
 }
 
+/// Returns why real alerts would not reach the user, even if every test notification has arrived.
+fn setup_error(
+    consumers: &[ConsumerInfo],
+    response: &ChannelTestResponse,
+    local_results: &[ChannelTestResult],
+) -> Option<String> {
+    let Some(first_consumer) = consumers.first() else {
+        return Some(NO_CONSUMER_MESSAGE.to_owned());
+    };
+    if !local_results.is_empty() {
+        let channels: Vec<_> = local_results
+            .iter()
+            .map(|result| result.channel.as_str())
+            .collect();
+        return Some(format!(
+            "No consumer has this channel: {}. Restart {} with this shell's environment variables",
+            channels.join(", "),
+            printable(&first_consumer.id)
+        ));
+    }
+    if !response.deliveries.is_empty() {
+        return None;
+    }
+
+    let only_prints = consumers
+        .iter()
+        .flat_map(ConsumerInfo::channels)
+        .all(|name| name == Channel::Console.as_str());
+    if only_prints {
+        let text = "The consumer only prints alerts: to get notifications, add a channel in the web UI or with `aklight channels add`";
+        return Some(text.to_owned());
+    }
+    Some(format!(
+        "No consumer has responded: check that its patterns include {}, and see its log",
+        topics::ACTIONS
+    ))
+}
+
+/// Describes a notification that this command has sent.
+fn local_delivery(result: ChannelTestResult) -> TestDelivery {
+    let status = if result.error.is_none() {
+        DeliveryStatus::Sent
+    } else {
+        DeliveryStatus::Failed
+    };
+    TestDelivery {
+        consumer: "this command".to_owned(),
+        channel: result.channel.as_str().to_owned(),
+        to: result.to,
+        status: status.as_str().to_owned(),
+        reason: result.error,
+        ..TestDelivery::default()
+    }
+}
+
+fn delivery_row(delivery: &TestDelivery) -> Vec<String> {
+    vec![
+        printable(&delivery.consumer),
+        printable(&delivery.channel),
+        printable(&delivery.to),
+        printable(&delivery.status),
+        printable(delivery.reason.as_deref().unwrap_or_default()),
+    ]
+}
+
 /// Returns the consumers that are running. If there are none, or one is just starting, waits for a while.
-async fn wait_for_consumers(client: &mut Client) -> anyhow::Result<Vec<ConsumerInfo>> {
+async fn wait_for_consumers(http: &mut HttpSession) -> anyhow::Result<Vec<ConsumerInfo>> {
     let clock = SystemClock::new();
     let mut has_logged = false;
     loop {
-        let mut consumers = fetch_consumers(client).await?;
-        consumers.retain(|consumer| consumer.is_active);
+        let latest = http
+            .query(|admin| admin.latest_records(topics::CONSUMER_STATUSES))
+            .await?;
+        let consumers: Vec<_> = latest
+            .records
+            .iter()
+            .filter_map(|record| ConsumerInfo::from_record(record, latest.now))
+            .filter(|consumer| consumer.is_active)
+            .collect();
+
         // A new consumer writes its first status before it subscribes, and would miss a request in between.
         let has_subscribed = |consumer: &ConsumerInfo| !consumer.lease.is_starting();
         let are_ready = !consumers.is_empty() && consumers.iter().all(has_subscribed);
@@ -214,77 +175,23 @@ async fn wait_for_consumers(client: &mut Client) -> anyhow::Result<Vec<ConsumerI
             has_logged = true;
             anstream::eprintln!("waiting for a consumer to start");
         }
-        tokio::time::sleep(Duration::from_millis(500)).await;
+        tokio::time::sleep(CONSUMER_POLL_INTERVAL).await;
     }
 }
 
-/// Counts a consumer's channels without `console`, to which no test notification is sent.
-fn external_channels(consumer: &ConsumerInfo) -> usize {
-    consumer
-        .channels()
-        .filter(|name| *name != Channel::Console.as_str())
-        .count()
-}
+/// Requests a test notification through every channel of the consumers, and waits for the results.
+async fn request_tests(http: &HttpSession, by: &str) -> anyhow::Result<ChannelTestResponse> {
+    let request = ChannelTest {
+        channel: None,
+        by: Some(by.to_owned()),
+    };
+    let mut response = http.call(|admin| admin.test_channels(&request)).await?;
 
-/// Requests test notifications from the consumers, and waits for each result.
-async fn request_tests(
-    client: &mut Client,
-    consumers: &[ConsumerInfo],
-    by: &str,
-) -> anyhow::Result<Vec<TestResult>> {
-    let clock = SystemClock::new();
-    let earlier_deliveries = fetch_deliveries(client).await?;
-    let action = ActionRecord::new(ActionKind::Test, ALL_RULES, "#", by, clock.wall_ms());
-    client
-        .produce(
-            topics::ACTIONS,
-            topics::ACTIONS_KEY,
-            action.to_json().as_bytes(),
-        )
-        .await?;
-
-    let expected: usize = consumers.iter().map(external_channels).sum();
-    let start_ms = clock.monotonic_ms();
-    loop {
-        let mut deliveries = fetch_deliveries(client).await?;
-        deliveries.retain(|id, _| !earlier_deliveries.contains_key(id));
-        let is_final = |result: &TestResult| result.status() != Some(DeliveryStatus::Queued);
-        let waited = Duration::from_millis(clock.monotonic_ms().saturating_sub(start_ms));
-        let is_complete = deliveries.len() >= expected && deliveries.values().all(is_final);
-        if is_complete || waited > DELIVERY_TIMEOUT {
-            let mut results: Vec<_> = deliveries.into_values().collect();
-            for result in &mut results {
-                if let TestResult::Consumer { delivery, .. } = result
-                    && delivery.status == Some(DeliveryStatus::Queued)
-                {
-                    let reason = "no response yet, still retrying: is the address right?";
-                    delivery.reason = Some(reason.to_owned());
-                }
-            }
-            return Ok(results);
-        }
-        tokio::time::sleep(Duration::from_millis(200)).await;
-    }
-}
-
-/// Returns a map from the id of each test notification to the newest record about its delivery.
-async fn fetch_deliveries(client: &mut Client) -> anyhow::Result<BTreeMap<String, TestResult>> {
-    let mut results = BTreeMap::new();
-    let pattern = Pattern::new(topics::ALL_DELIVERIES)?;
-    for message in client.fetch_all(&pattern).await? {
-        if let Some(MonitoringTopic::Delivery { consumer, channel }) =
-            MonitoringTopic::parse(message.topic.as_str())
-            && let Some(delivery) = DeliveryRecord::from_json(&message.payload)
-            && delivery.topic == topics::ACTIONS
-        {
-            let id = delivery.id.clone();
-            let result = TestResult::Consumer {
-                consumer: consumer.to_owned(),
-                channel: channel.to_owned(),
-                delivery: Box::new(delivery),
-            };
-            results.insert(id, result);
+    for delivery in &mut response.deliveries {
+        if delivery.status == DeliveryStatus::Queued.as_str() && delivery.reason.is_none() {
+            let reason = "no response yet, still retrying: is the address right?";
+            delivery.reason = Some(reason.to_owned());
         }
     }
-    Ok(results)
+    Ok(response)
 }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use aklight_cli_support::http::AdminArgs;
 use aklight_cli_support::output::{Output, printable};
 use aklight_protocol::api::SettingKind::Channels;
-use aklight_protocol::api::{ChannelSetting, TestDelivery};
+use aklight_protocol::api::{ChannelSetting, ChannelTest, TestDelivery};
 use clap::{Args, Subcommand};
 use serde_json::json;
 
@@ -104,7 +104,11 @@ pub async fn run(args: ChannelsArgs) -> anyhow::Result<()> {
         }
         ChannelsCommand::Test(NameArgs { name, common }) => {
             let http = common.http.any_broker();
-            let result = http.call(|admin| admin.test_channel(&name)).await?;
+            let request = ChannelTest {
+                channel: Some(name),
+                by: None,
+            };
+            let result = http.call(|admin| admin.test_channels(&request)).await?;
             let row = |delivery: &TestDelivery| {
                 vec![
                     printable(&delivery.to),

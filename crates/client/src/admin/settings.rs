@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use aklight_protocol::api::{
-    ChannelTestResponse, DoneResponse, SettingKind, SettingView, Settings,
+    ChannelTest, ChannelTestResponse, DoneResponse, SettingKind, SettingView, Settings,
 };
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use super::{AdminClient, path_segment};
 use crate::error::ClientError;
 
-/// The broker waits up to 23 seconds for the result of a test.
+/// The broker waits up to 30 seconds for the result of a test.
 const TEST_WAIT: Duration = Duration::from_secs(30);
 
 fn setting_path(kind: SettingKind, name: &str) -> String {
@@ -60,12 +60,15 @@ impl AdminClient {
             .await
     }
 
-    /// Sends a test notification through a channel, and waits for the result for each recipient.
+    /// Sends a test notification through one channel or all, and waits for the result for each recipient.
     ///
     /// # Errors
     /// Fails in the same cases as [`Self::mutate`].
-    pub async fn test_channel(&self, name: &str) -> Result<ChannelTestResponse, ClientError> {
-        let body = json!({ "channel": name });
+    pub async fn test_channels(
+        &self,
+        request: &ChannelTest,
+    ) -> Result<ChannelTestResponse, ClientError> {
+        let body = json!(request);
         self.mutate_with_wait(Method::POST, "/api/alerts/test", Some(&body), TEST_WAIT)
             .await
     }

@@ -70,7 +70,7 @@ pub(crate) struct Action {
 }
 
 /// The user name stored with an action when authentication is off and the request names no user.
-fn default_user() -> String {
+pub(crate) fn default_user() -> String {
     "page".to_owned()
 }
 
@@ -150,17 +150,8 @@ pub(crate) struct ActionQuery {
     strict: Option<bool>,
 }
 
-/// Stores an action that applies to all topics. `channel` is the only channel to test.
-pub(crate) async fn write(
-    store: &StoreHandle,
-    kind: ActionKind,
-    rule: &str,
-    channel: Option<&str>,
-) -> Result<(), Problem> {
-    let action = ActionRecord {
-        channel: channel.map(str::to_owned),
-        ..ActionRecord::new(kind, rule, "#", &default_user(), store.now_ms())
-    };
+/// Stores an action.
+pub(crate) async fn write(store: &StoreHandle, action: &ActionRecord) -> Result<(), Problem> {
     store
         .write(
             topics::ACTIONS,

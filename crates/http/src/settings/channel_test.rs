@@ -1,4 +1,4 @@
-//! `POST /api/alerts/test`: has the consumers send a test notification through one channel, and waits for the results.
+//! `POST /api/alerts/test`: has the consumers send test notifications, and waits for the results.
 //!
 //! The broker sends nothing itself, so the test takes the same way as an alert.
 
@@ -6,38 +6,56 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use aklight_common::record::Record;
-use aklight_protocol::api::{ChannelTestResponse, SettingKind, TestDelivery};
+use aklight_protocol::api::{ChannelTest, ChannelTestResponse, SettingKind, TestDelivery};
 use aklight_protocol::monitoring::{
-    ALL_RULES, ActionKind, DeliveryRecord, DeliveryStatus, Payload as _, topics,
+    ALL_RULES, ActionKind, ActionRecord, ConsumerStatus, DeliveryRecord, DeliveryStatus,
+    MonitoringTopic, NO_CONSUMER_MESSAGE, Payload as _, topics,
 };
+use aklight_rules::Channel;
 use aklight_store::StoreHandle;
 use aklight_store::reading::{ReadScope, SubscriptionSet};
 use axum::Json;
 use axum::http::StatusCode;
-use serde::Deserialize;
 use tokio::time::{Instant, sleep};
 
 use crate::AuthenticatedStore;
 use crate::api::actions;
-use crate::api::latest::parse_patterns;
+use crate::api::latest::{latest_json, parse_patterns};
 use crate::body::JsonBody;
 use crate::problem::Problem;
 
-/// How long a consumer may take to apply a channel that was just saved, and then to get a response from its service.
+/// How long a consumer may take to apply a channel that was just saved.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(8);
-const DELIVERY_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// How long the test of one channel waits for the response of its service. A user of the web UI waits for that.
+const ONE_CHANNEL_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The same for a test of all channels. It is long, because a mail server may scan a message for viruses first.
+const ALL_CHANNELS_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A larger record of a delivery is skipped, because its list could take ten times as much memory.
 const DELIVERY_BYTES_MAX: usize = 1 << 20;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-#[derive(Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-#[serde(deny_unknown_fields)]
-pub(crate) struct ChannelTest {
-    /// The name of the channel.
-    channel: String,
+/// Returns the number of channels of all active consumers. The console is left out, because it records no delivery.
+async fn count_channels(store: &StoreHandle) -> Result<usize, Problem> {
+    let records = latest_json(store, &[topics::CONSUMER_STATUSES], &store.request_budget()).await?;
+    let now_ms = store.now_ms();
+    let statuses: Vec<_> = records
+        .iter()
+        .filter(|record| record.active_consumer(now_ms).is_some())
+        .map(|record| ConsumerStatus::from_value(&record.payload).unwrap_or_default())
+        .collect();
+    if statuses.is_empty() {
+        return Err(Problem::new(StatusCode::CONFLICT, NO_CONSUMER_MESSAGE));
+    }
+
+    Ok(statuses
+        .iter()
+        .flat_map(|status| &status.channels)
+        .filter(|name| name.as_str() != Channel::Console.as_str())
+        .count())
 }
 
 /// Returns the number of consumers that use the current revision of a channel, as soon as there is one.
@@ -68,60 +86,133 @@ async fn wait_until_applied(store: &StoreHandle, name: &str) -> Result<usize, Pr
     }
 }
 
-/// Sends a test notification through a channel, and returns the result for each recipient.
+/// Sends a test notification through one channel or all, and returns the result for each recipient.
+///
+/// It also needs the permission to read `consumers/#` and `deliveries/#`, and `admin #` if it names a channel.
 #[cfg_attr(test, utoipa::path(post, path = "/api/alerts/test", request_body = ChannelTest,
     responses((status = 200, description = "The results, which may be failures", body = ChannelTestResponse),
         (status = 404, description = "There is no such channel"),
         (status = 409, description = "No running consumer uses the channel"))))]
 pub(crate) async fn handler(
     AuthenticatedStore(store): AuthenticatedStore,
-    JsonBody(ChannelTest { channel }): JsonBody<ChannelTest>,
+    JsonBody(ChannelTest { channel, by }): JsonBody<ChannelTest>,
 ) -> Result<Json<ChannelTestResponse>, Problem> {
-    let consumers = wait_until_applied(&store, &channel).await?;
+    let (expected, timeout) = match &channel {
+        Some(name) => (wait_until_applied(&store, name).await?, ONE_CHANNEL_TIMEOUT),
+        None => (count_channels(&store).await?, ALL_CHANNELS_TIMEOUT),
+    };
+
     let patterns = parse_patterns(&[topics::ALL_DELIVERIES])?;
     let mut subscriptions = SubscriptionSet::default();
+    store.authorize_read(&patterns)?;
     store.read_barrier(ReadScope::Patterns(&patterns)).await?;
     store.subscribe(&mut subscriptions, &patterns[0], store.ends(&patterns))?;
-    actions::write(&store, ActionKind::Test, ALL_RULES, Some(&channel)).await?;
 
-    let deadline = Instant::now() + DELIVERY_TIMEOUT;
-    let mut deliveries = BTreeMap::<String, DeliveryRecord>::new();
-    let is_accepted =
-        |delivery: &DeliveryRecord| delivery.status.is_some_and(DeliveryStatus::is_accepted);
-    let is_complete = |deliveries: &BTreeMap<String, DeliveryRecord>| {
-        deliveries.len() >= consumers
-            && deliveries
-                .values()
-                .all(|delivery| is_accepted(delivery) || delivery.reason.is_some())
+    let by = by.unwrap_or_else(actions::default_user);
+    let action = ActionRecord {
+        channel: channel.clone(),
+        ..ActionRecord::new(ActionKind::Test, ALL_RULES, "#", &by, store.now_ms())
     };
-    while Instant::now() < deadline && !is_complete(&deliveries) {
+    actions::write(&store, &action).await?;
+
+    let deadline = Instant::now() + timeout;
+    let mut progress = TestProgress {
+        channel,
+        expected,
+        deliveries: BTreeMap::new(),
+    };
+    while Instant::now() < deadline && !progress.is_complete() {
         sleep(POLL_INTERVAL).await;
-        let mut add = |_, _, record: &Record<'_>| {
-            if record.payload.len() > DELIVERY_BYTES_MAX {
-                return;
-            }
-            let delivery = DeliveryRecord::from_json(record.payload).unwrap_or_default();
-            if delivery.tested.as_ref() == Some(&channel) || deliveries.contains_key(&delivery.id) {
-                deliveries.insert(delivery.id.clone(), delivery);
-            }
-        };
+        let mut add = |_, _, record: &Record<'_>| progress.add(record);
         while store.push(&mut subscriptions, &mut add)?.has_more && Instant::now() < deadline {
             tokio::task::yield_now().await;
         }
     }
-
-    let is_success = !deliveries.is_empty() && deliveries.values().all(is_accepted);
-    Ok(Json(ChannelTestResponse {
-        is_success,
-        deliveries: deliveries.into_values().map(test_delivery).collect(),
-    }))
+    Ok(Json(progress.into_response()))
 }
 
-fn test_delivery(record: DeliveryRecord) -> TestDelivery {
-    TestDelivery {
-        id: record.id,
-        to: record.to.unwrap_or_default(),
-        status: record.status.map_or("", DeliveryStatus::as_str).to_owned(),
-        reason: record.reason,
+/// What is known about the notifications of one test.
+struct TestProgress {
+    /// The name of the only channel that is tested.
+    channel: Option<String>,
+    /// The least number of notifications that the consumers will send.
+    expected: usize,
+    /// The newest record of each notification, by its id.
+    deliveries: BTreeMap<String, ObservedDelivery>,
+}
+
+impl TestProgress {
+    /// Takes a record of a delivery into account, if it belongs to this test.
+    fn add(&mut self, record: &Record<'_>) {
+        if record.payload.len() > DELIVERY_BYTES_MAX {
+            return;
+        }
+        let Some(MonitoringTopic::Delivery { consumer, channel }) =
+            MonitoringTopic::parse(record.topic)
+        else {
+            return;
+        };
+
+        // The notification of an earlier test may still be retried, so only a first record begins a delivery.
+        let delivery = DeliveryRecord::from_json(record.payload).unwrap_or_default();
+        let is_first = delivery.topic == topics::ACTIONS
+            && delivery.status == Some(DeliveryStatus::Queued)
+            && delivery.tested == self.channel;
+        if is_first || self.deliveries.contains_key(&delivery.id) {
+            let id = delivery.id.clone();
+            let observed = ObservedDelivery {
+                consumer: consumer.to_owned(),
+                channel: channel.to_owned(),
+                record: delivery,
+            };
+            self.deliveries.insert(id, observed);
+        }
+    }
+
+    fn is_complete(&self) -> bool {
+        self.deliveries.len() >= self.expected
+            && self.deliveries.values().all(ObservedDelivery::has_result)
+    }
+
+    fn into_response(self) -> ChannelTestResponse {
+        let is_success = !self.deliveries.is_empty()
+            && self.deliveries.values().all(ObservedDelivery::is_accepted);
+        let deliveries = self
+            .deliveries
+            .into_values()
+            .map(ObservedDelivery::into_view);
+        ChannelTestResponse {
+            is_success,
+            deliveries: deliveries.collect(),
+        }
+    }
+}
+
+/// The record of a delivery, with the names in its topic.
+struct ObservedDelivery {
+    consumer: String,
+    channel: String,
+    record: DeliveryRecord,
+}
+
+impl ObservedDelivery {
+    fn is_accepted(&self) -> bool {
+        self.record.status.is_some_and(DeliveryStatus::is_accepted)
+    }
+
+    fn has_result(&self) -> bool {
+        self.is_accepted() || self.record.reason.is_some()
+    }
+
+    fn into_view(self) -> TestDelivery {
+        let record = self.record;
+        TestDelivery {
+            id: record.id,
+            consumer: self.consumer,
+            channel: self.channel,
+            to: record.to.unwrap_or_default(),
+            status: record.status.map_or("", DeliveryStatus::as_str).to_owned(),
+            reason: record.reason,
+        }
     }
 }

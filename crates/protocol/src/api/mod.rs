@@ -40,7 +40,7 @@ pub use queue::{
     ReceivedMessage, RedriveResponse,
 };
 pub use settings::{
-    AppliedSettings, ChannelSetting, ChannelTestResponse, ChartSetting, FieldError,
+    AppliedSettings, ChannelSetting, ChannelTest, ChannelTestResponse, ChartSetting, FieldError,
     RetentionSetting, SettingKind, SettingView, Settings, StorageView, TargetSetting, TestDelivery,
 };
 pub use severity::Severity;

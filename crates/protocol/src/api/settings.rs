@@ -226,6 +226,19 @@ pub struct Settings {
     pub settings: Vec<SettingView>,
 }
 
+/// A request for test notifications.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct ChannelTest {
+    /// The name of the channel. By default, all channels of the running consumers are tested.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub channel: Option<String>,
+    /// The user's name. The default is `page`. When authentication is required, the account name is stored instead.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub by: Option<String>,
+}
+
 /// The delivery of a test notification to one recipient.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -233,6 +246,10 @@ pub struct Settings {
 #[expect(missing_docs, reason = "the comments are those of `/openapi.json`")]
 pub struct TestDelivery {
     pub id: String,
+    /// The consumer that has sent it.
+    pub consumer: String,
+    /// The kind of channel, such as `webhook`.
+    pub channel: String,
     pub to: String,
     /// `sent`, `delivered`, `failed`; or `queued` if the service has not responded in time.
     pub status: String,
@@ -240,7 +257,7 @@ pub struct TestDelivery {
     pub reason: Option<String>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[expect(missing_docs, reason = "the comments are those of `/openapi.json`")]
 pub struct ChannelTestResponse {
