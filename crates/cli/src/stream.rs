@@ -10,11 +10,12 @@ use aklight_cli_support::http::AdminArgs;
 use aklight_cli_support::output::{Format, Output, OutputArgs, printable};
 use aklight_common::{Offset, PartitionId, Pattern};
 use aklight_protocol::api::{
-    CleanupPolicy, NewStream, StreamPartitionView, StreamSettings, StreamView,
+    CleanupPolicy, FieldChange, NewStream, StreamPartitionView, StreamSettings,
+    StreamSettingsPatch, StreamView,
 };
 use bytesize::ByteSize;
 use clap::{ArgGroup, Args, Subcommand};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use crate::confirmation::ConfirmationArgs;
 
@@ -133,45 +134,45 @@ struct DeleteRecordsArgs {
     confirmation: ConfirmationArgs,
 }
 
-/// The flags of the settings. Each is parsed into its value in a JSON merge patch.
+/// The flags of the settings.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Settings (the value 'default' restores the default)")]
 pub struct SettingsArgs {
     /// The replication factor; 3 by default, or the number of brokers if that is lower
     #[arg(long, value_name = "N", value_parser = parse_count)]
-    replicas: Option<Value>,
+    replicas: Option<FieldChange<u32>>,
     /// How long records are kept, as in 1d; 0 for no limit. By default the broker's --retention
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
-    retention: Option<Value>,
+    retention: Option<FieldChange<u64>>,
     /// How much each partition keeps, as in 2GiB; 0 for no limit. By default the broker's --retention-size, or no limit
     /// if the stream has its own --retention
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
-    retention_size: Option<Value>,
+    retention_size: Option<FieldChange<u64>>,
     /// How much each partition keeps on the local disk if the brokers have an object store; 0 for everything. By
     /// default the broker's --local-retention-size
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
-    local_retention_size: Option<Value>,
+    local_retention_size: Option<FieldChange<u64>>,
     /// Which records are removed: delete (those beyond the retention; the default), compact (all but the newest of each
     /// topic and key), or compact,delete
     #[arg(long, value_name = "POLICY", value_parser = parse_cleanup)]
-    cleanup: Option<Value>,
+    cleanup: Option<FieldChange<CleanupPolicy>>,
     /// The maximum size of a segment. The broker's --segment-size is the default and an upper bound
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
-    segment_size: Option<Value>,
+    segment_size: Option<FieldChange<u64>>,
     /// How long compaction keeps a record with a null value, which deletes its key; 1d by default
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
-    tombstone_retention: Option<Value>,
+    tombstone_retention: Option<FieldChange<u64>>,
     /// The age before which a record is not compacted; 0 by default
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
-    min_compaction_lag: Option<Value>,
+    min_compaction_lag: Option<FieldChange<u64>>,
     /// The age at which a record is compacted, however few new records there are; 1h by default
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
-    max_compaction_lag: Option<Value>,
+    max_compaction_lag: Option<FieldChange<u64>>,
 }
 
-pub fn parse_duration(text: &str) -> Result<Value, String> {
+pub fn parse_duration(text: &str) -> Result<FieldChange<u64>, String> {
     if text == DEFAULT {
-        return Ok(Value::Null);
+        return Ok(FieldChange::Reset);
     }
     let time =
         humantime::parse_duration(text).map_err(|error| format!("{error}: write 12h or 7d"))?;
@@ -179,58 +180,54 @@ pub fn parse_duration(text: &str) -> Result<Value, String> {
     let ms = u64::try_from(time.as_millis())
         .ok()
         .filter(|ms| Duration::from_millis(*ms) == time);
-    ms.map(Value::from)
+    ms.map(FieldChange::Set)
         .ok_or_else(|| "write a whole number of milliseconds, below 2^64".to_owned())
 }
 
-pub fn parse_size(text: &str) -> Result<Value, String> {
+pub fn parse_size(text: &str) -> Result<FieldChange<u64>, String> {
     if text == DEFAULT {
-        Ok(Value::Null)
+        Ok(FieldChange::Reset)
     } else {
-        Ok(parse_size_limit(text)?.0.into())
+        Ok(FieldChange::Set(parse_size_limit(text)?.0))
     }
 }
 
-fn parse_count(text: &str) -> Result<Value, String> {
+fn parse_count(text: &str) -> Result<FieldChange<u32>, String> {
     if text == DEFAULT {
-        return Ok(Value::Null);
+        return Ok(FieldChange::Reset);
     }
     text.parse::<u32>()
-        .map(Value::from)
+        .map(FieldChange::Set)
         .map_err(|_| "write a number, as in 3".to_owned())
 }
 
-fn parse_cleanup(text: &str) -> Result<Value, String> {
+fn parse_cleanup(text: &str) -> Result<FieldChange<CleanupPolicy>, String> {
     if text == DEFAULT {
-        Ok(Value::Null)
+        Ok(FieldChange::Reset)
     } else {
-        Ok(text.parse::<CleanupPolicy>()?.as_str().into())
+        Ok(FieldChange::Set(text.parse()?))
     }
 }
 
 impl SettingsArgs {
-    pub fn for_new_stream(&self) -> serde_json::Result<StreamSettings> {
-        let mut settings = self.to_patch();
-        settings.retain(|_, value| !value.is_null());
-        serde_json::from_value(settings.into())
+    pub fn for_new_stream(&self) -> StreamSettings {
+        let mut settings = StreamSettings::default();
+        self.to_patch().apply(&mut settings);
+        settings
     }
 
-    fn to_patch(&self) -> Map<String, Value> {
-        let fields = [
-            ("replicas", &self.replicas),
-            ("local_retention_bytes", &self.local_retention_size),
-            ("retention_ms", &self.retention),
-            ("retention_bytes", &self.retention_size),
-            ("cleanup", &self.cleanup),
-            ("segment_bytes", &self.segment_size),
-            ("tombstone_retention_ms", &self.tombstone_retention),
-            ("compaction_lag_ms_min", &self.min_compaction_lag),
-            ("compaction_lag_ms_max", &self.max_compaction_lag),
-        ];
-        fields
-            .into_iter()
-            .filter_map(|(name, value)| Some((name.to_owned(), value.clone()?)))
-            .collect()
+    fn to_patch(&self) -> StreamSettingsPatch {
+        StreamSettingsPatch {
+            cleanup: self.cleanup.unwrap_or_default(),
+            replicas: self.replicas.unwrap_or_default(),
+            retention_ms: self.retention.unwrap_or_default(),
+            retention_bytes: self.retention_size.unwrap_or_default(),
+            local_retention_bytes: self.local_retention_size.unwrap_or_default(),
+            segment_bytes: self.segment_size.unwrap_or_default(),
+            tombstone_retention_ms: self.tombstone_retention.unwrap_or_default(),
+            compaction_lag_ms_min: self.min_compaction_lag.unwrap_or_default(),
+            compaction_lag_ms_max: self.max_compaction_lag.unwrap_or_default(),
+        }
     }
 }
 
@@ -312,7 +309,7 @@ async fn add(args: &AddArgs) -> anyhow::Result<()> {
         partitions: args.partitions,
         replicas: None,
         mqtt_partition_levels: args.mqtt_partition_levels,
-        settings: args.settings.for_new_stream()?,
+        settings: args.settings.for_new_stream(),
     };
     let view = common
         .http
@@ -327,7 +324,7 @@ async fn add(args: &AddArgs) -> anyhow::Result<()> {
 async fn set(args: &SetArgs) -> anyhow::Result<()> {
     let NameArgs { name, common } = &args.stream;
     let http = common.http.any_broker();
-    let patch = Value::Object(args.settings.to_patch());
+    let patch = args.settings.to_patch();
     let view = match args.partitions {
         Some(count) => {
             http.call(|admin| admin.set_partition_count(name, count))

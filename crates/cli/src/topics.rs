@@ -85,7 +85,7 @@ pub async fn run(args: &TopicsArgs) -> anyhow::Result<()> {
                 partitions: *partitions,
                 replicas: None,
                 mqtt_partition_levels: 0,
-                settings: settings.for_new_stream()?,
+                settings: settings.for_new_stream(),
             };
             let view = common
                 .http

@@ -20,8 +20,8 @@ use std::time::Duration;
 
 use aklight_common::{Offset, PartitionId, boxed};
 use aklight_protocol::api::{
-    ConsumerReset, ConsumerSelector, ConsumerView, NewStream, StreamView, TransactionSelector,
-    TransactionView,
+    ConsumerReset, ConsumerSelector, ConsumerView, NewStream, StreamSettingsPatch, StreamView,
+    TransactionSelector, TransactionView,
 };
 use aklight_protocol::wire::BROKER_STARTING;
 use reqwest::header::HOST;
@@ -304,13 +304,16 @@ impl AdminClient {
             .await
     }
 
-    /// Changes the settings of a stream. `patch` has the fields of [`StreamSettings`](crate::StreamSettings) that
-    /// change, as in `{"retention_ms": 60000}`. A null restores the default.
+    /// Changes the settings of a stream.
     ///
     /// # Errors
     /// Fails in the same cases as [`Self::mutate`].
-    pub async fn alter_stream(&self, name: &str, patch: &Value) -> Result<StreamView, ClientError> {
-        self.mutate(Method::PATCH, &stream_path(name, "")?, Some(patch))
+    pub async fn alter_stream(
+        &self,
+        name: &str,
+        patch: &StreamSettingsPatch,
+    ) -> Result<StreamView, ClientError> {
+        self.mutate(Method::PATCH, &stream_path(name, "")?, Some(&json!(patch)))
             .await
     }
 

@@ -70,8 +70,9 @@ pub use aklight_common::{BrokerId, Offset, PartitionId, Pattern, Topic};
 pub use aklight_protocol::api;
 #[cfg(feature = "admin")]
 pub use aklight_protocol::api::{
-    CleanupPolicy, ConsumerKind, ConsumerReset, ConsumerSelector, ConsumerView, NewStream,
-    PositionView, StreamPartitionView, StreamSettings, StreamView, SubscriptionView,
+    CleanupPolicy, ConsumerKind, ConsumerReset, ConsumerSelector, ConsumerView, FieldChange,
+    NewStream, PositionView, StreamPartitionView, StreamSettings, StreamSettingsPatch, StreamView,
+    SubscriptionView,
 };
 pub use aklight_protocol::wire::{ErrorCode, HistoryScope, WireError};
 pub use config::{Backoff, ClientBuilder, ClientConfig};

@@ -4,7 +4,9 @@
 //! changes nothing.
 
 use aklight_common::{Offset, PartitionId};
-use aklight_protocol::api::{NewStream, StreamSettings, StreamView};
+use aklight_protocol::api::{
+    FieldChange, NewStream, StreamSettings, StreamSettingsPatch, StreamView,
+};
 use axum::Json;
 use axum::extract::{Path, Query, Request};
 use axum::http::StatusCode;
@@ -38,31 +40,22 @@ fn parse<T: DeserializeOwned>(value: Value) -> Result<T, Problem> {
 }
 
 /// Applies a JSON merge patch (RFC 7396). Refuses a retention limit that the cleanup policy would ignore.
-fn apply_patch(settings: &mut StreamSettings, patch: JsonObject) -> Result<(), Problem> {
-    let is_limit = |name| {
-        patch
-            .get(name)
-            .and_then(Value::as_u64)
-            .is_some_and(|limit| limit > 0)
-    };
-    let sets_limit = is_limit("retention_ms") || is_limit("retention_bytes");
-    for (name, value) in patch {
+fn apply_patch(settings: &mut StreamSettings, fields: JsonObject) -> Result<(), Problem> {
+    for name in fields.keys() {
         if !SETTING_NAMES.contains(&name.as_str()) {
             let names = SETTING_NAMES.join(", ");
             return Err(Problem::bad_request(format!(
                 "'{name}' cannot be set: use {names}"
             )));
         }
-
-        let mut fields: JsonObject = parse(json!(settings))?;
-        match value {
-            Value::Null => fields.remove(&name),
-            value => fields.insert(name.clone(), value),
-        };
-        *settings = serde_json::from_value(Value::Object(fields))
-            .map_err(|error| Problem::bad_request(format!("{name}: {error}")))?;
     }
 
+    let patch: StreamSettingsPatch =
+        serde_path_to_error::deserialize(Value::Object(fields)).map_err(Problem::bad_request)?;
+    patch.apply(settings);
+
+    let sets_limit = matches!(patch.retention_ms, FieldChange::Set(1..))
+        || matches!(patch.retention_bytes, FieldChange::Set(1..));
     if sets_limit && !settings.cleanup.deletes() {
         return Err(Problem::bad_request(
             "a stream that is only compacted has no retention limits: set its cleanup to compact,delete too",

@@ -14,12 +14,12 @@ use aklight_client::{
 use aklight_common::Pattern;
 use aklight_common::metrics::charted_fields;
 use aklight_protocol::api::{
-    BrokerView, ClusterView, History, LatestRecords, Overview, RecordView, SettingKind,
+    BrokerView, ClusterView, History, LatestRecords, Overview, RecordView, RuleSetting, SettingKind,
 };
 use aklight_protocol::jobs::{SERVER, STATUS};
 use aklight_protocol::monitoring::{ActionRecord, topics};
 use aklight_protocol::worker_report::{REPORT_TTL_MS, REPORTS_PATTERN};
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::alert::AlertAction;
 use super::detail::{ContainerCharts, EVENTS_MAX, TimeRange};
@@ -212,7 +212,11 @@ impl RequestSender {
                 BrokerResponse::Stored(format!("{} {label}", action.confirmation()))
             }
             BrokerRequest::AddRule(rule) => {
-                let fields = json!({ "match": rule.topic, "fire": rule.fire });
+                let fields = RuleSetting {
+                    r#match: Some(rule.topic.clone()),
+                    fire: Some(rule.fire.clone()),
+                    ..RuleSetting::default()
+                };
                 admin
                     .put_setting(SettingKind::Rules, &rule.name, &fields, None)
                     .await?;

@@ -13,12 +13,12 @@ use aklight_cli_support::output::{Format, Output, OutputArgs, printable};
 use aklight_client::ConnectionPool;
 use aklight_common::Pattern;
 use aklight_notify::render::format_line;
+use aklight_protocol::api::RuleSetting;
 use aklight_protocol::api::SettingKind::Rules;
 use aklight_protocol::monitoring::AlertState;
 use aklight_rules::DEFAULTS;
 use aklight_rules::backtest::BacktestAlert;
 use clap::{ArgGroup, Args, Subcommand};
-use serde::Serialize;
 use serde_json::json;
 
 use crate::settings::{self, NameArgs, NewNameArgs};
@@ -46,11 +46,10 @@ enum RulesCommand {
 }
 
 /// The flags have the names of the keys in a rule file.
-#[derive(Debug, Args, Serialize)]
+#[derive(Debug, Args)]
 #[command(group = ArgGroup::new("condition").required(true).args(["fire", "absent", "expr", "disabled"]))]
 struct AddArgs {
     #[command(flatten)]
-    #[serde(skip)]
     name: NewNameArgs,
     /// The topics to check: + stands for one level, # for all below
     #[arg(long, value_name = "PATTERN")]
@@ -81,8 +80,24 @@ struct AddArgs {
     summary: Option<String>,
     /// Turn off the built-in rule, or the rule of a file, that has this name
     #[arg(long)]
-    #[serde(skip)]
     disabled: bool,
+}
+
+impl AddArgs {
+    fn to_setting(&self) -> RuleSetting {
+        RuleSetting {
+            r#match: self.r#match.clone(),
+            field: self.field.clone(),
+            fire: self.fire.clone(),
+            clear: self.clear.clone(),
+            absent: self.absent.clone(),
+            expr: self.expr.clone(),
+            r#for: self.r#for.clone(),
+            severity: self.severity.clone(),
+            summary: self.summary.clone(),
+            enabled: self.disabled.then_some(false),
+        }
+    }
 }
 
 #[derive(Debug, Args)]
@@ -113,11 +128,7 @@ pub struct BacktestArgs {
 pub fn run(args: &RulesArgs) -> anyhow::Result<ExitCode> {
     match &args.command {
         RulesCommand::List(args) => block_on(settings::list(args, Rules))?,
-        RulesCommand::Add(args) => {
-            let mut fields = json!(args);
-            fields["enabled"] = json!(args.disabled.then_some(false));
-            block_on(args.name.add(Rules, &fields))?;
-        }
+        RulesCommand::Add(args) => block_on(args.name.add(Rules, &args.to_setting()))?,
         RulesCommand::Remove(name) => block_on(name.remove(Rules))?,
         RulesCommand::Defaults(output) => {
             output.print(&toml::from_str(DEFAULTS)?, DEFAULTS.trim_end())?;

@@ -100,7 +100,7 @@ pub async fn run(args: ChannelsArgs) -> anyhow::Result<()> {
                 to: args.to,
                 link_url: args.link_url,
             };
-            args.name.add(Channels, &json!(setting)).await
+            args.name.add(Channels, &setting).await
         }
         ChannelsCommand::Test(NameArgs { name, common }) => {
             let http = common.http.any_broker();

@@ -11,7 +11,8 @@ use aklight_cli_support::output::{Output, printable};
 use aklight_protocol::api::{SettingKind, SettingView};
 use anyhow::Context;
 use clap::Args;
-use serde_json::{Value, json};
+use serde::Serialize;
+use serde_json::json;
 
 /// The arguments that name a setting.
 #[derive(Debug, Args)]
@@ -48,7 +49,11 @@ impl NameArgs {
 
 impl NewNameArgs {
     /// Stores the setting. The broker ignores fields that are null.
-    pub async fn add(&self, kind: SettingKind, fields: &Value) -> anyhow::Result<()> {
+    pub async fn add(
+        &self,
+        kind: SettingKind,
+        fields: &(impl Serialize + Sync),
+    ) -> anyhow::Result<()> {
         let NameArgs { name, common } = &self.name;
         let revision = if self.replace { None } else { Some(0) };
         common

@@ -5,10 +5,10 @@ use std::time::Duration;
 use aklight_app::format::format_duration_in_words;
 use aklight_cli_support::http::AdminArgs;
 use aklight_cli_support::output::Output;
-use aklight_protocol::api::{RetentionSetting, SettingKind};
+use aklight_protocol::api::{FieldChange, RetentionSetting, SettingKind};
 use bytesize::ByteSize;
 use clap::{ArgGroup, Args, Subcommand};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::confirmation::ConfirmationArgs;
 use crate::stream::{parse_duration, parse_size};
@@ -32,16 +32,16 @@ enum RetentionCommand {
 struct SetArgs {
     /// How long the history of metrics is kept, as in 90d
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
-    metrics: Option<Value>,
+    metrics: Option<FieldChange<u64>>,
     /// The maximum size of that history at each broker, as in 20GiB
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
-    metrics_size: Option<Value>,
+    metrics_size: Option<FieldChange<u64>>,
     /// How long records are kept, unless their stream has its own retention
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
-    records: Option<Value>,
+    records: Option<FieldChange<u64>>,
     /// The maximum size of each partition of those streams
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
-    records_size: Option<Value>,
+    records_size: Option<FieldChange<u64>>,
     #[command(flatten)]
     confirmation: ConfirmationArgs,
     #[command(flatten)]
@@ -59,21 +59,22 @@ async fn set(args: &SetArgs) -> anyhow::Result<()> {
     let stored = super::fetch(&args.common, SettingKind::Retention)
         .await?
         .pop();
-    let (revision, mut fields) = match stored {
-        Some(setting) => (setting.revision, setting.value),
-        None => (0, json!({})),
+    let (revision, mut retention) = match stored {
+        Some(setting) => (
+            setting.revision,
+            serde_json::from_value::<RetentionSetting>(setting.value)?,
+        ),
+        None => (0, RetentionSetting::default()),
     };
 
     let changes = [
-        ("series_ms", &args.metrics),
-        ("series_bytes", &args.metrics_size),
-        ("log_ms", &args.records),
-        ("log_bytes", &args.records_size),
+        (args.metrics, &mut retention.series_ms),
+        (args.metrics_size, &mut retention.series_bytes),
+        (args.records, &mut retention.log_ms),
+        (args.records_size, &mut retention.log_bytes),
     ];
-    for (name, value) in changes {
-        if let Some(value) = value {
-            fields[name] = value.clone();
-        }
+    for (change, limit) in changes {
+        change.unwrap_or_default().apply(limit);
     }
 
     args.confirmation
@@ -86,7 +87,7 @@ async fn set(args: &SetArgs) -> anyhow::Result<()> {
             admin.put_setting(
                 SettingKind::Retention,
                 RetentionSetting::NAME,
-                &fields,
+                &retention,
                 Some(revision),
             )
         })

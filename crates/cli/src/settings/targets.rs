@@ -6,7 +6,6 @@ use aklight_cli_support::http::AdminArgs;
 use aklight_protocol::api::SettingKind::Targets;
 use aklight_protocol::api::TargetSetting;
 use clap::{Args, Subcommand};
-use serde_json::json;
 
 use super::{NameArgs, NewNameArgs, list, read_secret};
 
@@ -73,7 +72,7 @@ pub async fn run(args: TargetsArgs) -> anyhow::Result<()> {
                 username,
                 password,
             };
-            name.add(Targets, &json!(setting)).await
+            name.add(Targets, &setting).await
         }
         TargetsCommand::Remove(name) => name.remove(Targets).await,
     }

@@ -6,7 +6,8 @@ use aklight_protocol::api::{
     ChannelTest, ChannelTestResponse, DoneResponse, SettingKind, SettingView, Settings,
 };
 use reqwest::Method;
-use serde_json::{Value, json};
+use serde::Serialize;
+use serde_json::json;
 
 use super::{AdminClient, path_segment};
 use crate::error::ClientError;
@@ -28,8 +29,8 @@ impl AdminClient {
         Ok(response.settings)
     }
 
-    /// Stores a setting, whose `fields` depend on its kind. With `revision`, it does so only if the setting has that
-    /// revision; 0 means that it must not be stored yet.
+    /// Stores a setting, whose `fields` have the type for its kind, such as `ChannelSetting`. With `revision`, it does
+    /// so only if the setting has that revision; 0 means that it must not be stored yet.
     ///
     /// # Errors
     /// Fails in the same cases as [`Self::mutate`].
@@ -37,14 +38,14 @@ impl AdminClient {
         &self,
         kind: SettingKind,
         name: &str,
-        fields: &Value,
+        fields: &(impl Serialize + Sync),
         revision: Option<u64>,
     ) -> Result<DoneResponse, ClientError> {
         let mut path = setting_path(kind, name);
         if let Some(revision) = revision {
             path += &format!("?revision={revision}");
         }
-        self.mutate(Method::PUT, &path, Some(fields)).await
+        self.mutate(Method::PUT, &path, Some(&json!(fields))).await
     }
 
     /// Deletes a setting.

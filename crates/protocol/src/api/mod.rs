@@ -8,6 +8,7 @@ mod cluster;
 mod consumer;
 mod diagnostics;
 mod done;
+mod field_change;
 mod forget;
 mod history;
 mod join_token;
@@ -30,6 +31,7 @@ pub use consumer::{
 };
 pub use diagnostics::{DiagnosticsView, EventResponse, Finding, FindingLevel};
 pub use done::DoneResponse;
+pub use field_change::FieldChange;
 pub use forget::ForgetRequest;
 pub use history::{History, HistorySeries};
 pub use join_token::JoinToken;
@@ -41,8 +43,11 @@ pub use queue::{
 };
 pub use settings::{
     AppliedSettings, ChannelSetting, ChannelTest, ChannelTestResponse, ChartSetting, FieldError,
-    RetentionSetting, SettingKind, SettingView, Settings, StorageView, TargetSetting, TestDelivery,
+    RetentionSetting, RuleSetting, SettingKind, SettingView, Settings, StorageView, TargetSetting,
+    TestDelivery,
 };
 pub use severity::Severity;
-pub use stream::{CleanupPolicy, NewStream, StreamPartitionView, StreamSettings, StreamView};
+pub use stream::{
+    CleanupPolicy, NewStream, StreamPartitionView, StreamSettings, StreamSettingsPatch, StreamView,
+};
 pub use transaction::{TransactionSelector, TransactionStatus, TransactionView};

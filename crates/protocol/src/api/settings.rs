@@ -110,6 +110,31 @@ pub struct ChannelSetting {
     pub link_url: Option<String>,
 }
 
+/// The common keys of a stored rule. The broker accepts every key of a rules file, and ignores those that are null.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+pub struct RuleSetting {
+    /// The pattern of the topics to check.
+    pub r#match: Option<String>,
+    /// The field of a record to compare. The default is `value`.
+    pub field: Option<String>,
+    /// The condition that fires the alert, as in `> 80`.
+    pub fire: Option<String>,
+    /// The condition that ends it. The default is the opposite of `fire`.
+    pub clear: Option<String>,
+    /// The alert fires when a topic gets no record for this long.
+    pub absent: Option<String>,
+    /// The alert fires for each series that this PromQL expression returns.
+    pub expr: Option<String>,
+    /// How long the condition must hold.
+    pub r#for: Option<String>,
+    /// `info`, `warning` or `critical`. The default is `warning`.
+    pub severity: Option<String>,
+    /// The text of the notification.
+    pub summary: Option<String>,
+    /// `false` turns off the built-in rule, or the rule of a file, that has the same name.
+    pub enabled: Option<bool>,
+}
+
 /// A Prometheus exporter that the producer of one host scrapes.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use super::FieldChange;
+
 /// Which records a stream removes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -99,6 +101,54 @@ pub struct StreamSettings {
     pub kafka_configs: BTreeMap<String, String>,
 }
 
+/// A change of [`StreamSettings`], as a JSON merge patch.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[expect(missing_docs, reason = "`StreamSettings` describes the fields")]
+pub struct StreamSettingsPatch {
+    #[serde(skip_serializing_if = "FieldChange::is_keep")]
+    pub cleanup: FieldChange<CleanupPolicy>,
+    #[serde(skip_serializing_if = "FieldChange::is_keep")]
+    pub replicas: FieldChange<u32>,
+    #[serde(skip_serializing_if = "FieldChange::is_keep")]
+    pub retention_ms: FieldChange<u64>,
+    #[serde(skip_serializing_if = "FieldChange::is_keep")]
+    pub retention_bytes: FieldChange<u64>,
+    #[serde(skip_serializing_if = "FieldChange::is_keep")]
+    pub local_retention_bytes: FieldChange<u64>,
+    #[serde(skip_serializing_if = "FieldChange::is_keep")]
+    pub segment_bytes: FieldChange<u64>,
+    #[serde(skip_serializing_if = "FieldChange::is_keep")]
+    pub tombstone_retention_ms: FieldChange<u64>,
+    #[serde(skip_serializing_if = "FieldChange::is_keep")]
+    pub compaction_lag_ms_min: FieldChange<u64>,
+    #[serde(skip_serializing_if = "FieldChange::is_keep")]
+    pub compaction_lag_ms_max: FieldChange<u64>,
+}
+
+impl StreamSettingsPatch {
+    /// Changes the settings that the patch names.
+    pub fn apply(&self, settings: &mut StreamSettings) {
+        match self.cleanup {
+            FieldChange::Keep => {}
+            FieldChange::Reset => settings.cleanup = CleanupPolicy::default(),
+            FieldChange::Set(policy) => settings.cleanup = policy,
+        }
+        self.replicas.apply(&mut settings.replicas);
+        self.retention_ms.apply(&mut settings.retention_ms);
+        self.retention_bytes.apply(&mut settings.retention_bytes);
+        self.local_retention_bytes
+            .apply(&mut settings.local_retention_bytes);
+        self.segment_bytes.apply(&mut settings.segment_bytes);
+        self.tombstone_retention_ms
+            .apply(&mut settings.tombstone_retention_ms);
+        self.compaction_lag_ms_min
+            .apply(&mut settings.compaction_lag_ms_min);
+        self.compaction_lag_ms_max
+            .apply(&mut settings.compaction_lag_ms_max);
+    }
+}
+
 /// The definition of a new stream.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -167,4 +217,26 @@ pub struct StreamPartitionView {
     pub remote_bytes: u64,
     /// The brokers that have a complete replica.
     pub replicas: Vec<u64>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_patch_keeps_missing_settings_and_resets_null_ones() {
+        let text = r#"{"replicas":null,"retention_ms":5}"#;
+        let patch: StreamSettingsPatch = serde_json::from_str(text).expect("a patch");
+        assert_eq!(serde_json::to_string(&patch).expect("JSON"), text);
+
+        let mut settings = StreamSettings {
+            replicas: Some(1),
+            segment_bytes: Some(7),
+            ..StreamSettings::default()
+        };
+        patch.apply(&mut settings);
+        assert_eq!(settings.replicas, None);
+        assert_eq!(settings.retention_ms, Some(5));
+        assert_eq!(settings.segment_bytes, Some(7));
+    }
 }
