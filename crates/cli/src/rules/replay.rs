@@ -2,6 +2,9 @@
 //!
 //! Threshold rules get the samples of the series store as rows, and all other records from the log. PromQL rules get
 //! the results of range queries, at the times for which a consumer would have evaluated them.
+//!
+//! The preview of the HTTP API reads differently. It has one rule, so it can take one topic after the other and skip
+//! those that cannot fire. A backtest must merge all topics by time, because the labels of containers change its rules.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::RangeInclusive;
