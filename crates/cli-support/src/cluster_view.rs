@@ -74,14 +74,6 @@ pub fn groups_table(view: &ClusterView) -> (Vec<String>, Vec<Vec<String>>) {
             .map(|broker| format!("LAG OF {}", broker.id)),
     );
 
-    let is_healthy = |group: &RaftGroupView| {
-        group.leader.is_some()
-            && !group.under_replicated
-            && group
-                .replicas
-                .iter()
-                .all(|replica| replica.lag < LAG_THRESHOLD)
-    };
     let mut indexes: Vec<usize> = (0..view.groups.len()).collect();
     // The first group is that of the metadata.
     indexes.sort_by_key(|index| *index > 0 && is_healthy(&view.groups[*index]));
@@ -100,20 +92,25 @@ pub fn groups_table(view: &ClusterView) -> (Vec<String>, Vec<Vec<String>>) {
     (header, rows)
 }
 
+fn is_healthy(group: &RaftGroupView) -> bool {
+    group.leader.is_some()
+        && !group.under_replicated
+        && group
+            .replicas
+            .iter()
+            .all(|replica| replica.lag < LAG_THRESHOLD)
+}
+
 /// Returns a line about the partitions that lack a replica, and one for each partition that is being moved.
 pub fn placement_summary(view: &ClusterView) -> Vec<String> {
-    let describe = |group: &RaftGroupView| {
-        let name = &group.group;
-        let percent = group.reassignment_percent.unwrap_or_default();
-        let brokers: Vec<_> = group.target_replicas.iter().map(u64::to_string).collect();
-        format!(
-            "{name} is being moved to the brokers {}: {percent} %",
-            brokers.join(", ")
-        )
-    };
     let mut moving = view.reassigning();
     let mut lines = Vec::from_iter(view.describe_under_replicated());
-    lines.extend(moving.by_ref().take(LISTED_GROUPS_MAX).map(describe));
+    lines.extend(
+        moving
+            .by_ref()
+            .take(LISTED_GROUPS_MAX)
+            .map(describe_reassignment),
+    );
     if let count @ 1.. = moving.count() {
         lines.push(format!("{count} more partitions are being moved"));
     }
@@ -122,6 +119,16 @@ pub fn placement_summary(view: &ClusterView) -> Vec<String> {
         .iter()
         .map(|line| printable(line.as_bytes()))
         .collect()
+}
+
+fn describe_reassignment(group: &RaftGroupView) -> String {
+    let name = &group.group;
+    let percent = group.reassignment_percent.unwrap_or_default();
+    let brokers: Vec<_> = group.target_replicas.iter().map(u64::to_string).collect();
+    format!(
+        "{name} is being moved to the brokers {}: {percent} %",
+        brokers.join(", ")
+    )
 }
 
 /// Returns the row of one or more groups that have the same leader.

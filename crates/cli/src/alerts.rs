@@ -124,19 +124,10 @@ async fn list(args: &ListArgs) -> anyhow::Result<()> {
     consumers.retain(|consumer| !consumer.forgotten);
     alerts.sort_by_key(|alert| alert.record.since);
 
-    let row = |alert: &AlertRecord| {
-        vec![
-            alert.state.map_or("", AlertState::as_str).to_owned(),
-            alert.severity.map_or("", Severity::as_str).to_owned(),
-            printable(&alert.rule),
-            printable(&alert.topic),
-            format_value(alert.value.unwrap_or_default(), &printable(&alert.unit)),
-            printable(&alert.limit),
-            alert.since.map(format_time).unwrap_or_default(),
-            handling_status(alert, &consumers),
-        ]
-    };
-    let rows: Vec<_> = alerts.iter().map(|alert| row(&alert.record)).collect();
+    let rows: Vec<_> = alerts
+        .iter()
+        .map(|alert| alert_row(&alert.record, &consumers))
+        .collect();
     let header = [
         "STATE", "SEVERITY", "RULE", "TOPIC", "VALUE", "LIMIT", "SINCE", "HANDLED",
     ];
@@ -153,6 +144,19 @@ async fn list(args: &ListArgs) -> anyhow::Result<()> {
         output.table(&header, &rows, &Value::Null)?;
     }
     Ok(())
+}
+
+fn alert_row(alert: &AlertRecord, consumers: &[ConsumerInfo]) -> Vec<String> {
+    vec![
+        alert.state.map_or("", AlertState::as_str).to_owned(),
+        alert.severity.map_or("", Severity::as_str).to_owned(),
+        printable(&alert.rule),
+        printable(&alert.topic),
+        format_value(alert.value.unwrap_or_default(), &printable(&alert.unit)),
+        printable(&alert.limit),
+        alert.since.map(format_time).unwrap_or_default(),
+        handling_status(alert, consumers),
+    ]
 }
 
 /// Prints the consumers and their mutes.
@@ -208,24 +212,7 @@ async fn list_deliveries(args: &DeliveriesArgs) -> anyhow::Result<()> {
     deliveries.sort_by_key(|delivery| delivery.record.ts);
     let deliveries = deliveries.split_off(deliveries.len().saturating_sub(args.last));
 
-    let row = |Stored { topic, record, .. }: &Stored<DeliveryRecord>| {
-        let (consumer, channel) = match MonitoringTopic::parse(topic.as_str()) {
-            Some(MonitoringTopic::Delivery { consumer, channel }) => (consumer, channel),
-            _ => ("", ""),
-        };
-        vec![
-            record.ts.map(format_time).unwrap_or_default(),
-            consumer.to_owned(),
-            channel.to_owned(),
-            printable(record.to.as_deref().unwrap_or_default()),
-            printable(&record.id),
-            record.status.map_or("", DeliveryStatus::as_str).to_owned(),
-            printable(&record.rule),
-            printable(&record.topic),
-            printable(record.reason.as_deref().unwrap_or_default()),
-        ]
-    };
-    let rows: Vec<_> = deliveries.iter().map(row).collect();
+    let rows: Vec<_> = deliveries.iter().map(delivery_row).collect();
     let json: Vec<_> = deliveries
         .into_iter()
         .map(|delivery| delivery.json)
@@ -234,6 +221,24 @@ async fn list_deliveries(args: &DeliveriesArgs) -> anyhow::Result<()> {
         "AT", "CONSUMER", "CHANNEL", "TO", "MESSAGE", "STATUS", "RULE", "TOPIC", "REASON",
     ];
     Ok(Output::new(&args.output).table(&header, &rows, &json.into())?)
+}
+
+fn delivery_row(Stored { topic, record, .. }: &Stored<DeliveryRecord>) -> Vec<String> {
+    let (consumer, channel) = match MonitoringTopic::parse(topic.as_str()) {
+        Some(MonitoringTopic::Delivery { consumer, channel }) => (consumer, channel),
+        _ => ("", ""),
+    };
+    vec![
+        record.ts.map(format_time).unwrap_or_default(),
+        consumer.to_owned(),
+        channel.to_owned(),
+        printable(record.to.as_deref().unwrap_or_default()),
+        printable(&record.id),
+        record.status.map_or("", DeliveryStatus::as_str).to_owned(),
+        printable(&record.rule),
+        printable(&record.topic),
+        printable(record.reason.as_deref().unwrap_or_default()),
+    ]
 }
 
 /// A record with its parsed payload.

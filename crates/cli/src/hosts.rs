@@ -72,18 +72,8 @@ async fn list(args: &AdminArgs) -> anyhow::Result<()> {
         .query(|admin| admin.overview(HOSTS_MAX, 0))
         .await?
         .hosts;
-    let row = |host: &MonitoredEntity| {
-        vec![
-            printable(&host.host),
-            host.level.as_str().to_owned(),
-            printable(&host.state),
-            host.alerts.len().to_string(),
-            host.running.to_string(),
-            format_local_time(host.last_seen).unwrap_or_default(),
-        ]
-    };
 
-    let rows: Vec<_> = hosts.items.iter().map(row).collect();
+    let rows: Vec<_> = hosts.items.iter().map(host_row).collect();
     let header = [
         "HOST",
         "STATUS",
@@ -99,4 +89,15 @@ async fn list(args: &AdminArgs) -> anyhow::Result<()> {
         rows.len()
     );
     Ok(())
+}
+
+fn host_row(host: &MonitoredEntity) -> Vec<String> {
+    vec![
+        printable(&host.host),
+        host.level.as_str().to_owned(),
+        printable(&host.state),
+        host.alerts.len().to_string(),
+        host.running.to_string(),
+        format_local_time(host.last_seen).unwrap_or_default(),
+    ]
 }

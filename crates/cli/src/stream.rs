@@ -363,24 +363,8 @@ async fn delete_records(args: &DeleteRecordsArgs) -> anyhow::Result<()> {
 
 async fn list(args: &AdminArgs) -> anyhow::Result<()> {
     let views = args.http.any_broker().call(|admin| admin.streams()).await?;
-    let row = |view: &StreamView| {
-        let bytes = view
-            .partitions
-            .iter()
-            .map(|partition| partition.bytes)
-            .sum();
-        vec![
-            printable(view.name.as_bytes()),
-            printable(view.topics.join(" ").as_bytes()),
-            format_partition_ids(&view.partitions),
-            view.effective.cleanup.as_str().to_owned(),
-            format_retention(view),
-            format_retention_size(view),
-            ByteSize(bytes).to_string(),
-        ]
-    };
 
-    let rows: Vec<_> = views.iter().map(row).collect();
+    let rows: Vec<_> = views.iter().map(stream_row).collect();
     let header = [
         "STREAM",
         "TOPICS",
@@ -391,6 +375,23 @@ async fn list(args: &AdminArgs) -> anyhow::Result<()> {
         "ON DISK",
     ];
     Ok(Output::new(&args.output).table(&header, &rows, &json!(views))?)
+}
+
+fn stream_row(view: &StreamView) -> Vec<String> {
+    let bytes = view
+        .partitions
+        .iter()
+        .map(|partition| partition.bytes)
+        .sum();
+    vec![
+        printable(view.name.as_bytes()),
+        printable(view.topics.join(" ").as_bytes()),
+        format_partition_ids(&view.partitions),
+        view.effective.cleanup.as_str().to_owned(),
+        format_retention(view),
+        format_retention_size(view),
+        ByteSize(bytes).to_string(),
+    ]
 }
 
 fn partition_row(partition: &StreamPartitionView) -> Vec<String> {

@@ -75,28 +75,30 @@ pub async fn run(args: &TransactionsArgs) -> anyhow::Result<()> {
 
 async fn list(AdminArgs { http, output }: &AdminArgs) -> anyhow::Result<()> {
     let transactions = http.any_broker().call(|admin| admin.transactions()).await?;
-    let cell = |text: &str| {
-        if text.is_empty() {
-            "-".to_owned()
-        } else {
-            printable(text.as_bytes())
-        }
-    };
-    let row = |transaction: &TransactionView| {
-        vec![
-            cell(&transaction.id),
-            cell(&transaction.account),
-            transaction.status.as_str().to_owned(),
-            format_duration(transaction.age_ms - transaction.age_ms % 1000),
-            format_duration(transaction.timeout_ms),
-            cell(&transaction.topics.join(", ")),
-            cell(&transaction.groups.join(", ")),
-        ]
-    };
 
-    let rows: Vec<_> = transactions.iter().map(row).collect();
+    let rows: Vec<_> = transactions.iter().map(transaction_row).collect();
     let header = [
         "ID", "ACCOUNT", "STATUS", "AGE", "TIMEOUT", "TOPICS", "GROUPS",
     ];
     Ok(Output::new(output).table(&header, &rows, &json!(transactions))?)
+}
+
+fn text_or_dash(text: &str) -> String {
+    if text.is_empty() {
+        "-".to_owned()
+    } else {
+        printable(text.as_bytes())
+    }
+}
+
+fn transaction_row(transaction: &TransactionView) -> Vec<String> {
+    vec![
+        text_or_dash(&transaction.id),
+        text_or_dash(&transaction.account),
+        transaction.status.as_str().to_owned(),
+        format_duration(transaction.age_ms - transaction.age_ms % 1000),
+        format_duration(transaction.timeout_ms),
+        text_or_dash(&transaction.topics.join(", ")),
+        text_or_dash(&transaction.groups.join(", ")),
+    ]
 }

@@ -155,31 +155,35 @@ fn print_table(
         AccountKind::User => &["NAME", "PERMISSIONS", "LIMITS", "PASSWORD"],
         AccountKind::Key => &["ID", "PERMISSIONS", "LIMITS", "NOTE"],
     };
-    let row = |account: &AccountResponse| {
-        let limits = [
-            (account.limits.bytes_per_second, "bytes per second"),
-            (account.limits.connections, "connections"),
-            (account.limits.requests_per_second, "requests per second"),
-        ];
-        let limits = limits
-            .into_iter()
-            .filter_map(|(limit, unit)| Some(format!("{} {unit}", limit?)));
-        let note = match kind {
-            AccountKind::User if account.has_password => "yes",
-            AccountKind::User => "no",
-            AccountKind::Key if account.built_in => "built-in: used by AKLight",
-            AccountKind::Key => "-",
-        };
-        let name = printable(&account.name);
-        vec![
-            name,
-            format_permissions(account),
-            join_or_dash(limits),
-            note.to_owned(),
-        ]
-    };
-    let rows: Vec<_> = accounts.iter().map(row).collect();
+    let rows: Vec<_> = accounts
+        .iter()
+        .map(|account| account_row(kind, account))
+        .collect();
     Ok(Output::new(&args.output).table(header, &rows, response)?)
+}
+
+fn account_row(kind: AccountKind, account: &AccountResponse) -> Vec<String> {
+    let limits = [
+        (account.limits.bytes_per_second, "bytes per second"),
+        (account.limits.connections, "connections"),
+        (account.limits.requests_per_second, "requests per second"),
+    ];
+    let limits = limits
+        .into_iter()
+        .filter_map(|(limit, unit)| Some(format!("{} {unit}", limit?)));
+    let note = match kind {
+        AccountKind::User if account.has_password => "yes",
+        AccountKind::User => "no",
+        AccountKind::Key if account.built_in => "built-in: used by AKLight",
+        AccountKind::Key => "-",
+    };
+    let name = printable(&account.name);
+    vec![
+        name,
+        format_permissions(account),
+        join_or_dash(limits),
+        note.to_owned(),
+    ]
 }
 
 async fn list(kind: AccountKind, args: &AdminArgs) -> anyhow::Result<()> {

@@ -152,19 +152,20 @@ async fn list_sessions(args: &AdminArgs) -> anyhow::Result<()> {
         .any_broker()
         .query(|admin| admin.sessions())
         .await?;
-    let time = |seconds: u64| format_local_time(seconds.saturating_mul(1000)).unwrap_or_default();
-    let row = |session: &Session| {
-        vec![
-            printable(&session.id),
-            printable(&session.name),
-            session.from.to_string(),
-            time(session.since),
-            time(session.until),
-        ]
-    };
-    let rows: Vec<_> = sessions.iter().map(row).collect();
+    let rows: Vec<_> = sessions.iter().map(session_row).collect();
     let header = ["SESSION", "USER", "FROM", "SINCE", "UNTIL"];
     Ok(Output::new(&args.output).table(&header, &rows, &json!(sessions))?)
+}
+
+fn session_row(session: &Session) -> Vec<String> {
+    let time = |seconds: u64| format_local_time(seconds.saturating_mul(1000)).unwrap_or_default();
+    vec![
+        printable(&session.id),
+        printable(&session.name),
+        session.from.to_string(),
+        time(session.since),
+        time(session.until),
+    ]
 }
 
 async fn logout(args: &LogoutArgs) -> anyhow::Result<()> {

@@ -84,25 +84,30 @@ pub fn restored_access(restored: &AccountDirectory, replaced: &Path) -> BTreeSet
     let replaced = read_accounts(replaced).unwrap_or_default();
     let restored_access =
         restored.restored_access(&replaced, SystemClock::new().wall_us() / 1_000_000);
-    let line = |(name, access)| {
-        let (kind, change, command) = match access {
-            RestoredAccess::Account(kind) => (kind, "exists", "remove"),
-            RestoredAccess::Secret => (AccountKind::Key, "has its earlier secret", "renew"),
-            RestoredAccess::Password => (AccountKind::User, "has the earlier password", "password"),
-            RestoredAccess::Sessions => (
-                AccountKind::User,
-                "has earlier sessions or tokens",
-                "logout",
-            ),
-            RestoredAccess::Permissions(kind) => (kind, "has the earlier permissions", "set"),
-        };
-        let kind = kind.name();
-        let flags = if matches!(access, RestoredAccess::Permissions(_)) {
-            " --role …"
-        } else {
-            ""
-        };
-        format!("the {kind} {name} {change}: aklight {kind}s {command} {name}{flags}")
+    restored_access
+        .into_iter()
+        .map(|(name, access)| describe_access(&name, access))
+        .collect()
+}
+
+/// Describes a credential that is valid again, with the command that revokes it.
+fn describe_access(name: &str, access: RestoredAccess) -> String {
+    let (kind, change, command) = match access {
+        RestoredAccess::Account(kind) => (kind, "exists", "remove"),
+        RestoredAccess::Secret => (AccountKind::Key, "has its earlier secret", "renew"),
+        RestoredAccess::Password => (AccountKind::User, "has the earlier password", "password"),
+        RestoredAccess::Sessions => (
+            AccountKind::User,
+            "has earlier sessions or tokens",
+            "logout",
+        ),
+        RestoredAccess::Permissions(kind) => (kind, "has the earlier permissions", "set"),
     };
-    restored_access.into_iter().map(line).collect()
+    let kind = kind.name();
+    let flags = if matches!(access, RestoredAccess::Permissions(_)) {
+        " --role …"
+    } else {
+        ""
+    };
+    format!("the {kind} {name} {change}: aklight {kind}s {command} {name}{flags}")
 }

@@ -296,6 +296,16 @@ fn create_dir_like(dir: &Path, broker_dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
+/// Whether a restore replaces this entry of a broker's directory. `lock` is not replaced, because this process holds
+/// the lock. `lost+found` belongs to the file system. The cluster's secret stays, because no backup holds it.
+fn is_replaced_in_broker_dir(name: &str) -> bool {
+    let is_kept = matches!(
+        name,
+        "lock" | "lost+found" | aklight_auth::SECRET_FILE | aklight_auth::SETTINGS_SECRET_FILE
+    );
+    data_dir::is_expected_entry(name) && !is_kept
+}
+
 fn move_all(
     dir: &Path,
     staging: &Path,
@@ -319,19 +329,7 @@ fn move_all(
         create_dir_like(dir, &target)?;
         fs::create_dir_all(&old_dir)?;
         let is_broker = broker_dir != Path::new(OFFSETS_DIR);
-        // `lock` is not replaced, because this process holds the lock. `lost+found` is not replaced, because it belongs
-        // to the file system. The cluster's secret stays, because no backup holds it.
-        let is_replaced = |name: &str| {
-            !is_broker
-                || data_dir::is_expected_entry(name)
-                    && !matches!(
-                        name,
-                        "lock"
-                            | "lost+found"
-                            | aklight_auth::SECRET_FILE
-                            | aklight_auth::SETTINGS_SECRET_FILE
-                    )
-        };
+        let is_replaced = |name: &str| !is_broker || is_replaced_in_broker_dir(name);
 
         for name in entry_names(&target)? {
             if is_replaced(&name) {

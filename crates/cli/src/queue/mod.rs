@@ -239,21 +239,8 @@ async fn peek(PeekArgs { name, max, from }: &PeekArgs) -> anyhow::Result<()> {
     let page = http
         .query(|admin| admin.peek_messages(&name.queue, *from, *max))
         .await?;
-    let row = |message: &PeekedMessage| {
-        vec![
-            message.id.to_string(),
-            format_local_time(message.sent_ms).unwrap_or_default(),
-            message.attempts.to_string(),
-            message
-                .attributes
-                .get(header::REASON)
-                .map(printable)
-                .unwrap_or_default(),
-            printable(&message.data),
-        ]
-    };
 
-    let rows: Vec<_> = page.messages.iter().map(row).collect();
+    let rows: Vec<_> = page.messages.iter().map(peeked_message_row).collect();
     Output::new(&name.output).table(
         &["ID", "SENT", "ATTEMPTS", "REASON", "DATA"],
         &rows,
@@ -265,6 +252,20 @@ async fn peek(PeekArgs { name, max, from }: &PeekArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
+fn peeked_message_row(message: &PeekedMessage) -> Vec<String> {
+    vec![
+        message.id.to_string(),
+        format_local_time(message.sent_ms).unwrap_or_default(),
+        message.attempts.to_string(),
+        message
+            .attributes
+            .get(header::REASON)
+            .map(printable)
+            .unwrap_or_default(),
+        printable(&message.data),
+    ]
+}
+
 async fn stats(args: &StatsArgs) -> anyhow::Result<()> {
     let mut views = args.http.any_broker().query(|admin| admin.queues()).await?;
     if let Some(queue) = &args.queue {
@@ -274,29 +275,7 @@ async fn stats(args: &StatsArgs) -> anyhow::Result<()> {
         }
     }
 
-    let row = |view: &QueueView| {
-        let QueueCounts {
-            sent,
-            ready,
-            delayed,
-            in_flight,
-            moving,
-            done,
-            dead_lettered,
-        } = view.counts;
-        vec![
-            view.name.to_string(),
-            ready.to_string(),
-            delayed.to_string(),
-            in_flight.to_string(),
-            moving.to_string(),
-            done.saturating_sub(dead_lettered).to_string(),
-            dead_lettered.to_string(),
-            sent.to_string(),
-        ]
-    };
-
-    let rows: Vec<_> = views.iter().map(row).collect();
+    let rows: Vec<_> = views.iter().map(queue_row).collect();
     let header = [
         "QUEUE",
         "READY",
@@ -308,4 +287,26 @@ async fn stats(args: &StatsArgs) -> anyhow::Result<()> {
         "SENT",
     ];
     Ok(Output::new(&args.output).table(&header, &rows, &json!(views))?)
+}
+
+fn queue_row(view: &QueueView) -> Vec<String> {
+    let QueueCounts {
+        sent,
+        ready,
+        delayed,
+        in_flight,
+        moving,
+        done,
+        dead_lettered,
+    } = view.counts;
+    vec![
+        view.name.to_string(),
+        ready.to_string(),
+        delayed.to_string(),
+        in_flight.to_string(),
+        moving.to_string(),
+        done.saturating_sub(dead_lettered).to_string(),
+        dead_lettered.to_string(),
+        sent.to_string(),
+    ]
 }

@@ -109,14 +109,7 @@ pub async fn run(args: ChannelsArgs) -> anyhow::Result<()> {
                 by: None,
             };
             let result = http.call(|admin| admin.test_channels(&request)).await?;
-            let row = |delivery: &TestDelivery| {
-                vec![
-                    printable(&delivery.to),
-                    printable(&delivery.status),
-                    printable(delivery.reason.as_deref().unwrap_or_default()),
-                ]
-            };
-            let rows: Vec<_> = result.deliveries.iter().map(row).collect();
+            let rows: Vec<_> = result.deliveries.iter().map(delivery_row).collect();
             Output::new(&common.output).table(
                 &["TO", "STATUS", "REASON"],
                 &rows,
@@ -127,4 +120,12 @@ pub async fn run(args: ChannelsArgs) -> anyhow::Result<()> {
         }
         ChannelsCommand::Remove(name) => name.remove(Channels).await,
     }
+}
+
+fn delivery_row(delivery: &TestDelivery) -> Vec<String> {
+    vec![
+        printable(&delivery.to),
+        printable(&delivery.status),
+        printable(delivery.reason.as_deref().unwrap_or_default()),
+    ]
 }

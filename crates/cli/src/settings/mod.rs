@@ -80,27 +80,28 @@ pub async fn list(args: &AdminArgs, kind: SettingKind) -> anyhow::Result<()> {
 }
 
 fn print(args: &AdminArgs, views: &[SettingView]) -> anyhow::Result<()> {
-    let row = |view: &SettingView| {
-        let fields = view
-            .value
-            .as_object()
-            .into_iter()
-            .flatten()
-            .filter(|(_, value)| !value.is_null());
-        let fields: Vec<_> = fields
-            .map(|(name, value)| format!("{name}={value}"))
-            .collect();
-        let error = view
-            .error
-            .as_ref()
-            .map(|error| format!("ERROR: {error}; "))
-            .unwrap_or_default();
-        [&view.name, &view.source, &(error + &fields.join(" "))]
-            .map(|cell| printable(cell.as_bytes()))
-            .to_vec()
-    };
-    let rows: Vec<_> = views.iter().map(row).collect();
+    let rows: Vec<_> = views.iter().map(setting_row).collect();
     Ok(Output::new(&args.output).table(&["NAME", "SOURCE", "SETTINGS"], &rows, &json!(views))?)
+}
+
+fn setting_row(view: &SettingView) -> Vec<String> {
+    let fields = view
+        .value
+        .as_object()
+        .into_iter()
+        .flatten()
+        .filter(|(_, value)| !value.is_null());
+    let fields: Vec<_> = fields
+        .map(|(name, value)| format!("{name}={value}"))
+        .collect();
+    let error = view
+        .error
+        .as_ref()
+        .map(|error| format!("ERROR: {error}; "))
+        .unwrap_or_default();
+    [&view.name, &view.source, &(error + &fields.join(" "))]
+        .map(|cell| printable(cell.as_bytes()))
+        .to_vec()
 }
 
 /// Returns the secret in a file, if one is named.

@@ -496,21 +496,10 @@ impl Supervisor {
 fn start_watchdog(
     services: &mut [ChildService],
 ) -> std::io::Result<Option<(usize, SupervisorWatchdog)>> {
-    let parse = |service: &ChildService| {
-        let args = service.args();
-        if args[0] != "consumer" {
-            return None;
-        }
-        let command = ConsumerArgs::augment_args(clap::Command::new("consumer"));
-        let matches = LogArgs::augment_args(command)
-            .try_get_matches_from(args)
-            .ok()?;
-        ConsumerArgs::from_arg_matches(&matches).ok()
-    };
     let consumer = services
         .iter()
         .enumerate()
-        .find_map(|(index, service)| Some((index, parse(service)?)));
+        .find_map(|(index, service)| Some((index, parse_consumer_args(service)?)));
     let Some((index, args)) = consumer else {
         return Ok(None);
     };
@@ -519,6 +508,19 @@ fn start_watchdog(
     services[index].stdin = Some(watchdog.consumer_stdin()?);
     services[index].add_args(["--supervised".to_owned()]);
     Ok(Some((index, watchdog)))
+}
+
+/// Returns the settings of a service, if it is a consumer and they can be parsed.
+fn parse_consumer_args(service: &ChildService) -> Option<ConsumerArgs> {
+    let args = service.args();
+    if args[0] != "consumer" {
+        return None;
+    }
+    let command = ConsumerArgs::augment_args(clap::Command::new("consumer"));
+    let matches = LogArgs::augment_args(command)
+        .try_get_matches_from(args)
+        .ok()?;
+    ConsumerArgs::from_arg_matches(&matches).ok()
 }
 
 /// Whether a broker responds at this address. A broker that requires authentication would refuse a PING and record that
