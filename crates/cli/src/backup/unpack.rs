@@ -222,9 +222,12 @@ fn extract(
         let is_serve = !target.is_given() && !dir.join(IDENTITY_FILE).exists();
         let broker_dir = staging.join(if is_serve { "data" } else { "" });
         restore = Some(cluster::unpack(entries, &broker_dir, target)?);
-    } else if target.is_given() {
-        bail!("it is a copy of directories, which keeps their brokers: omit --node-id and --peers");
     } else {
+        if target.is_given() {
+            bail!(
+                "it is a copy of directories, which keeps their brokers: omit --node-id and --peers"
+            );
+        }
         for entry in entries {
             entry?.unpack_in(staging)?;
         }

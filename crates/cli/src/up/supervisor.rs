@@ -259,39 +259,45 @@ impl Supervisor {
 
     /// Decides what to do after a service has ended.
     fn on_exit(&mut self, index: usize, name: &str, exit_reason: &ExitReason, now_ms: u64) {
-        let is_starting = matches!(self.phase, SupervisorPhase::Starting { .. });
-        let may_stop = !self.keeps_consumer || self.services[index].stage == STAGE_CONSUMERS;
         if self.is_stopping() {
             self.log(&format!("{name} {exit_reason}"));
-        } else if is_starting && !self.keeps_consumer && !self.can_start_without(index) {
+            return;
+        }
+
+        let is_starting = matches!(self.phase, SupervisorPhase::Starting { .. });
+        if is_starting && !self.keeps_consumer && !self.can_start_without(index) {
             self.log(&format!(
                 "{name} {exit_reason} before it was ready: see its last lines"
             ));
             self.stop(EXIT_FAILED, now_ms);
-        } else if may_stop && exit_reason.code() == Some(i32::from(EXIT_USAGE)) {
+            return;
+        }
+
+        let may_stop = !self.keeps_consumer || self.services[index].stage == STAGE_CONSUMERS;
+        if may_stop && exit_reason.code() == Some(i32::from(EXIT_USAGE)) {
             // The settings of the process are wrong, so it would fail again after a restart.
             self.log(&format!(
                 "{name} {exit_reason}: its settings are wrong, see its last lines"
             ));
             self.stop(EXIT_FAILED, now_ms);
-        } else {
-            // One kill of a process that was working is no outage, because it is restarted at once.
-            let is_failing =
-                exit_reason.code().is_some() || exit_reason.uptime_ms(now_ms) < STARTED_AFTER_MS;
-            if let Some((_, watchdog)) = &self.watchdog
-                && self.is_dependency(&self.services[index])
-                && is_failing
-            {
-                let error = format!(
-                    "this host is not monitored, because {name} {exit_reason}: see the log"
-                );
-                watchdog.set_dependency_error(Some(error));
-            }
-
-            let wait = self.services[index].schedule_restart(exit_reason, now_ms);
-            let text = format!("{name} {exit_reason}; it is started again in {wait:?}");
-            self.report_failure(index, &text);
+            return;
         }
+
+        // One kill of a process that was working is no outage, because it is restarted at once.
+        let is_failing =
+            exit_reason.code().is_some() || exit_reason.uptime_ms(now_ms) < STARTED_AFTER_MS;
+        if let Some((_, watchdog)) = &self.watchdog
+            && self.is_dependency(&self.services[index])
+            && is_failing
+        {
+            let error =
+                format!("this host is not monitored, because {name} {exit_reason}: see the log");
+            watchdog.set_dependency_error(Some(error));
+        }
+
+        let wait = self.services[index].schedule_restart(exit_reason, now_ms);
+        let text = format!("{name} {exit_reason}; it is started again in {wait:?}");
+        self.report_failure(index, &text);
     }
 
     /// Whether the consumer lacks samples while this service is down.

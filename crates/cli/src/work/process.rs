@@ -176,12 +176,20 @@ impl LastLine {
         for &byte in part {
             if matches!(byte, b'\n' | b'\r') {
                 self.is_complete = true;
-            } else if (self.is_complete || self.bytes.is_empty()) && byte.is_ascii_whitespace() {
-                // Leading whitespace is skipped, so that a blank line does not replace the previous line.
-            } else if std::mem::take(&mut self.is_complete) {
+                continue;
+            }
+
+            // Leading whitespace is skipped, so that a blank line does not replace the previous line.
+            let is_line_start = self.is_complete || self.bytes.is_empty();
+            if is_line_start && byte.is_ascii_whitespace() {
+                continue;
+            }
+
+            if self.is_complete {
+                self.is_complete = false;
                 self.bytes.clear();
-                self.bytes.push(byte);
-            } else if self.bytes.len() < REASON_BYTES_MAX {
+            }
+            if self.bytes.len() < REASON_BYTES_MAX {
                 self.bytes.push(byte);
             }
         }
