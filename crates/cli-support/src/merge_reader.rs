@@ -126,11 +126,20 @@ pub struct MergeReader {
     opened_ms: u64,
 }
 
+/// A record of a [`MergeReader`].
+#[derive(Debug)]
+pub struct MergedRecord {
+    /// When it arrived, in Unix milliseconds.
+    pub arrival_ms: u64,
+    /// The record.
+    pub message: Message,
+}
+
 struct PartitionCursor {
     id: PartitionId,
     next: Offset,
     end: Offset,
-    buffered: VecDeque<(u64, Message)>,
+    buffered: VecDeque<MergedRecord>,
     max_timestamp_ms: u64,
 }
 
@@ -185,8 +194,8 @@ impl MergeReader {
         Ok(reader)
     }
 
-    /// Returns the next record and the time at which it arrived, in Unix milliseconds. Returns `None` at the end.
-    pub async fn next(&mut self) -> anyhow::Result<Option<(u64, Message)>> {
+    /// Returns the next record, or `None` at the end.
+    pub async fn next(&mut self) -> anyhow::Result<Option<MergedRecord>> {
         while let Some(mut cursor) = self.pending.pop() {
             while cursor.buffered.is_empty() && cursor.next < cursor.end {
                 let (messages, next) =
@@ -203,13 +212,14 @@ impl MergeReader {
                     if message.offset < cursor.end {
                         let time_ms = plausible_time(&message).unwrap_or_default();
                         cursor.max_timestamp_ms = cursor.max_timestamp_ms.max(time_ms);
-                        cursor
-                            .buffered
-                            .push_back((cursor.max_timestamp_ms, message));
+                        cursor.buffered.push_back(MergedRecord {
+                            arrival_ms: cursor.max_timestamp_ms,
+                            message,
+                        });
                     }
                 }
             }
-            if let Some(&(arrival_ms, _)) = cursor.buffered.front() {
+            if let Some(&MergedRecord { arrival_ms, .. }) = cursor.buffered.front() {
                 self.ready.insert((arrival_ms, cursor.id), cursor);
             }
         }

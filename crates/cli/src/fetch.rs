@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use aklight_cli_support::connect::{BrokerListArgs, block_on};
 use aklight_cli_support::merge_reader::{
-    EndTime, MergeReader, StartPosition, parse_end, parse_time,
+    EndTime, MergeReader, MergedRecord, StartPosition, parse_end, parse_time,
 };
 use aklight_cli_support::output::{Format, Output, OutputArgs};
 use aklight_client::{Client, FetchRequest, FetchResponse};
@@ -94,7 +94,11 @@ async fn print_range(args: &FetchArgs, from: StartPosition) -> anyhow::Result<()
     let mut reader = MergeReader::open(client, &args.pattern, from, None).await?;
     let mut output = Output::new(&args.output);
     let mut records = 0;
-    while let Some((arrival_ms, message)) = reader.next().await? {
+    while let Some(MergedRecord {
+        arrival_ms,
+        message,
+    }) = reader.next().await?
+    {
         if to.is_some_and(|to| arrival_ms > to) {
             break;
         }

@@ -86,8 +86,8 @@ async fn print_records(args: &TailArgs) -> anyhow::Result<u8> {
     if let Some(from) = history {
         let ends = start_offsets(&mut live).await?;
         let mut reader = MergeReader::open(client, &args.pattern, from, Some(&ends)).await?;
-        while let Some((_, message)) = reader.next().await? {
-            output.record(&message)?;
+        while let Some(record) = reader.next().await? {
+            output.record(&record.message)?;
         }
     } else {
         client.quit().await?;

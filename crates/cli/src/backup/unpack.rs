@@ -278,12 +278,18 @@ fn swap_in(dir: &Path, staging: &Path, replaced: &Path, brokers: &[PathBuf]) -> 
     })
 }
 
+/// A rename that a failed restore must undo.
+struct MovedFile {
+    from: PathBuf,
+    to: PathBuf,
+}
+
 /// Moves files back to where they were, in reverse order. Returns the number of files that could not be moved.
-fn move_back(moved: &[(PathBuf, PathBuf)]) -> usize {
+fn move_back(moved: &[MovedFile]) -> usize {
     moved
         .iter()
         .rev()
-        .filter(|(from, to)| fs::rename(to, from).is_err())
+        .filter(|file| fs::rename(&file.to, &file.from).is_err())
         .count()
 }
 
@@ -314,12 +320,12 @@ fn move_all(
     staging: &Path,
     replaced: &Path,
     brokers: &[PathBuf],
-    moved: &mut Vec<(PathBuf, PathBuf)>,
+    moved: &mut Vec<MovedFile>,
 ) -> io::Result<()> {
     fs::create_dir(replaced)?;
     let mut move_file = |from: PathBuf, to: PathBuf| {
         fs::rename(&from, &to)?;
-        moved.push((from, to));
+        moved.push(MovedFile { from, to });
         Ok::<_, io::Error>(())
     };
     let dirs = brokers

@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::ops::RangeInclusive;
 
-use aklight_cli_support::merge_reader::{MergeReader, StartPosition};
+use aklight_cli_support::merge_reader::{MergeReader, MergedRecord, StartPosition};
 use aklight_client::{Client, ConnectionPool, HistoryRequest};
 use aklight_common::budget::Budget;
 use aklight_common::{PartitionOffsets, Pattern, Topic, series};
@@ -55,7 +55,7 @@ pub async fn replay(
     let from_ms = match from {
         StartPosition::Time(ms) => ms,
         StartPosition::Offset(0) => 0,
-        _ => next.as_ref().map_or(now_ms, |(ms, _)| *ms),
+        _ => next.as_ref().map_or(now_ms, |record| record.arrival_ms),
     };
     let days = pool
         .days()
@@ -83,15 +83,22 @@ pub async fn replay(
     for window in windows.into_iter().chain([None]) {
         progress.inc(1);
         let mut records = Vec::new();
-        while let Some((at_ms, message)) =
-            next.take_if(|(ms, _)| window.as_ref().is_none_or(|window| *ms <= *window.end()))
-        {
+        while let Some(MergedRecord {
+            arrival_ms,
+            message,
+        }) = next.take_if(|record| {
+            window
+                .as_ref()
+                .is_none_or(|window| record.arrival_ms <= *window.end())
+        }) {
             let is_stored = STORED_PREFIXES
                 .iter()
                 .any(|prefix| message.topic.as_str().starts_with(prefix));
             if !is_stored {
-                first_in_log.entry(message.topic.clone()).or_insert(at_ms);
-                records.push((at_ms, message.topic, message.payload.to_vec()));
+                first_in_log
+                    .entry(message.topic.clone())
+                    .or_insert(arrival_ms);
+                records.push((arrival_ms, message.topic, message.payload.to_vec()));
             }
             next = log.next().await?;
         }

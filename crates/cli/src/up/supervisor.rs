@@ -105,8 +105,7 @@ pub struct Supervisor {
     /// From this time on, a second signal to stop (such as Ctrl-C) kills all processes at once.
     force_kill_from_ms: u64,
     exit_code: u8,
-    /// The index of the consumer in `services`, and its watchdog.
-    watchdog: Option<(usize, SupervisorWatchdog)>,
+    consumer: Option<WatchedConsumer>,
     /// Whether the consumer must run whatever happens to the other processes, so that it can report their failure.
     pub keeps_consumer: bool,
     /// Whether SIGHUP makes the consumer read its rules again, as for a service. Otherwise it means that the terminal
@@ -134,7 +133,7 @@ impl Supervisor {
         let signals = SignalFd::with_flags(&mask, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)
             .context("signals cannot be waited for")?;
         // Its threads must inherit the blocked signals.
-        let watchdog = start_watchdog(&mut services).context("the watchdog cannot be started")?;
+        let consumer = start_watchdog(&mut services).context("the watchdog cannot be started")?;
         let width = services
             .iter()
             .map(|service| service.name.len())
@@ -155,7 +154,7 @@ impl Supervisor {
             },
             force_kill_from_ms: 0,
             exit_code: EXIT_SUCCESS,
-            watchdog,
+            consumer,
             keeps_consumer: false,
             reloads_on_hangup: false,
         })
@@ -286,7 +285,7 @@ impl Supervisor {
         // One kill of a process that was working is no outage, because it is restarted at once.
         let is_failing =
             exit_reason.code().is_some() || exit_reason.uptime_ms(now_ms) < STARTED_AFTER_MS;
-        if let Some((_, watchdog)) = &self.watchdog
+        if let Some(WatchedConsumer { watchdog, .. }) = &self.consumer
             && self.is_dependency(&self.services[index])
             && is_failing
         {
@@ -308,10 +307,10 @@ impl Supervisor {
 
     /// Prints why service `index` does not run, and passes that to the watchdog if the service is the consumer.
     fn report_failure(&mut self, index: usize, text: &str) {
-        if let Some((consumer, watchdog)) = &self.watchdog
-            && *consumer == index
+        if let Some(consumer) = &self.consumer
+            && consumer.index == index
         {
-            watchdog.set_process_error(text.to_owned());
+            consumer.watchdog.set_process_error(text.to_owned());
         }
         self.log(text);
     }
@@ -389,7 +388,7 @@ impl Supervisor {
                     .iter()
                     .filter(|service| self.is_dependency(service));
                 if dependencies.all(|service| service.uptime_ms(now_ms) >= STARTED_AFTER_MS)
-                    && let Some((_, watchdog)) = &self.watchdog
+                    && let Some(WatchedConsumer { watchdog, .. }) = &self.consumer
                 {
                     watchdog.set_dependency_error(None);
                 }
@@ -497,11 +496,16 @@ impl Supervisor {
     }
 }
 
+/// The consumer among the services, with its watchdog.
+struct WatchedConsumer {
+    /// The index in the list of services.
+    index: usize,
+    watchdog: SupervisorWatchdog,
+}
+
 /// Starts the watchdog for the consumer among `services`. Returns `None` if the consumer's settings cannot be parsed:
 /// the consumer then reports that itself.
-fn start_watchdog(
-    services: &mut [ChildService],
-) -> std::io::Result<Option<(usize, SupervisorWatchdog)>> {
+fn start_watchdog(services: &mut [ChildService]) -> std::io::Result<Option<WatchedConsumer>> {
     let consumer = services
         .iter()
         .enumerate()
@@ -513,7 +517,7 @@ fn start_watchdog(
     let watchdog = SupervisorWatchdog::start(&args)?;
     services[index].stdin = Some(watchdog.consumer_stdin()?);
     services[index].add_args(["--supervised".to_owned()]);
-    Ok(Some((index, watchdog)))
+    Ok(Some(WatchedConsumer { index, watchdog }))
 }
 
 /// Returns the settings of a service, if it is a consumer and they can be parsed.
