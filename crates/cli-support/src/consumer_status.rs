@@ -22,6 +22,9 @@ use crate::output::printable;
 /// clock is wrong.
 const HEARTBEAT_WAIT: Duration = Duration::from_secs(6);
 
+/// How often to look for that record. It is short beside the four seconds between two heartbeats.
+const HEARTBEAT_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
 /// A consumer, as described by its newest record.
 #[derive(Debug, Clone)]
 pub struct ConsumerInfo {
@@ -175,6 +178,6 @@ pub async fn fetch_consumers(client: &mut Client) -> anyhow::Result<Vec<Consumer
             return Ok(consumers);
         }
         first_poll.get_or_insert(consumers);
-        tokio::time::sleep(Duration::from_millis(500)).await;
+        tokio::time::sleep(HEARTBEAT_POLL_INTERVAL).await;
     }
 }

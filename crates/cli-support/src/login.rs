@@ -91,7 +91,7 @@ fn with_secret(login: Login, secrets: &ClusterSecrets) -> Login {
 /// Derives a login from a cluster secret that is stored on this host. Returns `None` unless all `addresses` are
 /// loopback addresses and one of these brokers uses that secret.
 async fn from_local_secret(addresses: &[String]) -> Option<Login> {
-    let found = find_secrets().ok()?;
+    let local_secrets = find_secrets().ok()?;
     for address in addresses {
         let mut resolved = lookup_host(address).await.ok()?;
         if !resolved.all(|socket_address| socket_address.ip().is_loopback()) {
@@ -100,7 +100,7 @@ async fn from_local_secret(addresses: &[String]) -> Option<Login> {
     }
 
     for address in addresses {
-        for (file, secrets) in &found {
+        for (file, secrets) in &local_secrets {
             let login = with_secret(Login::default(), secrets);
             let config = ClientConfig {
                 login,
@@ -132,22 +132,22 @@ pub fn find_secrets() -> anyhow::Result<Vec<(PathBuf, ClusterSecrets)>> {
         .collect();
     files.dedup();
 
-    let mut found = Vec::new();
+    let mut local_secrets = Vec::new();
     let mut tried = Vec::new();
     for file in files {
         match ClusterSecrets::read(&file) {
-            Ok(Some(secrets)) => found.push((file, secrets)),
+            Ok(Some(secrets)) => local_secrets.push((file, secrets)),
             Ok(None) => tried.push(format!("{} does not exist", file.display())),
             Err(error) => tried.push(error.to_string()),
         }
     }
 
     ensure!(
-        !found.is_empty(),
+        !local_secrets.is_empty(),
         "no secret was found ({}): name it with --cluster-secret-file",
         tried.join("; ")
     );
-    Ok(found)
+    Ok(local_secrets)
 }
 
 /// Whether a command has failed because it could not log in. Such an error is not retryable.

@@ -66,7 +66,7 @@ enum ContextCommand {
 )]
 pub fn run(args: &ContextArgs) -> anyhow::Result<()> {
     let mut file = ContextFile::read()?;
-    let done = match &args.command {
+    let confirmation = match &args.command {
         ContextCommand::List => return list(&file, &args.output),
         ContextCommand::Add {
             name,
@@ -110,7 +110,7 @@ pub fn run(args: &ContextArgs) -> anyhow::Result<()> {
         std::fs::create_dir_all(dir).with_context(write_error)?;
     }
     client_keys::replace(&path, &text).with_context(write_error)?;
-    args.output.done(&done)
+    args.output.done(&confirmation)
 }
 
 fn list(file: &ContextFile, output: &OutputArgs) -> anyhow::Result<()> {

@@ -140,8 +140,8 @@ impl SecretFileArgs {
                 eprintln!("using the secret in {}", file.display());
                 Ok((file, secrets))
             }
-            Err(found) => {
-                let files: Vec<_> = found
+            Err(candidates) => {
+                let files: Vec<_> = candidates
                     .iter()
                     .map(|(file, _)| file.to_string_lossy())
                     .collect();

@@ -549,7 +549,7 @@ fn format_retention_size(view: &StreamView) -> String {
 /// Formats the ids as ranges, as in `4-7,12`.
 fn format_partition_ids(partitions: &[StreamPartitionView]) -> String {
     let ranges = partitions
-        .chunk_by(|one, next| one.id + 1 == next.id)
+        .chunk_by(|previous, next| previous.id + 1 == next.id)
         .map(|range| match range {
             [first, .., last] => format!("{}-{}", first.id, last.id),
             _ => range[0].id.to_string(),

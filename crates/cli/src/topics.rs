@@ -111,17 +111,17 @@ async fn list(args: &ListArgs) -> anyhow::Result<()> {
     client.quit().await?;
     let rows: Vec<_> = topics
         .iter()
-        .map(|info| {
+        .map(|listed| {
             vec![
-                printable(info.topic.as_str().as_bytes()),
-                info.records.to_string(),
+                printable(listed.topic.as_str().as_bytes()),
+                listed.records.to_string(),
             ]
         })
         .collect();
 
     let json: Vec<_> = topics
         .iter()
-        .map(|info| json!({ "topic": info.topic.as_str(), "records": info.records }))
+        .map(|listed| json!({ "topic": listed.topic.as_str(), "records": listed.records }))
         .collect();
     Ok(Output::new(&args.output).table(&["TOPIC", "RECORDS"], &rows, &json.into())?)
 }
@@ -168,7 +168,7 @@ impl NameArgs {
             .topics(&pattern)
             .await?
             .first()
-            .map(|info| info.records);
+            .map(|listed| listed.records);
         if records.is_none() && stream.topics != [topic.as_str()] {
             check_kafka_name(&mut client, &pattern).await?;
             anyhow::bail!("there is no topic {topic}: `aklight topics list` shows all topics");

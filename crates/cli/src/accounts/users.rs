@@ -193,9 +193,11 @@ async fn logout(args: &LogoutArgs) -> anyhow::Result<()> {
     for id in ids {
         http.call(|admin| admin.end_session(&id)).await?;
     }
-    let done = match name {
+    let confirmation = match name {
         Some(name) => format!("All sessions of {name} are ended."),
         None => "The session is ended.".to_owned(),
     };
-    common.output.print(&json!({ "done": done }), &done)
+    common
+        .output
+        .print(&json!({ "done": confirmation }), &confirmation)
 }

@@ -22,9 +22,9 @@ const DEPTH_MAX: usize = 2;
 
 /// Returns the paths of the brokers' directories, sorted and relative to `dir`.
 pub fn broker_dirs(dir: &Path) -> io::Result<Vec<PathBuf>> {
-    let mut found = Vec::new();
-    find_brokers(dir, Path::new(""), DEPTH_MAX, &mut found)?;
-    Ok(found)
+    let mut brokers = Vec::new();
+    find_brokers(dir, Path::new(""), DEPTH_MAX, &mut brokers)?;
+    Ok(brokers)
 }
 
 /// Checks that this release reads the directories of all brokers in `dir`. Nothing is written.
@@ -40,12 +40,12 @@ fn find_brokers(
     dir: &Path,
     relative: &Path,
     depth: usize,
-    found: &mut Vec<PathBuf>,
+    brokers: &mut Vec<PathBuf>,
 ) -> io::Result<()> {
     let current = dir.join(relative);
     let names = entry_names(&current)?;
     if names.iter().any(|name| is_data_entry(name)) {
-        found.push(relative.to_owned());
+        brokers.push(relative.to_owned());
         return Ok(());
     }
     if depth == 0 {
@@ -55,7 +55,7 @@ fn find_brokers(
     for name in names {
         let is_candidate = name == "data" || name.starts_with("broker");
         if is_candidate && current.join(&name).is_dir() {
-            find_brokers(dir, &relative.join(name), depth - 1, found)?;
+            find_brokers(dir, &relative.join(name), depth - 1, brokers)?;
         }
     }
     Ok(())

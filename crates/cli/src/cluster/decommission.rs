@@ -157,12 +157,12 @@ fn check_cluster(http: &HttpSession, view: &ClusterView, cluster: &str) -> anyho
 }
 
 fn describe_progress(view: &ClusterView, broker: u64) -> String {
-    let held: Vec<_> = view
+    let remaining: Vec<_> = view
         .groups
         .iter()
         .filter(|group| group.voters.contains(&broker))
         .collect();
-    let moving: Vec<_> = held
+    let moving: Vec<_> = remaining
         .iter()
         .filter_map(|group| {
             Some(format!(
@@ -172,12 +172,16 @@ fn describe_progress(view: &ClusterView, broker: u64) -> String {
         })
         .take(LISTED_MOVES_MAX)
         .collect();
-    let mut text = format!("replicas left on broker {broker}: {}", held.len());
+    let mut text = format!("replicas left on broker {broker}: {}", remaining.len());
     if !moving.is_empty() {
         text += &format!("; being copied: {}", moving.join(", "));
     }
 
-    match held.iter().filter(|group| group.leader.is_none()).count() {
+    match remaining
+        .iter()
+        .filter(|group| group.leader.is_none())
+        .count()
+    {
         0 => text,
         count => format!("{text}; {count} wait for a leader"),
     }

@@ -20,9 +20,10 @@ use clap::Args;
 use nix::unistd::{AccessFlags, access};
 use serde_json::json;
 
-/// How many seconds the command waits for a consumer that has just started to evaluate its first record. A consumer
-/// reports its status every four seconds.
-const CONSUMER_START_SECONDS: u32 = 12;
+/// How often the command asks whether a consumer that has just started has evaluated its first record, and the time
+/// between two such requests. A consumer reports its status every four seconds.
+const CONSUMER_POLLS_MAX: u32 = 12;
+const CONSUMER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A request that takes this long can make a correct clock appear wrong.
 const CLOCK_LATENCY_MAX: Duration = Duration::from_secs(2);
@@ -85,11 +86,11 @@ fn format_finding(finding: &Finding) -> String {
 async fn collect(http: &mut HttpSession) -> anyhow::Result<Vec<Finding>> {
     let cluster = http.query(|admin| admin.cluster()).await?;
     let mut view = fetch_diagnostics(http).await?;
-    for _ in 0..CONSUMER_START_SECONDS {
+    for _ in 0..CONSUMER_POLLS_MAX {
         if !view.is_consumer_starting {
             break;
         }
-        tokio::time::sleep(Duration::from_secs(1)).await;
+        tokio::time::sleep(CONSUMER_POLL_INTERVAL).await;
         view = fetch_diagnostics(http).await?;
     }
 

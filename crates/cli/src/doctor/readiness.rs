@@ -60,7 +60,8 @@ async fn fetch_reasons(address: &str) -> reqwest::Result<Vec<String>> {
         .collect();
 
     // A reason is repeated for each partition, with details in parentheses.
-    let similar = reasons.chunk_by(|one, next| one.split('(').next() == next.split('(').next());
+    let similar =
+        reasons.chunk_by(|previous, next| previous.split('(').next() == next.split('(').next());
     let describe = |lines: &[&str]| match lines.len() - 1 {
         0 => printable(lines[0].as_bytes()),
         more => format!(

@@ -160,7 +160,7 @@ fn row_patterns(rules: &RuleSet, scope: &Pattern) -> anyhow::Result<Vec<Pattern>
     for pattern in std::iter::once(&samples).chain(rule_patterns) {
         if let Some(in_metrics) = pattern.intersection(&metrics)
             && let Some(needed) = in_metrics.intersection(scope)
-            && !patterns.iter().any(|known| known.covers(&needed))
+            && !patterns.iter().any(|listed| listed.covers(&needed))
         {
             patterns.push(needed);
         }

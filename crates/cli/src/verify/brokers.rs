@@ -211,7 +211,7 @@ fn partition_info(cluster: &ClusterInfo, partition: PartitionId) -> Option<Parti
     cluster
         .partitions
         .iter()
-        .find(|found| found.id == partition)
+        .find(|listed| listed.id == partition)
         .copied()
 }
 
