@@ -256,7 +256,7 @@ pub async fn run(args: &StreamArgs) -> anyhow::Result<()> {
                 };
                 Ok(format!(
                     "Delete the stream {name} with {}{history}?",
-                    stream.count_records(None, None).await?
+                    stream.count_records(RecordScope::default()).await?
                 ))
             };
             confirmation.ask(prompt).await?;
@@ -277,12 +277,19 @@ pub async fn run(args: &StreamArgs) -> anyhow::Result<()> {
     }
 }
 
+/// The records of a stream that a deletion removes. The default is all of them.
+#[derive(Clone, Copy, Default)]
+struct RecordScope {
+    partition: Option<u32>,
+    /// The offset of the first record that stays.
+    before: Option<u64>,
+}
+
 impl NameArgs {
     /// Describes how many records a deletion would remove. Offsets overstate that, because compaction leaves gaps.
     async fn count_records(
         &self,
-        partition: Option<u32>,
-        before: Option<u64>,
+        RecordScope { partition, before }: RecordScope,
     ) -> anyhow::Result<String> {
         let view = self
             .common
@@ -290,12 +297,14 @@ impl NameArgs {
             .any_broker()
             .call(|admin| admin.stream(&self.name))
             .await?;
-        let before = before.unwrap_or(u64::MAX);
         let count: u64 = view
             .partitions
             .iter()
             .filter(|listed| partition.is_none_or(|id| id == listed.id))
-            .map(|partition| partition.end.min(before).saturating_sub(partition.start))
+            .map(|listed| {
+                let end = before.map_or(listed.end, |before| before.min(listed.end));
+                end.saturating_sub(listed.start)
+            })
             .sum();
         Ok(format!("up to {count} records"))
     }
@@ -339,7 +348,10 @@ async fn set(args: &SetArgs) -> anyhow::Result<()> {
 
 async fn delete_records(args: &DeleteRecordsArgs) -> anyhow::Result<()> {
     let NameArgs { name, common } = &args.stream;
-    let count = args.stream.count_records(args.partition, args.before);
+    let count = args.stream.count_records(RecordScope {
+        partition: args.partition,
+        before: args.before,
+    });
     args.confirmation
         .ask(async { Ok(format!("Delete {} of {name}?", count.await?)) })
         .await?;

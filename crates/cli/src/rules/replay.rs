@@ -103,20 +103,10 @@ pub async fn replay(
             next = log.next().await?;
         }
 
-        let mut rows = BTreeMap::new();
-        if let Some(window) = &window {
-            for pattern in &patterns {
-                let request = HistoryRequest::new(
-                    pattern.clone(),
-                    window.clone(),
-                    HistoryScope::Before(PartitionOffsets::default()),
-                );
-                for (topic, ms, payload) in pool.history(&request).await? {
-                    rows.insert((ms, topic), payload);
-                }
-            }
-        }
-
+        let mut rows = match &window {
+            Some(window) => fetch_rows(pool, &patterns, window).await?,
+            None => BTreeMap::new(),
+        };
         rows.retain(|(ms, topic), _| first_in_log.get(topic).is_none_or(|first_ms| ms < first_ms));
         records.extend(
             rows.into_iter()
@@ -149,6 +139,26 @@ pub async fn replay(
 
     report.alerts.sort_by_key(|event| event.alert.at_ms);
     Ok(report)
+}
+
+/// Returns the payloads of the rows in a window, by their time and topic. A row that matches two patterns appears once.
+async fn fetch_rows(
+    pool: &ConnectionPool,
+    patterns: &[Pattern],
+    window: &RangeInclusive<u64>,
+) -> anyhow::Result<BTreeMap<(u64, Topic), Vec<u8>>> {
+    let mut rows = BTreeMap::new();
+    for pattern in patterns {
+        let request = HistoryRequest::new(
+            pattern.clone(),
+            window.clone(),
+            HistoryScope::Before(PartitionOffsets::default()),
+        );
+        for (topic, ms, payload) in pool.history(&request).await? {
+            rows.insert((ms, topic), payload);
+        }
+    }
+    Ok(rows)
 }
 
 /// Returns the patterns of the rows that the threshold rules and the labels of containers may need.
