@@ -435,7 +435,7 @@ pub(super) async fn describe(
         let described = refreshed
             .clone()
             .and_then(|()| resource_configs(client, kind, name));
-let (code, text) = admin_code_and_message(&described, INVALID_REQUEST);
+        let (code, text) = admin_code_and_message(&described, INVALID_REQUEST);
         out.i16(code).nullable_string(text).i8(kind).string(name);
 
         let ResourceConfigs {

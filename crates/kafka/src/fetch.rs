@@ -486,7 +486,9 @@ pub(super) async fn list_offsets(
                     Ok(ListedOffset::bound(Offset(0)))
                 }
                 Ok(resolved) if resolved.is_deleted => Ok(ListedOffset::NONE),
-                Ok(resolved) => offset_for_timestamp(&client.handle, &client.server.time_indexes,
+                Ok(resolved) => offset_for_timestamp(
+                    &client.handle,
+                    &client.server.time_indexes,
                     &resolved.pattern,
                     resolved.id,
                     resolved.isolation(isolation),

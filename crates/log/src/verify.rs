@@ -27,9 +27,7 @@ use crate::disk::{Disk, DiskFile};
 use crate::double_write::{DoubleWriteFile, OpenedMetadata};
 use crate::error::OpenError;
 use crate::format::{Batch, BatchKind, BatchStart};
-use crate::scan::{
-BatchCursor, ScanStep, is_known_synced, next_valid_batch, read_rest,
-};
+use crate::scan::{BatchCursor, ScanStep, is_known_synced, next_valid_batch, read_rest};
 use crate::segment::SegmentName;
 use crate::state::LogBounds;
 use crate::watermarks::{CommitHint, LogPosition, decode_position};

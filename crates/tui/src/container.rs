@@ -136,9 +136,9 @@ impl ResourceUsage {
             clock_lag_ms: clock_lag_ms(&newest, arrival_ms),
             interval_ms: newest.interval_ms.unwrap_or_default(),
             cpu: cpu.map(|cpu| CpuSample {
-percent: cpu.value.max(0.0),
-cpus: positive(cpu.cpus as f64),
-limit_cpus: positive(cpu.limit_cpus),
+                percent: cpu.value.max(0.0),
+                cpus: positive(cpu.cpus as f64),
+                limit_cpus: positive(cpu.limit_cpus),
             }),
             memory: memory.map(|memory| MemorySample {
                 percent: memory.value.max(0.0),
@@ -196,27 +196,32 @@ impl MonitoredHost {
         Self {
             usage: ResourceUsage::new(entity, cpu_series),
             fullest_disk: fullest_disk(entity),
-agent_usage: entity.payload::<UsageSample>("cost").map(|cost| AgentUsage {
-cpu_percent: cost.value.max(0.0),
-memory_bytes: cost.bytes as f64,
-}),
+            agent_usage: entity
+                .payload::<UsageSample>("cost")
+                .map(|cost| AgentUsage {
+                    cpu_percent: cost.value.max(0.0),
+                    memory_bytes: cost.bytes as f64,
+                }),
         }
     }
 }
 
 fn fullest_disk(entity: &MonitoredEntity) -> Option<FileSystemUsage> {
     let mut disks = Vec::new();
-for metric in entity.metrics.keys() {
-let mount_point = match metric.strip_prefix("disk/fs/") {
+    for metric in entity.metrics.keys() {
+        let mount_point = match metric.strip_prefix("disk/fs/") {
             Some(level) => unescape(level),
             None if metric == "disk" => "/".to_owned(),
             None => continue,
         };
-let disk: DiskSample = entity.payload(metric).unwrap_or_default();
-let arrival_ms = entity.arrival_ms(metric).unwrap_or_default();
-let is_mounted = entity.last_seen.saturating_sub(arrival_ms) < DISK_EXPIRY_MS;
-if is_mounted && let Some(used_percent) = disk.fs_used_percent {
-disks.push(FileSystemUsage { mount_point, used_percent });
+        let disk: DiskSample = entity.payload(metric).unwrap_or_default();
+        let arrival_ms = entity.arrival_ms(metric).unwrap_or_default();
+        let is_mounted = entity.last_seen.saturating_sub(arrival_ms) < DISK_EXPIRY_MS;
+        if is_mounted && let Some(used_percent) = disk.fs_used_percent {
+            disks.push(FileSystemUsage {
+                mount_point,
+                used_percent,
+            });
         }
     }
     disks
@@ -268,21 +273,23 @@ pub struct ContainerInfo {
 }
 
 impl ContainerInfo {
-fn from_payload(description: &ContainerDescription, clock_lag_ms: i64) -> Self {
-let started_ms = match description.started {
-None | Some(0) => None,
-Some(started_ms) => Some(started_ms.saturating_add_signed(clock_lag_ms)),
+    fn from_payload(description: &ContainerDescription, clock_lag_ms: i64) -> Self {
+        let started_ms = match description.started {
+            None | Some(0) => None,
+            Some(started_ms) => Some(started_ms.saturating_add_signed(clock_lag_ms)),
         };
         Self {
             id: printable(description.id.as_bytes()),
             image: printable_text(description.image.as_deref()),
             started_ms,
-limit_cpus: description.limit_cpus.and_then(positive),
-limit_bytes: description.limit_bytes.and_then(|bytes| positive(bytes as f64)),
-previous_name: printable_text(description.formerly.as_deref()),
-network: printable_text(description.network.as_deref()),
-source: printable_text(description.source.as_deref()),
-service: printable_text(description.service.as_deref()),
+            limit_cpus: description.limit_cpus.and_then(positive),
+            limit_bytes: description
+                .limit_bytes
+                .and_then(|bytes| positive(bytes as f64)),
+            previous_name: printable_text(description.formerly.as_deref()),
+            network: printable_text(description.network.as_deref()),
+            source: printable_text(description.source.as_deref()),
+            service: printable_text(description.service.as_deref()),
         }
     }
 }
@@ -386,8 +393,8 @@ impl Container {
                     .and_then(|pids| pids.limit);
                 numbers.push(MetricValue {
                     descriptor,
-value: amount(&header),
-limit: limit.and_then(|limit| positive(limit as f64)),
+                    value: amount(&header),
+                    limit: limit.and_then(|limit| positive(limit as f64)),
                 });
             }
         }

@@ -222,9 +222,12 @@ fn extract(
         let is_serve = !target.is_given() && !dir.join(IDENTITY_FILE).exists();
         let broker_dir = staging.join(if is_serve { "data" } else { "" });
         restore = Some(cluster::unpack(entries, &broker_dir, target)?);
-    } else if target.is_given() {
-        bail!("it is a copy of directories, which keeps their brokers: omit --node-id and --peers");
     } else {
+        if target.is_given() {
+            bail!(
+                "it is a copy of directories, which keeps their brokers: omit --node-id and --peers"
+            );
+        }
         for entry in entries {
             entry?.unpack_in(staging)?;
         }
@@ -275,12 +278,18 @@ fn swap_in(dir: &Path, staging: &Path, replaced: &Path, brokers: &[PathBuf]) -> 
     })
 }
 
+/// A rename that a failed restore must undo.
+struct MovedFile {
+    from: PathBuf,
+    to: PathBuf,
+}
+
 /// Moves files back to where they were, in reverse order. Returns the number of files that could not be moved.
-fn move_back(moved: &[(PathBuf, PathBuf)]) -> usize {
+fn move_back(moved: &[MovedFile]) -> usize {
     moved
         .iter()
         .rev()
-        .filter(|(from, to)| fs::rename(to, from).is_err())
+        .filter(|file| fs::rename(&file.to, &file.from).is_err())
         .count()
 }
 
@@ -296,17 +305,27 @@ fn create_dir_like(dir: &Path, broker_dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
+/// Whether a restore replaces this entry of a broker's directory. `lock` is not replaced, because this process holds
+/// the lock. `lost+found` belongs to the file system. The cluster's secret stays, because no backup holds it.
+fn is_replaced_in_broker_dir(name: &str) -> bool {
+    let is_kept = matches!(
+        name,
+        "lock" | "lost+found" | aklight_auth::SECRET_FILE | aklight_auth::SETTINGS_SECRET_FILE
+    );
+    data_dir::is_expected_entry(name) && !is_kept
+}
+
 fn move_all(
     dir: &Path,
     staging: &Path,
     replaced: &Path,
     brokers: &[PathBuf],
-    moved: &mut Vec<(PathBuf, PathBuf)>,
+    moved: &mut Vec<MovedFile>,
 ) -> io::Result<()> {
     fs::create_dir(replaced)?;
     let mut move_file = |from: PathBuf, to: PathBuf| {
         fs::rename(&from, &to)?;
-        moved.push((from, to));
+        moved.push(MovedFile { from, to });
         Ok::<_, io::Error>(())
     };
     let dirs = brokers
@@ -319,19 +338,7 @@ fn move_all(
         create_dir_like(dir, &target)?;
         fs::create_dir_all(&old_dir)?;
         let is_broker = broker_dir != Path::new(OFFSETS_DIR);
-        // `lock` is not replaced, because this process holds the lock. `lost+found` is not replaced, because it belongs
-        // to the file system. The cluster's secret stays, because no backup holds it.
-        let is_replaced = |name: &str| {
-            !is_broker
-                || data_dir::is_expected_entry(name)
-                    && !matches!(
-                        name,
-                        "lock"
-                            | "lost+found"
-                            | aklight_auth::SECRET_FILE
-                            | aklight_auth::SETTINGS_SECRET_FILE
-                    )
-        };
+        let is_replaced = |name: &str| !is_broker || is_replaced_in_broker_dir(name);
 
         for name in entry_names(&target)? {
             if is_replaced(&name) {

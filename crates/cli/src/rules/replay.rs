@@ -2,11 +2,14 @@
 //!
 //! Threshold rules get the samples of the series store as rows, and all other records from the log. PromQL rules get
 //! the results of range queries, at the times for which a consumer would have evaluated them.
+//!
+//! The preview of the HTTP API reads differently. It has one rule, so it can take one topic after the other and skip
+//! those that cannot fire. A backtest must merge all topics by time, because the labels of containers change its rules.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::RangeInclusive;
 
-use aklight_cli_support::merge_reader::{MergeReader, StartPosition};
+use aklight_cli_support::merge_reader::{MergeReader, MergedRecord, StartPosition};
 use aklight_client::{Client, ConnectionPool, HistoryRequest};
 use aklight_common::budget::Budget;
 use aklight_common::{PartitionOffsets, Pattern, Topic, series};
@@ -52,7 +55,7 @@ pub async fn replay(
     let from_ms = match from {
         StartPosition::Time(ms) => ms,
         StartPosition::Offset(0) => 0,
-        _ => next.as_ref().map_or(now_ms, |(ms, _)| *ms),
+        _ => next.as_ref().map_or(now_ms, |record| record.arrival_ms),
     };
     let days = pool
         .days()
@@ -80,33 +83,30 @@ pub async fn replay(
     for window in windows.into_iter().chain([None]) {
         progress.inc(1);
         let mut records = Vec::new();
-        while let Some((at_ms, message)) =
-            next.take_if(|(ms, _)| window.as_ref().is_none_or(|window| *ms <= *window.end()))
-        {
+        while let Some(MergedRecord {
+            arrival_ms,
+            message,
+        }) = next.take_if(|record| {
+            window
+                .as_ref()
+                .is_none_or(|window| record.arrival_ms <= *window.end())
+        }) {
             let is_stored = STORED_PREFIXES
                 .iter()
                 .any(|prefix| message.topic.as_str().starts_with(prefix));
             if !is_stored {
-                first_in_log.entry(message.topic.clone()).or_insert(at_ms);
-                records.push((at_ms, message.topic, message.payload.to_vec()));
+                first_in_log
+                    .entry(message.topic.clone())
+                    .or_insert(arrival_ms);
+                records.push((arrival_ms, message.topic, message.payload.to_vec()));
             }
             next = log.next().await?;
         }
 
-        let mut rows = BTreeMap::new();
-        if let Some(window) = &window {
-            for pattern in &patterns {
-                let request = HistoryRequest::new(
-                    pattern.clone(),
-                    window.clone(),
-                    HistoryScope::Before(PartitionOffsets::default()),
-                );
-                for (topic, ms, payload) in pool.history(&request).await? {
-                    rows.insert((ms, topic), payload);
-                }
-            }
-        }
-
+        let mut rows = match &window {
+            Some(window) => fetch_rows(pool, &patterns, window).await?,
+            None => BTreeMap::new(),
+        };
         rows.retain(|(ms, topic), _| first_in_log.get(topic).is_none_or(|first_ms| ms < first_ms));
         records.extend(
             rows.into_iter()
@@ -141,6 +141,26 @@ pub async fn replay(
     Ok(report)
 }
 
+/// Returns the payloads of the rows in a window, by their time and topic. A row that matches two patterns appears once.
+async fn fetch_rows(
+    pool: &ConnectionPool,
+    patterns: &[Pattern],
+    window: &RangeInclusive<u64>,
+) -> anyhow::Result<BTreeMap<(u64, Topic), Vec<u8>>> {
+    let mut rows = BTreeMap::new();
+    for pattern in patterns {
+        let request = HistoryRequest::new(
+            pattern.clone(),
+            window.clone(),
+            HistoryScope::Before(PartitionOffsets::default()),
+        );
+        for (topic, ms, payload) in pool.history(&request).await? {
+            rows.insert((ms, topic), payload);
+        }
+    }
+    Ok(rows)
+}
+
 /// Returns the patterns of the rows that the threshold rules and the labels of containers may need.
 fn row_patterns(rules: &RuleSet, scope: &Pattern) -> anyhow::Result<Vec<Pattern>> {
     let metrics = Pattern::new("metrics/#")?;
@@ -150,7 +170,7 @@ fn row_patterns(rules: &RuleSet, scope: &Pattern) -> anyhow::Result<Vec<Pattern>
     for pattern in std::iter::once(&samples).chain(rule_patterns) {
         if let Some(in_metrics) = pattern.intersection(&metrics)
             && let Some(needed) = in_metrics.intersection(scope)
-            && !patterns.iter().any(|known| known.covers(&needed))
+            && !patterns.iter().any(|listed| listed.covers(&needed))
         {
             patterns.push(needed);
         }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use aklight_cli_support::http::AdminArgs;
 use aklight_cli_support::output::{Output, printable};
 use aklight_protocol::api::SettingKind::Channels;
-use aklight_protocol::api::{ChannelSetting, TestDelivery};
+use aklight_protocol::api::{ChannelSetting, ChannelTest, TestDelivery};
 use clap::{Args, Subcommand};
 use serde_json::json;
 
@@ -100,19 +100,16 @@ pub async fn run(args: ChannelsArgs) -> anyhow::Result<()> {
                 to: args.to,
                 link_url: args.link_url,
             };
-            args.name.add(Channels, &json!(setting)).await
+            args.name.add(Channels, &setting).await
         }
         ChannelsCommand::Test(NameArgs { name, common }) => {
             let http = common.http.any_broker();
-            let result = http.call(|admin| admin.test_channel(&name)).await?;
-            let row = |delivery: &TestDelivery| {
-                vec![
-                    printable(&delivery.to),
-                    printable(&delivery.status),
-                    printable(delivery.reason.as_deref().unwrap_or_default()),
-                ]
+            let request = ChannelTest {
+                channel: Some(name),
+                by: None,
             };
-            let rows: Vec<_> = result.deliveries.iter().map(row).collect();
+            let result = http.call(|admin| admin.test_channels(&request)).await?;
+            let rows: Vec<_> = result.deliveries.iter().map(delivery_row).collect();
             Output::new(&common.output).table(
                 &["TO", "STATUS", "REASON"],
                 &rows,
@@ -123,4 +120,12 @@ pub async fn run(args: ChannelsArgs) -> anyhow::Result<()> {
         }
         ChannelsCommand::Remove(name) => name.remove(Channels).await,
     }
+}
+
+fn delivery_row(delivery: &TestDelivery) -> Vec<String> {
+    vec![
+        printable(&delivery.to),
+        printable(&delivery.status),
+        printable(delivery.reason.as_deref().unwrap_or_default()),
+    ]
 }

@@ -11,7 +11,8 @@ use aklight_cli_support::output::{Output, printable};
 use aklight_protocol::api::{SettingKind, SettingView};
 use anyhow::Context;
 use clap::Args;
-use serde_json::{Value, json};
+use serde::Serialize;
+use serde_json::json;
 
 /// The arguments that name a setting.
 #[derive(Debug, Args)]
@@ -48,7 +49,11 @@ impl NameArgs {
 
 impl NewNameArgs {
     /// Stores the setting. The broker ignores fields that are null.
-    pub async fn add(&self, kind: SettingKind, fields: &Value) -> anyhow::Result<()> {
+    pub async fn add(
+        &self,
+        kind: SettingKind,
+        fields: &(impl Serialize + Sync),
+    ) -> anyhow::Result<()> {
         let NameArgs { name, common } = &self.name;
         let revision = if self.replace { None } else { Some(0) };
         common
@@ -75,27 +80,28 @@ pub async fn list(args: &AdminArgs, kind: SettingKind) -> anyhow::Result<()> {
 }
 
 fn print(args: &AdminArgs, views: &[SettingView]) -> anyhow::Result<()> {
-    let row = |view: &SettingView| {
-        let fields = view
-            .value
-            .as_object()
-            .into_iter()
-            .flatten()
-            .filter(|(_, value)| !value.is_null());
-        let fields: Vec<_> = fields
-            .map(|(name, value)| format!("{name}={value}"))
-            .collect();
-        let error = view
-            .error
-            .as_ref()
-            .map(|error| format!("ERROR: {error}; "))
-            .unwrap_or_default();
-        [&view.name, &view.source, &(error + &fields.join(" "))]
-            .map(|cell| printable(cell.as_bytes()))
-            .to_vec()
-    };
-    let rows: Vec<_> = views.iter().map(row).collect();
+    let rows: Vec<_> = views.iter().map(setting_row).collect();
     Ok(Output::new(&args.output).table(&["NAME", "SOURCE", "SETTINGS"], &rows, &json!(views))?)
+}
+
+fn setting_row(view: &SettingView) -> Vec<String> {
+    let fields = view
+        .value
+        .as_object()
+        .into_iter()
+        .flatten()
+        .filter(|(_, value)| !value.is_null());
+    let fields: Vec<_> = fields
+        .map(|(name, value)| format!("{name}={value}"))
+        .collect();
+    let error = view
+        .error
+        .as_ref()
+        .map(|error| format!("ERROR: {error}; "))
+        .unwrap_or_default();
+    [&view.name, &view.source, &(error + &fields.join(" "))]
+        .map(|cell| printable(cell.as_bytes()))
+        .to_vec()
 }
 
 /// Returns the secret in a file, if one is named.

@@ -105,8 +105,7 @@ pub struct Supervisor {
     /// From this time on, a second signal to stop (such as Ctrl-C) kills all processes at once.
     force_kill_from_ms: u64,
     exit_code: u8,
-    /// The index of the consumer in `services`, and its watchdog.
-    watchdog: Option<(usize, SupervisorWatchdog)>,
+    consumer: Option<WatchedConsumer>,
     /// Whether the consumer must run whatever happens to the other processes, so that it can report their failure.
     pub keeps_consumer: bool,
     /// Whether SIGHUP makes the consumer read its rules again, as for a service. Otherwise it means that the terminal
@@ -134,7 +133,7 @@ impl Supervisor {
         let signals = SignalFd::with_flags(&mask, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)
             .context("signals cannot be waited for")?;
         // Its threads must inherit the blocked signals.
-        let watchdog = start_watchdog(&mut services).context("the watchdog cannot be started")?;
+        let consumer = start_watchdog(&mut services).context("the watchdog cannot be started")?;
         let width = services
             .iter()
             .map(|service| service.name.len())
@@ -155,7 +154,7 @@ impl Supervisor {
             },
             force_kill_from_ms: 0,
             exit_code: EXIT_SUCCESS,
-            watchdog,
+            consumer,
             keeps_consumer: false,
             reloads_on_hangup: false,
         })
@@ -259,39 +258,45 @@ impl Supervisor {
 
     /// Decides what to do after a service has ended.
     fn on_exit(&mut self, index: usize, name: &str, exit_reason: &ExitReason, now_ms: u64) {
-        let is_starting = matches!(self.phase, SupervisorPhase::Starting { .. });
-        let may_stop = !self.keeps_consumer || self.services[index].stage == STAGE_CONSUMERS;
         if self.is_stopping() {
             self.log(&format!("{name} {exit_reason}"));
-        } else if is_starting && !self.keeps_consumer && !self.can_start_without(index) {
+            return;
+        }
+
+        let is_starting = matches!(self.phase, SupervisorPhase::Starting { .. });
+        if is_starting && !self.keeps_consumer && !self.can_start_without(index) {
             self.log(&format!(
                 "{name} {exit_reason} before it was ready: see its last lines"
             ));
             self.stop(EXIT_FAILED, now_ms);
-        } else if may_stop && exit_reason.code() == Some(i32::from(EXIT_USAGE)) {
+            return;
+        }
+
+        let may_stop = !self.keeps_consumer || self.services[index].stage == STAGE_CONSUMERS;
+        if may_stop && exit_reason.code() == Some(i32::from(EXIT_USAGE)) {
             // The settings of the process are wrong, so it would fail again after a restart.
             self.log(&format!(
                 "{name} {exit_reason}: its settings are wrong, see its last lines"
             ));
             self.stop(EXIT_FAILED, now_ms);
-        } else {
-            // One kill of a process that was working is no outage, because it is restarted at once.
-            let is_failing =
-                exit_reason.code().is_some() || exit_reason.uptime_ms(now_ms) < STARTED_AFTER_MS;
-            if let Some((_, watchdog)) = &self.watchdog
-                && self.is_dependency(&self.services[index])
-                && is_failing
-            {
-                let error = format!(
-                    "this host is not monitored, because {name} {exit_reason}: see the log"
-                );
-                watchdog.set_dependency_error(Some(error));
-            }
-
-            let wait = self.services[index].schedule_restart(exit_reason, now_ms);
-            let text = format!("{name} {exit_reason}; it is started again in {wait:?}");
-            self.report_failure(index, &text);
+            return;
         }
+
+        // One kill of a process that was working is no outage, because it is restarted at once.
+        let is_failing =
+            exit_reason.code().is_some() || exit_reason.uptime_ms(now_ms) < STARTED_AFTER_MS;
+        if let Some(WatchedConsumer { watchdog, .. }) = &self.consumer
+            && self.is_dependency(&self.services[index])
+            && is_failing
+        {
+            let error =
+                format!("this host is not monitored, because {name} {exit_reason}: see the log");
+            watchdog.set_dependency_error(Some(error));
+        }
+
+        let wait = self.services[index].schedule_restart(exit_reason, now_ms);
+        let text = format!("{name} {exit_reason}; it is started again in {wait:?}");
+        self.report_failure(index, &text);
     }
 
     /// Whether the consumer lacks samples while this service is down.
@@ -302,10 +307,10 @@ impl Supervisor {
 
     /// Prints why service `index` does not run, and passes that to the watchdog if the service is the consumer.
     fn report_failure(&mut self, index: usize, text: &str) {
-        if let Some((consumer, watchdog)) = &self.watchdog
-            && *consumer == index
+        if let Some(consumer) = &self.consumer
+            && consumer.index == index
         {
-            watchdog.set_process_error(text.to_owned());
+            consumer.watchdog.set_process_error(text.to_owned());
         }
         self.log(text);
     }
@@ -383,7 +388,7 @@ impl Supervisor {
                     .iter()
                     .filter(|service| self.is_dependency(service));
                 if dependencies.all(|service| service.uptime_ms(now_ms) >= STARTED_AFTER_MS)
-                    && let Some((_, watchdog)) = &self.watchdog
+                    && let Some(WatchedConsumer { watchdog, .. }) = &self.consumer
                 {
                     watchdog.set_dependency_error(None);
                 }
@@ -491,26 +496,20 @@ impl Supervisor {
     }
 }
 
+/// The consumer among the services, with its watchdog.
+struct WatchedConsumer {
+    /// The index in the list of services.
+    index: usize,
+    watchdog: SupervisorWatchdog,
+}
+
 /// Starts the watchdog for the consumer among `services`. Returns `None` if the consumer's settings cannot be parsed:
 /// the consumer then reports that itself.
-fn start_watchdog(
-    services: &mut [ChildService],
-) -> std::io::Result<Option<(usize, SupervisorWatchdog)>> {
-    let parse = |service: &ChildService| {
-        let args = service.args();
-        if args[0] != "consumer" {
-            return None;
-        }
-        let command = ConsumerArgs::augment_args(clap::Command::new("consumer"));
-        let matches = LogArgs::augment_args(command)
-            .try_get_matches_from(args)
-            .ok()?;
-        ConsumerArgs::from_arg_matches(&matches).ok()
-    };
+fn start_watchdog(services: &mut [ChildService]) -> std::io::Result<Option<WatchedConsumer>> {
     let consumer = services
         .iter()
         .enumerate()
-        .find_map(|(index, service)| Some((index, parse(service)?)));
+        .find_map(|(index, service)| Some((index, parse_consumer_args(service)?)));
     let Some((index, args)) = consumer else {
         return Ok(None);
     };
@@ -518,7 +517,20 @@ fn start_watchdog(
     let watchdog = SupervisorWatchdog::start(&args)?;
     services[index].stdin = Some(watchdog.consumer_stdin()?);
     services[index].add_args(["--supervised".to_owned()]);
-    Ok(Some((index, watchdog)))
+    Ok(Some(WatchedConsumer { index, watchdog }))
+}
+
+/// Returns the settings of a service, if it is a consumer and they can be parsed.
+fn parse_consumer_args(service: &ChildService) -> Option<ConsumerArgs> {
+    let args = service.args();
+    if args[0] != "consumer" {
+        return None;
+    }
+    let command = ConsumerArgs::augment_args(clap::Command::new("consumer"));
+    let matches = LogArgs::augment_args(command)
+        .try_get_matches_from(args)
+        .ok()?;
+    ConsumerArgs::from_arg_matches(&matches).ok()
 }
 
 /// Whether a broker responds at this address. A broker that requires authentication would refuse a PING and record that

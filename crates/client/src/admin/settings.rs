@@ -3,15 +3,16 @@
 use std::time::Duration;
 
 use aklight_protocol::api::{
-    ChannelTestResponse, DoneResponse, SettingKind, SettingView, Settings,
+    ChannelTest, ChannelTestResponse, DoneResponse, SettingKind, SettingView, Settings,
 };
 use reqwest::Method;
-use serde_json::{Value, json};
+use serde::Serialize;
+use serde_json::json;
 
 use super::{AdminClient, path_segment};
 use crate::error::ClientError;
 
-/// The broker waits up to 23 seconds for the result of a test.
+/// The broker waits up to 30 seconds for the result of a test.
 const TEST_WAIT: Duration = Duration::from_secs(30);
 
 fn setting_path(kind: SettingKind, name: &str) -> String {
@@ -28,8 +29,8 @@ impl AdminClient {
         Ok(response.settings)
     }
 
-    /// Stores a setting, whose `fields` depend on its kind. With `revision`, it does so only if the setting has that
-    /// revision; 0 means that it must not be stored yet.
+    /// Stores a setting, whose `fields` have the type for its kind, such as `ChannelSetting`. With `revision`, it does
+    /// so only if the setting has that revision; 0 means that it must not be stored yet.
     ///
     /// # Errors
     /// Fails in the same cases as [`Self::mutate`].
@@ -37,14 +38,14 @@ impl AdminClient {
         &self,
         kind: SettingKind,
         name: &str,
-        fields: &Value,
+        fields: &(impl Serialize + Sync),
         revision: Option<u64>,
     ) -> Result<DoneResponse, ClientError> {
         let mut path = setting_path(kind, name);
         if let Some(revision) = revision {
             path += &format!("?revision={revision}");
         }
-        self.mutate(Method::PUT, &path, Some(fields)).await
+        self.mutate(Method::PUT, &path, Some(&json!(fields))).await
     }
 
     /// Deletes a setting.
@@ -60,12 +61,15 @@ impl AdminClient {
             .await
     }
 
-    /// Sends a test notification through a channel, and waits for the result for each recipient.
+    /// Sends a test notification through one channel or all, and waits for the result for each recipient.
     ///
     /// # Errors
     /// Fails in the same cases as [`Self::mutate`].
-    pub async fn test_channel(&self, name: &str) -> Result<ChannelTestResponse, ClientError> {
-        let body = json!({ "channel": name });
+    pub async fn test_channels(
+        &self,
+        request: &ChannelTest,
+    ) -> Result<ChannelTestResponse, ClientError> {
+        let body = json!(request);
         self.mutate_with_wait(Method::POST, "/api/alerts/test", Some(&body), TEST_WAIT)
             .await
     }

@@ -14,9 +14,7 @@ use crate::format::BatchStart;
 use crate::index::{SegmentIndex, SegmentSummary};
 use crate::index_file;
 use crate::open_report::Corruption;
-use crate::scan::{
-BatchCursor, ScanStep, is_known_synced, is_zeroed, next_valid_batch, read_rest,
-};
+use crate::scan::{BatchCursor, ScanStep, is_known_synced, is_zeroed, next_valid_batch, read_rest};
 use crate::segment::SegmentName;
 
 /// A segment that was loaded during recovery.

@@ -110,6 +110,31 @@ pub struct ChannelSetting {
     pub link_url: Option<String>,
 }
 
+/// The common keys of a stored rule. The broker accepts every key of a rules file, and ignores those that are null.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+pub struct RuleSetting {
+    /// The pattern of the topics to check.
+    pub r#match: Option<String>,
+    /// The field of a record to compare. The default is `value`.
+    pub field: Option<String>,
+    /// The condition that fires the alert, as in `> 80`.
+    pub fire: Option<String>,
+    /// The condition that ends it. The default is the opposite of `fire`.
+    pub clear: Option<String>,
+    /// The alert fires when a topic gets no record for this long.
+    pub absent: Option<String>,
+    /// The alert fires for each series that this PromQL expression returns.
+    pub expr: Option<String>,
+    /// How long the condition must hold.
+    pub r#for: Option<String>,
+    /// `info`, `warning` or `critical`. The default is `warning`.
+    pub severity: Option<String>,
+    /// The text of the notification.
+    pub summary: Option<String>,
+    /// `false` turns off the built-in rule, or the rule of a file, that has the same name.
+    pub enabled: Option<bool>,
+}
+
 /// A Prometheus exporter that the producer of one host scrapes.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -226,6 +251,19 @@ pub struct Settings {
     pub settings: Vec<SettingView>,
 }
 
+/// A request for test notifications.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct ChannelTest {
+    /// The name of the channel. By default, all channels of the running consumers are tested.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub channel: Option<String>,
+    /// The user's name. The default is `page`. When authentication is required, the account name is stored instead.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub by: Option<String>,
+}
+
 /// The delivery of a test notification to one recipient.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -233,6 +271,10 @@ pub struct Settings {
 #[expect(missing_docs, reason = "the comments are those of `/openapi.json`")]
 pub struct TestDelivery {
     pub id: String,
+    /// The consumer that has sent it.
+    pub consumer: String,
+    /// The kind of channel, such as `webhook`.
+    pub channel: String,
     pub to: String,
     /// `sent`, `delivered`, `failed`; or `queued` if the service has not responded in time.
     pub status: String,
@@ -240,7 +282,7 @@ pub struct TestDelivery {
     pub reason: Option<String>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[expect(missing_docs, reason = "the comments are those of `/openapi.json`")]
 pub struct ChannelTestResponse {
