@@ -16,7 +16,7 @@ use std::time::Duration;
 use aklight_common::{BrokerId, boxed};
 use aklight_partition::events::EventLog;
 use aklight_partition::partition::{PartitionState, Partitions};
-use aklight_partition::timestamp::{CLOCK_SKEW_US_MAX, TimestampGenerator};
+use aklight_partition::timestamp::{CLOCK_SKEW_US_MAX, ClockSample, TimestampGenerator};
 use aklight_raft::{GroupId, PeerError, Peers, RaftGroup, Role, RpcKind};
 use aklight_series::limits::{SeriesLimiter, SeriesReport};
 use bytes::Bytes;
@@ -365,7 +365,10 @@ impl FailureDetector {
         let clocks: Vec<_> = self
             .live_heartbeats()
             .into_values()
-            .map(|last| (last.status.clock_us, last.monotonic_us))
+            .map(|last| ClockSample {
+                wall_us: last.status.clock_us,
+                monotonic_us: last.monotonic_us,
+            })
             .collect();
         let skew_us = self.timestamps.sync_with_peers(&clocks);
         let is_skewed = skew_us.unsigned_abs() > CLOCK_SKEW_US_MAX;

@@ -13,7 +13,7 @@ use std::time::Duration;
 use aklight_common::{BrokerId, boxed};
 use aklight_partition::partition::Partitions;
 use aklight_partition::stats::Stats;
-use aklight_raft::{CampaignLimiter, GroupId, IdlePosition, PeerError, Peers, RpcKind};
+use aklight_raft::{CampaignLimiter, EntryId, GroupId, PeerError, Peers, RpcKind};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -42,7 +42,8 @@ const QUIESCENT_UPDATE_INTERVAL: Duration = Duration::from_millis(500);
 struct IdleGroups {
     /// A random number that changes with `groups`.
     generation: u64,
-    groups: BTreeMap<u32, IdlePosition>,
+    /// The last entry of each group.
+    groups: BTreeMap<u32, EntryId>,
 }
 
 /// Announces the idle groups that this broker leads, and follows the announcements of the other brokers.

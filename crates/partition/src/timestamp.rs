@@ -50,13 +50,21 @@ pub struct TimestampGenerator {
     steady_since: Mutex<ClockPair>,
 }
 
-/// A reading of this host's clocks.
+/// A reading of a broker's clock, with the monotonic time of this host at that moment.
 #[derive(Debug, Clone, Copy)]
-pub struct LocalClocks {
+pub struct ClockSample {
     /// The time since the Unix epoch.
     pub wall_us: u64,
     /// The monotonic time.
     pub monotonic_us: u64,
+}
+
+impl ClockSample {
+    /// Returns how far the clock is ahead of the monotonic time.
+    fn offset_us(self) -> i64 {
+        i64::try_from(self.wall_us).unwrap_or(i64::MAX)
+            - i64::try_from(self.monotonic_us).unwrap_or(i64::MAX)
+    }
 }
 
 impl TimestampGenerator {
@@ -168,24 +176,23 @@ impl TimestampGenerator {
     }
 
     /// Returns the time of this host's clock and its monotonic time, for [`Self::sync_with_peers`].
-    pub fn local_clocks(&self) -> LocalClocks {
-        LocalClocks {
+    pub fn local_clocks(&self) -> ClockSample {
+        ClockSample {
             wall_us: self.clock.wall_us(),
             monotonic_us: self.clock.monotonic_us(),
         }
     }
 
-    /// Compares this host's clock with those of other brokers. Each item of `peers` is a pair: a reading of another
-    /// broker's clock, and this host's monotonic time at that reading. Returns how far this host's clock is ahead of
-    /// the median of all clocks, in microseconds.
-    pub fn sync_with_peers(&self, peers: &[(u64, u64)]) -> i64 {
-        let offset = |(wall_us, monotonic_us): (u64, u64)| {
-            i64::try_from(wall_us).unwrap_or(i64::MAX)
-                - i64::try_from(monotonic_us).unwrap_or(i64::MAX)
-        };
-        let clocks = self.local_clocks();
-        let local = offset((clocks.wall_us, clocks.monotonic_us));
-        let mut offsets: Vec<_> = peers.iter().copied().map(offset).chain([local]).collect();
+    /// Compares this host's clock with those of other brokers. Returns how far this host's clock is ahead of the median
+    /// of all clocks, in microseconds.
+    pub fn sync_with_peers(&self, peers: &[ClockSample]) -> i64 {
+        let local = self.local_clocks().offset_us();
+        let mut offsets: Vec<_> = peers
+            .iter()
+            .copied()
+            .map(ClockSample::offset_us)
+            .chain([local])
+            .collect();
         offsets.sort_unstable();
 
         // An even number of clocks has two middle values, and any time between them counts as the median. Of these
@@ -234,7 +241,12 @@ mod tests {
             assert!(!timestamps.is_steady());
             clock.advance_us(STEADY_US_MIN);
             assert!(timestamps.is_steady());
-            timestamps.sync_with_peers(&[(500 * DAY_US, 0); 2]);
+            timestamps.sync_with_peers(
+                &[ClockSample {
+                    wall_us: 500 * DAY_US,
+                    monotonic_us: 0,
+                }; 2],
+            );
         }
     }
 
@@ -271,7 +283,10 @@ mod tests {
             // same value for both.
             let local = 9 * DAY_US + offset;
             let timestamps = TimestampGenerator::new(ManualClock::at(local));
-            let peers = peers.map(|wall_us| (wall_us, local));
+            let peers = peers.map(|wall_us| ClockSample {
+                wall_us,
+                monotonic_us: local,
+            });
             let skew = timestamps.sync_with_peers(&peers);
             assert!(skew.abs_diff(offset as i64) <= 5, "{skew}");
             assert!(timestamps.now_us().abs_diff(9 * DAY_US) <= 5);
@@ -279,7 +294,10 @@ mod tests {
 
         let timestamps = TimestampGenerator::new(ManualClock::at(DAY_US));
         assert_eq!(
-            timestamps.sync_with_peers(&[(5 * DAY_US, DAY_US)]),
+            timestamps.sync_with_peers(&[ClockSample {
+                wall_us: 5 * DAY_US,
+                monotonic_us: DAY_US
+            }]),
             0,
             "each keeps its time"
         );

@@ -31,9 +31,9 @@ mod table;
 pub use early_assign::EarlyAssigner;
 pub use event::{IdRange, QueueEvent, RemovalReason};
 pub use message::{QueueTopic, SendOptions, moved_headers, size};
-pub use queue::{MessageSlice, Queue};
+pub use queue::{MessageSlice, PeekedSlice, Queue};
 pub use range::{ClockReading, MessageMove};
-pub use select::MessageSelector;
+pub use select::{GroupDelivery, MessageSelector};
 pub use table::{CHECKPOINT_BYTES_MAX, DEDUP_BYTES, QUEUES_MAX, QueueTable};
 
 #[cfg(test)]

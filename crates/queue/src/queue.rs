@@ -14,7 +14,7 @@ use crate::message::{SendOptions, group_of, size};
 use crate::range::{
     ClockReading, MessageMeta, MessageMove, MessageRange, MessageState, size_class,
 };
-use crate::range_index::{QueueLimits, RangeIndex};
+use crate::range_index::{IndexEntry, QueueLimits, RangeIndex};
 
 /// The maximum number of ranges in one [`QueueEvent`]. Further ranges go into the next event.
 const RANGES_MAX: usize = 4096;
@@ -74,6 +74,15 @@ pub struct MessageSlice {
     pub first_delivered_ms: u64,
     /// The details of the move, if the messages are moving to another queue.
     pub moving: Option<Arc<MessageMove>>,
+}
+
+/// A message that [`Queue::peek`] returns.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PeekedSlice {
+    /// The range that has only this message.
+    pub slice: MessageSlice,
+    /// Whether a worker has the message.
+    pub is_in_flight: bool,
 }
 
 impl Queue {
@@ -561,10 +570,9 @@ impl Queue {
             .collect()
     }
 
-    /// Returns the first `count` unacknowledged messages whose id is at least `from`, each with whether it is in
-    /// flight.
+    /// Returns the first `count` unacknowledged messages whose id is at least `from`.
     #[must_use]
-    pub fn peek(&self, from: u64, count: usize) -> Vec<(MessageSlice, bool)> {
+    pub fn peek(&self, from: u64, count: usize) -> Vec<PeekedSlice> {
         let mut messages = Vec::new();
         for (first, range) in self.ranges.overlapping(from..u64::MAX) {
             for id in first.max(from)..first + u64::from(range.count) {
@@ -572,7 +580,10 @@ impl Queue {
                     return messages;
                 }
                 if let Some(slice) = self.slices(id..id + 1, |_| true).next() {
-                    messages.push((slice, range.meta.is_in_flight()));
+                    messages.push(PeekedSlice {
+                        slice,
+                        is_in_flight: range.meta.is_in_flight(),
+                    });
                 }
             }
         }
@@ -606,7 +617,7 @@ impl Queue {
     pub fn moving(&self, bytes_max: u64) -> Vec<MessageSlice> {
         let mut slices = Vec::new();
         let mut bytes_left = bytes_max;
-        for &(_, id) in &self.ranges.moving {
+        for &IndexEntry { id, .. } in &self.ranges.moving {
             let range = &self.ranges.by_id[&id];
             let fitting = bytes_left.div_ceil(range.bytes_of(1).max(1).into());
             let count = fitting.min(range.count.into()) as u32;
@@ -643,7 +654,7 @@ impl Queue {
             .ranges
             .expiries
             .first()
-            .map_or(u64::MAX, |(expiry_ms, _)| *expiry_ms);
+            .map_or(u64::MAX, |expiry| expiry.key);
         let overdue_ms = now
             .log_ms
             .saturating_sub(first_ms.max(self.meta.changed_ms));
@@ -670,8 +681,8 @@ impl Queue {
         let expired_ids = self
             .ranges
             .expiries
-            .range(..=(now.log_ms, u64::MAX))
-            .map(|(_, id)| *id);
+            .range(..=IndexEntry::last_of(now.log_ms))
+            .map(|expiry| expiry.id);
         let expired = if self.grace_left_ms(now) > 0 {
             None
         } else {
@@ -720,9 +731,10 @@ impl Queue {
         } = &self.ranges;
         let timer = timers
             .first()
-            .map(|(deadline, _)| deadline.saturating_sub(now.monotonic_ms));
-        let expiry = expiries.first().map(|(deadline, _)| {
-            deadline
+            .map(|timer| timer.key.saturating_sub(now.monotonic_ms));
+        let expiry = expiries.first().map(|expiry| {
+            expiry
+                .key
                 .saturating_sub(now.log_ms)
                 .max(self.grace_left_ms(now))
         });

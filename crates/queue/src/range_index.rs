@@ -13,6 +13,26 @@ use aklight_common::queue::QueueCounts;
 
 use crate::range::{ClockReading, MessageMeta, MessageRange, MessageState, Visibility};
 
+/// An entry in an index of ranges. Entries are ordered by `key`, and then by `id`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct IndexEntry {
+    /// The value by which the index is ordered: a time, a sequence number or a message group.
+    pub key: u64,
+    /// The id of the range.
+    pub id: u64,
+}
+
+impl IndexEntry {
+    const fn new(key: u64, id: u64) -> Self {
+        Self { key, id }
+    }
+
+    /// Returns the upper bound of the entries that have this key.
+    pub const fn last_of(key: u64) -> Self {
+        Self::new(key, u64::MAX)
+    }
+}
+
 /// What happens to the entries of a range in the indexes.
 #[derive(Clone, Copy)]
 enum IndexChange {
@@ -68,12 +88,12 @@ pub(crate) struct RangeIndex {
     /// The ranges whose messages have used up their delivery attempts, and must move to the dead-letter queue.
     pub exhausted: BTreeSet<u64>,
     /// The ranges that are moving to another queue, ordered by sequence number.
-    pub moving: BTreeSet<(u64, u64)>,
+    pub moving: BTreeSet<IndexEntry>,
     /// The ranges with a pending delay or visibility timeout, ordered by the monotonic time at which it ends.
-    pub timers: BTreeSet<(u64, u64)>,
+    pub timers: BTreeSet<IndexEntry>,
     /// The ranges with a time to live, ordered by the time (`ClockReading::log_ms`) at which they expire.
-    pub expiries: BTreeSet<(u64, u64)>,
-    groups: BTreeSet<(u64, u64)>,
+    pub expiries: BTreeSet<IndexEntry>,
+    groups: BTreeSet<IndexEntry>,
     /// The number of messages in each state. The fields `sent` and `done` are not used.
     pub counts: QueueCounts,
     pub bytes: u64,
@@ -108,8 +128,8 @@ impl RangeIndex {
     /// Returns the ranges of a message group, oldest first.
     pub fn group_ranges(&self, group: u64) -> impl Iterator<Item = (u64, &MessageRange)> {
         self.groups
-            .range((group, 0)..=(group, u64::MAX))
-            .map(|(_, id)| (*id, &self.by_id[id]))
+            .range(IndexEntry::new(group, 0)..=IndexEntry::last_of(group))
+            .map(|entry| (entry.id, &self.by_id[&entry.id]))
     }
 
     /// Removes and returns the messages that have one of these ids and match `predicate`.
@@ -167,7 +187,7 @@ impl RangeIndex {
             if is_first && let Some(first) = first {
                 self.ready.remove(&first);
             }
-            self.groups.insert((group, id));
+            self.groups.insert(IndexEntry::new(group, id));
         }
 
         if is_first && self.limits.is_ready(&range.meta) {
@@ -184,7 +204,7 @@ impl RangeIndex {
         self.ready.remove(&id);
 
         // The next range of the group may now be the first one.
-        if self.groups.remove(&(range.meta.group, id)) {
+        if self.groups.remove(&IndexEntry::new(range.meta.group, id)) {
             let first = self.group_ranges(range.meta.group).next();
             if let Some((first_id, first_range)) = first
                 && self.limits.is_ready(&first_range.meta)
@@ -200,16 +220,16 @@ impl RangeIndex {
     fn update_indexes(&mut self, id: u64, meta: &MessageMeta, change: IndexChange) {
         if let Visibility::DelayedUntil(until) | Visibility::InFlightUntil(until) = meta.visibility
         {
-            change.apply(&mut self.timers, (until, id));
+            change.apply(&mut self.timers, IndexEntry::new(until, id));
         }
         if let MessageState::Moving(moving) = &meta.state {
-            change.apply(&mut self.moving, (moving.sequence(id), id));
+            change.apply(&mut self.moving, IndexEntry::new(moving.sequence(id), id));
         } else if self.limits.is_exhausted(meta) {
             change.apply(&mut self.exhausted, id);
         } else if let Some(expiry) = self.limits.expiry(meta)
             && !matches!(meta.visibility, Visibility::InFlightUntil(_))
         {
-            change.apply(&mut self.expiries, (expiry, id));
+            change.apply(&mut self.expiries, IndexEntry::new(expiry, id));
         }
     }
 
@@ -224,7 +244,7 @@ impl RangeIndex {
 
     /// Marks messages as ready if their delay or visibility timeout has passed.
     pub fn advance(&mut self, now: ClockReading) {
-        while let Some(&(until, id)) = self.timers.first()
+        while let Some(&IndexEntry { key: until, id }) = self.timers.first()
             && until <= now.monotonic_ms
             && let Some(mut range) = self.remove(id)
         {

@@ -17,6 +17,15 @@ pub(crate) const RESPONSE_BYTES_MAX: u64 = 4 << 20;
 /// delivered together with it would then use up their attempts too.
 const ISOLATE_FROM_ATTEMPT: u32 = 3;
 
+/// How many messages of one message group a worker may get at once.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum GroupDelivery {
+    /// Only the oldest one.
+    OneMessage,
+    /// As many as can be delivered.
+    WholeGroup,
+}
+
 /// The messages of a queue that can be delivered. Each call of [`MessageSelector::pick`] continues where the last one
 /// ended.
 pub struct MessageSelector<'a> {
@@ -83,9 +92,9 @@ impl<'a> MessageSelector<'a> {
         }
     }
 
-    /// Returns up to `max` messages for one worker, in the order of their ids. With `whole_groups` the worker may get
-    /// several messages of one group.
-    pub fn pick(&mut self, max: u32, whole_groups: bool) -> Vec<Receipt> {
+    /// Returns up to `max` messages for one worker, in the order of their ids.
+    pub fn pick(&mut self, max: u32, delivery: GroupDelivery) -> Vec<Receipt> {
+        let whole_groups = delivery == GroupDelivery::WholeGroup;
         let count = self.capacity.min(max.into());
         let mut selection = MessageSelection {
             receipts: vec![],

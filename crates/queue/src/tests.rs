@@ -109,11 +109,11 @@ impl TestPartition {
         events.iter().for_each(|event| drop(self.write(event)));
     }
 
-    fn pick(&mut self, max: u32, whole_groups: bool) -> Vec<Receipt> {
+    fn pick(&mut self, max: u32, delivery: GroupDelivery) -> Vec<Receipt> {
         let Some(queue) = self.table.get("jobs") else {
             return Vec::new();
         };
-        let messages = MessageSelector::new(queue, self.now()).pick(max, whole_groups);
+        let messages = MessageSelector::new(queue, self.now()).pick(max, delivery);
         self.write(&QueueEvent::Assign {
             messages: messages.clone(),
             visibility_timeout_ms: TIMEOUT_MS,
@@ -123,7 +123,7 @@ impl TestPartition {
     }
 
     fn receive(&mut self, max: u32) -> String {
-        self.pick(max, false)
+        self.pick(max, GroupDelivery::OneMessage)
             .iter()
             .map(Receipt::to_string)
             .collect::<Vec<_>>()
@@ -249,7 +249,10 @@ fn a_group_is_delivered_in_order_and_blocks_no_other_group() {
     partition.advance(51);
     assert_eq!(partition.receive(9), "0.2");
     partition.ack("0.2");
-    assert_eq!(partition.pick(9, true), receipts("1.1 3.1"));
+    assert_eq!(
+        partition.pick(9, GroupDelivery::WholeGroup),
+        receipts("1.1 3.1")
+    );
 
     partition.nack("1.1", 0, "");
     assert_eq!(
@@ -451,7 +454,10 @@ fn run_steps(steps: &[(u8, u8)], apply_twice: bool) -> TestPartition {
                 "",
                 &[[("$delay", "70"), ("$ttl", "70"), ("$dedup", "k")][n as usize % 3]],
             ),
-            4..=6 => receipts_issued.extend(partition.pick(u32::from(n % 5) + 1, action == 6)),
+            4 | 5 => receipts_issued
+                .extend(partition.pick(u32::from(n % 5) + 1, GroupDelivery::OneMessage)),
+            6 => receipts_issued
+                .extend(partition.pick(u32::from(n % 5) + 1, GroupDelivery::WholeGroup)),
             7 => drop(partition.write(&QueueEvent::Ack(messages))),
             8 => drop(partition.nack(&receipt.to_string(), u32::from(n % 2) * 70, "why")),
             9 => drop(partition.write(&QueueEvent::ChangeVisibility {
@@ -565,7 +571,7 @@ proptest! {
             prop_assert_eq!(covers(actual, &actual.ready), covers(&new, &new.ready));
             prop_assert_eq!((actual.counts, actual.bytes), (new.counts, new.bytes));
             let indexed = [&actual.timers, &actual.expiries, &actual.moving].into_iter().flatten();
-            for id in indexed.map(|(_, id)| id).chain(&actual.exhausted) {
+            for id in indexed.map(|entry| &entry.id).chain(&actual.exhausted) {
                 prop_assert!(actual.by_id.contains_key(id));
             }
         }

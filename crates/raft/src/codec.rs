@@ -15,7 +15,9 @@ use openraft::EntryPayload;
 use openraft::vote::RaftVote as _;
 use serde::{Deserialize, Serialize};
 
-use crate::types::{Entry, LogId, Membership, Payload, Proposal, StoredMembership, Vote, log_id};
+use crate::types::{
+    Entry, EntryId, LogId, Membership, Payload, Proposal, StoredMembership, Vote, log_id,
+};
 
 #[derive(Serialize, Deserialize)]
 struct MembershipFile {
@@ -25,7 +27,7 @@ struct MembershipFile {
 
 #[derive(Serialize, Deserialize)]
 struct StoredMembershipFile {
-    log_id: Option<(u64, u64)>,
+    log_id: Option<EntryId>,
     membership: MembershipFile,
 }
 
@@ -65,10 +67,7 @@ pub(crate) fn decode_membership(body: &[u8]) -> io::Result<Membership> {
 /// Encodes a membership and its position in the log.
 pub(crate) fn encode_stored_membership(stored: &StoredMembership) -> io::Result<Vec<u8>> {
     let file = StoredMembershipFile {
-        log_id: stored
-            .log_id()
-            .as_ref()
-            .map(|id| (id.leader_id.term, id.index)),
+        log_id: stored.log_id().map(EntryId::from_log_id),
         membership: membership_file(stored.membership()),
     };
     Ok(serde_json::to_vec(&file)?)
@@ -76,7 +75,7 @@ pub(crate) fn encode_stored_membership(stored: &StoredMembership) -> io::Result<
 
 pub(crate) fn decode_stored_membership(bytes: &[u8]) -> io::Result<StoredMembership> {
     let file: StoredMembershipFile = serde_json::from_slice(bytes)?;
-    let id = file.log_id.map(|(term, index)| log_id(term, index));
+    let id = file.log_id.map(EntryId::to_log_id);
     Ok(StoredMembership::new(id, membership_from(file.membership)?))
 }
 

@@ -40,7 +40,7 @@ use crate::single_replica::SingleReplica;
 use crate::state_machine::{ReplicatedStateMachine, StateMachineAdapter};
 use crate::term_validator::TermValidator;
 use crate::transport::{GroupId, Peer};
-use crate::types::{AppliedEntry, Proposal, ProposeError, RaftTypes, log_id};
+use crate::types::{AppliedEntry, EntryId, Proposal, ProposeError, RaftTypes, log_id};
 
 /// How long a starting broker may take to become the leader and apply the log, if it is the only voter of a
 /// Raft group. Applying the entries since the last checkpoint usually takes less than a second. The limit is
@@ -68,7 +68,7 @@ pub struct GroupConfig {
     /// Whether no other broker is known to have a replica.
     pub is_only_replica: bool,
     /// See `RaftGroup::floor`.
-    pub floor: Option<(u64, u64)>,
+    pub floor: Option<EntryId>,
     /// Whether the replica is added to an existing partition, and so receives the existing entries at a limited rate.
     pub is_throttled: bool,
 }
@@ -137,19 +137,22 @@ pub struct RaftGroup {
     /// Raft assumes that a member never forgets. A new replica on a broker that has had one before could form a
     /// majority with another lagging replica, in a membership that has long been replaced. So a replica neither votes
     /// for a log that ends before the floor, nor campaigns with one, nor follows a leader of an earlier term.
-    pub(crate) floor: Option<(u64, u64)>,
+    pub(crate) floor: Option<EntryId>,
     /// If the replica is throttled: the leader's commit index in its first message. Later entries are not throttled, so
     /// that the replica catches up however fast the partition is written.
     pub(crate) throttled_until: Option<Arc<OnceLock<u64>>>,
 }
 
-fn is_below(log: &Log, floor: Option<(u64, u64)>) -> bool {
+fn is_below(log: &Log, floor: Option<EntryId>) -> bool {
     if floor.is_none() {
         return false;
     }
     let bounds = log.bounds();
     let last = bounds.last.max(bounds.purged);
-    last.map(|(term, index)| (term.0, index.0)) < floor
+    last.map(|(term, index)| EntryId {
+        term: term.0,
+        index: index.0,
+    }) < floor
 }
 
 impl RaftGroup {

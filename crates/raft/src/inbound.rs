@@ -16,7 +16,7 @@ use openraft::storage::RaftStateMachine as _;
 use crate::group::RaftGroup;
 use crate::snapshot_files::fetch_snapshot_files;
 use crate::transport::{MESSAGE_BYTES_MAX, PeerError, ResponseStream, RpcKind};
-use crate::types::{RaftTypes, Snapshot, Vote};
+use crate::types::{EntryId, RaftTypes, Snapshot, Vote};
 use crate::wire;
 
 impl RaftGroup {
@@ -85,8 +85,8 @@ impl RaftGroup {
     }
 
     fn check_leader(&self, vote: &Vote) -> Result<(), PeerError> {
-        if let Some((floor_term, _)) = self.floor
-            && vote.leader_id.term < floor_term
+        if let Some(floor) = self.floor
+            && vote.leader_id.term < floor.term
         {
             return Err(PeerError::refused(
                 "the partition was reassigned in a later term",
@@ -112,7 +112,7 @@ impl RaftGroup {
         local: Vote,
     ) -> Result<VoteRequest<RaftTypes>, PeerError> {
         let request = wire::decode_vote_request(body, local).map_err(PeerError::refused)?;
-        if request.last_log_id.map(|id| (id.leader_id.term, id.index)) < self.floor {
+        if request.last_log_id.map(EntryId::from_log_id) < self.floor {
             return Err(PeerError::refused(
                 "the candidate lacks the last reassignment",
             ));

@@ -51,7 +51,7 @@ pub use backup::LogRestorer;
 pub use campaign_limiter::CampaignLimiter;
 pub use election_timeout::ElectionTimeout;
 pub use error::{GroupError, unsupported_format_error};
-pub use group::quiescence::{IdlePosition, confirm_current};
+pub use group::quiescence::confirm_current;
 pub use group::{BootstrapMode, GroupConfig, GroupHealth, RaftGroup};
 pub use inbound::committed_entries;
 pub use log_store::{committed_hint, committed_index};
@@ -67,7 +67,7 @@ pub use transport::{
     Envelope, GroupId, MESSAGE_BYTES_MAX, NoPeers, Peer, PeerError, PeerHandler, PeerTransport,
     ResponseStream, RpcKind, RpcLane, WIRE_VERSION,
 };
-pub use types::{AppliedEntry, Proposal, ProposeError};
+pub use types::{AppliedEntry, EntryId, Proposal, ProposeError};
 pub use wire::decode_entries;
 
 #[cfg(test)]

@@ -35,8 +35,8 @@ use crate::blocking::spawn_blocking_io;
 use crate::codec;
 use crate::snapshot_files::{BASE_FILE_SUFFIX, SnapshotFile};
 use crate::types::{
-    AppliedEntry, Entry, LogId, Membership, RaftTypes, Snapshot, SnapshotMeta, StoredMembership,
-    log_id,
+    AppliedEntry, Entry, EntryId, LogId, Membership, RaftTypes, Snapshot, SnapshotMeta,
+    StoredMembership, log_id,
 };
 
 /// A checkpoint is written each time this many bytes of the log have been applied. After a crash, about this much has
@@ -161,7 +161,7 @@ impl ApplyProgress {
 
 #[derive(Serialize, Deserialize)]
 struct CheckpointHeader {
-    applied: Option<(u64, u64)>,
+    applied: Option<EntryId>,
     membership: Vec<u8>,
     /// The memberships that came before the current one, oldest first.
     earlier: Vec<Vec<u8>>,
@@ -260,10 +260,8 @@ impl StateMachineAdapter {
     }
 
     /// Returns the term and the index of the last applied entry. Does not wait while a checkpoint is encoded.
-    pub(crate) fn applied_position(&self) -> Option<(u64, u64)> {
-        self.applied
-            .borrow()
-            .map(|id| (id.leader_id.term, id.index))
+    pub(crate) fn applied_position(&self) -> Option<EntryId> {
+        self.applied.borrow().map(EntryId::from_log_id)
     }
 
     pub(crate) fn files(&self) -> Vec<SnapshotFile> {
@@ -323,10 +321,7 @@ impl StateMachineAdapter {
             None => codec::encode_stored_membership(&StoredMembership::default())?,
         };
         let header = CheckpointHeader {
-            applied: progress
-                .applied
-                .as_ref()
-                .map(|id| (id.leader_id.term, id.index)),
+            applied: progress.applied.map(EntryId::from_log_id),
             membership,
             earlier: memberships,
             next_offset: progress.next_offset.0,
@@ -369,7 +364,7 @@ impl StateMachineAdapter {
 
         let last_membership = progress.membership_at(&upto.log_id);
         let header = CheckpointHeader {
-            applied: Some((upto.log_id.leader_id.term, upto.log_id.index)),
+            applied: Some(EntryId::from_log_id(upto.log_id)),
             membership: codec::encode_stored_membership(&last_membership)?,
             earlier: Vec::new(),
             next_offset: upto.end.0,
@@ -397,7 +392,7 @@ impl StateMachineAdapter {
         // state of the state machine with the old position in the log.
         let mut progress = self.progress.lock();
         self.state_machine.restore(next_offset, state)?;
-        progress.applied = header.applied.map(|(term, index)| log_id(term, index));
+        progress.applied = header.applied.map(EntryId::to_log_id);
         progress.memberships = memberships;
         self.update_replica_count(&progress);
         progress.next_offset = next_offset;
@@ -638,7 +633,7 @@ pub fn state_of_checkpoint(checkpoint: &[u8]) -> io::Result<&[u8]> {
 /// Returns a checkpoint without members and state, for a first entry that ends at an offset.
 pub(crate) fn first_checkpoint(end: Offset) -> io::Result<Vec<u8>> {
     let header = CheckpointHeader {
-        applied: Some((1, 1)),
+        applied: Some(EntryId { term: 1, index: 1 }),
         membership: Vec::new(),
         earlier: Vec::new(),
         next_offset: end.0,
@@ -653,10 +648,7 @@ pub(crate) fn rewrite_checkpoint(
     state: &[u8],
 ) -> io::Result<Vec<u8>> {
     let (header, _) = decode_checkpoint(checkpoint)?;
-    let stored = StoredMembership::new(
-        header.applied.map(|(term, index)| log_id(term, index)),
-        membership,
-    );
+    let stored = StoredMembership::new(header.applied.map(EntryId::to_log_id), membership);
     let header = CheckpointHeader {
         membership: codec::encode_stored_membership(&stored)?,
         earlier: Vec::new(),
@@ -675,7 +667,7 @@ fn corrupt_checkpoint() -> io::Error {
 /// When the bytes are not a snapshot.
 pub fn end_of_snapshot(snapshot: &[u8]) -> io::Result<LogPosition> {
     let (header, _) = decode_checkpoint(snapshot)?;
-    let (term, index) = header.applied.ok_or_else(corrupt_checkpoint)?;
+    let EntryId { term, index } = header.applied.ok_or_else(corrupt_checkpoint)?;
     Ok(LogPosition {
         term: Term(term),
         index: RaftIndex(index),

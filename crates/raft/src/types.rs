@@ -6,6 +6,7 @@ use aklight_common::Offset;
 use aklight_common::record::RecordBatch;
 use aklight_log::BatchKind;
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 
 /// The content of a new entry that is proposed to a Raft group. It becomes one entry of the group's log.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -95,6 +96,41 @@ pub(crate) fn log_id(term: u64, index: u64) -> LogId {
     LogId {
         leader_id: openraft::vote::leader_id_std::CommittedLeaderId::new(term),
         index,
+    }
+}
+
+/// Identifies an entry of a group's log. The order is that in which Raft compares logs: by term, and then by index.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(from = "(u64, u64)", into = "(u64, u64)")]
+pub struct EntryId {
+    /// The term of the leader that wrote the entry.
+    pub term: u64,
+    /// The index of the entry.
+    pub index: u64,
+}
+
+impl EntryId {
+    pub(crate) fn from_log_id(id: LogId) -> Self {
+        Self {
+            term: id.leader_id.term,
+            index: id.index,
+        }
+    }
+
+    pub(crate) fn to_log_id(self) -> LogId {
+        log_id(self.term, self.index)
+    }
+}
+
+impl From<(u64, u64)> for EntryId {
+    fn from((term, index): (u64, u64)) -> Self {
+        Self { term, index }
+    }
+}
+
+impl From<EntryId> for (u64, u64) {
+    fn from(id: EntryId) -> Self {
+        (id.term, id.index)
     }
 }
 

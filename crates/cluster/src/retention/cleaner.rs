@@ -18,7 +18,9 @@ use aklight_common::record::Record;
 use aklight_common::{Offset, RaftIndex};
 use aklight_log::{Batch, ReadError, TopicCounts};
 use aklight_partition::StoreError;
-use aklight_partition::base::{BaseBounds, BaseFile, BaseFileWriter, PartitionBase};
+use aklight_partition::base::{
+    BaseBounds, BaseFile, BaseFileWriter, PartitionBase, TombstoneHorizon,
+};
 use aklight_partition::partition::offset_ranges::OffsetRanges;
 use aklight_partition::partition::remote_log::RemoteSegment;
 use aklight_partition::partition::{Partition, Partitions};
@@ -619,9 +621,12 @@ impl Cleaner {
         let has_tombstone = |end| old.files.iter().any(|file| file.has_tombstone_before(end));
         if !bounds
             .tombstone_horizon
-            .is_some_and(|(end, _)| has_tombstone(end))
+            .is_some_and(|horizon| has_tombstone(horizon.end))
         {
-            let horizon = (bounds.compacted_end, self.partition.now_ms());
+            let horizon = TombstoneHorizon {
+                end: bounds.compacted_end,
+                since_ms: self.partition.now_ms(),
+            };
             bounds.tombstone_horizon = has_tombstone(bounds.compacted_end).then_some(horizon);
         }
 

@@ -313,9 +313,10 @@ impl PartitionSchedule {
         if policy.cleanup.compacts() && !partition.group().is_sending_files() {
             plan.compaction_end = self.compaction_end(partition, policy, now);
             let now_ms = partition.now_ms();
-            let (end, since_ms) = base.bounds.tombstone_horizon.unwrap_or_default();
-            let has_expired = now_ms.saturating_sub(since_ms) >= policy.tombstone_retention_ms;
-            let end = Offset(if has_expired { end } else { 0 });
+            let horizon = base.bounds.tombstone_horizon.unwrap_or_default();
+            let has_expired =
+                now_ms.saturating_sub(horizon.since_ms) >= policy.tombstone_retention_ms;
+            let end = Offset(if has_expired { horizon.end } else { 0 });
             let end = self
                 .tombstone_grace
                 .confirm_seen(end, policy.tombstone_retention_ms, now);

@@ -22,9 +22,7 @@ use std::time::Duration;
 
 use aklight_common::{Offset, PartitionId, RaftIndex, Term, boxed};
 use aklight_log::{DiskFile, ReadError, Retention, TopicCounts};
-use aklight_partition::base::{
-    BaseFile, BaseFileWriter, ObjectMeta, PartitionBase, RemoteDir, RemoteStorage,
-};
+use aklight_partition::base::{BaseFile, BaseFileWriter, PartitionBase, RemoteDir, RemoteStorage};
 use aklight_partition::events::EventLog;
 use aklight_partition::partition::remote_log::{RemoteLogChange, RemoteSegment, UploadId};
 use aklight_partition::partition::series::block_file;
@@ -402,10 +400,8 @@ impl TieringTask {
                 .iter()
                 .filter_map(|segment| segment.file.object_name())
                 .collect();
-            dir.delete_where(|name| match ObjectMeta::parse_name(name) {
-                Some((first, term)) => {
-                    unused.contains(&UploadId { first, term }) && !used.contains(name)
-                }
+            dir.delete_where(|name| match UploadId::from_object_name(name) {
+                Some(upload) => unused.contains(&upload) && !used.contains(name),
                 None => BlockMeta::day_of(name).is_some_and(|day| Some(day) <= last_day),
             })?;
             Ok(unused)

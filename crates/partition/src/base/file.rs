@@ -112,20 +112,12 @@ pub struct ObjectMeta {
 }
 
 impl ObjectMeta {
-    /// Returns the name of the object whose first record has the offset `first`.
+    /// Returns the name of the object whose first record has the offset `first`. `UploadId` parses it.
     pub(crate) fn name(&self, first: u64) -> String {
         format!(
             "{first:020}-{}-{:08x}{BASE_FILE_SUFFIX}",
             self.term, self.crc
         )
-    }
-
-    /// Returns the first offset and the term in the name of an object with records.
-    pub fn parse_name(name: &str) -> Option<(u64, u64)> {
-        let mut parts = name.strip_suffix(BASE_FILE_SUFFIX)?.split('-');
-        let first = parts.next()?.parse().ok()?;
-        let term = parts.next()?.parse().ok()?;
-        Some((first, term))
     }
 }
 
@@ -193,8 +185,15 @@ struct BlockIndexEntry {
 #[derive(Default, Serialize, Deserialize)]
 struct BlockHeader {
     first_time_us: u64,
-    /// The runs of consecutive offsets: the number of missing offsets before each, and its length.
-    runs: Vec<(u64, u32)>,
+    runs: Vec<OffsetRun>,
+}
+
+/// Consecutive offsets in a block.
+#[derive(Serialize, Deserialize)]
+struct OffsetRun {
+    /// The number of missing offsets before the run.
+    missing: u64,
+    length: u32,
 }
 
 /// Records of a base that cannot be read.
@@ -462,7 +461,7 @@ fn read_block(
 
     let mut batches = Vec::new();
     let mut end = block.first;
-    for (missing, length) in header.runs {
+    for OffsetRun { missing, length } in header.runs {
         let first = end + missing;
         let mut run = RecordBatchBuilder::new();
         end = first + u64::from(length);
@@ -603,8 +602,11 @@ impl<W: Write> BaseFileWriter<W> {
         }
 
         match self.header.runs.last_mut() {
-            Some((_, length)) if offset.0 == self.end => *length += 1,
-            _ => self.header.runs.push((offset.0 - self.end, 1)),
+            Some(run) if offset.0 == self.end => run.length += 1,
+            _ => self.header.runs.push(OffsetRun {
+                missing: offset.0 - self.end,
+                length: 1,
+            }),
         }
         self.block.push(record);
         self.end = offset.0 + 1;

@@ -39,9 +39,30 @@ pub struct BaseBounds {
     pub end: u64,
     /// Before this offset, no two records have the same topic and key.
     pub compacted_end: u64,
-    /// A former value of `compacted_end`, and its time in Unix milliseconds. The tombstones before that offset expire
-    /// relative to that time.
-    pub tombstone_horizon: Option<(u64, u64)>,
+    /// Determines when tombstones expire.
+    pub tombstone_horizon: Option<TombstoneHorizon>,
+}
+
+/// A former value of [`BaseBounds::compacted_end`]. The tombstones before it expire relative to its time.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "(u64, u64)", into = "(u64, u64)")]
+pub struct TombstoneHorizon {
+    /// The offset at which the compacted records ended.
+    pub end: u64,
+    /// When they ended there, in Unix milliseconds.
+    pub since_ms: u64,
+}
+
+impl From<(u64, u64)> for TombstoneHorizon {
+    fn from((end, since_ms): (u64, u64)) -> Self {
+        Self { end, since_ms }
+    }
+}
+
+impl From<TombstoneHorizon> for (u64, u64) {
+    fn from(horizon: TombstoneHorizon) -> Self {
+        (horizon.end, horizon.since_ms)
+    }
 }
 
 /// A base in the form in which a checkpoint saves it.
@@ -102,7 +123,7 @@ impl PartitionBase {
             compacted_end: bounds.compacted_end.min(end.0),
             tombstone_horizon: bounds
                 .tombstone_horizon
-                .filter(|(offset, _)| *offset <= end.0),
+                .filter(|horizon| horizon.end <= end.0),
         };
         BaseManifest { bounds, files }
     }

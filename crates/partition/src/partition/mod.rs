@@ -77,7 +77,7 @@ use self::queues::PartitionQueues;
 use self::remote_log::{RemoteLog, RemoteLogChange};
 use self::retained::RetainedRecords;
 pub(crate) use self::set::find_in;
-pub use self::set::{Partitions, RetainedQuota, newest_retained};
+pub use self::set::{Partitions, RetainedQuota, StartedReplica, newest_retained};
 use self::state_machine::{AppliedState, EndOffsets};
 pub use self::state_machine::{
     PartitionContext, PartitionStateMachine, base_manifest, base_version, localized_state,

@@ -1,6 +1,7 @@
 //! The replicated record of what a partition has in the object store. `retention/tiering.rs` changes it.
 
 use aklight_common::RaftIndex;
+use aklight_raft::BASE_FILE_SUFFIX;
 use serde::{Deserialize, Serialize};
 
 use crate::base::StoredFile;
@@ -26,6 +27,14 @@ pub struct UploadId {
 }
 
 impl UploadId {
+    /// Parses the name of an object with records. Returns `None` for any other name.
+    pub fn from_object_name(name: &str) -> Option<Self> {
+        let mut parts = name.strip_suffix(BASE_FILE_SUFFIX)?.split('-');
+        let first = parts.next()?.parse().ok()?;
+        let term = parts.next()?.parse().ok()?;
+        Some(Self { first, term })
+    }
+
     fn of(file: StoredFile) -> Self {
         Self {
             first: file.first,

@@ -222,7 +222,11 @@ mod tests {
         };
         let (cache, actors, stop) = Default::default();
         let partitions = Arc::new(Partitions::new(
-            vec![(id, group, state)],
+            vec![crate::partition::StartedReplica {
+                id,
+                group,
+                state_machine: state,
+            }],
             crate::partition::ProxyContext {
                 peers: no_peers(),
                 streams,

@@ -90,6 +90,17 @@ struct ProducerState {
     runs: VecDeque<SequenceRun>,
 }
 
+/// A committed record that has a sequence number.
+#[derive(Debug, Clone, Copy)]
+pub struct SequencedRecord<'a> {
+    /// The id of the producer.
+    pub producer: &'a str,
+    /// The sequence number that the producer gave the record.
+    pub sequence: u64,
+    /// The offset of the record.
+    pub offset: Offset,
+}
+
 /// Consecutive sequence numbers whose records are at consecutive offsets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "(u64, u64, u64)", into = "(u64, u64, u64)")]
@@ -114,24 +125,24 @@ impl ProducerSequences {
         read(&self.table.lock())
     }
 
-    /// Adds committed records, in the order of the log. Each one is given as producer, sequence number and offset.
-    pub fn store<'a>(&self, records: impl Iterator<Item = (&'a str, u64, Offset)>) {
+    /// Adds committed records, in the order of the log.
+    pub fn store<'a>(&self, records: impl Iterator<Item = SequencedRecord<'a>>) {
         let mut table = self.table.lock();
         let mut records = records.peekable();
-        while let Some((producer, first, offset)) = records.next() {
+        while let Some(first) = records.next() {
             let mut run = SequenceRun {
-                first,
-                offset,
+                first: first.sequence,
+                offset: first.offset,
                 len: 1,
             };
-            while let Some(&(next_producer, next_sequence, next_offset)) = records.peek()
-                && next_producer == producer
-                && run.is_followed_by(next_sequence, next_offset)
+            while let Some(&next) = records.peek()
+                && next.producer == first.producer
+                && run.is_followed_by(next.sequence, next.offset)
             {
                 records.next();
                 run.len += 1;
             }
-            table.store(producer, run);
+            table.store(first.producer, run);
         }
     }
 
@@ -419,12 +430,20 @@ mod tests {
 
     const END: Offset = Offset(u64::MAX);
 
+    fn sequenced(producer: &str, sequence: u64, offset: Offset) -> SequencedRecord<'_> {
+        SequencedRecord {
+            producer,
+            sequence,
+            offset,
+        }
+    }
+
     fn stored(records: &[(&str, u64, u64)]) -> ProducerSequences {
         let sequences = ProducerSequences::default();
         sequences.store(
             records
                 .iter()
-                .map(|(id, sequence, offset)| (*id, *sequence, Offset(*offset))),
+                .map(|(id, sequence, offset)| sequenced(id, *sequence, Offset(*offset))),
         );
         sequences
     }
@@ -449,7 +468,7 @@ mod tests {
     fn the_highest_sequences_are_retained_and_evicted_ones_are_rejected() {
         let sequences = ProducerSequences::default();
         let last = SEQUENCE_WINDOW + 100;
-        sequences.store((1..=last).map(|n| ("p", n, Offset(n))));
+        sequences.store((1..=last).map(|n| sequenced("p", n, Offset(n))));
         assert_eq!(runs(&sequences), 1, "consecutive sequences form one run");
         assert_eq!(
             lookup(&sequences, "p", last),
@@ -467,7 +486,7 @@ mod tests {
     #[test]
     fn a_huge_sequence_does_not_block_lower_ones() {
         let sequences = stored(&[("p", 7, 0), ("p", u64::MAX, 1)]);
-        sequences.store((8..20_000).map(|n| ("p", n, Offset(n))));
+        sequences.store((8..20_000).map(|n| sequenced("p", n, Offset(n))));
         assert_eq!(
             lookup(&sequences, "p", u64::MAX),
             SequenceStatus::Stored(Offset(1))
@@ -486,7 +505,11 @@ mod tests {
     #[test]
     fn memory_stays_bounded_for_non_consecutive_sequences() {
         let sequences = ProducerSequences::default();
-        sequences.store((1..1000).step_by(2).map(|n| ("early", n, Offset(n))));
+        sequences.store(
+            (1..1000)
+                .step_by(2)
+                .map(|n| sequenced("early", n, Offset(n))),
+        );
         let mut offset = 1000;
         for id in 0..200 {
             // Consecutive sequence numbers would be stored compactly as one range (a run). The test avoids them, so
@@ -494,8 +517,8 @@ mod tests {
             let id = format!("p{id}");
             sequences.store((0..SEQUENCE_WINDOW).map(|n| {
                 offset += 1;
-                (
-                    id.as_str(),
+                sequenced(
+                    &id,
                     if n % 2 == 0 {
                         2 * n + 1
                     } else {
@@ -532,7 +555,7 @@ mod tests {
         sequences.store(
             (1..1000)
                 .step_by(2)
-                .map(|n| ("late", n, Offset(offset + n))),
+                .map(|n| sequenced("late", n, Offset(offset + n))),
         );
         assert_eq!(
             lookup(&sequences, "late", 1),
@@ -544,7 +567,7 @@ mod tests {
     fn the_least_recently_active_producer_is_evicted_first() {
         let sequences = stored(&[("first", 1, 0), ("second", 1, 1), ("first", 2, 2)]);
         for n in 0..PRODUCERS_MAX as u64 - 1 {
-            sequences.store([(format!("p{n}").as_str(), 1, Offset(3 + n))].into_iter());
+            sequences.store([sequenced(&format!("p{n}"), 1, Offset(3 + n))].into_iter());
         }
         assert_eq!(
             lookup(&sequences, "first", 1),
@@ -559,7 +582,7 @@ mod tests {
     fn an_account_with_many_producers_evicts_only_its_own() {
         let sequences = stored(&[("web1", 1, 0), ("bank:1", 1, 1)]);
         for n in 0..PRODUCERS_MAX as u64 {
-            sequences.store([(format!("shop:{n}").as_str(), 1, Offset(2 + n))].into_iter());
+            sequences.store([sequenced(&format!("shop:{n}"), 1, Offset(2 + n))].into_iter());
         }
         assert_eq!(
             lookup(&sequences, "web1", 1),
@@ -600,7 +623,7 @@ mod tests {
         let names = ["a", "b", "c", "d"];
         let records = records.iter().enumerate().skip(from);
         sequences.store(records.map(|(offset, (producer, sequence))| {
-            (
+            sequenced(
                 names[usize::from(*producer)],
                 *sequence,
                 Offset(offset as u64),

@@ -19,7 +19,7 @@ use tokio::sync::watch;
 use super::retained::RetainedEntry;
 use super::{Partition, PartitionProxy, PartitionStateMachine, ProxyContext};
 use crate::error::StoreError;
-use crate::streams::{Stream, StreamDefaults, StreamTable};
+use crate::streams::{AssignedPartition, Stream, StreamDefaults, StreamTable};
 
 /// The maximum size of all retained records, in bytes. On a small disk, retention sets a lower limit.
 const RETAINED_BYTES_MAX: u64 = 1 << 30;
@@ -74,10 +74,20 @@ pub struct RetainedQuota {
     pub bytes_left: u64,
 }
 
+/// A local replica whose Raft group runs, and which is not in the set yet.
+pub struct StartedReplica {
+    /// The id of the partition.
+    pub id: PartitionId,
+    /// The Raft group of the partition.
+    pub group: RaftGroup,
+    /// The state to which the group applies its entries.
+    pub state_machine: Arc<PartitionStateMachine>,
+}
+
 impl Partitions {
     /// Creates the set. `replicas` has at least those of the stream `default`.
     pub fn new(
-        replicas: Vec<(PartitionId, RaftGroup, Arc<PartitionStateMachine>)>,
+        replicas: Vec<StartedReplica>,
         context: ProxyContext,
         metadata_group: RaftGroup,
         configured_defaults: StreamDefaults,
@@ -101,8 +111,8 @@ impl Partitions {
             retained_bytes_max: RETAINED_BYTES_MAX.into(),
         };
 
-        for (id, group, state_machine) in replicas {
-            set.insert(id, group, state_machine, |_| ());
+        for replica in replicas {
+            set.insert(replica.id, replica.group, replica.state_machine, |_| ());
         }
         set.update_proxies(&table);
         set.default = set.all()[..count as usize].to_vec();
@@ -326,7 +336,7 @@ impl Partitions {
             }
         }
 
-        for (id, _, assignment) in streams.assignments() {
+        for AssignedPartition { id, assignment, .. } in streams.assignments() {
             let replica = self.replica(id);
             let is_complete = assignment.replicas.contains(&me.0);
             if replica.is_some() || !is_complete {

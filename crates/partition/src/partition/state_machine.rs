@@ -24,11 +24,11 @@ use super::pending_batch::PendingBatch;
 use super::queues::PartitionQueues;
 use super::remote_log::RemoteLog;
 use super::retained::{RetainedCheckpoint, RetainedRecords};
-use super::sequences::{ProducerCheckpoint, ProducerSequences};
+use super::sequences::{ProducerCheckpoint, ProducerSequences, SequencedRecord};
 use super::series::{
     PartitionSeries, SharedSeriesState, is_sample_topic, local_block_file, may_have_samples,
 };
-use super::topics::{TopicIndex, TopicsCheckpoint};
+use super::topics::{CountedRecord, TopicIndex, TopicsCheckpoint};
 use super::transactions::{PartitionTransactions, TransactionsCheckpoint};
 use crate::base::{BaseBounds, BaseDir, BaseManifest, PartitionBase};
 use crate::streams::StreamTable;
@@ -363,7 +363,11 @@ impl PartitionStateMachine {
         let records = records.map(|(offset, record)| {
             latest_us = latest_us.max(record.time_us);
             if let Some(sequence) = record.sequence {
-                sequenced.push((sequence.producer, sequence.sequence, offset));
+                sequenced.push(SequencedRecord {
+                    producer: sequence.producer,
+                    sequence: sequence.sequence,
+                    offset,
+                });
                 if let Some(branch) = record.attributes.branch() {
                     match branches.last_mut() {
                         Some((last, run)) if *last == branch && run.end == offset.0 => run.end += 1,
@@ -376,7 +380,11 @@ impl PartitionStateMachine {
                 has_headers = true;
             }
             has_sample_payload = has_sample_payload || may_have_samples(record.payload);
-            (record.topic, offset, record.time_us)
+            CountedRecord {
+                topic: record.topic,
+                offset,
+                time_us: record.time_us,
+            }
         });
         // The records are decoded only once: this call consumes the iterator, which fills the variables above.
         self.topics.count(records);
@@ -384,7 +392,7 @@ impl PartitionStateMachine {
         let has_moves = kinds.has_queues
             && sequenced
                 .iter()
-                .any(|(producer, ..)| producer.starts_with(MOVE_PRODUCER_PREFIX));
+                .any(|record| record.producer.starts_with(MOVE_PRODUCER_PREFIX));
         if has_moves {
             self.applied_state
                 .received_moves

@@ -75,6 +75,17 @@ pub struct TopicsCheckpoint {
     emptied: BTreeMap<String, TopicStats>,
 }
 
+/// What [`TopicIndex::count`] needs to know about a record.
+#[derive(Debug, Clone, Copy)]
+pub struct CountedRecord<'a> {
+    /// The name of the topic.
+    pub topic: &'a [u8],
+    /// The offset of the record.
+    pub offset: Offset,
+    /// The time of the record, in microseconds since the Unix epoch.
+    pub time_us: u64,
+}
+
 /// The topics of a partition.
 #[derive(Debug, Default)]
 pub struct TopicIndex {
@@ -85,10 +96,15 @@ pub struct TopicIndex {
 }
 
 impl TopicIndex {
-    /// Counts committed records, in order. Each one is given as topic, offset and time.
-    pub fn count<'a>(&self, records: impl Iterator<Item = (&'a [u8], Offset, u64)>) {
+    /// Counts committed records, in order.
+    pub fn count<'a>(&self, records: impl Iterator<Item = CountedRecord<'a>>) {
         let mut state = self.state.write();
-        for (topic, offset, time_us) in records {
+        for CountedRecord {
+            topic,
+            offset,
+            time_us,
+        } in records
+        {
             let newest = TopicStats {
                 records: 1,
                 last: offset.0,

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use aklight_common::{BrokerId, boxed};
-use aklight_queue::MessageSelector;
+use aklight_queue::{GroupDelivery, MessageSelector};
 use aklight_raft::{PeerError, Role, RpcKind};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -154,9 +154,11 @@ async fn acquire_remote_poll<'a>(
     };
     let has_message = || {
         let (table, now) = partition.queues.advanced_table();
-        table
-            .get(queue.as_str())
-            .is_some_and(|queue| !MessageSelector::new(queue, now).pick(1, false).is_empty())
+        table.get(queue.as_str()).is_some_and(|queue| {
+            !MessageSelector::new(queue, now)
+                .pick(1, GroupDelivery::OneMessage)
+                .is_empty()
+        })
     };
     while Instant::now() < deadline {
         let permit = remote_polls.try_acquire().ok();

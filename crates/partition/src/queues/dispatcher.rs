@@ -13,7 +13,9 @@ use std::time::Duration;
 use aklight_common::queue::{IN_FLIGHT_MAX, QueueName, Receipt};
 use aklight_common::record::{Record, RecordAttributes, RecordBatchBuilder};
 use aklight_common::{Offset, Term, boxed};
-use aklight_queue::{ClockReading, MessageSelector, QueueEvent, QueueTable, QueueTopic};
+use aklight_queue::{
+    ClockReading, GroupDelivery, MessageSelector, QueueEvent, QueueTable, QueueTopic,
+};
 use aklight_raft::Role;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -241,7 +243,12 @@ impl DispatchRound {
 
                 let has_capacity = self.has_capacity();
                 let messages = if has_capacity && let Some(selector) = &mut selector {
-                    selector.pick(waiter.request.max, waiter.request.whole_groups)
+                    let delivery = if waiter.request.whole_groups {
+                        GroupDelivery::WholeGroup
+                    } else {
+                        GroupDelivery::OneMessage
+                    };
+                    selector.pick(waiter.request.max, delivery)
                 } else {
                     Vec::new()
                 };

@@ -296,25 +296,16 @@ impl PartitionQuery for TopicsQuery {
 
     async fn run(&self, replica: &Arc<Partition>) -> Result<Self::Output, StoreError> {
         let mut topic_entries = Vec::new();
-        let mut add = |topics: Vec<(String, TopicStats)>| {
-            let times = IngestTimes::new(replica);
-            topic_entries.extend(topics.into_iter().map(|(topic, stats)| TopicEntry {
-                topic,
-                records: stats.records,
-                last: stats.last,
-                time_us: times.ingest_time_us(Offset(stats.last), stats.last_time_us),
-                lost_before: stats.lost_before,
-            }));
-        };
-
         for pattern in &self.patterns {
             if self.includes_emptied
                 && let Some(topic) = pattern.as_literal()
             {
-                match replica.topics.get_including_emptied(topic) {
-                    Some(stats) => add(vec![(topic.to_owned(), stats)]),
-                    None => add(Vec::new()),
-                }
+                let stats = replica.topics.get_including_emptied(topic);
+                add_topic_entries(
+                    &mut topic_entries,
+                    replica,
+                    stats.map(|stats| (topic.to_owned(), stats)),
+                );
                 continue;
             }
             for (step, mut topics) in replica.topics.search(pattern).enumerate() {
@@ -324,7 +315,7 @@ impl PartitionQuery for TopicsQuery {
                     *stats = committed_stats(replica, topic, *stats)?;
                     topics.retain(|(_, stats)| stats.records > 0);
                 }
-                add(topics);
+                add_topic_entries(&mut topic_entries, replica, topics);
                 if step > 0 {
                     yield_now().await;
                 }
@@ -332,6 +323,21 @@ impl PartitionQuery for TopicsQuery {
         }
         Ok(topic_entries)
     }
+}
+
+fn add_topic_entries(
+    entries: &mut Vec<TopicEntry>,
+    replica: &Arc<Partition>,
+    topics: impl IntoIterator<Item = (String, TopicStats)>,
+) {
+    let times = IngestTimes::new(replica);
+    entries.extend(topics.into_iter().map(|(topic, stats)| TopicEntry {
+        topic,
+        records: stats.records,
+        last: stats.last,
+        time_us: times.ingest_time_us(Offset(stats.last), stats.last_time_us),
+        lost_before: stats.lost_before,
+    }));
 }
 
 /// Corrects the statistics of a partition's only topic for the records that are aborted, or not stable yet.
@@ -397,7 +403,7 @@ impl PartitionQuery for OffsetForTimeQuery {
     }
 }
 
-/// See [`time_range::read_range`]. Returns the records, whether they are complete, and the rest of the budget.
+/// See [`time_range::read_range`].
 #[derive(Serialize, Deserialize)]
 pub struct TimeRangeQuery {
     /// Selects the topics.
@@ -408,9 +414,20 @@ pub struct TimeRangeQuery {
     pub budget: usize,
 }
 
+/// The result of a [`TimeRangeQuery`].
+#[derive(Serialize, Deserialize)]
+pub struct TimeRangePage {
+    /// The records that were read.
+    pub records: RecordPage,
+    /// Whether these are all records of the range.
+    pub is_complete: bool,
+    /// The part of the budget that was not used.
+    pub budget_left: usize,
+}
+
 impl PartitionQuery for TimeRangeQuery {
     const NAME: &'static str = "time_range";
-    type Output = (RecordPage, bool, usize);
+    type Output = TimeRangePage;
 
     async fn run(&self, replica: &Arc<Partition>) -> Result<Self::Output, StoreError> {
         run_blocking(|| {
@@ -422,7 +439,11 @@ impl PartitionQuery for TimeRangeQuery {
             let is_complete =
                 time_range::read_range(replica, &topics, self.times_us.clone(), &mut budget, sink)?;
             let is_complete = is_complete && page.overflow.is_none();
-            Ok((page, is_complete, budget))
+            Ok(TimeRangePage {
+                records: page,
+                is_complete,
+                budget_left: budget,
+            })
         })
     }
 }
@@ -444,28 +465,31 @@ pub struct RetainedPosition {
     pub is_cleared: bool,
 }
 
+impl RetainedQuery {
+    fn search(&self, replica: &Partition) -> Vec<RetainedPosition> {
+        self.0
+            .iter()
+            .flat_map(|pattern| replica.retained().matching(pattern))
+            .map(|(topic, entry)| RetainedPosition {
+                topic,
+                offset: entry.offset,
+                time_us: entry.time_us,
+                is_cleared: entry.is_cleared,
+            })
+            .collect()
+    }
+}
+
 impl PartitionQuery for RetainedQuery {
     const NAME: &'static str = "retained";
     type Output = Vec<RetainedPosition>;
 
     async fn run(&self, replica: &Arc<Partition>) -> Result<Self::Output, StoreError> {
-        let search = || {
-            self.0
-                .iter()
-                .flat_map(|pattern| replica.retained().matching(pattern))
-                .map(|(topic, entry)| RetainedPosition {
-                    topic,
-                    offset: entry.offset,
-                    time_us: entry.time_us,
-                    is_cleared: entry.is_cleared,
-                })
-                .collect()
-        };
         // A wildcard can visit every topic.
         if self.0.iter().all(|pattern| pattern.as_literal().is_some()) {
-            Ok(search())
+            Ok(self.search(replica))
         } else {
-            Ok(run_blocking(search))
+            Ok(run_blocking(|| self.search(replica)))
         }
     }
 }

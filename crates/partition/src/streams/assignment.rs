@@ -13,6 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use aklight_common::BrokerId;
+use aklight_raft::EntryId;
 use serde::{Deserialize, Serialize};
 
 /// The replicas of one partition. Brokers are given by their ids.
@@ -28,7 +29,7 @@ pub struct Assignment {
     pub version: u64,
     /// The term and the index of an entry that was committed when the last reassignment ended. It protects the group
     /// from a broker that has deleted its replica, and with it its votes, and gets a new one (`RaftGroup::floor`).
-    pub floor: Option<(u64, u64)>,
+    pub floor: Option<EntryId>,
 }
 
 impl Assignment {
@@ -74,7 +75,7 @@ impl Assignment {
         }
     }
 
-    pub(super) fn complete(&mut self, floor: (u64, u64), version: u64) {
+    pub(super) fn complete(&mut self, floor: EntryId, version: u64) {
         self.holders
             .retain(|broker, _| self.target.contains(broker));
         self.replicas = self.target.clone();

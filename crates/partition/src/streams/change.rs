@@ -9,6 +9,7 @@ use std::sync::Arc;
 use aklight_common::{PartitionId, Pattern};
 use aklight_protocol::api::StreamSettings;
 use aklight_protocol::jobs::ORDERED_TOPICS;
+use aklight_raft::EntryId;
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -96,7 +97,7 @@ pub enum StreamChange {
         /// The version of the partition's assignment.
         version: u64,
         /// See [`Assignment::floor`](super::Assignment::floor).
-        floor: (u64, u64),
+        floor: EntryId,
     },
     /// Reports that a partition follows `version` of the table from `offset` on. It replaces a higher fence, which the
     /// partition has lost, for example by a power loss before a sync.

@@ -78,6 +78,17 @@ pub struct Stream {
     pub ranges: Vec<PartitionRange>,
 }
 
+/// A partition that has an assignment.
+#[derive(Debug, Clone, Copy)]
+pub struct AssignedPartition<'a> {
+    /// The id of the partition.
+    pub id: PartitionId,
+    /// The stream to which it belongs.
+    pub stream: &'a Stream,
+    /// Its replicas.
+    pub assignment: &'a Assignment,
+}
+
 /// Partitions that were created together, and have consecutive ids.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PartitionRange {
@@ -402,14 +413,18 @@ impl StreamTable {
     }
 
     /// Returns the partitions that have an assignment.
-    pub fn assignments(&self) -> impl Iterator<Item = (PartitionId, &Stream, &Assignment)> {
+    pub fn assignments(&self) -> impl Iterator<Item = AssignedPartition<'_>> {
         self.stored
             .assignments
             .iter()
             .filter_map(|(id, assignment)| {
                 let id = PartitionId(*id);
                 let stream = self.for_partition(id)?;
-                Some((id, &**stream, &**assignment))
+                Some(AssignedPartition {
+                    id,
+                    stream,
+                    assignment,
+                })
             })
     }
 

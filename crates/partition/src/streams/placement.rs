@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use aklight_common::PartitionId;
 
-use super::{Assignment, Stream, StreamTable};
+use super::{AssignedPartition, Assignment, Stream, StreamTable};
 
 /// The replication factor of a stream that has none, if there are that many brokers.
 pub const REPLICAS_DEFAULT: usize = 3;
@@ -85,33 +85,47 @@ impl Stream {
     }
 }
 
+/// How many replicas, or leaders, one broker has. The count of the stream is compared first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct BrokerLoad {
+    in_stream: i64,
+    total: i64,
+}
+
 /// How many replicas, or leaders, each broker has: by stream, and in all.
 #[derive(Default)]
 struct BrokerCounts {
-    by_stream: BTreeMap<(u64, u64), i64>,
+    /// The counts of each stream, by broker.
+    by_stream: BTreeMap<u64, BTreeMap<u64, i64>>,
     total: BTreeMap<u64, i64>,
 }
 
 impl BrokerCounts {
-    fn get(&self, stream: u64, broker: u64) -> (i64, i64) {
+    fn get(&self, stream: u64, broker: u64) -> BrokerLoad {
         let in_stream = self
             .by_stream
-            .get(&(stream, broker))
-            .copied()
-            .unwrap_or_default();
-        let total = self.total.get(&broker).copied().unwrap_or_default();
-        (in_stream, total)
+            .get(&stream)
+            .and_then(|counts| counts.get(&broker));
+        BrokerLoad {
+            in_stream: in_stream.copied().unwrap_or_default(),
+            total: self.total.get(&broker).copied().unwrap_or_default(),
+        }
     }
 
     fn add(&mut self, stream: u64, broker: u64, count: i64) {
-        *self.by_stream.entry((stream, broker)).or_default() += count;
+        let in_stream = self.by_stream.entry(stream).or_default();
+        *in_stream.entry(broker).or_default() += count;
         *self.total.entry(broker).or_default() += count;
     }
 
     /// Whether moving one from a broker to another makes the counts more even.
     fn improves(&self, stream: u64, from: u64, to: u64) -> bool {
-        let (in_stream, total) = self.get(stream, from);
-        (in_stream - 1, total - 1) > self.get(stream, to)
+        let load = self.get(stream, from);
+        let remaining = BrokerLoad {
+            in_stream: load.in_stream - 1,
+            total: load.total - 1,
+        };
+        remaining > self.get(stream, to)
     }
 }
 
@@ -135,7 +149,10 @@ impl<'a> PlacementPlanner<'a> {
             leaders: BrokerCounts::default(),
             incoming: BTreeMap::new(),
         };
-        for (_, stream, assignment) in streams.assignments() {
+        for AssignedPartition {
+            stream, assignment, ..
+        } in streams.assignments()
+        {
             planner.count(stream.id, &assignment.target, 1);
         }
         planner
@@ -230,7 +247,7 @@ impl<'a> PlacementPlanner<'a> {
             })
         };
         let streams = self.streams;
-        for (id, _, assignment) in streams.assignments() {
+        for AssignedPartition { id, assignment, .. } in streams.assignments() {
             for broker in assignment.adding() {
                 *self.incoming.entry(broker).or_default() += cost(id).unwrap_or_default();
             }
@@ -239,7 +256,12 @@ impl<'a> PlacementPlanner<'a> {
         let mut planned = BTreeMap::new();
         // Missing replicas come first, because the brokers can receive only some at a time.
         for choose in [Self::repair, Self::balance_replicas, Self::balance_leader] {
-            for (id, stream, assignment) in streams.assignments() {
+            for AssignedPartition {
+                id,
+                stream,
+                assignment,
+            } in streams.assignments()
+            {
                 if planned.contains_key(&id) {
                     continue;
                 }
@@ -395,7 +417,7 @@ mod tests {
     fn rebalance(table: &mut StreamTable, brokers: &PlacementBrokers) -> usize {
         let sizes = table
             .assignments()
-            .map(|(id, ..)| (id, LARGE_PARTITION_BYTES))
+            .map(|partition| (partition.id, LARGE_PARTITION_BYTES))
             .collect();
         let mut copied = 0;
         for _ in 0..1000 {
@@ -428,7 +450,7 @@ mod tests {
         let count = |id| {
             table
                 .assignments()
-                .filter(|(.., assignment)| assignment.replicas[..positions].contains(id))
+                .filter(|partition| partition.assignment.replicas[..positions].contains(id))
                 .count()
         };
         brokers.keys().map(count).collect()

@@ -27,6 +27,7 @@ use crate::campaign_limiter::{CampaignLimiter, QuorumStatus};
 use crate::peers::Peers;
 use crate::role::Role;
 use crate::transport::{GroupId, RpcKind};
+use crate::types::EntryId;
 
 /// How long a group must have no new entry before its leader announces it.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -34,17 +35,14 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a leader continues its heartbeats after the announcement. The followers learn of it within this time.
 const ANNOUNCEMENT_TIME: Duration = Duration::from_secs(1);
 
-/// The term and the index of the last entry of an idle group.
-pub type IdlePosition = (u64, u64);
-
-/// Whether a replica sends heartbeats and may campaign.
+/// Whether a replica sends heartbeats and may campaign. The position of an idle group is the id of its last entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum QuiescenceState {
     /// It does. Its last applied entry has been the same since this time.
-    Active(Option<IdlePosition>, Instant),
+    Active(Option<EntryId>, Instant),
     /// The leader has announced the group at this time, and still sends heartbeats.
-    Announced(IdlePosition, Instant),
-    QuiescentLeader(IdlePosition),
+    Announced(EntryId, Instant),
+    QuiescentLeader(EntryId),
     QuiescentFollower(BrokerId),
     /// The follower votes. From this time on, it may campaign if it gets a permit.
     Resuming(Instant),
@@ -194,10 +192,10 @@ impl RaftGroup {
     pub fn update_quiescence(
         &self,
         now: Instant,
-        announced: impl Fn(BrokerId) -> Option<IdlePosition>,
+        announced: impl Fn(BrokerId) -> Option<EntryId>,
         reachable: &BTreeSet<BrokerId>,
         campaigns: &mut CampaignLimiter,
-    ) -> Option<IdlePosition> {
+    ) -> Option<EntryId> {
         use QuiescenceState::{
             Active, Announced, Campaigning, QuiescentFollower, QuiescentLeader, Resuming,
         };

@@ -278,13 +278,14 @@ fn check_replicas_movable(store: &Store, broker: BrokerId) -> Result<(), StoreEr
         let alive = assignment.replicas.iter().filter(|id| is_alive(id)).count();
         2 * alive <= assignment.replicas.len()
     };
-    if let Some((id, stream, assignment)) = streams.assignments().find(|(.., assignment)| {
-        assignment.replicas.contains(&broker.0) && has_no_majority(assignment)
+    if let Some(partition) = streams.assignments().find(|partition| {
+        partition.assignment.replicas.contains(&broker.0) && has_no_majority(partition.assignment)
     }) {
         return Err(StoreError::Refused(format!(
-            "partition {id} cannot be moved, because no majority of its brokers {} is alive: start them, or delete the stream {}",
-            format_ids(&assignment.replicas),
-            stream.name
+            "partition {} cannot be moved, because no majority of its brokers {} is alive: start them, or delete the stream {}",
+            partition.id,
+            format_ids(&partition.assignment.replicas),
+            partition.stream.name
         )));
     }
     Ok(())

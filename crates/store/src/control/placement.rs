@@ -172,7 +172,7 @@ async fn update_assignments(store: &Store) -> Result<(), StoreError> {
     {
         let is_drained = streams
             .assignments()
-            .all(|(.., assignment)| !assignment.holders.contains_key(id));
+            .all(|partition| !partition.assignment.holders.contains_key(id));
         if is_drained
             && check_quorum_without(store, BrokerId(*id)).await.is_ok()
             && store.metadata.state().is_decommissioning(BrokerId(*id))

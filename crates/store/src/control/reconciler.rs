@@ -19,7 +19,7 @@ use aklight_cluster::is_removal_confirmed;
 use aklight_cluster::metadata::{BrokerInfo, MemberStatus, MetadataCommand};
 use aklight_common::{BrokerId, RaftIndex};
 use aklight_partition::streams::{Assignment, PlacementBrokers, StreamChange, StreamTable};
-use aklight_raft::{GroupId, Peer, RaftGroup, RaftGroupState, Role};
+use aklight_raft::{EntryId, GroupId, Peer, RaftGroup, RaftGroupState, Role};
 use futures_util::{StreamExt, stream};
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -540,7 +540,10 @@ async fn complete_reassignment(
         return false;
     };
 
-    let floor = (view.term.0, applied.0);
+    let floor = EntryId {
+        term: view.term.0,
+        index: applied.0,
+    };
     let change = StreamChange::CompleteReassignment {
         partition: id.0,
         version: assignment.version,

@@ -332,6 +332,7 @@ impl QueueHandle {
         let (slices, in_flight): (Vec<_>, Vec<_>) = messages
             .ok_or_else(|| self.not_found())?
             .into_iter()
+            .map(|message| (message.slice, message.is_in_flight))
             .unzip();
 
         let reading = queues::read_available(

@@ -475,10 +475,11 @@ impl TimeRangeReader {
                         times_us: range.clone(),
                         budget: *budget,
                     };
-                    let (page, is_complete, left) = block_on(proxy.query(&query))?;
-                    *budget = left;
-                    page.visit(|offset, record| sink(proxy.id, offset, record))?;
-                    is_complete
+                    let page = block_on(proxy.query(&query))?;
+                    *budget = page.budget_left;
+                    page.records
+                        .visit(|offset, record| sink(proxy.id, offset, record))?;
+                    page.is_complete
                 }
             };
             if !is_complete {

@@ -10,7 +10,7 @@ use aklight_log::{Log, OpenReport};
 use aklight_partition::base::{BaseDir, RemoteDir};
 use aklight_partition::partition::remote_cache::RemoteCache;
 use aklight_partition::partition::{
-    PartitionContext, PartitionStateMachine, Partitions, ProxyContext,
+    PartitionContext, PartitionStateMachine, Partitions, ProxyContext, StartedReplica,
 };
 use aklight_partition::streams::{Assignment, SERIES_STREAM_ID, StreamDefaults, StreamTable};
 use aklight_raft::{
@@ -142,7 +142,7 @@ impl NodeContext {
         changes: &watch::Receiver<Arc<StreamTable>>,
         count: u32,
         opened_logs: Vec<(Log, OpenReport)>,
-    ) -> Result<Vec<(PartitionId, RaftGroup, Arc<PartitionStateMachine>)>, NodeError> {
+    ) -> Result<Vec<StartedReplica>, NodeError> {
         let mut opened_logs = opened_logs.into_iter();
 
         // The logs that may not exist yet are created later, because that can fail on a full disk.
@@ -342,7 +342,7 @@ impl NodeContext {
         mut opened: Option<(Log, OpenReport)>,
         bootstrap: BootstrapMode,
         streams: watch::Receiver<Arc<StreamTable>>,
-    ) -> Result<Option<(PartitionId, RaftGroup, Arc<PartitionStateMachine>)>, NodeError> {
+    ) -> Result<Option<StartedReplica>, NodeError> {
         let group_id = GroupId::Partition(id);
         let dir = self.data_dir.partition(id);
         let remote = RemoteDir::new(self.remote_storage.clone(), self.object_directory(), id);
@@ -411,7 +411,11 @@ impl NodeContext {
                 break (state_machine, group);
             }
         };
-        Ok(Some((id, group, state_machine)))
+        Ok(Some(StartedReplica {
+            id,
+            group,
+            state_machine,
+        }))
     }
 }
 

@@ -14,7 +14,7 @@ use std::time::Duration;
 use aklight_common::{BrokerId, PartitionId, boxed};
 use aklight_log::Disk;
 use aklight_log::disk::remove_dir_all;
-use aklight_partition::partition::{Partition, Partitions};
+use aklight_partition::partition::{Partition, Partitions, StartedReplica};
 use aklight_partition::streams::StreamTable;
 use aklight_raft::blocking::spawn_blocking_io;
 use aklight_raft::{BootstrapMode, Peer};
@@ -172,7 +172,12 @@ impl NodeContext {
         let partition = self
             .start_partition(id, None, bootstrap, partitions.watch_streams())
             .await?;
-        let Some((id, group, state_machine)) = partition else {
+        let Some(StartedReplica {
+            id,
+            group,
+            state_machine,
+        }) = partition
+        else {
             return Ok(());
         };
         let policy = streams
