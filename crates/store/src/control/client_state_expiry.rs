@@ -62,18 +62,6 @@ pub async fn expire_client_states(store: Arc<Store>) {
 /// # Errors
 /// When it is not certain that the other wills are stored. The call can be repeated.
 pub async fn store_wills(store: &Arc<Store>, wills: &[&Will]) -> Result<(), StoreError> {
-    let drop_unless_temporary = |error: StoreError| match error {
-        StoreError::Unavailable(_) | StoreError::Unknown(_) => Err(error),
-        // A stream can stay full for ever, and retries would block the client's session.
-        _ => {
-            store.events.warn(
-                "will",
-                format!("the will of a client is not stored: {error}"),
-            );
-            Ok(())
-        }
-    };
-
     let mut writers = Vec::new();
     for wills in wills.chunk_by(|one, next| one.account() == next.account()) {
         let mut principal = None;
@@ -91,7 +79,7 @@ pub async fn store_wills(store: &Arc<Store>, wills: &[&Will]) -> Result<(), Stor
         let mut writer = BatchWriter::new(store.clone(), principal);
         for will in wills {
             if let Some(Err(error)) = will.with_record(|record| writer.add_by_topic(record)) {
-                drop_unless_temporary(error)?;
+                drop_unless_temporary(store, error)?;
             }
         }
         writers.push(writer);
@@ -102,8 +90,22 @@ pub async fn store_wills(store: &Arc<Store>, wills: &[&Will]) -> Result<(), Stor
         .map(BatchWriter::flush_by_topic)
         .collect();
     for (_, error) in join_all(flushes).await.into_iter().flatten() {
-        drop_unless_temporary(error)?;
+        drop_unless_temporary(store, error)?;
     }
+    Ok(())
+}
+
+/// Reports that a will is dropped because of `error`, or returns the error if a retry may succeed.
+fn drop_unless_temporary(store: &Store, error: StoreError) -> Result<(), StoreError> {
+    if matches!(error, StoreError::Unavailable(_) | StoreError::Unknown(_)) {
+        return Err(error);
+    }
+
+    // A stream can stay full for ever, and retries would block the client's session.
+    store.events.warn(
+        "will",
+        format!("the will of a client is not stored: {error}"),
+    );
     Ok(())
 }
 

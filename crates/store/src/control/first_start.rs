@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use aklight_cluster::GroupStatus;
 use aklight_common::BrokerId;
-use aklight_partition::streams::{Assignment, SERIES_STREAM_ID};
+use aklight_partition::streams::{Assignment, SERIES_STREAM_ID, StreamTable};
 use aklight_raft::GroupId;
 use tokio::time::{sleep, timeout};
 
@@ -70,17 +70,23 @@ async fn has_built_in_streams(store: &Store) -> bool {
 
 fn has_preferred_leaders(store: &Store) -> bool {
     let streams = store.partitions.streams();
-    let is_stable = |status: &GroupStatus| {
-        let id = GroupId::from_number(status.group);
-        let assignment = match id {
-            GroupId::Metadata => None,
-            GroupId::Partition(partition) => streams.assignment(partition),
-        };
-        let voters = status.voters.iter().copied().map(BrokerId).collect();
+    store
+        .failure_detector
+        .groups()
+        .iter()
+        .all(|status| is_group_stable(store, &streams, status))
+}
 
-        status.is_leader
-            && status.leader.map(BrokerId) == preferred_leader_of(store, id, &voters, assignment)
-            && !assignment.is_some_and(Assignment::is_reassigning)
+/// Whether a group is led by its preferred broker, and is not being reassigned.
+fn is_group_stable(store: &Store, streams: &StreamTable, status: &GroupStatus) -> bool {
+    let id = GroupId::from_number(status.group);
+    let assignment = match id {
+        GroupId::Metadata => None,
+        GroupId::Partition(partition) => streams.assignment(partition),
     };
-    store.failure_detector.groups().iter().all(is_stable)
+    let voters = status.voters.iter().copied().map(BrokerId).collect();
+
+    status.is_leader
+        && status.leader.map(BrokerId) == preferred_leader_of(store, id, &voters, assignment)
+        && !assignment.is_some_and(Assignment::is_reassigning)
 }

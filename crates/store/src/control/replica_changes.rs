@@ -145,24 +145,40 @@ pub(super) fn target_voters(
     }
     let mut chosen = Vec::new();
     while chosen.len() < VOTERS_MAX {
-        let rank = |id: &&BrokerId| {
-            let liveness = brokers
-                .get(&id.0)
-                .map_or(Liveness::Lost, |broker| broker.liveness);
-            (
-                liveness == Liveness::Lost,
-                rack_peers(brokers, id.0, &chosen),
-                !voters.contains(id),
-                liveness,
-            )
-        };
         let best = replicas
             .iter()
             .filter(|id| !chosen.contains(&id.0))
-            .min_by_key(rank);
+            .min_by_key(|id| voter_rank(**id, voters, &chosen, brokers));
         chosen.extend(best.map(|id| id.0));
     }
     chosen.into_iter().map(BrokerId).collect()
+}
+
+/// How suitable a broker is as the next voter. The lowest is best, and the fields are compared in this order.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct VoterRank {
+    is_lost: bool,
+    /// The number of chosen voters in the same rack.
+    rack_peers: usize,
+    is_new_voter: bool,
+    liveness: Liveness,
+}
+
+fn voter_rank(
+    id: BrokerId,
+    voters: &BTreeSet<BrokerId>,
+    chosen: &[u64],
+    brokers: &PlacementBrokers,
+) -> VoterRank {
+    let liveness = brokers
+        .get(&id.0)
+        .map_or(Liveness::Lost, |broker| broker.liveness);
+    VoterRank {
+        is_lost: liveness == Liveness::Lost,
+        rack_peers: rack_peers(brokers, id.0, chosen),
+        is_new_voter: !voters.contains(&id),
+        liveness,
+    }
 }
 
 /// Formats broker ids as a comma-separated list.

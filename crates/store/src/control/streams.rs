@@ -106,10 +106,6 @@ pub async fn wait_until_closed(
 ) -> Result<(), StoreError> {
     let deadline = Instant::now() + CHANGE_TIMEOUT;
     let version = store.partitions.streams().version();
-    let is_own = |number| match GroupId::from_number(number) {
-        GroupId::Partition(id) => stream.range_of(id).is_some(),
-        GroupId::Metadata => false,
-    };
     while Instant::now() < deadline {
         if store.partitions.select(stream.partitions()).is_empty()
             && store.partitions.replicas(stream.partitions()).is_empty()
@@ -121,18 +117,10 @@ pub async fn wait_until_closed(
                 })
             };
             let voters: BTreeSet<_> = stream.partitions().flat_map(voters_of).collect();
-            let has_closed = async |broker| {
-                broker == store.broker
-                    || store.failure_detector.is_alive(broker)
-                        && request_status(&store.peers, broker, "", RPC_TIMEOUT)
-                            .await
-                            .is_ok_and(|status| {
-                                status.streams_version >= version
-                                    && !status.groups.iter().any(|group| is_own(group.group))
-                            })
-            };
-
-            let closed = join_all(voters.iter().copied().map(has_closed)).await;
+            let requests = voters
+                .iter()
+                .map(|voter| has_closed(store, *voter, stream, version));
+            let closed = join_all(requests).await;
             let open: BTreeSet<_> = voters
                 .iter()
                 .zip(closed)
@@ -159,6 +147,26 @@ pub async fn wait_until_closed(
     Err(StoreError::Unknown(
         "the stream is deleted, but other brokers still have its partitions".to_owned(),
     ))
+}
+
+/// Whether a broker has closed the partitions of a stream that is deleted in this `version` of the table. The caller
+/// checks this broker's own partitions.
+async fn has_closed(store: &Store, broker: BrokerId, stream: &Stream, version: u64) -> bool {
+    if broker == store.broker {
+        return true;
+    }
+    if !store.failure_detector.is_alive(broker) {
+        return false;
+    }
+    let Ok(status) = request_status(&store.peers, broker, "", RPC_TIMEOUT).await else {
+        return false;
+    };
+
+    let is_own = |number| match GroupId::from_number(number) {
+        GroupId::Partition(id) => stream.range_of(id).is_some(),
+        GroupId::Metadata => false,
+    };
+    status.streams_version >= version && !status.groups.iter().any(|group| is_own(group.group))
 }
 
 /// Creates the built-in streams unless they exist.

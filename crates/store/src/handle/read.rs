@@ -422,23 +422,12 @@ impl StoreHandle {
         budget: usize,
     ) -> Result<TimeRangeReader, StoreError> {
         let patterns = self.readable(patterns)?;
-        let prepare = |proxy: Arc<PartitionProxy>| {
-            let source = match proxy.local() {
-                Some(local) => {
-                    let topics = TopicSet::from_patterns(&local, &patterns, since_us, &|_| true);
-                    TimeRangeSource::Local(Box::new(topics), local)
-                }
-                None => TimeRangeSource::Remote(proxy),
-            };
-            (source, budget)
-        };
-
         let sources = self
             .store
             .partitions
             .covering(&patterns)
             .into_iter()
-            .map(prepare)
+            .map(|proxy| (TimeRangeSource::new(proxy, &patterns, since_us), budget))
             .collect();
         Ok(TimeRangeReader { patterns, sources })
     }
@@ -447,6 +436,18 @@ impl StoreHandle {
 enum TimeRangeSource {
     Local(Box<TopicSet>, Arc<Partition>),
     Remote(Arc<PartitionProxy>),
+}
+
+impl TimeRangeSource {
+    fn new(proxy: Arc<PartitionProxy>, patterns: &[Pattern], since_us: u64) -> Self {
+        match proxy.local() {
+            Some(local) => {
+                let topics = TopicSet::from_patterns(&local, patterns, since_us, &|_| true);
+                Self::Local(Box::new(topics), local)
+            }
+            None => Self::Remote(proxy),
+        }
+    }
 }
 
 /// A reader that selects records by time period.

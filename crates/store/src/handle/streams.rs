@@ -33,6 +33,19 @@ fn has_all(acl: &Acl, permission: Permission, stream: &Stream) -> bool {
     stream.topics.iter().all(|claim| acl.has(permission, claim))
 }
 
+/// Whether `acl` allows changing the stream, and deleting it or its records.
+fn may_change(acl: &Acl, stream: &Stream) -> bool {
+    if acl.has(Permission::Admin, &Pattern::all()) {
+        return true;
+    }
+    if stream.is_built_in() {
+        return false;
+    }
+    let reads_and_writes =
+        has_all(acl, Permission::Write, stream) && has_all(acl, Permission::Read, stream);
+    has_all(acl, Permission::Admin, stream) || (reads_and_writes && !has_sample_topics(stream))
+}
+
 /// Whether the history may have samples from the stream.
 fn has_sample_topics(stream: &Stream) -> bool {
     sample_patterns()
@@ -209,28 +222,6 @@ impl StreamsHandle<'_> {
             members.len().max(1) as u32
         };
 
-        let partition = |id: PartitionId| match self.handle.partitions().get(id) {
-            Some(view) => StreamPartitionView {
-                id: id.0,
-                leader: view
-                    .leader
-                    .filter(|id| self.handle.store.failure_detector.is_alive(*id))
-                    .map(|id| id.0),
-                start: view.start.0,
-                end: view.end.0,
-                bytes: view.bytes,
-                remote_bytes: view.remote_bytes,
-                replicas: streams
-                    .assignment(id)
-                    .map_or(&members, |assignment| &assignment.replicas)
-                    .clone(),
-            },
-            None => StreamPartitionView {
-                id: id.0,
-                ..StreamPartitionView::default()
-            },
-        };
-
         StreamView {
             name: stream.name.clone(),
             topics: stream.topics.iter().map(ToString::to_string).collect(),
@@ -245,7 +236,42 @@ impl StreamsHandle<'_> {
                     .policy(&self.handle.store.partitions.stream_defaults())
                     .to_settings()
             },
-            partitions: stream.partitions().map(partition).collect(),
+            partitions: stream
+                .partitions()
+                .map(|id| self.stream_partition_view(id, &streams, &members))
+                .collect(),
+        }
+    }
+
+    /// Describes a partition. One without an assignment is on all `members`.
+    fn stream_partition_view(
+        &self,
+        id: PartitionId,
+        streams: &StreamTable,
+        members: &[u64],
+    ) -> StreamPartitionView {
+        let Some(view) = self.handle.partitions().get(id) else {
+            return StreamPartitionView {
+                id: id.0,
+                ..StreamPartitionView::default()
+            };
+        };
+
+        let replicas = match streams.assignment(id) {
+            Some(assignment) => assignment.replicas.clone(),
+            None => members.to_vec(),
+        };
+        StreamPartitionView {
+            id: id.0,
+            leader: view
+                .leader
+                .filter(|id| self.handle.store.failure_detector.is_alive(*id))
+                .map(|id| id.0),
+            start: view.start.0,
+            end: view.end.0,
+            bytes: view.bytes,
+            remote_bytes: view.remote_bytes,
+            replicas,
         }
     }
 
@@ -300,19 +326,6 @@ impl StreamsHandle<'_> {
     }
 
     fn authorize_change(&self, stream: &Stream, action: &str) -> Result<(), StoreError> {
-        let allows = |acl: &Acl| {
-            if acl.has(Permission::Admin, &Pattern::all()) {
-                return true;
-            }
-            if stream.is_built_in() {
-                return false;
-            }
-            let reads_and_writes =
-                has_all(acl, Permission::Write, stream) && has_all(acl, Permission::Read, stream);
-            has_all(acl, Permission::Admin, stream)
-                || (reads_and_writes && !has_sample_topics(stream))
-        };
-
         let acl = self.handle.principal.acl()?;
         let unreadable = stream
             .topics
@@ -332,7 +345,7 @@ impl StreamsHandle<'_> {
         self.handle.principal.authorize(
             format_args!("{action} the stream {name}"),
             required,
-            allows,
+            |acl| may_change(acl, stream),
         )?;
         Ok(())
     }

@@ -123,6 +123,29 @@ fn next_instance(
     Ok(Some(ProducerUpdate::without_offsets(new)))
 }
 
+/// Returns the producer without the group's pending offsets in the partitions of `offsets`, or `None` if it has none.
+fn without_pending_offsets(
+    stored: &TransactionalProducer,
+    group: &str,
+    offsets: &GroupOffsets,
+) -> Option<TransactionalProducer> {
+    if stored.transaction.state != TransactionState::Ongoing
+        || !stored.transaction.offsets.contains_key(group)
+    {
+        return None;
+    }
+
+    let mut new = stored.clone();
+    for (topic, pending) in new.transaction.offsets.get_mut(group)? {
+        pending.retain(|id, _| {
+            offsets
+                .get(topic)
+                .is_none_or(|committed| !committed.contains_key(id))
+        });
+    }
+    (new != *stored).then_some(new)
+}
+
 const NOT_OPEN: TransactionError =
     TransactionError::InvalidState("the producer has no open transaction");
 
@@ -202,27 +225,13 @@ impl TransactionsHandle<'_> {
         group: &str,
         offsets: &GroupOffsets,
     ) -> Result<(), StoreError> {
-        let without_offsets = |(key, stored): (&String, &Arc<TransactionalProducer>)| {
-            if stored.transaction.state != TransactionState::Ongoing
-                || !stored.transaction.offsets.contains_key(group)
-            {
-                return None;
-            }
-
-            let mut new = TransactionalProducer::clone(stored);
-            for (topic, pending) in new.transaction.offsets.get_mut(group)? {
-                pending.retain(|id, _| {
-                    offsets
-                        .get(topic)
-                        .is_none_or(|committed| !committed.contains_key(id))
-                });
-            }
-            (new != **stored).then(|| (key.clone(), new))
+        let supersede = |(key, stored): (&String, &Arc<TransactionalProducer>)| {
+            without_pending_offsets(stored, group, offsets).map(|new| (key.clone(), new))
         };
 
         for _ in 0..ATTEMPTS_MAX {
             let changed: Vec<_> =
-                self.with_table(|table| table.unfinished().filter_map(without_offsets).collect());
+                self.with_table(|table| table.unfinished().filter_map(supersede).collect());
             if changed.is_empty() {
                 return Ok(());
             }
