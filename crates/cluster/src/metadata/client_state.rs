@@ -59,7 +59,7 @@ pub struct ClientState {
 }
 
 /// Identifies the client connection that currently uses a saved state.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct StateOwner {
     /// The broker's id.
     pub broker: u64,

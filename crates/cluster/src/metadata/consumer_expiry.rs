@@ -44,21 +44,28 @@ impl ConsumerExpiry {
     }
 }
 
+/// A consumer that has been disconnected for longer than the expiry time.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct OverdueConsumer {
+    /// The consumer's id.
+    pub id: String,
+    /// When it was last known to be connected, in microseconds since the Unix epoch.
+    pub last_seen_us: u64,
+}
+
 /// How long each consumer has been overdue. A consumer expires once it has been overdue for the grace period. The key
-/// is the consumer's id and the time of its last connection, so a new connection restarts the grace period.
+/// includes the time of its last connection, so a new connection restarts the grace period.
 #[derive(Debug, Default)]
-pub struct OverdueConsumers(BTreeMap<(String, u64), Duration>);
+pub struct OverdueConsumers(BTreeMap<OverdueConsumer, Duration>);
 
 impl OverdueConsumers {
-    /// Returns the consumers whose grace period is over. `overdue` lists the consumers that have been disconnected for
-    /// longer than the expiry time, each with the time of its last connection. `elapsed` is the time since the previous
-    /// check.
+    /// Returns the consumers whose grace period is over. `elapsed` is the time since the previous check.
     pub fn expired(
         &mut self,
-        overdue: Vec<(String, u64)>,
+        overdue: Vec<OverdueConsumer>,
         elapsed: Duration,
         grace: Duration,
-    ) -> Vec<(String, u64)> {
+    ) -> Vec<OverdueConsumer> {
         let before = std::mem::take(&mut self.0);
         let mut expired = Vec::new();
         for consumer in overdue {
@@ -88,7 +95,10 @@ mod tests {
         let expired = checks.iter().find(|(hour, last_seen_us)| {
             let consumers = last_seen_us
                 .iter()
-                .map(|last_seen_us| ("c".to_owned(), *last_seen_us))
+                .map(|last_seen_us| OverdueConsumer {
+                    id: "c".to_owned(),
+                    last_seen_us: *last_seen_us,
+                })
                 .collect();
             let elapsed = Duration::from_hours(hour - std::mem::replace(&mut previous, *hour));
             !overdue.expired(consumers, elapsed, grace).is_empty()

@@ -35,7 +35,7 @@ use tokio_util::sync::CancellationToken;
 pub use client_state::{
     ClientState, ClientStateChange, STATES_BYTES_MAX, StateOwner, Will, create_will,
 };
-pub use consumer_expiry::{ConsumerExpiry, OverdueConsumers};
+pub use consumer_expiry::{ConsumerExpiry, OverdueConsumer, OverdueConsumers};
 pub use consumer_patterns::{CONSUMER_PATTERNS_MAX, ConsumerPatterns};
 pub use format_version::{FORMAT_VERSION, FormatError};
 pub(crate) use format_version::{FORMAT_VERSION_MIN, check_format_version};
@@ -241,9 +241,8 @@ impl MetadataStore {
         self.expiry
     }
 
-    /// Returns the consumers that have been disconnected for longer than the expiry time, each with the time at which
-    /// it was last known to be connected.
-    pub fn overdue(&self) -> Vec<(String, u64)> {
+    /// Returns the consumers that have been disconnected for longer than the expiry time.
+    pub fn overdue(&self) -> Vec<OverdueConsumer> {
         let expiry_us = u64::try_from(self.expiry.timeout().as_micros()).unwrap_or(u64::MAX);
         self.state_machine
             .last_seen_before(self.timestamps.now_us().saturating_sub(expiry_us))

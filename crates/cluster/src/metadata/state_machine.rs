@@ -21,6 +21,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use super::client_state::{ClientStateChange, ClientStateTable, StateListeners};
+use super::consumer_expiry::OverdueConsumer;
 use super::consumer_patterns::{self, ConsumerPatterns};
 use super::format_version::{FORMAT_VERSION_MIN, FormatError, check_format_version};
 use super::settings::{SettingChange, SettingTable};
@@ -414,15 +415,17 @@ impl MetadataStateMachine {
         self.state.read().last_seen_us.get(consumer).copied()
     }
 
-    /// Returns the persistent consumers whose last registration or acknowledgement was before `time_us`. Each consumer
-    /// is returned with the time of that last activity.
-    pub(crate) fn last_seen_before(&self, time_us: u64) -> Vec<(String, u64)> {
+    /// Returns the persistent consumers whose last registration or acknowledgement was before `time_us`.
+    pub(crate) fn last_seen_before(&self, time_us: u64) -> Vec<OverdueConsumer> {
         let state = self.state.read();
         state
             .last_seen_us
             .iter()
             .filter(|(_, last_seen_us)| **last_seen_us < time_us)
-            .map(|(consumer, last_seen_us)| (consumer.clone(), *last_seen_us))
+            .map(|(consumer, last_seen_us)| OverdueConsumer {
+                id: consumer.clone(),
+                last_seen_us: *last_seen_us,
+            })
             .collect()
     }
 

@@ -159,9 +159,9 @@ async fn take_steps(store: Arc<Store>, steps: Vec<PendingStep>) -> Result<(), St
 
 struct ClientStateReaper<'a> {
     store: &'a Arc<Store>,
-    /// For each connection that owns a saved state, given as broker and token: the number of rounds for which its
-    /// broker has appeared dead. A restarted broker accepts connections before the others see it, and those begin at 0.
-    dead_rounds: BTreeMap<(u64, u64), u32>,
+    /// For each connection that owns a saved state: the number of rounds for which its broker has appeared dead.
+    /// A restarted broker accepts connections before the others see it, and those begin at 0.
+    dead_rounds: BTreeMap<StateOwner, u32>,
     /// The time at which each state was first found expired. The key is the state's version.
     expired: HashMap<u64, Instant>,
     /// The task that publishes the wills of each stream. One whose partition is offline does not delay the others.
@@ -191,7 +191,7 @@ impl ClientStateReaper<'_> {
             ..
         } = &**self.store;
         self.dead_rounds
-            .retain(|(broker, _), _| !failure_detector.is_alive(BrokerId(*broker)));
+            .retain(|owner, _| !failure_detector.is_alive(BrokerId(owner.broker)));
         for rounds in self.dead_rounds.values_mut() {
             *rounds = rounds.saturating_add(1);
         }
@@ -276,10 +276,7 @@ impl ClientStateReaper<'_> {
         if owner.broker == self.store.broker.0 {
             return !self.store.state_owners.lock().contains(&owner.token);
         }
-        let dead_rounds = *self
-            .dead_rounds
-            .entry((owner.broker, owner.token))
-            .or_default();
+        let dead_rounds = *self.dead_rounds.entry(owner).or_default();
         is_leader && dead_rounds >= DEAD_ROUNDS
     }
 }

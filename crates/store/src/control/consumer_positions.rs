@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use aklight_cluster::metadata::{MetadataCommand, OverdueConsumers};
+use aklight_cluster::metadata::{MetadataCommand, OverdueConsumer, OverdueConsumers};
 use aklight_cluster::request_status;
 use aklight_common::PartitionOffsets;
 use aklight_partition::StoreError;
@@ -121,8 +121,8 @@ pub async fn expire_consumers(store: Arc<Store>) {
     }
 }
 
-async fn delete_expired(store: &Store, expired: Vec<(String, u64)>) -> Result<(), StoreError> {
-    for (id, last_seen_us) in expired {
+async fn delete_expired(store: &Store, expired: Vec<OverdueConsumer>) -> Result<(), StoreError> {
+    for OverdueConsumer { id, last_seen_us } in expired {
         // Call `is_connected` first, and then check that the time of the consumer's last activity (`last_seen_us`) is
         // unchanged. In this order, the second check notices a consumer that reconnects while `is_connected` queries
         // the other brokers.
