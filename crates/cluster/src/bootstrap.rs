@@ -98,7 +98,7 @@ struct Bootstrapper<'a> {
     peers: &'a Peers,
     events: &'a EventLog,
     /// The id and address of each broker that `--peers` names. Empty in a cluster of one.
-    initial_members: Vec<(u64, String)>,
+    initial_members: Vec<Peer>,
     /// A random id that distinguishes this process from all other broker processes.
     process: String,
     bootstrap_requests: mpsc::Receiver<PendingBootstrap>,
@@ -120,10 +120,7 @@ pub async fn join(
     has_entries: bool,
     events: &EventLog,
 ) -> Result<BootstrapMode, JoinError> {
-    let initial_members: Vec<_> = configured
-        .iter()
-        .map(|peer| (peer.id.0, peer.address.clone()))
-        .collect();
+    let initial_members = configured.to_vec();
     for peer in configured {
         peers.set_address(peer.id, &peer.address);
     }
@@ -175,15 +172,6 @@ pub async fn join(
     Ok(mode)
 }
 
-/// Returns the mode that bootstraps a new Raft group with the given members. Each member is a broker's id and address.
-fn bootstrap_with(members: &[(u64, String)]) -> BootstrapMode {
-    let peer = |(id, address): &(u64, String)| Peer {
-        id: BrokerId(*id),
-        address: address.clone(),
-    };
-    BootstrapMode::Members(members.iter().map(peer).collect())
-}
-
 fn check_same_cluster(own_cluster: &str, requested: &str) -> Result<(), String> {
     if own_cluster == requested {
         Ok(())
@@ -202,16 +190,16 @@ enum HandshakePurpose {
 impl Bootstrapper<'_> {
     async fn join(&mut self, has_entries: bool) -> Result<BootstrapMode, JoinError> {
         let identity = self.dir.identity();
-        let me = self.peers.me().0;
+        let me = self.peers.me();
         if !identity.cluster.is_empty() {
             self.check_not_removed(&identity.cluster).await?;
             return Ok(match identity.initial_members.first() {
                 // This broker was stopped while it was forming the cluster. It continues with the stored cluster id,
                 // because it may already have sent that id to the other brokers.
-                Some((first, _)) if *first == me && !has_entries => {
+                Some(first) if first.id == me && !has_entries => {
                     self.distribute_cluster_id(identity.initial_members).await
                 }
-                Some(_) => bootstrap_with(&identity.initial_members),
+                Some(_) => BootstrapMode::Members(identity.initial_members),
                 // This is a cluster of one broker. Either the broker was stopped before it had created all of its logs,
                 // or its metadata log was moved away.
                 None if self.peers.others().is_empty()
@@ -305,8 +293,14 @@ impl Bootstrapper<'_> {
     }
 
     fn bootstrap_single(&self) -> BootstrapMode {
-        let address = self.initial_members.first().map(|(_, peer)| peer.clone());
-        bootstrap_with(&[(self.peers.me().0, address.unwrap_or_default())])
+        let address = self
+            .initial_members
+            .first()
+            .map(|peer| peer.address.clone());
+        BootstrapMode::Members(vec![Peer {
+            id: self.peers.me(),
+            address: address.unwrap_or_default(),
+        }])
     }
 
     /// Joins an existing cluster, if the cluster accepts this broker.
@@ -380,7 +374,7 @@ impl Bootstrapper<'_> {
         if self
             .initial_members
             .first()
-            .is_none_or(|(first, _)| *first != self.peers.me().0)
+            .is_none_or(|first| first.id != self.peers.me())
         {
             return Ok(None);
         }
@@ -396,10 +390,7 @@ impl Bootstrapper<'_> {
     }
 
     /// Sends the id of the new cluster to the other brokers, until all of them have it.
-    async fn distribute_cluster_id(
-        &mut self,
-        initial_members: Vec<(u64, String)>,
-    ) -> BootstrapMode {
+    async fn distribute_cluster_id(&mut self, initial_members: Vec<Peer>) -> BootstrapMode {
         let cluster = self.dir.identity().cluster;
         self.peers.set_cluster(&cluster);
         let me = self.peers.me();
@@ -407,7 +398,7 @@ impl Bootstrapper<'_> {
             cluster: cluster.clone(),
             initial_members,
         };
-        let ids = request.initial_members.iter().map(|(id, _)| BrokerId(*id));
+        let ids = request.initial_members.iter().map(|member| member.id);
         for id in ids.filter(|id| *id != me) {
             let body = to_json(&request).unwrap_or_default();
             while let Err(error) = self
@@ -429,7 +420,7 @@ impl Bootstrapper<'_> {
                     .iter()
                     .any(|(_, response)| response.has_member(&cluster))
                 {
-                    return bootstrap_with(&request.initial_members);
+                    return BootstrapMode::Members(request.initial_members.clone());
                 }
 
                 self.warn_throttled(&format!(
@@ -445,7 +436,7 @@ impl Bootstrapper<'_> {
             "form",
             format!("created cluster {name} with {brokers} brokers"),
         );
-        bootstrap_with(&request.initial_members)
+        BootstrapMode::Members(request.initial_members)
     }
 
     async fn handshake(
@@ -502,19 +493,18 @@ impl Bootstrapper<'_> {
 
         // The cluster's id is on disk, so this broker belongs to that cluster from now on.
         let _ = reply.send(Ok(()));
-        Ok(Some(bootstrap_with(&self.initial_members)))
+        Ok(Some(BootstrapMode::Members(self.initial_members.clone())))
     }
 
     fn warn_unreachable(&mut self, unreachable: &[(BrokerId, PeerError)]) {
-        let address = |id: &BrokerId| {
-            self.initial_members
-                .iter()
-                .find(|(member, _)| *member == id.0)
-        };
         let missing: Vec<_> = unreachable
             .iter()
             .filter_map(|(id, reason)| {
-                address(id).map(|(_, address)| format!("broker {id} at {address} ({reason})"))
+                let member = self
+                    .initial_members
+                    .iter()
+                    .find(|member| member.id == *id)?;
+                Some(format!("broker {id} at {} ({reason})", member.address))
             })
             .collect();
         self.warn_throttled(&format!(

@@ -22,7 +22,7 @@ use aklight_common::{BrokerId, PartitionId};
 use aklight_log::disk::{DiskLock, replace_file};
 use aklight_log::{Disk, read_checkpoint};
 use aklight_partition::streams::StreamTable;
-use aklight_raft::state_of_checkpoint;
+use aklight_raft::{Peer, state_of_checkpoint};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -224,12 +224,12 @@ pub struct BrokerIdentity {
     /// The id and address of each broker that formed the cluster. Empty if this broker joined the cluster later, or
     /// started as a single broker.
     #[serde(default)]
-    pub initial_members: Vec<(u64, String)>,
+    pub initial_members: Vec<Peer>,
     /// The id and address of each other broker of the cluster, as last known. If the list is not empty, this
     /// broker shares its records with other brokers. It must then not run as a single broker, whatever `--peers`
     /// says.
     #[serde(default)]
-    pub peers: Vec<(u64, String)>,
+    pub peers: Vec<Peer>,
     /// Whether the logs of all partitions have been created in this directory. If so, a missing log means that data was
     /// lost.
     #[serde(default)]
@@ -359,7 +359,7 @@ impl DataDir {
     pub(crate) fn set_cluster(
         &self,
         cluster: &str,
-        initial_members: Vec<(u64, String)>,
+        initial_members: Vec<Peer>,
     ) -> Result<(), DataDirError> {
         self.update_identity(|identity| {
             cluster.clone_into(&mut identity.cluster);
@@ -375,7 +375,7 @@ impl DataDir {
     }
 
     /// Stores the other members of the cluster.
-    pub fn set_peers(&self, peers: Vec<(u64, String)>) -> Result<(), DataDirError> {
+    pub fn set_peers(&self, peers: Vec<Peer>) -> Result<(), DataDirError> {
         self.update_identity(|identity| identity.peers = peers)
     }
 

@@ -26,7 +26,7 @@ pub(crate) const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct HandshakeRequest {
     pub(crate) incarnation: String,
-    pub(crate) initial_members: Vec<(u64, String)>,
+    pub(crate) initial_members: Vec<Peer>,
     /// Whether the broker that sends this message wants to join the cluster now.
     pub(crate) join: bool,
     /// The highest format version of stored data that the sender can read.
@@ -54,17 +54,17 @@ pub(crate) struct HandshakeResponse {
     /// A random id that the broker creates at each start. It is empty in responses to brokers outside the cluster (see
     /// [`Self::redact`]).
     pub(crate) process: String,
-    pub(crate) initial_members: Vec<(u64, String)>,
+    pub(crate) initial_members: Vec<Peer>,
     pub(crate) status: MemberStatus,
     /// Whether the requesting broker still votes in a Raft group, as far as the responding broker knows.
     is_voter: bool,
-    pub(crate) brokers: Vec<(u64, String)>,
+    pub(crate) brokers: Vec<Peer>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct BootstrapRequest {
     pub(crate) cluster: String,
-    pub(crate) initial_members: Vec<(u64, String)>,
+    pub(crate) initial_members: Vec<Peer>,
 }
 
 /// A request to form a cluster, and the channel for the response.
@@ -84,7 +84,7 @@ pub(crate) struct ClusterInfo {
 pub(crate) struct HandshakeHandler {
     pub(crate) incarnation: String,
     pub(crate) process: String,
-    pub(crate) initial_members: Vec<(u64, String)>,
+    pub(crate) initial_members: Vec<Peer>,
     pub(crate) bootstrap_requests: mpsc::Sender<PendingBootstrap>,
 }
 
@@ -108,7 +108,7 @@ impl HandshakeHandler {
         if self
             .initial_members
             .first()
-            .is_none_or(|(first, _)| *first != from.0)
+            .is_none_or(|first| first.id != from)
         {
             return Err(PeerError::Refused(format!(
                 "only the first broker in --peers creates the cluster, not broker {from}"
@@ -203,7 +203,10 @@ impl HandshakeHandler {
             brokers: brokers
                 .into_iter()
                 .flatten()
-                .map(|(id, info)| (id.0, info.peer))
+                .map(|(id, info)| Peer {
+                    id,
+                    address: info.peer,
+                })
                 .collect(),
         };
 
@@ -230,12 +233,8 @@ impl HandshakeResponse {
 
     /// Stores the addresses of the cluster's members in `peers`.
     pub(crate) fn update_peers(&self, peers: &Peers) {
-        for (id, address) in self
-            .brokers
-            .iter()
-            .filter(|(_, address)| !address.is_empty())
-        {
-            peers.set_address(BrokerId(*id), address);
+        for peer in self.brokers.iter().filter(|peer| !peer.address.is_empty()) {
+            peers.set_address(peer.id, &peer.address);
         }
     }
 

@@ -19,6 +19,7 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, ready};
 use futures_util::stream::BoxStream;
+use serde::{Deserialize, Serialize};
 
 /// The version of the messages between brokers. A broker refuses all messages of another version.
 pub const WIRE_VERSION: u32 = 13;
@@ -191,13 +192,29 @@ impl std::fmt::Display for GroupId {
     }
 }
 
-/// A broker and the address at which other brokers reach it.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+/// A broker and the address at which other brokers reach it. It is stored and sent as the pair `[id, address]`.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(from = "(u64, String)", into = "(u64, String)")]
 pub struct Peer {
     /// The broker's id.
     pub id: BrokerId,
     /// `host:port`; the name is resolved at each new connection.
     pub address: String,
+}
+
+impl From<(u64, String)> for Peer {
+    fn from((id, address): (u64, String)) -> Self {
+        Self {
+            id: BrokerId(id),
+            address,
+        }
+    }
+}
+
+impl From<Peer> for (u64, String) {
+    fn from(peer: Peer) -> Self {
+        (peer.id.0, peer.address)
+    }
 }
 
 /// A message between two brokers.

@@ -242,10 +242,12 @@ fn extract(
 /// Refuses to restore a broker while another broker of its cluster is running.
 fn ensure_no_live_peers(broker_dir: &Path) -> anyhow::Result<()> {
     let identity = read_identity(broker_dir)?;
-    for (peer, address) in &identity.peers {
+    for peer in &identity.peers {
+        let id = peer.id;
+        let address = &peer.address;
         if is_listening(address) {
             bail!(
-                "broker {peer} of the same cluster runs at {address}. It relies on records that broker {0} \
+                "broker {id} of the same cluster runs at {address}. It relies on records that broker {0} \
                  acknowledged after this backup. To bring one broker back, let the others send it their \
                  records: aklight cluster replace {0} NEW@HOST:7090. To bring the whole cluster back, stop \
                  all brokers, restore each one from its own backup, and then start them",

@@ -270,7 +270,7 @@ impl ClusterRestore {
             .peers
             .iter()
             .filter(|peer| peer.id != self.broker)
-            .map(|peer| (peer.id.0, peer.address.clone()))
+            .cloned()
             .collect();
         dir.set_cluster(&format!("{:032x}", self.cluster), Vec::new())
             .map_err(io::Error::other)?;

@@ -51,7 +51,9 @@ pub use dead_letter::spawn_queue_tasks;
 pub use disk_errors::{report_disk_error, save_disk_error};
 pub use first_start::wait_until_stable;
 pub use membership::{ClusterChange, apply_change};
-pub use placement::{available_brokers, creation, place_partitions, run_placement};
+pub use placement::{
+    PartitionPlacement, available_brokers, creation, place_partitions, run_placement,
+};
 pub use readiness::{AlertingCheck, ReadinessFailure};
 pub use reconciler::run_reconciler;
 pub use streams::{

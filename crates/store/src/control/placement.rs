@@ -67,12 +67,16 @@ pub fn available_brokers(store: &Store) -> usize {
         .count()
 }
 
-/// Returns the first voters of new partitions of a stream with their addresses, and the replicas of each partition.
-pub fn place_partitions(
-    store: &Store,
-    stream: &Stream,
-    count: u32,
-) -> (Vec<(u64, String)>, Vec<Vec<u64>>) {
+/// The brokers that get the new partitions of a stream.
+pub struct PartitionPlacement {
+    /// The id and address of each of the first voters, as a [`StreamChange`] stores them.
+    pub members: Vec<(u64, String)>,
+    /// The replicas of each partition.
+    pub replicas: Vec<Vec<u64>>,
+}
+
+/// Chooses the brokers for `count` new partitions of a stream.
+pub fn place_partitions(store: &Store, stream: &Stream, count: u32) -> PartitionPlacement {
     let state = store.metadata.state();
     let streams = store.partitions.streams();
     let brokers = placement_brokers(store);
@@ -104,15 +108,15 @@ pub fn place_partitions(
             .map(|info| info.peer.clone())
             .unwrap_or_default()
     };
-    (
-        voters.into_iter().map(|id| (id.0, address(id))).collect(),
+    PartitionPlacement {
+        members: voters.into_iter().map(|id| (id.0, address(id))).collect(),
         replicas,
-    )
+    }
 }
 
 /// Returns the change that creates a stream.
 pub fn creation(store: &Store, stream: Stream, partitions: u32) -> StreamChange {
-    let (members, replicas) = place_partitions(store, &stream, partitions);
+    let PartitionPlacement { members, replicas } = place_partitions(store, &stream, partitions);
     StreamChange::Create(Box::new(StreamDefinition {
         stream,
         partitions,

@@ -301,7 +301,10 @@ impl Reconciler {
         let others = brokers
             .iter()
             .filter(|(id, info)| **id != self.store.broker && joined(info))
-            .map(|(id, info)| (id.0, info.peer.clone()))
+            .map(|(id, info)| Peer {
+                id: *id,
+                address: info.peer.clone(),
+            })
             .collect();
         if let Err(error) = self.data_dir.set_peers(others) {
             tracing::warn!(%error, "cannot record the other members of the cluster");

@@ -540,7 +540,8 @@ impl StreamsHandle<'_> {
     ) -> Result<(), StoreError> {
         let stream = self.find_own_stream(name, "change").await?;
         let added = total.saturating_sub(stream.partition_count());
-        let (members, replicas) = control::place_partitions(&self.handle.store, &stream, added);
+        let control::PartitionPlacement { members, replicas } =
+            control::place_partitions(&self.handle.store, &stream, added);
         let change = StreamChange::AddPartitions {
             stream: stream.id,
             total,

@@ -53,8 +53,8 @@ impl NodeContext {
             initial_members,
             ..
         } = data_dir.identity();
-        for (id, address) in &peer_addresses {
-            peers.set_address(BrokerId(*id), address);
+        for peer in &peer_addresses {
+            peers.set_address(peer.id, &peer.address);
         }
 
         let has_peers = config.peers.len() > 1 || !peers.others().is_empty();
@@ -68,7 +68,7 @@ impl NodeContext {
         let known_ids: BTreeSet<_> = initial_members
             .into_iter()
             .chain(peer_addresses)
-            .map(|(id, _)| BrokerId(id))
+            .map(|peer| peer.id)
             .collect();
         require_peers(config, known_ids)?;
 
