@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use aklight_common::{PartitionId, Pattern};
 use aklight_store::account_semaphore::AccountPermit;
-use aklight_store::{ClientState, run_blocking};
+use aklight_store::{ClientState, CommittedOffset, run_blocking};
 
 use super::codec::request::{MemberIdentity, OffsetCommitPartition, TopicList};
 use super::codec::wire::Encoder;
@@ -26,7 +26,7 @@ use super::topics::{TopicPartition, authorize_read, readable_partitions};
 const METADATA_BYTES_MAX: usize = 4096;
 
 /// The committed offsets of a group. Maps a topic or pattern, and then a partition, to the offset and its metadata.
-type GroupOffsets<P> = BTreeMap<String, BTreeMap<P, (i64, String)>>;
+type GroupOffsets<P> = BTreeMap<String, BTreeMap<P, CommittedOffset>>;
 
 /// Returns the saved offsets that are not void. `key` gets the number and the id of a partition, and returns its key.
 fn parse_offsets<P: Ord>(
@@ -44,7 +44,7 @@ fn parse_offsets<P: Ord>(
         };
         let ids = client.handle.topics().layout(&pattern).partitions;
         let mut valid = BTreeMap::new();
-        for (id, (offset, metadata)) in committed {
+        for (id, CommittedOffset { offset, metadata }) in committed {
             let Ok(index) = ids.binary_search(&PartitionId(id)) else {
                 continue;
             };
@@ -54,7 +54,7 @@ fn parse_offsets<P: Ord>(
             } else {
                 offset
             };
-            valid.insert(key(index as i32, id), (offset, metadata));
+            valid.insert(key(index as i32, id), CommittedOffset { offset, metadata });
         }
 
         if !valid.is_empty() {
@@ -109,7 +109,13 @@ pub(super) async fn resolve_commit(
             Ok(_) if requested.metadata.len() > METADATA_BYTES_MAX => OFFSET_METADATA_TOO_LARGE,
             Ok(TopicPartition { pattern, id, .. }) => {
                 let committed = new.entry(pattern.to_string()).or_default();
-                committed.insert(id.0, (requested.offset, requested.metadata.to_owned()));
+                committed.insert(
+                    id.0,
+                    CommittedOffset {
+                        offset: requested.offset,
+                        metadata: requested.metadata.to_owned(),
+                    },
+                );
                 NONE
             }
         });
@@ -254,7 +260,7 @@ fn put_offsets(
             Err(code) => Err(code),
         };
         let (offset, metadata) = match lookup {
-            Ok(Some((offset, metadata))) => (*offset, metadata.as_str()),
+            Ok(Some(committed)) => (committed.offset, committed.metadata.as_str()),
             _ => (-1, ""),
         };
         out.i32(index).i64(offset).since(5).i32(-1).string(metadata);

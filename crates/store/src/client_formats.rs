@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 
 use aklight_cluster::metadata::ClientState;
+use aklight_cluster::metadata::transactions::CommittedOffset;
 use aklight_common::{Offset, PartitionId, PartitionOffsets, Pattern};
 use aklight_partition::StoreError;
 use serde::de::DeserializeOwned;
@@ -62,14 +63,14 @@ fn invalid(error: serde_json::Error) -> StoreError {
 }
 
 /// Maps a topic or pattern, and then a partition id, to the committed offset and its metadata.
-pub(crate) type KafkaOffsets = BTreeMap<Pattern, BTreeMap<u32, (i64, String)>>;
+pub(crate) type KafkaOffsets = BTreeMap<Pattern, BTreeMap<u32, CommittedOffset>>;
 
 /// Returns the committed offsets of one topic or pattern. A negative offset stands for none.
-pub(crate) fn kafka_positions(offsets: &BTreeMap<u32, (i64, String)>) -> PartitionOffsets {
+pub(crate) fn kafka_positions(offsets: &BTreeMap<u32, CommittedOffset>) -> PartitionOffsets {
     offsets
         .iter()
-        .filter(|(_, (offset, _))| *offset >= 0)
-        .map(|(id, (offset, _))| (PartitionId(*id), Offset(offset.cast_unsigned())))
+        .filter(|(_, committed)| committed.offset >= 0)
+        .map(|(id, committed)| (PartitionId(*id), Offset(committed.offset.cast_unsigned())))
         .collect()
 }
 
@@ -95,6 +96,29 @@ pub(crate) fn has_kafka_members(state: &ClientState, now_ms: u64) -> Result<bool
 
 type OtherFields = Map<String, Value>;
 
+/// Identifies a record. It is stored as the pair `[partition, offset]`.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+#[serde(from = "(u32, u64)", into = "(u32, u64)")]
+pub(crate) struct RecordPosition {
+    pub partition: PartitionId,
+    pub offset: Offset,
+}
+
+impl From<(u32, u64)> for RecordPosition {
+    fn from((partition, offset): (u32, u64)) -> Self {
+        Self {
+            partition: PartitionId(partition),
+            offset: Offset(offset),
+        }
+    }
+}
+
+impl From<RecordPosition> for (u32, u64) {
+    fn from(position: RecordPosition) -> Self {
+        (position.partition.0, position.offset.0)
+    }
+}
+
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct MqttSession {
@@ -103,7 +127,7 @@ pub(crate) struct MqttSession {
     /// The first offset that was not sent.
     pub next: PartitionOffsets,
     /// The records at `next` that remain to be sent only for a `$last/` subscription.
-    pub half_sent: Vec<(u32, u64)>,
+    pub half_sent: Vec<RecordPosition>,
     #[serde(flatten)]
     other: OtherFields,
 }
@@ -137,7 +161,7 @@ pub(crate) struct MqttSharedGroup {
     /// The first offset that was never assigned to a member.
     pub next: PartitionOffsets,
     /// The records that must be assigned again.
-    pub returned: Vec<(u32, u64)>,
+    pub returned: Vec<RecordPosition>,
     pub members: Vec<MqttSharedMember>,
     #[serde(flatten)]
     other: OtherFields,
@@ -148,7 +172,7 @@ pub(crate) struct MqttSharedMember {
     pub client_id: String,
     /// The `ClientState::id` of the member's session.
     pub session: u32,
-    pub assigned: Vec<(u32, u64)>,
+    pub assigned: Vec<RecordPosition>,
     #[serde(flatten)]
     other: OtherFields,
 }

@@ -28,7 +28,7 @@ mod store;
 mod telemetry;
 mod writer;
 
-pub use aklight_cluster::metadata::transactions::{GroupOffsets, ProducerEpoch};
+pub use aklight_cluster::metadata::transactions::{CommittedOffset, GroupOffsets, ProducerEpoch};
 pub use aklight_cluster::metadata::{ClientState, FormatError, StateOwner, Will, read_accounts};
 pub use aklight_cluster::{
     BrokerStatus, FaultInjector, GroupStatus, InjectedFault, PeerRpcHandler, SharedPeerRpcHandler,

@@ -34,8 +34,30 @@ const PARTITION_BYTES: u64 = 32;
 /// Stands for a number that the table assigns when it applies the command.
 pub const UNASSIGNED: u64 = 0;
 
-/// Offsets of a Kafka group. Maps a topic or pattern, and then a partition id, to the offset and its metadata.
-pub type GroupOffsets = BTreeMap<String, BTreeMap<u32, (i64, String)>>;
+/// Offsets of a Kafka group. Maps a topic or pattern, and then a partition id, to the offset.
+pub type GroupOffsets = BTreeMap<String, BTreeMap<u32, CommittedOffset>>;
+
+/// The offset of a Kafka group in one partition. It is stored as the pair `[offset, metadata]`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "(i64, String)", into = "(i64, String)")]
+pub struct CommittedOffset {
+    /// The next offset to read. A negative one stands for none.
+    pub offset: i64,
+    /// The text that the client has committed with the offset.
+    pub metadata: String,
+}
+
+impl From<(i64, String)> for CommittedOffset {
+    fn from((offset, metadata): (i64, String)) -> Self {
+        Self { offset, metadata }
+    }
+}
+
+impl From<CommittedOffset> for (i64, String) {
+    fn from(committed: CommittedOffset) -> Self {
+        (committed.offset, committed.metadata)
+    }
+}
 
 /// One instance of a producer. A higher epoch fences the instances with lower ones.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]

@@ -334,8 +334,8 @@ impl ConsumersHandle<'_> {
                     let (kind, pattern) = parse_filter(&filter).map_err(StoreError::Internal)?;
                     let mut start = subscription.start;
                     if kind == FilterKind::Plain {
-                        for (id, offset) in &session.half_sent {
-                            start.raise(PartitionId(*id), Offset(offset + 1));
+                        for record in &session.half_sent {
+                            start.raise(record.partition, record.offset.next());
                         }
                     }
 

@@ -7,7 +7,8 @@ use std::sync::Arc;
 
 use aklight_auth::Acl;
 use aklight_cluster::metadata::ClientState;
-use aklight_common::{Offset, PartitionId, PartitionOffsets, Pattern, boxed};
+use aklight_cluster::metadata::transactions::CommittedOffset;
+use aklight_common::{Offset, PartitionOffsets, Pattern, boxed};
 use aklight_partition::StoreError;
 use aklight_partition::blocking::block_on;
 use aklight_partition::partition::PartitionProxy;
@@ -21,8 +22,8 @@ use super::client_state::can_view;
 use super::consumer_lag::{ConnectionStatus, StoredConsumer};
 use super::{ConsumersHandle, OffsetRange, StartPosition};
 use crate::client_formats::{
-    KAFKA_MEMBERS, KAFKA_OFFSETS, KafkaOffsets, MqttSession, MqttSharedGroup, kafka_positions,
-    parse, with_value,
+    KAFKA_MEMBERS, KAFKA_OFFSETS, KafkaOffsets, MqttSession, MqttSharedGroup, RecordPosition,
+    kafka_positions, parse, with_value,
 };
 use crate::control::{self, ClusterChange};
 
@@ -226,7 +227,13 @@ impl ConsumersHandle<'_> {
                 let range = self.handle.offset_range(pattern, partition.id).await?;
                 if let Some(offset) = resolve(target, &partition, range).await? {
                     new.set(partition.id, offset);
-                    committed.insert(partition.id.0, (offset.0.cast_signed(), String::new()));
+                    committed.insert(
+                        partition.id.0,
+                        CommittedOffset {
+                            offset: offset.0.cast_signed(),
+                            metadata: String::new(),
+                        },
+                    );
                 }
             }
             check_all_resolved(target, &new)?;
@@ -244,7 +251,7 @@ impl ConsumersHandle<'_> {
         let new = self
             .resolve_all(target, self.handle.store.partitions.covering(patterns))
             .await?;
-        let is_unchanged = |(id, _): &(u32, u64)| !new.contains(PartitionId(*id));
+        let is_unchanged = |record: &RecordPosition| !new.contains(record.partition);
         if kind == ConsumerKind::MqttShared {
             let mut group: MqttSharedGroup = parse(old)?;
             set_all(&mut group.next, &new);
