@@ -62,18 +62,6 @@ pub async fn expire_client_states(store: Arc<Store>) {
 /// # Errors
 /// When it is not certain that the other wills are stored. The call can be repeated.
 pub async fn store_wills(store: &Arc<Store>, wills: &[&Will]) -> Result<(), StoreError> {
-    let drop_unless_temporary = |error: StoreError| match error {
-        StoreError::Unavailable(_) | StoreError::Unknown(_) => Err(error),
-        // A stream can stay full for ever, and retries would block the client's session.
-        _ => {
-            store.events.warn(
-                "will",
-                format!("the will of a client is not stored: {error}"),
-            );
-            Ok(())
-        }
-    };
-
     let mut writers = Vec::new();
     for wills in wills.chunk_by(|one, next| one.account() == next.account()) {
         let mut principal = None;
@@ -91,7 +79,7 @@ pub async fn store_wills(store: &Arc<Store>, wills: &[&Will]) -> Result<(), Stor
         let mut writer = BatchWriter::new(store.clone(), principal);
         for will in wills {
             if let Some(Err(error)) = will.with_record(|record| writer.add_by_topic(record)) {
-                drop_unless_temporary(error)?;
+                drop_unless_temporary(store, error)?;
             }
         }
         writers.push(writer);
@@ -102,8 +90,22 @@ pub async fn store_wills(store: &Arc<Store>, wills: &[&Will]) -> Result<(), Stor
         .map(BatchWriter::flush_by_topic)
         .collect();
     for (_, error) in join_all(flushes).await.into_iter().flatten() {
-        drop_unless_temporary(error)?;
+        drop_unless_temporary(store, error)?;
     }
+    Ok(())
+}
+
+/// Reports that a will is dropped because of `error`, or returns the error if a retry may succeed.
+fn drop_unless_temporary(store: &Store, error: StoreError) -> Result<(), StoreError> {
+    if matches!(error, StoreError::Unavailable(_) | StoreError::Unknown(_)) {
+        return Err(error);
+    }
+
+    // A stream can stay full for ever, and retries would block the client's session.
+    store.events.warn(
+        "will",
+        format!("the will of a client is not stored: {error}"),
+    );
     Ok(())
 }
 
@@ -157,9 +159,9 @@ async fn take_steps(store: Arc<Store>, steps: Vec<PendingStep>) -> Result<(), St
 
 struct ClientStateReaper<'a> {
     store: &'a Arc<Store>,
-    /// For each connection that owns a saved state, given as broker and token: the number of rounds for which its
-    /// broker has appeared dead. A restarted broker accepts connections before the others see it, and those begin at 0.
-    dead_rounds: BTreeMap<(u64, u64), u32>,
+    /// For each connection that owns a saved state: the number of rounds for which its broker has appeared dead.
+    /// A restarted broker accepts connections before the others see it, and those begin at 0.
+    dead_rounds: BTreeMap<StateOwner, u32>,
     /// The time at which each state was first found expired. The key is the state's version.
     expired: HashMap<u64, Instant>,
     /// The task that publishes the wills of each stream. One whose partition is offline does not delay the others.
@@ -189,7 +191,7 @@ impl ClientStateReaper<'_> {
             ..
         } = &**self.store;
         self.dead_rounds
-            .retain(|(broker, _), _| !failure_detector.is_alive(BrokerId(*broker)));
+            .retain(|owner, _| !failure_detector.is_alive(BrokerId(owner.broker)));
         for rounds in self.dead_rounds.values_mut() {
             *rounds = rounds.saturating_add(1);
         }
@@ -274,10 +276,7 @@ impl ClientStateReaper<'_> {
         if owner.broker == self.store.broker.0 {
             return !self.store.state_owners.lock().contains(&owner.token);
         }
-        let dead_rounds = *self
-            .dead_rounds
-            .entry((owner.broker, owner.token))
-            .or_default();
+        let dead_rounds = *self.dead_rounds.entry(owner).or_default();
         is_leader && dead_rounds >= DEAD_ROUNDS
     }
 }
