@@ -20,7 +20,7 @@ use aklight_auth::{
 use aklight_common::clock::SharedClock;
 use aklight_log::RealDisk;
 use aklight_net::host_of;
-use aklight_net::tls::CertificateSources;
+use aklight_net::tls::{CertAndKeyFiles, CertificateSources};
 use aklight_store::data_dir;
 use aklight_store::events::EventLog;
 
@@ -99,7 +99,11 @@ impl AuthMode {
 
         let sources = CertificateSources {
             secret_file: secrets.is_some().then_some(file),
-            user_cert_files: args.tls_cert.clone().zip(args.tls_key.clone()),
+            user_cert_files: args
+                .tls_cert
+                .clone()
+                .zip(args.tls_key.clone())
+                .map(|(chain, key)| CertAndKeyFiles { chain, key }),
             hosts: certificate_hosts(config, advertised),
         };
         let settings_secret_file = match &args.settings_secret_file {

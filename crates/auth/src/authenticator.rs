@@ -113,6 +113,16 @@ pub struct RedeemedLoginLink {
     pub(crate) until: u64,
 }
 
+/// A valid join token that is about to be redeemed.
+pub struct RedeemedJoinToken {
+    /// The principal of the token.
+    pub principal: Principal,
+    /// The change that gives the token's key a new secret.
+    pub change: DirectoryChange,
+    /// The new key, which is valid once `change` is committed.
+    pub key: String,
+}
+
 /// Checks the credentials of a broker's clients.
 pub struct Authenticator {
     pub(crate) state: Arc<AuthState>,
@@ -508,8 +518,7 @@ impl Authenticator {
         Ok((self.new_principal(identity, from)?, link))
     }
 
-    /// Checks a join token. Returns its principal, the change that gives its key a new secret, and that new key. The
-    /// change also makes the token invalid, so a token works once.
+    /// Checks a join token. The returned change makes the token invalid, so a token works once.
     ///
     /// # Errors
     /// When the token is invalid, has expired or was used.
@@ -517,16 +526,12 @@ impl Authenticator {
         &self,
         from: IpAddr,
         token: &str,
-    ) -> Result<(Principal, DirectoryChange, String), AuthError> {
+    ) -> Result<RedeemedJoinToken, AuthError> {
         self.check_join_token(from, token)
             .inspect_err(|error| self.record_denial(from, "JOIN", error))
     }
 
-    fn check_join_token(
-        &self,
-        from: IpAddr,
-        token: &str,
-    ) -> Result<(Principal, DirectoryChange, String), AuthError> {
+    fn check_join_token(&self, from: IpAddr, token: &str) -> Result<RedeemedJoinToken, AuthError> {
         let snapshot = self.state.snapshot();
         let identity = self.token_identity(&snapshot, token, TokenPurpose::Join)?;
         let old = snapshot
@@ -551,7 +556,11 @@ impl Authenticator {
             token: None,
             ..identity
         };
-        Ok((self.new_principal(identity, from)?, change, key))
+        Ok(RedeemedJoinToken {
+            principal: self.new_principal(identity, from)?,
+            change,
+            key,
+        })
     }
 }
 

@@ -46,7 +46,8 @@ pub use acl::{Acl, Permission, PermissionGrant};
 pub use admin::{AccountEdit, NewSession};
 pub use audit::{AUDIT_TOPIC, AuditEntry};
 pub use authenticator::{
-    AuthConfig, AuthRequest, Authenticator, Credential, LOGINS_PER_MINUTE, RedeemedLoginLink,
+    AuthConfig, AuthRequest, Authenticator, Credential, LOGINS_PER_MINUTE, RedeemedJoinToken,
+    RedeemedLoginLink,
 };
 pub use built_in_keys::BUILT_IN_KEYS;
 pub use ca::IssuedCertificate;

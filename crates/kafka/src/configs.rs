@@ -59,19 +59,18 @@ struct ConfigEntry {
 }
 
 impl ConfigEntry {
-    fn new(value: impl Into<String>, is_set: bool) -> Self {
+    fn set_by_user(value: impl Into<String>) -> Self {
         Self {
             value: value.into(),
-            is_set,
+            is_set: true,
         }
     }
 
-    fn set_by_user(value: impl Into<String>) -> Self {
-        Self::new(value, true)
-    }
-
     fn by_default(value: impl Into<String>) -> Self {
-        Self::new(value, false)
+        Self {
+            value: value.into(),
+            is_set: false,
+        }
     }
 }
 
@@ -299,10 +298,16 @@ fn stream_configs(client: &KafkaClient, topic: &str) -> BTreeMap<String, ConfigE
     let effective = stream.effective;
     let number = |given: Option<u64>, effective: Option<u64>| {
         let value = given.or(effective).unwrap_or_default();
-        ConfigEntry::new(value.to_string(), given.is_some())
+        ConfigEntry {
+            value: value.to_string(),
+            is_set: given.is_some(),
+        }
     };
     let limit = |given: Option<u64>, effective: Option<u64>| match given.or(effective) {
-        Some(0) => ConfigEntry::new(UNLIMITED.to_string(), given.is_some()),
+        Some(0) => ConfigEntry {
+            value: UNLIMITED.to_string(),
+            is_set: given.is_some(),
+        },
         _ => number(given, effective),
     };
     let default = |value: &str| ConfigEntry::by_default(value);
@@ -311,7 +316,10 @@ fn stream_configs(client: &KafkaClient, topic: &str) -> BTreeMap<String, ConfigE
     let entries = [
         (
             "cleanup.policy",
-            ConfigEntry::new(given.cleanup.as_str(), has_cleanup),
+            ConfigEntry {
+                value: given.cleanup.as_str().to_owned(),
+                is_set: has_cleanup,
+            },
         ),
         (
             "retention.ms",

@@ -416,18 +416,10 @@ pub(super) async fn leave(
     let result = async {
         let stored = client.state_handle(MEMBERS, group)?;
         let codes = client.with_group(group, |group, now_ms| {
-            let leave = |LeavingMember { id, instance }: LeavingMember<'_>| {
-                let is_leaving = |member: &GroupMember| match id {
-                    "" => instance.is_some() && member.instance.as_deref() == instance,
-                    id => member.id == id,
-                };
-                if group.remove(now_ms, is_leaving) {
-                    NONE
-                } else {
-                    UNKNOWN_MEMBER_ID
-                }
-            };
-            Ok(members.clone().map(leave).collect::<Vec<_>>())
+            let codes = members
+                .clone()
+                .map(|leaving| remove_member(group, leaving, now_ms));
+            Ok(codes.collect::<Vec<_>>())
         })?;
 
         // A failure is ignored, because a saved member that has left expires at the next coordinator.
@@ -447,6 +439,20 @@ pub(super) async fn leave(
     out.throttle(1).i16(code).count(codes.len());
     for (LeavingMember { id, instance }, code) in members.zip(codes) {
         out.string(id).nullable_string(instance).i16(code);
+    }
+}
+
+/// Removes a member by its id or, if the request has none, by its instance id. Returns the code for the response.
+fn remove_member(group: &mut ConsumerGroup, leaving: LeavingMember<'_>, now_ms: u64) -> ErrorCode {
+    let LeavingMember { id, instance } = leaving;
+    let is_leaving = |member: &GroupMember| match id {
+        "" => instance.is_some() && member.instance.as_deref() == instance,
+        id => member.id == id,
+    };
+    if group.remove(now_ms, is_leaving) {
+        NONE
+    } else {
+        UNKNOWN_MEMBER_ID
     }
 }
 

@@ -28,6 +28,9 @@ const METADATA_BYTES_MAX: usize = 4096;
 /// The committed offsets of a group. Maps a topic or pattern, and then a partition, to the offset and its metadata.
 type GroupOffsets<P> = BTreeMap<String, BTreeMap<P, (i64, String)>>;
 
+/// The numbers of some partitions, by their topic or pattern.
+type PartitionsByTopic = BTreeMap<String, BTreeSet<i32>>;
+
 /// Returns the saved offsets that are not void. `key` gets the number and the id of a partition, and returns its key.
 fn parse_offsets<P: Ord>(
     client: &KafkaClient,
@@ -196,7 +199,7 @@ pub(super) async fn fetch(
     let unstable = if requires_stable {
         unstable_partitions(client, group)
     } else {
-        BTreeSet::new()
+        PartitionsByTopic::new()
     };
     let state = refreshed.and_then(|()| {
         client
@@ -214,53 +217,29 @@ pub(super) async fn fetch(
     });
 }
 
-/// Returns the topic and the number of each partition in which the offset of a group is not stable.
-fn unstable_partitions(client: &KafkaClient, group: &str) -> BTreeSet<(String, i32)> {
-    let number = |(topic, id): (String, PartitionId)| {
-        let index = client
-            .handle
-            .topics()
-            .layout(&Pattern::new(&topic).ok()?)
-            .partitions
-            .binary_search(&id)
-            .ok()?;
-        Some((topic, index as i32))
-    };
-    client
-        .handle
-        .transactions()
-        .unstable_offsets(group)
-        .into_iter()
-        .filter_map(number)
-        .collect()
+/// Returns the partitions in which the offset of a group is not stable.
+fn unstable_partitions(client: &KafkaClient, group: &str) -> PartitionsByTopic {
+    let mut unstable = PartitionsByTopic::new();
+    for (topic, id) in client.handle.transactions().unstable_offsets(group) {
+        let Ok(pattern) = Pattern::new(&topic) else {
+            continue;
+        };
+        let ids = client.handle.topics().layout(&pattern).partitions;
+        if let Ok(index) = ids.binary_search(&id) {
+            unstable.entry(topic).or_default().insert(index as i32);
+        }
+    }
+    unstable
 }
 
 fn put_offsets(
     client: &KafkaClient,
     offsets: &GroupOffsets<i32>,
-    unstable: &BTreeSet<(String, i32)>,
+    unstable: &PartitionsByTopic,
     topics: Option<TopicList<'_, i32>>,
     failure: Option<ErrorCode>,
     out: &mut Encoder,
 ) {
-    let put = |out: &mut Encoder, topic: Result<&str, ErrorCode>, index| {
-        let lookup = match topic {
-            Ok(topic) if unstable.contains(&(topic.to_owned(), index)) => {
-                Err(UNSTABLE_OFFSET_COMMIT)
-            }
-            Ok(topic) => Ok(offsets
-                .get(topic)
-                .and_then(|partitions| partitions.get(&index))),
-            Err(code) => Err(code),
-        };
-        let (offset, metadata) = match lookup {
-            Ok(Some((offset, metadata))) => (*offset, metadata.as_str()),
-            _ => (-1, ""),
-        };
-        out.i32(index).i64(offset).since(5).i32(-1).string(metadata);
-        out.i16(lookup.err().unwrap_or(NONE)).tagged_fields();
-    };
-
     out.throttle(3);
     if let Some(topics) = topics {
         out.count(topics.len());
@@ -272,7 +251,7 @@ fn put_offsets(
             };
             out.string(name).count(partitions.len());
             for index in partitions {
-                put(out, topic, index);
+                put_partition_offset(offsets, unstable, topic, index, out);
             }
             out.tagged_fields();
         }
@@ -290,10 +269,38 @@ fn put_offsets(
         for (topic, partitions) in authorized_offsets {
             out.string(&to_kafka_name(topic)).count(partitions.len());
             for index in partitions.keys() {
-                put(out, Ok(topic), *index);
+                put_partition_offset(offsets, unstable, Ok(topic.as_str()), *index, out);
             }
             out.tagged_fields();
         }
     }
     out.since(2).i16(failure.unwrap_or(NONE)).tagged_fields();
+}
+
+/// Writes the part of an OffsetFetch response for one partition.
+fn put_partition_offset(
+    offsets: &GroupOffsets<i32>,
+    unstable: &PartitionsByTopic,
+    topic: Result<&str, ErrorCode>,
+    index: i32,
+    out: &mut Encoder,
+) {
+    let lookup = topic.and_then(|topic| {
+        if unstable
+            .get(topic)
+            .is_some_and(|partitions| partitions.contains(&index))
+        {
+            return Err(UNSTABLE_OFFSET_COMMIT);
+        }
+        Ok(offsets
+            .get(topic)
+            .and_then(|partitions| partitions.get(&index)))
+    });
+    let (offset, metadata) = match lookup {
+        Ok(Some((offset, metadata))) => (*offset, metadata.as_str()),
+        _ => (-1, ""),
+    };
+
+    out.i32(index).i64(offset).since(5).i32(-1).string(metadata);
+    out.i16(lookup.err().unwrap_or(NONE)).tagged_fields();
 }

@@ -617,6 +617,13 @@ fn unwrap_sequence(sequence: i32, reference: u64) -> u64 {
     (wraps * SEQUENCE_MODULUS).min(u64::MAX / 2) + sequence
 }
 
+/// What a response reports about a batch that was stored.
+struct StoredBatch {
+    base_offset: i64,
+    /// `NO_TIMESTAMP` if the topic keeps the timestamps of its producers.
+    log_append_time_ms: i64,
+}
+
 /// The results of the appends of a [`PendingProduce`], from which the outcome of each Kafka batch is derived.
 struct AppendResults {
     received_ms: i64,
@@ -633,7 +640,7 @@ impl AppendResults {
         &mut self,
         client: &KafkaClient,
         added: BatchResult,
-    ) -> Result<(i64, i64), KafkaError> {
+    ) -> Result<StoredBatch, KafkaError> {
         let added = added?;
         let position = self.partitions.binary_search(&added.partition).ok();
         let offset = base_offset(&added, position.map(|position| &self.results[position]));
@@ -670,7 +677,10 @@ impl AppendResults {
         } else {
             NO_TIMESTAMP
         };
-        Ok((offset, time_ms))
+        Ok(StoredBatch {
+            base_offset: offset,
+            log_append_time_ms: time_ms,
+        })
     }
 }
 
@@ -757,10 +767,13 @@ impl PendingProduce {
     }
 }
 
-/// Writes the part of a response for one partition. `stored` has the base offset and the log append time.
-fn put_partition_response(index: i32, stored: &Result<(i64, i64), KafkaError>, out: &mut Encoder) {
+/// Writes the part of a response for one partition.
+fn put_partition_response(index: i32, stored: &Result<StoredBatch, KafkaError>, out: &mut Encoder) {
     let (code, text) = error::code_and_message(stored);
-    let (offset, time_ms) = *stored.as_ref().unwrap_or(&(-1, NO_TIMESTAMP));
+    let (offset, time_ms) = match stored {
+        Ok(batch) => (batch.base_offset, batch.log_append_time_ms),
+        Err(_) => (-1, NO_TIMESTAMP),
+    };
     out.i32(index).i16(code).i64(offset).since(2).i64(time_ms);
 
     // Without a log start offset, the Java client repeats a batch for ever after this error.

@@ -32,6 +32,14 @@ pub(super) struct CachedTopic {
     pub(super) layout: TopicLayout,
 }
 
+/// An idempotent producer in one of the topics that it writes.
+#[derive(PartialEq, Eq, Hash)]
+struct TopicProducer {
+    id: i64,
+    epoch: i16,
+    topic: Pattern,
+}
+
 /// The topics and the idempotent producers of one connection.
 #[derive(Default)]
 pub(super) struct ProduceCache {
@@ -39,7 +47,7 @@ pub(super) struct ProduceCache {
     bytes: usize,
     topics: HashMap<Arc<str>, Arc<CachedTopic>>,
     /// The store's id for each producer id, epoch and topic.
-    producers: HashMap<(i64, i16, Pattern), Arc<str>>,
+    producers: HashMap<TopicProducer, Arc<str>>,
 }
 
 impl ProduceCache {
@@ -97,7 +105,11 @@ impl ProduceCache {
         BatchProducer { id, epoch, .. }: BatchProducer,
         topic: &Pattern,
     ) -> Arc<str> {
-        let key = (id, epoch, topic.clone());
+        let key = TopicProducer {
+            id,
+            epoch,
+            topic: topic.clone(),
+        };
         if let Some(cached) = self.producers.get(&key) {
             return cached.clone();
         }

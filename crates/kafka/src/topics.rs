@@ -126,18 +126,28 @@ fn look_up(
             .map(|layout| (pattern, layout))
             .map_err(|error| error.code)
     });
-    let find = |index: i32| -> Result<TopicPartition, ErrorCode> {
-        let (pattern, layout) = topic.as_ref().map_err(|code| *code)?;
-        let id = partition_at(layout, index).map_err(|error| error.code)?;
-        Ok(TopicPartition {
-            pattern: pattern.clone(),
-            id,
-            is_exclusive: layout.is_exclusive,
-            is_deleted: layout.stream.is_none() && client.handle.topics().is_deleted_partition(id),
-            uses_log_append_time: layout.uses_log_append_time,
+    indexes
+        .map(|index| {
+            let (pattern, layout) = topic.as_ref().map_err(|code| *code)?;
+            topic_partition(client, pattern, layout, index)
         })
-    };
-    indexes.map(find).collect()
+        .collect()
+}
+
+fn topic_partition(
+    client: &KafkaClient,
+    pattern: &Pattern,
+    layout: &TopicLayout,
+    index: i32,
+) -> Result<TopicPartition, ErrorCode> {
+    let id = partition_at(layout, index).map_err(|error| error.code)?;
+    Ok(TopicPartition {
+        pattern: pattern.clone(),
+        id,
+        is_exclusive: layout.is_exclusive,
+        is_deleted: layout.stream.is_none() && client.handle.topics().is_deleted_partition(id),
+        uses_log_append_time: layout.uses_log_append_time,
+    })
 }
 
 /// Checks that a name is valid, and that the client may read it.

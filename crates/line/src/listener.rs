@@ -70,7 +70,7 @@ pub async fn reject_while_starting(listener: Arc<TcpListener>) -> Infallible {
     );
     let listeners = [listener];
     loop {
-        let (socket, ..) = accept(&listeners, drop).await;
+        let socket = accept(&listeners, drop).await.socket;
         // Errors are ignored. A client that has already disconnected does not need the error message.
         drop(send_error_and_close(socket, error.clone()));
     }

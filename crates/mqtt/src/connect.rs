@@ -11,7 +11,7 @@ use aklight_net::framed::{FrameReader, FrameWriter, LOGIN_TIMEOUT, millis};
 use aklight_store::{StoreError, StoreHandle, Will};
 use tokio::time::timeout;
 
-use super::codec::packet::{ConnectPacket, Message, decode_connect};
+use super::codec::packet::{ConnectPacket, DecodedConnect, Message, decode_connect};
 use super::codec::properties::{
     ASSIGNED_CLIENT_ID, AUTHENTICATION_METHOD, MAXIMUM_PACKET_SIZE, PropertyValue, RECEIVE_MAXIMUM,
     SERVER_KEEP_ALIVE, SESSION_EXPIRY, TOPIC_ALIAS_MAXIMUM, WILL_DELAY, put_property,
@@ -69,7 +69,7 @@ pub(super) async fn open(
             "its first packet is not MQTT's CONNECT",
         )
     };
-    let (is_v5, connect) = decode_connect(&frame.bytes).ok_or_else(not_mqtt)?;
+    let DecodedConnect { is_v5, connect } = decode_connect(&frame.bytes).ok_or_else(not_mqtt)?;
     let encoder = PacketEncoder::new(is_v5, connect.as_ref().ok());
     let accepted = async {
         accept(

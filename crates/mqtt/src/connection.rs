@@ -24,7 +24,7 @@ use tokio::task::{consume_budget, unconstrained, yield_now};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::codec::packet::{
-    self, Message, PINGRESP, PUBREL, Packet, SUBACK, TopicFilters, UNSUBACK,
+    self, Message, PINGRESP, PUBREL, Packet, RequestedFilter, SUBACK, TopicFilters, UNSUBACK,
 };
 use super::codec::reply::PacketEncoder;
 use super::connect::{self, AcceptedClient};
@@ -35,7 +35,9 @@ use super::reason::{
     QUOTA_EXCEEDED, Reason, SERVER_BUSY, SERVER_SHUTTING_DOWN, SUCCESS,
 };
 use super::server::MqttServer;
-use super::session::{Delivery, DeliverySource, PendingRetained, Session, Subscription};
+use super::session::{
+    Delivery, DeliverySource, PendingRetained, RecordPosition, Session, Subscription,
+};
 use super::session_owner::OwnedSession;
 use super::shared_subscription::{GroupMembership, MemberStatus, SharedMember};
 use super::statistics;
@@ -423,7 +425,7 @@ impl MqttConnection {
                 }
 
                 let mut results = Vec::new();
-                for (filter, options) in filters {
+                for RequestedFilter { filter, options } in filters {
                     results.push(
                         self.subscribe(filter, options, subscription_id, caught_up)
                             .await?,
@@ -528,7 +530,10 @@ let is_full = self.session.subscriptions.len() >= SUBSCRIPTIONS_MAX
             }
             let wants_retained = subscription.wants_retained(is_new);
             if wants_retained {
-                subscription.pending_retained = Some(PendingRetained { from: (0, 0), ends });
+                subscription.pending_retained = Some(PendingRetained {
+                    from: RecordPosition::MIN,
+                    ends,
+                });
             }
 
             let next = PartitionOffsets::default();
@@ -557,7 +562,7 @@ let is_full = self.session.subscriptions.len() >= SUBSCRIPTIONS_MAX
 
     async fn unsubscribe(&mut self, id: u16, filters: TopicFilters<'_>) -> Result<(), Reason> {
         let mut results = Vec::new();
-        for (filter, _) in filters {
+        for RequestedFilter { filter, .. } in filters {
             let existed = self.session.subscriptions.remove(filter).is_some();
             self.session.must_save |= existed;
             self.sender.remove_subscription(filter);

@@ -19,7 +19,7 @@ use super::headers;
 use super::reason::{PACKET_IDENTIFIER_NOT_FOUND, Reason, UNSPECIFIED_ERROR};
 use super::session::{
     Delivery, DeliverySource, InFlightMessage, PendingRetained, RecordPosition, RetainMode,
-    Session, to_log_position,
+    Session, Subscription, to_log_position,
 };
 use super::subscriptions::{LoadedRecord, READ_AHEAD_BYTES, Subscriptions};
 use super::topic_names::{FilterKind, LAST_PREFIX, parse_filter, to_mqtt_name};
@@ -283,42 +283,46 @@ impl MessageSender {
             )
         };
 
-        // A record is skipped if the subscription will still get it as a new record (its backlog). Sending it now
-        // would let it overtake older records of its topic. The backlog has no records before the log start offset.
-        let is_in_backlog = |id: PartitionId, offset: Offset| {
-            let backlog_start = subscription
-                .start
-                .get(id)
-                .max(self.subscriptions.unsent(id));
-            offset >= backlog_start
-                && handle
-                    .partitions()
-                    .get(id)
-                    .is_some_and(|partition| offset >= partition.start)
-        };
+        // A record of the backlog is skipped, because sending it now would let it overtake older records of its topic.
         positions.retain(|&(partition, offset)| {
             (partition, offset) >= to_log_position(pending_retained.from)
-                && !is_in_backlog(partition, offset)
+                && !self.is_in_backlog(handle, subscription, partition, offset)
         });
         positions.sort_unstable();
         self.unlisted = positions
             .get(LISTED_MAX)
-            .map(|(partition, offset)| (partition.0, offset.0));
+            .map(|&(partition, offset)| RecordPosition::new(partition, offset));
         positions.truncate(LISTED_MAX);
 
-        let delivery = |(partition, offset): (PartitionId, Offset)| {
-            let delivery = Delivery::new((partition.0, offset.0), source.clone())
-                .with_subscription(subscription);
-            (
-                SendReason::Retained,
-                Delivery {
-                    retain: RetainMode::Always,
-                    ..delivery
-                },
-            )
-        };
-        self.listed = positions.into_iter().map(delivery).collect();
+        self.listed = VecDeque::with_capacity(positions.len());
+        for (partition, offset) in positions {
+            let position = RecordPosition::new(partition, offset);
+            let mut delivery =
+                Delivery::new(position, source.clone()).with_subscription(subscription);
+            delivery.retain = RetainMode::Always;
+            self.listed.push_back((SendReason::Retained, delivery));
+        }
         Ok(())
+    }
+
+    /// Whether a subscription will still get a record as a new one. Its backlog has no records before the log start
+    /// offset.
+    fn is_in_backlog(
+        &self,
+        handle: &StoreHandle,
+        subscription: &Subscription,
+        id: PartitionId,
+        offset: Offset,
+    ) -> bool {
+        let backlog_start = subscription
+            .start
+            .get(id)
+            .max(self.subscriptions.unsent(id));
+        offset >= backlog_start
+            && handle
+                .partitions()
+                .get(id)
+                .is_some_and(|partition| offset >= partition.start)
     }
 
     /// Reads the first records of a list into `loaded`. A record that no longer exists counts as delivered.
@@ -342,8 +346,12 @@ impl MessageSender {
         let mut bytes = 0;
         let reading = handle.read_at(&positions, |partition, offset, record| {
             let fits = bytes < READ_AHEAD_BYTES || (partition, offset) == *first;
-            let read = fits
-                .then(|| LoadedRecord::new(Delivery::new((0, 0), DeliverySource::Plain), record));
+            let read = fits.then(|| {
+                LoadedRecord::new(
+                    Delivery::new(RecordPosition::MIN, DeliverySource::Plain),
+                    record,
+                )
+            });
             read_by_position.insert((partition, offset), read);
             bytes += LoadedRecord::bytes(record);
         });
@@ -404,7 +412,8 @@ impl MessageSender {
             && let Some(subscription) = session.subscriptions.get_mut(filter)
             && let Some(pending_retained) = &mut subscription.pending_retained
         {
-            pending_retained.from = (delivery.at.0, delivery.at.1 + 1);
+            pending_retained.from =
+                RecordPosition::new(delivery.at.partition, Offset(delivery.at.offset.0 + 1));
         }
 
         let id = match resent {

@@ -12,11 +12,38 @@ use std::collections::{BTreeMap, VecDeque};
 use aklight_common::{Offset, PartitionId, PartitionOffsets};
 use serde::{Deserialize, Serialize};
 
-/// A partition and an offset.
-pub(super) type RecordPosition = (u32, u64);
+/// The position of a record in the log. It is saved as the array `[partition, offset]`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(from = "(u32, u64)", into = "(u32, u64)")]
+pub(super) struct RecordPosition {
+    pub(super) partition: PartitionId,
+    pub(super) offset: Offset,
+}
 
-pub(super) fn to_log_position((partition, offset): RecordPosition) -> (PartitionId, Offset) {
-    (PartitionId(partition), Offset(offset))
+impl RecordPosition {
+    /// No position is ordered before this one.
+    pub(super) const MIN: Self = Self::new(PartitionId(0), Offset(0));
+
+    pub(super) const fn new(partition: PartitionId, offset: Offset) -> Self {
+        Self { partition, offset }
+    }
+}
+
+impl From<(u32, u64)> for RecordPosition {
+    fn from((partition, offset): (u32, u64)) -> Self {
+        Self::new(PartitionId(partition), Offset(offset))
+    }
+}
+
+impl From<RecordPosition> for (u32, u64) {
+    fn from(position: RecordPosition) -> Self {
+        (position.partition.0, position.offset.0)
+    }
+}
+
+/// Returns a position in the form that the store takes.
+pub(super) const fn to_log_position(position: RecordPosition) -> (PartitionId, Offset) {
+    (position.partition, position.offset)
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]

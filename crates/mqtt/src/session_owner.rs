@@ -228,7 +228,7 @@ fn used_partitions(handle: &StoreHandle, session: &Session) -> Vec<PartitionId> 
     let sent = session
         .sent
         .iter()
-        .filter_map(|message| Some(PartitionId(message.delivery.as_ref()?.at.0)));
+        .filter_map(|message| Some(message.delivery.as_ref()?.at.partition));
     let partitions: BTreeSet<_> = sent.chain(handle.covering_partitions(&patterns)).collect();
     partitions.into_iter().collect()
 }

@@ -332,7 +332,7 @@ impl GroupMembership {
             let mut has_capacity = true;
             let reading = handle.read_from(id, from, &filter, |offset, _| {
                 is_found = true;
-                has_capacity = group.assign((id.0, offset.0));
+                has_capacity = group.assign(RecordPosition::new(id, offset));
                 has_capacity
             });
             let scanned_to = match reading.await {

@@ -16,9 +16,7 @@ use futures_util::future::select_all;
 use tokio::sync::watch;
 
 use super::headers::SENDER;
-use super::session::{
-    Delivery, DeliverySource, RecordPosition, Session, Subscription, to_log_position,
-};
+use super::session::{Delivery, DeliverySource, RecordPosition, Session, Subscription};
 use super::topic_names::FilterKind;
 
 /// Up to this many patterns, a connection is woken only by records that match. With more, every commit wakes it.
@@ -148,7 +146,7 @@ impl Subscriptions {
 
         session
             .half_sent
-            .retain(|(id, offset)| next.get(PartitionId(*id)).0 == *offset);
+            .retain(|position| next.get(position.partition) == position.offset);
         session.next = next;
         for LoadedRecord { delivery, .. } in self.read_ahead.iter().filter_map(VecDeque::front) {
             if delivery.source == DeliverySource::Last && !session.half_sent.contains(&delivery.at)
@@ -165,13 +163,10 @@ impl Subscriptions {
     }
 
     fn first_read_ahead(&self, partition: PartitionId) -> Option<Offset> {
-        let mut fronts = self
-            .read_ahead
-            .iter()
-            .map(|queue| to_log_position(queue[0].delivery.at));
+        let mut fronts = self.read_ahead.iter().map(|queue| queue[0].delivery.at);
         fronts
-            .find(|(id, _)| *id == partition)
-            .map(|(_, offset)| offset)
+            .find(|position| position.partition == partition)
+            .map(|position| position.offset)
     }
 
     /// Whether there may be a record to deliver.
@@ -202,7 +197,7 @@ impl Subscriptions {
         let (oldest, record) = fronts.min_by_key(|(_, record)| record.time_us)?;
         // Times come from the clocks of different brokers, so they cannot keep the order across a fence. The first
         // queue never waits for a fence.
-        let partition = PartitionId(record.delivery.at.0);
+        let partition = record.delivery.at.partition;
         let is_ready =
             oldest == 0 || handle.has_passed_fences(partition, |id| self.first_read_ahead(id));
         let index = if is_ready { oldest } else { 0 };
@@ -287,6 +282,7 @@ impl ReadAheadBuilder<'_> {
     }
 
     fn buffer_record(&mut self, partition: PartitionId, offset: u64, record: &Record<'_>) {
+        let position = RecordPosition::new(partition, Offset(offset));
         let sender = record.attributes.header(SENDER);
         let is_own = sender.is_some_and(|sender| sender == self.name.to_string().as_bytes());
         for (tree, source) in self
@@ -294,7 +290,7 @@ impl ReadAheadBuilder<'_> {
             .iter()
             .zip([DeliverySource::Plain, DeliverySource::Last])
         {
-            if source == DeliverySource::Plain && self.half_sent.contains(&(partition.0, offset)) {
+            if source == DeliverySource::Plain && self.half_sent.contains(&position) {
                 continue;
             }
             let mut delivery = None;
@@ -302,7 +298,7 @@ impl ReadAheadBuilder<'_> {
                 if subscription.start.get(partition).0 <= offset
                     && !(is_own && subscription.is_no_local())
                 {
-                    let new = || Delivery::new((partition.0, offset), source.clone());
+                    let new = || Delivery::new(position, source.clone());
                     delivery = Some(
                         delivery
                             .take()
@@ -316,7 +312,9 @@ impl ReadAheadBuilder<'_> {
             if let Some(delivery) = delivery {
                 let loaded = LoadedRecord::new(delivery, record);
                 match self.read_ahead.last_mut() {
-                    Some(queue) if queue[0].delivery.at.0 == partition.0 => queue.push_back(loaded),
+                    Some(queue) if queue[0].delivery.at.partition == partition => {
+                        queue.push_back(loaded)
+                    }
                     _ => self.read_ahead.push(VecDeque::from([loaded])),
                 }
                 self.bytes += LoadedRecord::bytes(record);

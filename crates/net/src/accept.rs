@@ -124,30 +124,13 @@ impl AcceptLoop {
         } = self;
         let handler = Arc::new(handler);
         let connections = TaskTracker::new();
-        let accept_one = || async {
-            let (socket, peer, listener) =
-                accept(&listeners, |error| handler.report_accept_error(error)).await;
-            match admission.admit(peer).await {
-                Ok((permit, pre_auth_permit)) => {
-                    if let Some(pre_auth_permit) = &pre_auth_permit {
-                        pre_auth_permit.set_busy(false);
-                    }
-                    permit.set_busy(false);
-                    let connection = AcceptedConnection {
-                        socket,
-                        peer,
-                        listener,
-                        permit,
-                        pre_auth_permit,
-                    };
-                    let handler = handler.clone();
-                    connections.spawn(async move { handler.serve(connection).await });
-                }
-                Err(reason) => handler.reject(socket, peer, reason),
-            }
-        };
 
-        while stopping.run_until_cancelled(accept_one()).await.is_some() {}
+        loop {
+            let accepting = accept_one(&listeners, &admission, &handler, &connections);
+            if stopping.run_until_cancelled(accepting).await.is_none() {
+                break;
+            }
+        }
         drop(listeners);
         connections.close();
 
@@ -157,15 +140,62 @@ impl AcceptLoop {
     }
 }
 
-/// Returns the next connection of any listener, the peer's address, and the index of the listener. After an
-/// error, calls `report_error` and tries again.
+/// Accepts the next connection, and either rejects it or serves it in a task of `connections`.
+async fn accept_one(
+    listeners: &[Arc<TcpListener>],
+    admission: &AdmissionPolicy,
+    handler: &Arc<impl ConnectionHandler>,
+    connections: &TaskTracker,
+) {
+    let IncomingConnection {
+        socket,
+        peer,
+        listener,
+    } = accept(listeners, |error| handler.report_accept_error(error)).await;
+    match admission.admit(peer).await {
+        Ok((permit, pre_auth_permit)) => {
+            if let Some(pre_auth_permit) = &pre_auth_permit {
+                pre_auth_permit.set_busy(false);
+            }
+            permit.set_busy(false);
+            let connection = AcceptedConnection {
+                socket,
+                peer,
+                listener,
+                permit,
+                pre_auth_permit,
+            };
+            let handler = handler.clone();
+            connections.spawn(async move { handler.serve(connection).await });
+        }
+        Err(reason) => handler.reject(socket, peer, reason),
+    }
+}
+
+/// A connection that has no permit yet.
+pub struct IncomingConnection {
+    /// The socket of the connection.
+    pub socket: TcpStream,
+    /// The address of the client.
+    pub peer: SocketAddr,
+    /// The index of the listener that has accepted the connection.
+    pub listener: usize,
+}
+
+/// Returns the next connection of any listener. After an error, calls `report_error` and tries again.
 pub async fn accept(
     listeners: &[Arc<TcpListener>],
     report_error: impl Fn(io::Error),
-) -> (TcpStream, SocketAddr, usize) {
+) -> IncomingConnection {
     loop {
         match select_all(listeners.iter().map(|listener| Box::pin(listener.accept()))).await {
-            (Ok((socket, peer)), index, _) => return (socket, peer, index),
+            (Ok((socket, peer)), listener, _) => {
+                return IncomingConnection {
+                    socket,
+                    peer,
+                    listener,
+                };
+            }
             // Only this connection has failed, while it was in the accept queue.
             (Err(error), ..) if error.kind() == io::ErrorKind::ConnectionAborted => {}
             (Err(error), ..) => {

@@ -72,7 +72,23 @@ pub struct ConnectPacket<'a> {
     pub password: Option<&'a [u8]>,
 }
 
-/// The topic filters of a packet, each with its subscription options. These are 0 in UNSUBSCRIBE.
+/// A first packet that is recognized as CONNECT, so that a response is possible even if it is not valid.
+#[derive(Debug)]
+pub struct DecodedConnect<'a> {
+    /// Whether the client speaks MQTT 5.
+    pub is_v5: bool,
+    pub connect: Result<ConnectPacket<'a>, Reason>,
+}
+
+/// One entry of SUBSCRIBE or UNSUBSCRIBE.
+#[derive(Debug, Clone, Copy)]
+pub struct RequestedFilter<'a> {
+    pub filter: &'a str,
+    /// The subscription options. They are 0 in UNSUBSCRIBE.
+    pub options: u8,
+}
+
+/// The topic filters of a packet.
 #[derive(Debug, Clone)]
 pub struct TopicFilters<'a> {
     rest: Decoder<'a>,
@@ -109,7 +125,7 @@ pub enum Packet<'a> {
 }
 
 impl<'a> Iterator for TopicFilters<'a> {
-    type Item = (&'a str, u8);
+    type Item = RequestedFilter<'a>;
 
     fn next(&mut self) -> Option<Self::Item> {
         let filter = self.rest.string()?;
@@ -118,7 +134,7 @@ impl<'a> Iterator for TopicFilters<'a> {
         } else {
             0
         };
-        Some((filter, options))
+        Some(RequestedFilter { filter, options })
     }
 }
 
@@ -143,6 +159,14 @@ fn malformed() -> Reason {
     Reason::malformed("a packet is not valid MQTT, or a text in it has a control character")
 }
 
+/// Reads the fixed header of a packet. Returns its first byte, and a decoder for the rest of the packet.
+fn split_frame(frame: &[u8]) -> Result<(u8, Decoder<'_>), Reason> {
+    let mut r = Decoder(frame);
+    let first = r.byte().ok_or_else(malformed)?;
+    let _length = r.varint().ok_or_else(malformed)?;
+    Ok((first, r))
+}
+
 /// The rest of a packet, and the version in which it is read.
 struct PacketBody<'a> {
     r: Decoder<'a>,
@@ -150,13 +174,6 @@ struct PacketBody<'a> {
 }
 
 impl<'a> PacketBody<'a> {
-    fn from_frame(frame: &'a [u8], is_v5: bool) -> Result<(u8, Self), Reason> {
-        let mut r = Decoder(frame);
-        let first = r.byte().ok_or_else(malformed)?;
-        let _length = r.varint().ok_or_else(malformed)?;
-        Ok((first, Self { r, is_v5 }))
-    }
-
     fn read<T>(&mut self, read: impl FnOnce(&mut Decoder<'a>) -> Option<T>) -> Result<T, Reason> {
         read(&mut self.r).ok_or_else(malformed)
     }
@@ -193,7 +210,7 @@ impl<'a> PacketBody<'a> {
         let reserved = if self.is_v5 { 0b1100_0000 } else { 0b1111_1100 };
         let mut rest = filters.clone();
         loop {
-            let (_, options) = rest.next().ok_or_else(malformed)?;
+            let options = rest.next().ok_or_else(malformed)?.options;
             if options & reserved != 0 || options & 3 == 3 || options >> 4 == 3 {
                 return Err(malformed());
             }
@@ -212,19 +229,19 @@ impl<'a> PacketBody<'a> {
     }
 }
 
-/// Decodes the first packet. Also returns whether the client speaks MQTT 5. Returns `None` if the packet is not an
-/// MQTT CONNECT, in which case no response is possible.
+/// Decodes the first packet. Returns `None` if it is not an MQTT CONNECT, in which case no response is possible.
 #[must_use]
-pub fn decode_connect(frame: &[u8]) -> Option<(bool, Result<ConnectPacket<'_>, Reason>)> {
-    let (CONNECT, mut body) = PacketBody::from_frame(frame, false).ok()? else {
+pub fn decode_connect(frame: &[u8]) -> Option<DecodedConnect<'_>> {
+    let (CONNECT, mut r) = split_frame(frame).ok()? else {
         return None;
     };
-    let name = body.r.string()?;
-    let level = body.r.byte()?;
+    let name = r.string()?;
+    let level = r.byte()?;
     // Mosquitto sets the highest bit for a bridge (`try_private` in mosquitto.conf(5)).
     let is_bridge = level & 0x80 != 0;
     let level = level & 0x7f;
-    body.is_v5 = level >= 5;
+    let is_v5 = level >= 5;
+    let mut body = PacketBody { r, is_v5 };
 
     let connect = match (name, level) {
         ("MQTT", 4 | 5) | ("MQIsdp", 3) => decode_connect_body(&mut body, is_bridge),
@@ -234,7 +251,7 @@ pub fn decode_connect(frame: &[u8]) -> Option<(bool, Result<ConnectPacket<'_>, R
         )),
         _ => return None,
     };
-    Some((body.is_v5, connect))
+    Some(DecodedConnect { is_v5, connect })
 }
 
 fn decode_connect_body<'a>(
@@ -303,7 +320,8 @@ fn decode_connect_body<'a>(
 /// # Errors
 /// When the packet is not valid, or a client may not send it.
 pub fn decode(frame: &[u8], is_v5: bool) -> Result<Packet<'_>, Reason> {
-    let (first, mut body) = PacketBody::from_frame(frame, is_v5)?;
+    let (first, r) = split_frame(frame)?;
+    let mut body = PacketBody { r, is_v5 };
     let packet = match first {
         _ if first & 0xf0 == PUBLISH => {
             let is_duplicate = first & 8 != 0;
@@ -404,8 +422,8 @@ mod tests {
             ),
         ];
         for (name, body, is_v5) in cases {
-            let decoded =
-                decode_connect(&frame(CONNECT, body)).map(|(v5, connect)| (v5, connect.is_ok()));
+            let decoded = decode_connect(&frame(CONNECT, body))
+                .map(|decoded| (decoded.is_v5, decoded.connect.is_ok()));
             assert_eq!(decoded, Some((is_v5, true)), "{name}");
         }
     }

@@ -20,4 +20,4 @@ mod reload;
 
 pub use acceptor::{MaybeTlsAcceptor, MaybeTlsStream};
 pub use peers::{DialError, PeerTls, PeerTlsStream};
-pub use reload::{CertificateError, CertificateReloader, CertificateSources};
+pub use reload::{CertAndKeyFiles, CertificateError, CertificateReloader, CertificateSources};

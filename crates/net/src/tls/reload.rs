@@ -42,14 +42,27 @@ pub struct CertificateError(String);
 pub struct CertificateSources {
     /// The file of the secret. `None` if the broker has no secret.
     pub secret_file: Option<PathBuf>,
-    /// The paths of the user's certificate (`--tls-cert`) and of its private key (`--tls-key`).
-    pub user_cert_files: Option<(PathBuf, PathBuf)>,
+    /// The files of the user's certificate, if there is one.
+    pub user_cert_files: Option<CertAndKeyFiles>,
     /// The names in the certificate that the broker issues to itself.
     pub hosts: Vec<String>,
 }
 
+/// The paths of the user's certificate and of its private key.
+#[derive(Clone)]
+pub struct CertAndKeyFiles {
+    /// The value of `--tls-cert`.
+    pub chain: PathBuf,
+    /// The value of `--tls-key`.
+    pub key: PathBuf,
+}
+
 /// The contents of `--tls-cert` and `--tls-key`.
-type CertAndKeyPem = (Vec<u8>, Vec<u8>);
+#[derive(Clone, PartialEq)]
+struct CertAndKeyPem {
+    chain: Vec<u8>,
+    key: Vec<u8>,
+}
 
 /// Notices when the content of a file has changed and is stable.
 struct WatchedFile<T> {
@@ -246,23 +259,23 @@ impl CertificateSources {
     }
 
     fn read_user_cert(&self) -> Result<Option<CertAndKeyPem>, String> {
-        let Some((certificate, key)) = &self.user_cert_files else {
+        let Some(files) = &self.user_cert_files else {
             return Ok(None);
         };
         let read = |flag, file: &Path| {
             fs::read(file).map_err(|error| format!("{flag} {}: {error}", file.display()))
         };
-        Ok(Some((
-            read("--tls-cert", certificate)?,
-            read("--tls-key", key)?,
-        )))
+        Ok(Some(CertAndKeyPem {
+            chain: read("--tls-cert", &files.chain)?,
+            key: read("--tls-key", &files.key)?,
+        }))
     }
 }
 
 /// Parses the user's certificate chain and private key. The errors of the PEM parser are not passed on, because they
 /// may quote a line of the key.
 fn parse_user_cert(pem: &CertAndKeyPem) -> Result<Arc<CertifiedKey>, String> {
-    let (chain, key) = pem;
+    let CertAndKeyPem { chain, key } = pem;
     let chain = CertificateDer::pem_slice_iter(chain)
         .collect::<Result<Vec<_>, _>>()
         .ok()

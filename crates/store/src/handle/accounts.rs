@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use aklight_auth::{
     Account, AccountEdit, AccountKind, AuthError, AuthRequest, Credential, DirectoryChange,
-    NewSession, PermissionGrant, Principal, RedeemedLoginLink, Session,
+    NewSession, PermissionGrant, Principal, RedeemedJoinToken, RedeemedLoginLink, Session,
 };
 use aklight_cluster::metadata::MetadataCommand;
 use aklight_common::boxed;
@@ -100,7 +100,11 @@ impl Store {
         token: &'a str,
     ) -> Result<String, StoreError> {
         self.try_refresh_accounts().await;
-        let (principal, change, key) = self.authenticator.redeem_join_token(from, token)?;
+        let RedeemedJoinToken {
+            principal,
+            change,
+            key,
+        } = self.authenticator.redeem_join_token(from, token)?;
         self.handle(principal)
             .accounts()
             .commit(change, "join, and get a new key")
