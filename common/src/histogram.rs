@@ -364,23 +364,19 @@ impl Histogram {
     /// Whether two histograms have the same layout and the same observations. The reset hint does not count.
     #[must_use]
     pub fn is_equal(&self, other: &Self) -> bool {
-        let encode = |histogram: &Self| {
-            let mut histogram = Self {
-                reset_hint: ResetHint::Unknown,
-                ..histogram.clone()
-            };
-            histogram.compact();
-            histogram
-                .map(|amount| {
-                    if amount.is_nan() {
-                        f64::NAN
-                    } else {
-                        amount + 0.0
-                    }
-                })
-                .encode()
+        self.encode_canonical() == other.encode_canonical()
+    }
+
+    /// Encodes the histogram without its reset hint and its empty buckets, and with one form of NaN and of zero.
+    fn encode_canonical(&self) -> Vec<u8> {
+        let mut histogram = Self {
+            reset_hint: ResetHint::Unknown,
+            ..self.clone()
         };
-        encode(self) == encode(other)
+        histogram.compact();
+        histogram
+            .map(|amount| if amount.is_nan() { f64::NAN } else { amount + 0.0 })
+            .encode()
     }
 
     /// Returns about how much memory the histogram takes, in bytes.

@@ -204,25 +204,27 @@ impl Receipt {
             list.push(self);
         }
     }
+
+    fn parse(text: &str) -> Option<Self> {
+        if text.contains('+') {
+            return None;
+        }
+
+        let (ids, attempt) = text.split_once('.')?;
+        let (id, last) = ids.split_once('-').unwrap_or((ids, ids));
+        let id = id.parse::<u64>().ok()?;
+        let last = last.parse::<u64>().ok()?;
+        let count = last.checked_add(1)?.checked_sub(id)?.try_into().ok()?;
+        let attempt = attempt.parse().ok()?;
+        (count > 0 && attempt > 0).then_some(Self { id, count, attempt })
+    }
 }
 
 impl FromStr for Receipt {
     type Err = QueueError;
 
     fn from_str(text: &str) -> Result<Self, QueueError> {
-        let parse = || {
-            if text.contains('+') {
-                return None;
-            }
-            let (ids, attempt) = text.split_once('.')?;
-            let (id, last) = ids.split_once('-').unwrap_or((ids, ids));
-            let id = id.parse::<u64>().ok()?;
-            let last = last.parse::<u64>().ok()?;
-            let count = last.checked_add(1)?.checked_sub(id)?.try_into().ok()?;
-            let attempt = attempt.parse().ok()?;
-            (count > 0 && attempt > 0).then_some(Self { id, count, attempt })
-        };
-        parse().ok_or_else(|| {
+        Self::parse(text).ok_or_else(|| {
             QueueError("a receipt looks like 17.1: use the one that came with the message".into())
         })
     }

@@ -128,7 +128,7 @@ pub(crate) fn select_readable(
     tsdb.select(&[matchers, &[permission]].concat(), set)
 }
 
-fn insert_text(texts: &mut BTreeSet<String>, text: &str, budget: &Budget) {
+pub(crate) fn insert_text(texts: &mut BTreeSet<String>, text: &str, budget: &Budget) {
     if !texts.contains(text) && budget.charge(2 * size_of::<String>() + text.len()).is_ok() {
         texts.insert(text.to_owned());
     }
@@ -190,7 +190,8 @@ impl SeriesQuery for LabelValuesQuery {
     fn read(&self, replica: &Partition, budget: &Budget) -> Result<Self::Output, StoreError> {
         let budget = budget.child(self.bytes_max);
         let mut set = SeriesSet::new(self.times.clone().into(), budget.clone());
-        let values = |(name, prefix): &(String, String)| {
+        let mut values_by_label = Vec::new();
+        for (name, prefix) in &self.labels {
             let values = RefCell::default();
             let collect = |value: &str| {
                 insert_text(&mut values.borrow_mut(), value, &budget);
@@ -198,9 +199,9 @@ impl SeriesQuery for LabelValuesQuery {
             };
             let matcher = LabelMatcher::satisfies(name, prefix, &collect);
             select_readable(replica, self.readable.as_deref(), &[matcher], &mut set)?;
-            Ok(values.into_inner())
-        };
-        self.labels.iter().map(values).collect()
+            values_by_label.push(values.into_inner());
+        }
+        Ok(values_by_label)
     }
 }
 

@@ -34,7 +34,7 @@ use super::HistoryReader;
 use super::container_metrics::{CONTAINER_METRICS, FieldSample, ValueSource};
 use super::topics::{is_sample_kind, public_labels};
 use crate::decode::AlertSample;
-use crate::queries::{LabelTextsQuery, SeriesQuery};
+use crate::queries::{LabelTextsQuery, SeriesQuery, insert_text};
 use crate::{ALERT_FIELD, FIELD, FILESYSTEM_METRIC, KIND, TOPIC, kind};
 
 const CUSTOM_METRIC: &str = "aklight_value";
@@ -342,6 +342,13 @@ fn filesystem_labels(topic: &str) -> Option<Labels> {
     ]))
 }
 
+/// Returns the labels of the series `ALERTS` after a change of an alert, or `None` if the alert is not active.
+fn active_alert_labels(change: &[u8]) -> Option<Labels> {
+    let alert: AlertSample = serde_json::from_slice(change).unwrap_or_default();
+    let is_active = ["firing", "pending"].contains(&&*alert.state);
+    is_active.then(|| alert.labels().with(NAME, ALERTS).with("alertstate", &alert.state))
+}
+
 impl HistoryReader {
     fn sender_views(&self, request: &SelectRequest<'_>) -> Result<Vec<SeriesView>, StoreError> {
         // The reserved labels are not visible, so they count as missing.
@@ -463,18 +470,10 @@ impl HistoryReader {
                 .pop()
                 .unwrap_or(from_ms);
             let changes = series.samples(&(first_ms..=to_ms))?;
-            let state = |(ms, value)| {
-                let alert: AlertSample =
-                    serde_json::from_slice(changes.object(value)).unwrap_or_default();
-                let labels = alert
-                    .labels()
-                    .with(NAME, ALERTS)
-                    .with("alertstate", alert.state.get(..7).unwrap_or(&alert.state));
-                let is_active = ["firing", "pending"].contains(&&*alert.state);
-                (ms, is_active.then_some(labels))
-            };
-
-            let mut states: Vec<_> = changes.iter().map(state).collect();
+            let mut states: Vec<_> = changes
+                .iter()
+                .map(|(ms, value)| (ms, active_alert_labels(changes.object(value))))
+                .collect();
             states.dedup_by(|(_, next), (_, previous)| next == previous);
             for (index, (start_ms, labels)) in states.iter().enumerate() {
                 let Some(labels) = labels else { continue };
@@ -555,15 +554,8 @@ impl HistoryReader {
         };
         let mut texts = BTreeSet::new();
         let mut add = |text: &str| {
-            if !text.is_empty()
-                && !name.unwrap_or(text).starts_with(RESERVED_PREFIX)
-                && !texts.contains(text)
-                && self
-                    .budget
-                    .charge(2 * size_of::<String>() + text.len())
-                    .is_ok()
-            {
-                texts.insert(text.to_owned());
+            if !text.is_empty() && !name.unwrap_or(text).starts_with(RESERVED_PREFIX) {
+                insert_text(&mut texts, text, &self.budget);
             }
         };
 
