@@ -50,12 +50,12 @@ pub struct Histogram {
     /// The number of observations in the zero bucket.
     #[serde(skip_serializing_if = "is_default")]
     pub zero_count: f64,
-    /// The index and the count of each bucket above zero, or of each custom bucket, ordered by index.
+    /// The buckets above zero, or the custom buckets, ordered by index.
     #[serde(skip_serializing_if = "is_default")]
-    pub positive: Vec<(i32, f64)>,
+    pub positive: Vec<BucketCount>,
     /// The same for the buckets below zero.
     #[serde(skip_serializing_if = "is_default")]
-    pub negative: Vec<(i32, f64)>,
+    pub negative: Vec<BucketCount>,
     /// The upper bounds of the custom buckets, in ascending order. One further bucket ends at infinity.
     #[serde(skip_serializing_if = "is_default")]
     pub bounds: Vec<f64>,
@@ -68,7 +68,29 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
-/// A bucket of a [`Histogram`].
+/// A bucket as a [`Histogram`] stores it. In JSON it is the array `[index, count]`.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[serde(from = "(i32, f64)", into = "(i32, f64)")]
+pub struct BucketCount {
+    /// The index, from which the schema determines the bounds.
+    pub index: i32,
+    /// The number of observations.
+    pub count: f64,
+}
+
+impl From<(i32, f64)> for BucketCount {
+    fn from((index, count): (i32, f64)) -> Self {
+        Self { index, count }
+    }
+}
+
+impl From<BucketCount> for (i32, f64) {
+    fn from(bucket: BucketCount) -> Self {
+        (bucket.index, bucket.count)
+    }
+}
+
+/// A bucket of a [`Histogram`], with its bounds.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Bucket {
     /// The lower bound.
@@ -101,7 +123,7 @@ impl Histogram {
             return Err("a histogram must have at most 4096 buckets");
         }
 
-        let mut amounts = buckets().map(|(_, count)| *count).chain([
+        let mut amounts = buckets().map(|bucket| bucket.count).chain([
             self.count,
             self.zero_count,
             self.zero_threshold,
@@ -122,8 +144,10 @@ impl Histogram {
             !self.bounds.is_empty()
         };
         if has_foreign_fields
-            || !buckets().all(|(index, _)| indexes.contains(index))
-            || !sides.iter().all(|side| side.is_sorted_by(|a, b| a.0 < b.0))
+            || !buckets().all(|bucket| indexes.contains(&bucket.index))
+            || !sides
+                .iter()
+                .all(|side| side.is_sorted_by(|a, b| a.index < b.index))
             || !self.bounds.is_sorted_by(|a, b| a < b)
             || !self.bounds.iter().all(|bound| bound.is_finite())
         {
@@ -157,7 +181,7 @@ impl Histogram {
         } else {
             self.zero_threshold
         };
-        let bucket = |&(index, count): &(i32, f64)| {
+        let bucket = |&BucketCount { index, count }: &BucketCount| {
             let upper = self.upper_bound(index);
             Bucket {
                 lower: self.upper_bound(index - 1).max(floor.min(upper)),
@@ -187,15 +211,19 @@ impl Histogram {
     /// Returns the counts of the buckets, in the order of [`Self::buckets`].
     pub fn bucket_counts_mut(&mut self) -> impl Iterator<Item = &mut f64> {
         let zero = Some(&mut self.zero_count).filter(|count| **count != 0.0);
-        let negative = self.negative.iter_mut().rev().map(|(_, count)| count);
-        let positive = self.positive.iter_mut().map(|(_, count)| count);
+        let negative = self
+            .negative
+            .iter_mut()
+            .rev()
+            .map(|bucket| &mut bucket.count);
+        let positive = self.positive.iter_mut().map(|bucket| &mut bucket.count);
         negative.chain(zero).chain(positive)
     }
 
     /// Removes the buckets that have no observations.
     pub fn compact(&mut self) {
-        self.positive.retain(|(_, count)| *count != 0.0);
-        self.negative.retain(|(_, count)| *count != 0.0);
+        self.positive.retain(|bucket| bucket.count != 0.0);
+        self.negative.retain(|bucket| bucket.count != 0.0);
     }
 
     /// Returns whether a bucket includes its lower bound, and whether it includes its upper one.
@@ -214,7 +242,7 @@ impl Histogram {
             .positive
             .iter_mut()
             .chain(&mut self.negative)
-            .map(|(_, count)| count);
+            .map(|bucket| &mut bucket.count);
         counts.chain([&mut self.count, &mut self.sum, &mut self.zero_count])
     }
 
@@ -245,8 +273,8 @@ impl Histogram {
             .positive
             .iter()
             .chain(&self.negative)
-            .filter(|(_, count)| *count != 0.0)
-            .map(|(index, _)| *index)
+            .filter(|bucket| bucket.count != 0.0)
+            .map(|bucket| bucket.index)
             .filter(|index| self.upper_bound(index - 1) < threshold)
             .max();
         let Some(last) = last_absorbed else {
@@ -256,8 +284,8 @@ impl Histogram {
 
         threshold = threshold.max(self.upper_bound(last));
         for side in [&mut self.positive, &mut self.negative] {
-            let end = side.partition_point(|(index, _)| *index <= last);
-            self.zero_count += side.drain(..end).map(|(_, count)| count).sum::<f64>();
+            let end = side.partition_point(|bucket| bucket.index <= last);
+            self.zero_count += side.drain(..end).map(|bucket| bucket.count).sum::<f64>();
         }
         self.zero_threshold = threshold;
     }
@@ -317,8 +345,11 @@ impl Histogram {
             (&mut sum.positive, &other.positive),
             (&mut sum.negative, &other.negative),
         ] {
-            side.extend(other.iter().map(|(index, count)| (*index, factor * count)));
-            side.sort_by_key(|(index, _)| *index);
+            side.extend(other.iter().map(|bucket| BucketCount {
+                count: factor * bucket.count,
+                ..*bucket
+            }));
+            side.sort_by_key(|bucket| bucket.index);
             remap(side, |index| index);
         }
 
@@ -347,10 +378,10 @@ impl Histogram {
         let Some([current, aligned]) = self.align(previous) else {
             return true;
         };
-        let has_fallen = |current: &[(i32, f64)], previous: &[(i32, f64)]| {
-            previous.iter().any(|(index, count)| {
-                let found = current.binary_search_by_key(index, |bucket| bucket.0);
-                found.map_or(0.0, |position| current[position].1) < *count
+        let has_fallen = |current: &[BucketCount], previous: &[BucketCount]| {
+            previous.iter().any(|BucketCount { index, count }| {
+                let found = current.binary_search_by_key(index, |bucket| bucket.index);
+                found.map_or(0.0, |position| current[position].count) < *count
             })
         };
         self.count < previous.count
@@ -375,7 +406,13 @@ impl Histogram {
         };
         histogram.compact();
         histogram
-            .map(|amount| if amount.is_nan() { f64::NAN } else { amount + 0.0 })
+            .map(|amount| {
+                if amount.is_nan() {
+                    f64::NAN
+                } else {
+                    amount + 0.0
+                }
+            })
             .encode()
     }
 
@@ -400,13 +437,13 @@ impl Histogram {
         for side in [&self.positive, &self.negative] {
             put_varint(&mut out, side.len() as u64);
             let mut previous = 0;
-            for (index, _) in side {
+            for BucketCount { index, .. } in side {
                 put_signed(&mut out, i64::from(*index) - previous);
                 previous = i64::from(*index);
             }
         }
 
-        for (_, count) in self.positive.iter().chain(&self.negative) {
+        for BucketCount { count, .. } in self.positive.iter().chain(&self.negative) {
             put_float(&mut out, *count);
         }
         put_float(&mut out, self.zero_count);
@@ -432,14 +469,14 @@ impl Histogram {
             let count = reader.unsigned()?;
             let bucket = |_| {
                 index = index.checked_add(reader.signed()?.try_into().ok()?)?;
-                Some((index, 0.0))
+                Some(BucketCount { index, count: 0.0 })
             };
             (0..count).map(bucket).collect::<Option<Vec<_>>>()
         };
 
         let mut positive = side()?;
         let mut negative = side()?;
-        for (_, count) in positive.iter_mut().chain(&mut negative) {
+        for BucketCount { count, .. } in positive.iter_mut().chain(&mut negative) {
             *count = reader.float()?;
         }
 
@@ -462,14 +499,14 @@ impl Histogram {
 }
 
 /// Gives each bucket a new index, and merges the buckets that get the same one. The function must keep their order.
-fn remap(buckets: &mut Vec<(i32, f64)>, new_index: impl Fn(i32) -> i32) {
-    for (index, _) in buckets.iter_mut() {
-        *index = new_index(*index);
+fn remap(buckets: &mut Vec<BucketCount>, new_index: impl Fn(i32) -> i32) {
+    for bucket in buckets.iter_mut() {
+        bucket.index = new_index(bucket.index);
     }
-    buckets.dedup_by(|(index, count), (previous_index, previous_count)| {
-        let is_same = index == previous_index;
+    buckets.dedup_by(|bucket, previous| {
+        let is_same = bucket.index == previous.index;
         if is_same {
-            *previous_count += *count;
+            previous.count += bucket.count;
         }
         is_same
     });
@@ -485,7 +522,7 @@ mod tests {
             schema,
             count,
             zero_threshold,
-            positive: positive.to_vec(),
+            positive: positive.iter().copied().map(BucketCount::from).collect(),
             ..Histogram::default()
         }
     }
@@ -498,7 +535,7 @@ mod tests {
             .expect("both are exponential");
         assert_eq!(
             (sum.schema, sum.zero_count, &sum.positive[..]),
-            (0, 1.0, &[(1, 22.0), (2, 8.0)][..])
+            (0, 1.0, &[(1, 22.0), (2, 8.0)].map(BucketCount::from)[..])
         );
         assert_eq!(sum.zero_threshold, 0.5_f64.sqrt());
         assert!(!sum.is_reset(&fine) && fine.is_reset(&sum));

@@ -11,7 +11,7 @@
 use std::collections::BTreeMap;
 
 use aklight_common::budget::Budget;
-use aklight_common::histogram::{CUSTOM_SCHEMA, Histogram, ResetHint};
+use aklight_common::histogram::{BucketCount, CUSTOM_SCHEMA, Histogram, ResetHint};
 use aklight_common::labels::{Labels, NAME, parse_text};
 use aklight_common::sample::{STALE, Value};
 use aklight_promql::{
@@ -86,9 +86,13 @@ fn parse_value(text: &str) -> Value {
         sum: number("sum"),
         zero_threshold: number("z_bucket_w"),
         zero_count: number("z_bucket"),
-        positive: (number("offset") as i32..).zip(list("buckets")).collect(),
+        positive: (number("offset") as i32..)
+            .zip(list("buckets"))
+            .map(BucketCount::from)
+            .collect(),
         negative: (number("n_offset") as i32..)
             .zip(list("n_buckets"))
+            .map(BucketCount::from)
             .collect(),
         bounds: list("custom_values"),
         reset_hint: match fields.get("counter_reset_hint").copied() {
@@ -204,6 +208,7 @@ fn to_native(classic: &[Series]) -> Vec<Series> {
                         .iter()
                         .map(|bucket| bucket.1 - std::mem::replace(&mut below, bucket.1)),
                 )
+                .map(BucketCount::from)
                 .collect();
 
             let bounds = buckets
@@ -245,7 +250,7 @@ fn is_expected(actual: &Value, expected: &Value) -> bool {
                     .positive
                     .iter()
                     .chain(&compacted.negative)
-                    .map(|bucket| f64::from(bucket.0));
+                    .map(|bucket| f64::from(bucket.index));
                 let mut numbers = [
                     vec![compacted.schema.into(), compacted.zero_threshold],
                     indexes.collect(),

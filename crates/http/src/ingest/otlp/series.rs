@@ -14,7 +14,7 @@
 
 use std::borrow::Cow;
 
-use aklight_common::histogram::{BUCKETS_MAX, EXPONENTIAL_SCHEMAS, Histogram};
+use aklight_common::histogram::{BUCKETS_MAX, BucketCount, EXPONENTIAL_SCHEMAS, Histogram};
 use aklight_common::labels::NAME;
 use aklight_common::sample::{self, STALE, format_float};
 use aklight_common::series::{LABELS_BYTES_MAX, MetricType, SeriesError, sanitized};
@@ -298,7 +298,7 @@ fn to_native(point: &ExponentialHistogramDataPoint) -> Histogram {
 }
 
 /// Returns the index and the count of each bucket of one sign that is not empty.
-fn native_buckets(buckets: &Option<Buckets>) -> Vec<(i32, f64)> {
+fn native_buckets(buckets: &Option<Buckets>) -> Vec<BucketCount> {
     let buckets = buckets
         .iter()
         .flat_map(|side| (i64::from(side.offset) + 1..).zip(&side.bucket_counts));
@@ -306,7 +306,10 @@ fn native_buckets(buckets: &Option<Buckets>) -> Vec<(i32, f64)> {
         .filter(|(_, count)| **count > 0)
         .take(FINE_BUCKETS_MAX);
     filled
-        .map(|(index, count)| (index.try_into().unwrap_or(i32::MAX), *count as f64))
+        .map(|(index, count)| BucketCount {
+            index: index.try_into().unwrap_or(i32::MAX),
+            count: *count as f64,
+        })
         .collect::<Vec<_>>()
 }
 

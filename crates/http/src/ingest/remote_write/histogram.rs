@@ -1,6 +1,8 @@
 //! The native histograms of remote write. Both versions encode them alike.
 
-use aklight_common::histogram::{BUCKETS_MAX, EXPONENTIAL_SCHEMAS, Histogram, ResetHint};
+use aklight_common::histogram::{
+    BUCKETS_MAX, BucketCount, EXPONENTIAL_SCHEMAS, Histogram, ResetHint,
+};
 use aklight_common::sample::{STALE, Value, is_stale};
 use prost::Message;
 
@@ -52,9 +54,12 @@ struct BucketSpan {
 
 /// Returns the index and the count of each bucket with observations. If the spans do not fit the counts, the result is
 /// one that [`Histogram::validate`] refuses.
-fn buckets(spans: &[BucketSpan], deltas: &[i64], counts: &[f64]) -> Vec<(i32, f64)> {
+fn buckets(spans: &[BucketSpan], deltas: &[i64], counts: &[f64]) -> Vec<BucketCount> {
     if spans.iter().map(|span| span.length as usize).sum::<usize>() != deltas.len() + counts.len() {
-        return vec![(i32::MAX, 0.0)];
+        return vec![BucketCount {
+            index: i32::MAX,
+            count: 0.0,
+        }];
     }
     let indexes = spans.iter().scan(0, |end: &mut i64, span| {
         *end += i64::from(span.offset) + i64::from(span.length);
@@ -69,7 +74,10 @@ fn buckets(spans: &[BucketSpan], deltas: &[i64], counts: &[f64]) -> Vec<(i32, f6
         .zip(totals.chain(counts.iter().copied()))
         .filter(|(_, count)| *count != 0.0);
     filled
-        .map(|(index, count)| (index.try_into().unwrap_or(i32::MAX), count))
+        .map(|(index, count)| BucketCount {
+            index: index.try_into().unwrap_or(i32::MAX),
+            count,
+        })
         .take(BUCKETS_MAX + 1)
         .collect()
 }
