@@ -28,6 +28,7 @@ mod body_reader;
 mod raw;
 
 use std::hash::BuildHasher;
+use std::ops::Range;
 
 pub use attributes::{RecordAttributes, RecordAttributesBuf};
 use bytes::Bytes;
@@ -343,8 +344,8 @@ impl<'a> Iterator for Records<'a> {
 /// refer to a name by its index in the dictionary (its ordinal).
 #[derive(Debug, Default)]
 struct NameDictionary {
-    // The (start, end) of each name in the body, so that names are not copied.
-    spans: Vec<(usize, usize)>,
+    // The position of each name in the body, so that names are not copied.
+    spans: Vec<Range<usize>>,
     // A hash table with linear probing. It is used only when there are too many names to compare them one by one.
     table: Vec<DictionarySlot>,
 }
@@ -381,7 +382,7 @@ impl NameDictionary {
 
     #[inline]
     fn find(&self, bytes: &[u8], name: &[u8]) -> NameLookup {
-        let is_match = |(start, end): &(usize, usize)| &bytes[*start..*end] == name;
+        let is_match = |span: &Range<usize>| &bytes[span.clone()] == name;
         if self.table.is_empty() {
             return self
                 .spans
@@ -420,14 +421,14 @@ impl NameDictionary {
             return;
         }
 
-        self.spans.push((start, bytes.len()));
+        self.spans.push(start..bytes.len());
         match hash {
             Some(hash) => self.insert(hash, self.spans.len() - 1),
             None if self.spans.len() > LINEAR_SEARCH_MAX => {
                 self.table.resize(TABLE_SLOTS, DictionarySlot::default());
                 for ordinal in 0..self.spans.len() {
-                    let (start, end) = self.spans[ordinal];
-                    self.insert(self::hash(&bytes[start..end]), ordinal);
+                    let span = self.spans[ordinal].clone();
+                    self.insert(self::hash(&bytes[span]), ordinal);
                 }
             }
             None => {}

@@ -120,6 +120,19 @@ impl FromIterator<f64> for CompensatedSum {
     }
 }
 
+/// The values in one step of a chart.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct ChartPoint {
+    /// Where the step begins, in Unix milliseconds.
+    pub start_ms: i64,
+    /// The mean of the values.
+    pub mean: f64,
+    /// The lowest value.
+    pub min: f64,
+    /// The highest value.
+    pub max: f64,
+}
+
 /// Aggregates of consecutive samples. With them, a query over a long range need not decode the samples.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Summary {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use aklight_common::series::{self, value_to_json};
 use aklight_promql::{Annotations, Error, EvalSteps, Query};
 use aklight_protocol::wire::{Command, ErrorCode, HISTORY_PAGE_BYTES, HistoryScope, Reply};
-use aklight_store::history::HistoryReader;
+use aklight_store::history::{HistoryReader, SampleDigest};
 use aklight_store::{StoreError, StoreHandle};
 use tokio_util::sync::CancellationToken;
 
@@ -201,11 +201,11 @@ pub(crate) async fn handle(
         Command::Digest { times } => {
             let digest = read(store, input_closed, move |reader, rows| {
                 let times = signed(times);
-                let (samples, digest) = reader.digest(times.clone())?;
+                let SampleDigest { samples, checksum } = reader.digest(times.clone())?;
                 rows.push(
                     "",
                     *times.start(),
-                    format!(r#"{{"samples":{samples},"digest":{digest}}}"#).as_bytes(),
+                    format!(r#"{{"samples":{samples},"digest":{checksum}}}"#).as_bytes(),
                 );
                 Ok(())
             });

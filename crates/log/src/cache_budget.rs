@@ -162,7 +162,11 @@ mod tests {
             clock,
             Arc::new(|| {}),
         );
-        let (driven, _, _driver) = opened.expect("it opens");
+        let crate::OpenedDrivenLog {
+            log: driven,
+            driver: _driver,
+            ..
+        } = opened.expect("it opens");
         write(&driven, BYTES);
 
         let logs: Vec<_> = (0..TAIL_BYTES_MAX / BYTES + 2).map(|_| open()).collect();

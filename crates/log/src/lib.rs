@@ -73,7 +73,7 @@ pub use compress::CompressionReport;
 pub use disk::{Disk, DiskFile, MemoryDisk, RealDisk, disk_bytes};
 pub use error::{DiskSpaceError, LogError, OpenError, ReadError};
 pub use format::{BODY_BYTES_MAX, Batch, BatchHeader, BatchKind, HEADER_BYTES};
-pub use log::{InlineAppendCounts, Log};
+pub use log::{InlineAppendCounts, Log, OpenedDrivenLog};
 pub use open_report::{Corruption, MissingTail, OpenReport, TornTail};
 pub use options::{Fsync, LogOptions, Retention};
 pub use repair::{RepairError, RepairReport, advance_start, repair};

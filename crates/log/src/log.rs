@@ -51,6 +51,17 @@ pub struct Log {
     inner: Arc<LogInner>,
 }
 
+/// The result of [`Log::open_driven`].
+#[derive(Debug)]
+pub struct OpenedDrivenLog {
+    /// The log.
+    pub log: Log,
+    /// What was found when the log was opened.
+    pub report: OpenReport,
+    /// Runs the writer of the log.
+    pub driver: WriterDriver,
+}
+
 /// How the calls of [`Log::append_inline`] were performed.
 #[derive(Debug, Clone, Copy)]
 pub struct InlineAppendCounts {
@@ -120,7 +131,7 @@ impl Log {
         options: LogOptions,
         clock: SharedClock,
         wake: WakeFn,
-    ) -> Result<(Self, OpenReport, WriterDriver), OpenError> {
+    ) -> Result<OpenedDrivenLog, OpenError> {
         let recovered = recover(&*disk, dir, options.fsync != Fsync::Always)?;
         let OpenedLog {
             shared,
@@ -130,7 +141,11 @@ impl Log {
             lock,
         } = open_recovered(recovered, disk, dir, options, clock, WriterMode::Driven)?;
         let (writer_handle, driver) = WriterHandle::driven(writer, lock, wake);
-        Ok((Self::new(shared, queue, writer_handle), report, driver))
+        Ok(OpenedDrivenLog {
+            log: Self::new(shared, queue, writer_handle),
+            report,
+            driver,
+        })
     }
 
     fn new(shared: Arc<SharedLog>, queue: OpSender, writer_handle: WriterHandle) -> Self {

@@ -8,6 +8,7 @@ use std::collections::HashMap;
 pub use aklight_client::QuerySample;
 use aklight_common::Topic;
 use aklight_common::budget::Budget;
+use aklight_common::sample::ChartPoint;
 use serde::Serialize;
 
 use crate::alert::summarize;
@@ -66,9 +67,9 @@ impl RulePreview {
     }
 
     /// Returns from when on the samples of a topic matter, or `None` if the rule cannot fire for it. `steps` has the
-    /// start, the mean, the minimum and the maximum of [`Self::field`] in each step.
+    /// values of [`Self::field`] in each step.
     #[must_use]
-    pub fn first_relevant_ms(&self, steps: &[(i64, f64, f64, f64)]) -> Option<i64> {
+    pub fn first_relevant_ms(&self, steps: &[ChartPoint]) -> Option<i64> {
         let Some(Condition::Value(condition)) = self.rules.list.first().map(|rule| &rule.condition)
         else {
             return Some(0);
@@ -83,15 +84,19 @@ impl RulePreview {
             _ => return Some(0),
         };
 
-        let may_fire = |(_, _, min, max): &&(i64, f64, f64, f64)| {
-            [*min, *max, threshold.limit.max(*min).min(*max)]
-                .into_iter()
-                .any(|candidate| threshold.matches(candidate))
+        let may_fire = |step: &&ChartPoint| {
+            [
+                step.min,
+                step.max,
+                threshold.limit.max(step.min).min(step.max),
+            ]
+            .into_iter()
+            .any(|candidate| threshold.matches(candidate))
         };
         steps
             .iter()
             .find(may_fire)
-            .map(|(start_ms, ..)| start_ms.saturating_sub(2 * window_ms.cast_signed()))
+            .map(|step| step.start_ms.saturating_sub(2 * window_ms.cast_signed()))
     }
 
     /// Replays a sample. All samples of a topic must come in the order of their times, followed by [`Self::end_topic`].

@@ -82,7 +82,8 @@ pub mod data_dir {
 /// The types for reading and writing samples.
 pub mod history {
     pub use aklight_series::history::{
-        Chart, ChartLine, ChartRequest, HistoryReader, RowReader, RowSink, container_metrics,
+        Chart, ChartLine, ChartRequest, HistoryReader, RowReader, RowSink, SampleDigest,
+        container_metrics,
     };
 
     pub use crate::ingest::{Point, RejectedPoints, SampleBatch};

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use aklight_common::clock::SharedClock;
 use aklight_log::disk::{Disk, DiskFile, DiskLock, MemoryDisk};
-use aklight_log::{Log, LogOptions, OpenError, OpenReport};
+use aklight_log::{Log, LogOptions, OpenError, OpenReport, OpenedDrivenLog};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Duration, sleep};
@@ -104,7 +104,11 @@ impl SimDisk {
             Arc::new(move || work.notify_one())
         };
         let disk = Arc::new(self.clone());
-        let (log, report, mut driver) = Log::open_driven(disk, dir, options, clock, wake)?;
+        let OpenedDrivenLog {
+            log,
+            report,
+            mut driver,
+        } = Log::open_driven(disk, dir, options, clock, wake)?;
         if matches!(
             self.bug,
             Some(InjectedBug::PurgedUnackedMessages | InjectedBug::PurgeBeforeFlush)

@@ -118,10 +118,14 @@ pub(crate) async fn handler(
 fn to_history(chart: Chart, now_ms: u64) -> History {
     let mut series = Vec::new();
     for line in chart.series {
-        let points = line
-            .points
-            .into_iter()
-            .map(|(start_ms, mean, min, max)| (start_ms.cast_unsigned(), mean, min, max));
+        let points = line.points.into_iter().map(|point| {
+            (
+                point.start_ms.cast_unsigned(),
+                point.mean,
+                point.min,
+                point.max,
+            )
+        });
         series.push(HistorySeries {
             topic: line.topic,
             field: line.field,

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use aklight_common::clock::ManualClock;
 use aklight_common::record::{Record, RecordBatchBuilder};
 use aklight_common::{Offset, RaftIndex, Term};
-use aklight_log::{Batch, BatchKind, Log, LogOptions, MemoryDisk, ReadError};
+use aklight_log::{Batch, BatchKind, Log, LogOptions, MemoryDisk, OpenedDrivenLog, ReadError};
 
 use crate::support::*;
 
@@ -49,8 +49,9 @@ fn counts_are_exact_for_purged_compressed_open_and_unwritten_ranges() {
     let disk = MemoryDisk::new();
     let clock = ManualClock::at(1);
     let wake = Arc::new(|| {});
-    let (log, _, mut driver) =
-        Log::open_driven(disk.shared(), dir(), options(), clock, wake).expect("opens");
+    let OpenedDrivenLog {
+        log, mut driver, ..
+    } = Log::open_driven(disk.shared(), dir(), options(), clock, wake).expect("opens");
     let entries = entries();
     log.append(entries[..42].to_vec(), Box::new(drop))
         .expect("accepted");

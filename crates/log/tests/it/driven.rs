@@ -10,7 +10,7 @@ use aklight_common::clock::ManualClock;
 use aklight_common::{Offset, RaftIndex, Term};
 use aklight_log::{
     Batch, DoneCallback, Fsync, Log, LogError, LogOptions, MemoryDisk, OpenError, OpenReport,
-    WriterDriver,
+    OpenedDrivenLog, WriterDriver,
 };
 
 use crate::support::*;
@@ -54,8 +54,11 @@ impl DrivenLog {
         let wake = Arc::new(move || {
             counter.fetch_add(1, Ordering::SeqCst);
         });
-        let (log, report, driver) =
-            Log::open_driven(disk.shared(), dir(), options, clock.clone(), wake).expect("opens");
+        let OpenedDrivenLog {
+            log,
+            report,
+            driver,
+        } = Log::open_driven(disk.shared(), dir(), options, clock.clone(), wake).expect("opens");
         let completions = Completions::default();
         (
             Self {

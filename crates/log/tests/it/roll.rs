@@ -5,7 +5,9 @@ use std::sync::Arc;
 use aklight_common::clock::ManualClock;
 use aklight_common::{Offset, RaftIndex, Term};
 use aklight_log::disk::replace_file;
-use aklight_log::{Fsync, Log, LogOptions, LogPosition, MemoryDisk, advance_start, repair, verify};
+use aklight_log::{
+    Fsync, Log, LogOptions, LogPosition, MemoryDisk, OpenedDrivenLog, advance_start, repair, verify,
+};
 
 use crate::support::*;
 
@@ -75,8 +77,11 @@ fn a_driven_log_rolls_after_its_queued_appends() {
     let disk = MemoryDisk::new();
     let clock = ManualClock::at(1);
     let wake = Arc::new(|| {});
-    let (log, _, _driver) =
-        Log::open_driven(disk.shared(), dir(), small_opts(), clock, wake).expect("opens");
+    let OpenedDrivenLog {
+        log,
+        driver: _driver,
+        ..
+    } = Log::open_driven(disk.shared(), dir(), small_opts(), clock, wake).expect("opens");
     let batches = (0..10).map(|index| records(index, 1, 2, 20)).collect();
     log.append(batches, Box::new(drop)).expect("accepted");
     log.roll().expect("rolled");

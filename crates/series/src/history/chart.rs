@@ -8,10 +8,9 @@ use std::ops::{Range, RangeInclusive};
 
 use aklight_common::Pattern;
 use aklight_common::metrics::VALUE;
-use aklight_common::sample::Summary;
+use aklight_common::sample::{ChartPoint, Summary};
 use aklight_partition::StoreError;
 use aklight_tsdb::{Samples, SelectedSeries};
-use serde::Serialize;
 
 use super::HistoryReader;
 use super::topics::{TopicSeries, field_of};
@@ -47,7 +46,7 @@ pub struct ChartRequest {
 }
 
 /// The response to a [`ChartRequest`].
-#[derive(Debug, Serialize)]
+#[derive(Debug)]
 pub struct Chart {
     /// Where the first step begins, in Unix milliseconds.
     pub from: i64,
@@ -60,7 +59,7 @@ pub struct Chart {
 }
 
 /// The values of one field of one topic.
-#[derive(Debug, Serialize)]
+#[derive(Debug)]
 pub struct ChartLine {
     /// The topic.
     pub topic: String,
@@ -68,8 +67,8 @@ pub struct ChartLine {
     pub field: String,
     /// The unit of the field `value`. Other fields have their units in their names.
     pub unit: Option<String>,
-    /// The start, the mean, the minimum and the maximum of each step that has samples.
-    pub points: Vec<(i64, f64, f64, f64)>,
+    /// The steps that have samples.
+    pub points: Vec<ChartPoint>,
 }
 
 /// The steps of a line while they are computed.
@@ -163,7 +162,7 @@ impl LineSteps<'_> {
         Ok(())
     }
 
-    fn points(&self) -> Vec<(i64, f64, f64, f64)> {
+    fn points(&self) -> Vec<ChartPoint> {
         self.steps
             .iter()
             .map(|(step, summary)| {
@@ -172,7 +171,12 @@ impl LineSteps<'_> {
                 let mean = rounded(summary.sum / summary.count as f64)
                     .min(summary.max)
                     .max(summary.min);
-                (start_ms, mean, summary.min, summary.max)
+                ChartPoint {
+                    start_ms,
+                    mean,
+                    min: summary.min,
+                    max: summary.max,
+                }
             })
             .collect()
     }

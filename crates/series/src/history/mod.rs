@@ -47,6 +47,15 @@ pub struct HistoryReader {
     budget: Budget,
 }
 
+/// The result of [`HistoryReader::digest`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct SampleDigest {
+    /// The number of samples.
+    pub samples: u64,
+    /// The checksum of the samples and their labels.
+    pub checksum: u64,
+}
+
 /// A partition, and its local replica if it had one when the query first needed it.
 #[derive(Clone)]
 struct ConfirmedPartition {
@@ -268,7 +277,7 @@ impl HistoryReader {
     ///
     /// # Errors
     /// Those of every query.
-    pub fn digest(&self, times: RangeInclusive<i64>) -> Result<(u64, u64), StoreError> {
+    pub fn digest(&self, times: RangeInclusive<i64>) -> Result<SampleDigest, StoreError> {
         let has_topic = |topic: &str| !topic.is_empty();
         let matchers = [LabelMatcher::satisfies(TOPIC, "", &has_topic)];
 
@@ -307,7 +316,10 @@ impl HistoryReader {
                 digest = digest.wrapping_add(crc.into());
             }
         }
-        Ok((count, digest))
+        Ok(SampleDigest {
+            samples: count,
+            checksum: digest,
+        })
     }
 
     /// Like [`Self::select_in`], for the topics that begin with the prefix of the matcher for [`TOPIC`].

@@ -346,7 +346,12 @@ fn filesystem_labels(topic: &str) -> Option<Labels> {
 fn active_alert_labels(change: &[u8]) -> Option<Labels> {
     let alert: AlertSample = serde_json::from_slice(change).unwrap_or_default();
     let is_active = ["firing", "pending"].contains(&&*alert.state);
-    is_active.then(|| alert.labels().with(NAME, ALERTS).with("alertstate", &alert.state))
+    is_active.then(|| {
+        alert
+            .labels()
+            .with(NAME, ALERTS)
+            .with("alertstate", &alert.state)
+    })
 }
 
 impl HistoryReader {

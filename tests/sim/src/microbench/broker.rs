@@ -8,7 +8,7 @@ use aklight_auth::{AuthConfig, Authenticator};
 use aklight_common::BrokerId;
 use aklight_common::clock::{ManualClock, SharedClock};
 use aklight_line::LineServer;
-use aklight_log::{Log, LogOptions, MemoryDisk, Retention};
+use aklight_log::{Log, LogOptions, MemoryDisk, OpenedDrivenLog, Retention};
 use aklight_net::ClientLimits;
 use aklight_store::transport::{NoPeers, Peer};
 use aklight_store::{
@@ -84,8 +84,11 @@ fn open_log(disk: MemoryDisk, clock: SharedClock) -> OpenLogFn {
         let work = Arc::new(Notify::new());
         let waker = work.clone();
         let wake = Arc::new(move || waker.notify_one());
-        let (log, report, mut driver) =
-            Log::open_driven(disk.shared(), dir, options, clock.clone(), wake)?;
+        let OpenedDrivenLog {
+            log,
+            report,
+            mut driver,
+        } = Log::open_driven(disk.shared(), dir, options, clock.clone(), wake)?;
         tokio::spawn(async move {
             loop {
                 work.notified().await;

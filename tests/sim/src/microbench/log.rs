@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use aklight_common::clock::ManualClock;
 use aklight_common::{Offset, RaftIndex};
-use aklight_log::{Log, LogOptions, MemoryDisk, WriterDriver};
+use aklight_log::{Log, LogOptions, MemoryDisk, OpenedDrivenLog, WriterDriver};
 use anyhow::ensure;
 
 use super::load::{self, BATCH_RECORDS, TOPICS};
@@ -16,7 +16,8 @@ const STORED_ROUNDS: u64 = 10;
 fn open(disk: &MemoryDisk, options: LogOptions) -> anyhow::Result<(Log, WriterDriver)> {
     let clock = ManualClock::at(u64::from(crate::frozen_clock::START_S) * 1_000_000);
     let dir = Path::new("/data/partition_0.log");
-    let (log, _, driver) = Log::open_driven(disk.shared(), dir, options, clock, Arc::new(|| {}))?;
+    let OpenedDrivenLog { log, driver, .. } =
+        Log::open_driven(disk.shared(), dir, options, clock, Arc::new(|| {}))?;
     Ok((log, driver))
 }
 
