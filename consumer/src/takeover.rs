@@ -66,8 +66,8 @@ pub(crate) async fn read_predecessor_state(
                 rows => series.extend(
                     rows?
                         .into_iter()
-                        .filter(|row| Sample::from_record(&row.0, &row.2).is_ok())
-                        .map(|row| row.0),
+                        .filter(|row| Sample::from_record(&row.topic, &row.payload).is_ok())
+                        .map(|row| row.topic),
                 ),
             }
         }

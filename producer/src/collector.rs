@@ -155,7 +155,10 @@ pub fn fork(
     collector: CollectorKind,
     config: &CollectorConfig,
 ) -> Result<CollectorProcess, ForkError> {
-    let (read_end, write_end) = create_pipe(collector)?;
+    let PipeEnds {
+        read_end,
+        write_end,
+    } = create_pipe(collector)?;
     let parent = getpid();
     let pid = fork_process(|| run_child(collector, config, &write_end, parent))?;
     Ok(CollectorProcess {
@@ -185,13 +188,21 @@ pub(crate) fn fork_process(run: impl FnOnce() -> i32) -> Result<Pid, ForkError> 
     }
 }
 
-fn create_pipe(collector: CollectorKind) -> Result<(OwnedFd, OwnedFd), Errno> {
+struct PipeEnds {
+    read_end: OwnedFd,
+    write_end: OwnedFd,
+}
+
+fn create_pipe(collector: CollectorKind) -> Result<PipeEnds, Errno> {
     let (read_end, write_end) = pipe2(OFlag::O_CLOEXEC | OFlag::O_NONBLOCK)?;
     if matches!(collector, CollectorKind::Docker | CollectorKind::Apps) {
         // If the kernel does not allow this capacity, the default one is used.
         let _ = fcntl(&write_end, FcntlArg::F_SETPIPE_SZ(LARGE_PIPE_BYTES));
     }
-    Ok((read_end, write_end))
+    Ok(PipeEnds {
+        read_end,
+        write_end,
+    })
 }
 
 fn count_threads() -> io::Result<usize> {
@@ -521,7 +532,10 @@ mod tests {
     #[test]
     fn the_container_pipe_has_capacity_for_several_ticks() {
         let size = |collector| {
-            let (_read_end, write_end) = create_pipe(collector).expect("a pipe");
+            let PipeEnds {
+                read_end: _read_end,
+                write_end,
+            } = create_pipe(collector).expect("a pipe");
             fcntl(&write_end, FcntlArg::F_GETPIPE_SZ).expect("a size")
         };
         assert!(

@@ -151,9 +151,14 @@ impl Outbox {
         self.rejected
     }
 
-    /// Returns the file descriptor of the connection to the broker, and whether to poll it for writing too.
-    pub fn fd(&self) -> Option<(BorrowedFd<'_>, bool)> {
-        self.link.fd().map(|fd| (fd, self.link.wants_write()))
+    /// Returns the file descriptor of the connection to the broker.
+    pub fn fd(&self) -> Option<BorrowedFd<'_>> {
+        self.link.fd()
+    }
+
+    /// Whether [`Self::fd`] must be polled for writing too.
+    pub fn wants_write(&self) -> bool {
+        self.link.wants_write()
     }
 
     /// Returns when [`Self::drive`] must be called even if no data arrives, in monotonic milliseconds.
@@ -400,7 +405,7 @@ mod tests {
         let (mut broker, _) = listener.accept().expect("a producer");
         broker.write_all(b"OK\n").expect("written");
         while !outbox.link.is_connected() {
-            let (socket, _) = outbox.fd().expect("a connection");
+            let socket = outbox.fd().expect("a connection");
             let ready = poll(
                 &mut [PollFd::new(socket, PollFlags::POLLIN)],
                 PollTimeout::from(200_u8),

@@ -9,6 +9,7 @@
 
 use std::ffi::CStr;
 use std::io;
+use std::ops::Range;
 
 use nix::sys::prctl;
 
@@ -23,29 +24,29 @@ const ARG_START_AFTER_NAME: usize = 48 - 3;
 pub fn set(name: &CStr) -> io::Result<()> {
     prctl::set_name(name)?;
     let stat = std::fs::read_to_string("/proc/self/stat")?;
-    let (start, end) = argv_range(&stat).ok_or_else(|| {
+    let addresses = argv_range(&stat).ok_or_else(|| {
         io::Error::new(
             io::ErrorKind::InvalidData,
             "/proc/self/stat does not locate the arguments",
         )
     })?;
-    overwrite(start, end, name.to_bytes());
+    overwrite(addresses, name.to_bytes());
     Ok(())
 }
 
 /// Returns the start and end addresses of this process's command-line arguments in memory. Returns `None` if
 /// the addresses are hidden (zero) or there are no arguments.
-fn argv_range(stat: &str) -> Option<(usize, usize)> {
+fn argv_range(stat: &str) -> Option<Range<usize>> {
     let (_, after_name) = stat.rsplit_once(')')?;
     let mut fields = after_name
         .split_ascii_whitespace()
         .skip(ARG_START_AFTER_NAME);
     let start: usize = fields.next()?.parse().ok()?;
     let end: usize = fields.next()?.parse().ok()?;
-    (start != 0 && start < end).then_some((start, end))
+    (start != 0 && start < end).then_some(start..end)
 }
 
-fn overwrite(start: usize, end: usize, name: &[u8]) {
+fn overwrite(Range { start, end }: Range<usize>, name: &[u8]) {
     // `name` is truncated so that the memory of the arguments (`start..end`) still ends with a NUL. Otherwise the
     // kernel assumes that the name continues into the environment variables, which follow in memory.
     let length = name.len().min(end - start - 1);
@@ -69,13 +70,13 @@ mod tests {
     #[test]
     fn the_argv_range_is_parsed_after_any_name() {
         let stat = std::fs::read_to_string("/proc/self/stat").expect("stat");
-        let (start, end) = argv_range(&stat).expect("a range");
+        let Range { start, end } = argv_range(&stat).expect("a range");
         let cmdline = std::fs::read("/proc/self/cmdline").expect("cmdline");
         assert_eq!(end - start, cmdline.len());
         let tail = stat.rsplit_once(')').expect("a name").1;
         assert_eq!(
             argv_range(&format!("1 (a) b (c)) {tail}")),
-            Some((start, end))
+            Some(start..end)
         );
     }
 
@@ -96,7 +97,7 @@ mod tests {
         ] {
             let mut memory = vec![b'x'; capacity + 1];
             let start = memory.as_mut_ptr().expose_provenance();
-            overwrite(start, start + capacity, b"cpu_collector");
+            overwrite(start..start + capacity, b"cpu_collector");
             assert_eq!(&memory[..capacity], expect);
             assert_eq!(memory[capacity], b'x', "one past the end");
         }

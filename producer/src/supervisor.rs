@@ -203,8 +203,8 @@ impl Supervisor {
         fds.extend(pipes.map(|pipe| PollFd::new(pipe, PollFlags::POLLIN)));
 
         let pipes = 1..fds.len();
-        if let Some((socket, for_writing)) = self.pipeline.outbox.fd() {
-            let writing = if for_writing {
+        if let Some(socket) = self.pipeline.outbox.fd() {
+            let writing = if self.pipeline.outbox.wants_write() {
                 PollFlags::POLLOUT
             } else {
                 PollFlags::empty()

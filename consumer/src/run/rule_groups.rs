@@ -164,10 +164,11 @@ fn failure_warning(rule: &QueryRule, health: &RuleHealth) -> Option<RuleWarning>
         rule.definition.name,
         without_labels(health.error.as_ref()?)
     );
-    Some(RuleWarning::new(
-        &text,
-        health.count >= ERROR_AFTER_FAILURES,
-    ))
+    if health.count >= ERROR_AFTER_FAILURES {
+        Some(RuleWarning::error(&text))
+    } else {
+        Some(RuleWarning::note(&text))
+    }
 }
 
 /// Returns the next result of an alerting rule. Waits forever if no groups are evaluated.

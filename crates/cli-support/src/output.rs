@@ -239,19 +239,19 @@ pub fn format_local_time(unix_ms: u64) -> Option<String> {
     Some(to_local_time(unix_ms)?.strftime("%F %T").to_string())
 }
 
+/// Returns the number of characters in the widest cell of a column, including its title.
+fn column_width(header: &[&str], rows: &[Vec<String>], column: usize) -> usize {
+    rows.iter()
+        .filter_map(|row| row.get(column))
+        .map(|cell| cell.chars().count())
+        .fold(header[column].chars().count(), usize::max)
+}
+
 /// Formats rows under a header. Each column is as wide as its widest cell.
 fn format_table(header: &[&str], rows: &[Vec<String>]) -> Vec<String> {
-    let width = |column: usize| {
-        let cells = rows
-            .iter()
-            .filter_map(|row| row.get(column))
-            .map(|cell| cell.chars().count());
-        cells
-            .chain([header[column].chars().count()])
-            .max()
-            .unwrap_or(0)
-    };
-    let widths: Vec<usize> = (0..header.len()).map(width).collect();
+    let widths: Vec<usize> = (0..header.len())
+        .map(|column| column_width(header, rows, column))
+        .collect();
     let line = |cells: &mut dyn Iterator<Item = &str>| {
         let padded: Vec<String> = cells
             .zip(&widths)

@@ -10,7 +10,7 @@ use std::thread;
 
 use aklight_cli_support::connect::BrokerListArgs;
 use aklight_cli_support::output::{Format, Output, OutputArgs};
-use aklight_client::Client;
+use aklight_client::{Client, ProducerRecord};
 use aklight_common::Topic;
 use aklight_common::limits::LINE_BYTES_MAX;
 use aklight_common::record::RecordAttributesBuf;
@@ -134,9 +134,13 @@ impl BatchSender<'_> {
     async fn send(&mut self, client: &mut Client, values: &[Vec<u8>]) -> anyhow::Result<()> {
         let topic = self.args.topic.as_str();
         let key = self.key.as_bytes();
-        let records: Vec<(&str, &[u8], &[u8])> = values
+        let records: Vec<_> = values
             .iter()
-            .map(|value| (topic, key, value.as_slice()))
+            .map(|payload| ProducerRecord {
+                topic,
+                key,
+                payload,
+            })
             .collect();
         let mut attributes = RecordAttributesBuf::default();
         for (name, value) in &self.args.header {

@@ -26,8 +26,8 @@ use super::error::ClientError;
 use super::login_error::LoginError;
 use super::stream::{DialError, MaybeTlsStream, dial};
 use super::types::{
-    BrokerInfo, ClusterInfo, FetchRequest, FetchResponse, Message, PartitionInfo, RecordMetadata,
-    TopicCount,
+    BrokerInfo, ClusterInfo, FetchRequest, FetchResponse, Message, PartitionInfo, ProducerRecord,
+    RecordMetadata, TopicCount,
 };
 
 /// An offset beyond the end of every log.
@@ -204,15 +204,20 @@ impl Client {
         key: &[u8],
         payload: &[u8],
     ) -> Result<RecordMetadata, ClientError> {
-        let results = self.produce_all(&[(topic, key, payload)]).await?;
+        let results = self
+            .produce_all(&[ProducerRecord {
+                topic,
+                key,
+                payload,
+            }])
+            .await?;
         let result = results.into_iter().next();
         result
             .ok_or_else(|| self.unexpected("no response"))?
             .map_err(ClientError::Rejected)
     }
 
-    /// Stores records, each given as (topic, key, payload). All of them are sent without waiting for replies. The
-    /// results are in the order of the records.
+    /// Stores records. All of them are sent without waiting for replies. The results are in the order of the records.
     ///
     /// # Errors
     /// Returns an error if the connection is lost. It is then unknown which records were stored. If the broker rejects
@@ -220,7 +225,7 @@ impl Client {
     #[doc(hidden)]
     pub async fn produce_all(
         &mut self,
-        records: &[(&str, &[u8], &[u8])],
+        records: &[ProducerRecord<'_>],
     ) -> Result<Vec<Result<RecordMetadata, WireError>>, ClientError> {
         self.produce_with_attributes(&RecordAttributesBuf::default(), records)
             .await
@@ -235,17 +240,22 @@ impl Client {
     pub async fn produce_with_attributes(
         &mut self,
         attributes: &RecordAttributesBuf,
-        records: &[(&str, &[u8], &[u8])],
+        records: &[ProducerRecord<'_>],
     ) -> Result<Vec<Result<RecordMetadata, WireError>>, ClientError> {
         // All topics are checked before any record is encoded, so that no partial batch is left in the output.
-        for (topic, _, _) in records {
-            check_topic(topic.as_bytes())
+        for record in records {
+            check_topic(record.topic.as_bytes())
                 .map_err(|error| ErrorCode::BadTopic.with_message(&error.to_string()))?;
         }
 
-        for (topic, key, payload) in records {
-            let key = (*key).into();
-            let payload = (*payload).into();
+        for &ProducerRecord {
+            topic,
+            key,
+            payload,
+        } in records
+        {
+            let key = key.into();
+            let payload = payload.into();
             let command = if attributes.get().is_none() {
                 Command::Produce {
                     topic,

@@ -7,7 +7,7 @@ use aklight_common::labels::{self, Labels};
 use aklight_common::sample::Value;
 use aklight_common::series::value_from_json;
 use aklight_common::{Pattern, Topic};
-use aklight_protocol::wire::{Command, HISTORY_PAGE_BYTES, HistoryScope, Reply};
+use aklight_protocol::wire::{Command, HISTORY_PAGE_BYTES, HistoryCursor, HistoryScope, Reply};
 
 use super::{Client, ClientError};
 
@@ -45,8 +45,26 @@ pub struct HistoryRequest {
     pub times: RangeInclusive<u64>,
     /// Which of these samples are returned.
     pub scope: HistoryScope,
-    /// The topic and the time of the last row that was received.
-    after: Option<(String, u64)>,
+    /// The last row that was received.
+    after: Option<RowKey>,
+}
+
+/// The owned form of a [`HistoryCursor`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct RowKey {
+    topic: String,
+    ms: u64,
+}
+
+/// The fields that a topic below `metrics/` had at one time.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HistoryRow {
+    /// The topic.
+    pub topic: Topic,
+    /// The time, in Unix milliseconds.
+    pub ms: u64,
+    /// The fields, as a JSON object.
+    pub payload: Vec<u8>,
 }
 
 impl HistoryRequest {
@@ -125,21 +143,27 @@ impl Client {
         Ok(samples)
     }
 
-    /// Returns the topic, the time and the payload of all rows that a request selects, ordered by topic and time.
+    /// Returns all rows that a request selects, ordered by topic and time.
     pub async fn history(
         &mut self,
         request: &HistoryRequest,
-    ) -> Result<Vec<(Topic, u64, Vec<u8>)>, ClientError> {
-        let mut rows = Vec::<(Topic, _, _)>::new();
+    ) -> Result<Vec<HistoryRow>, ClientError> {
+        let mut rows = Vec::<HistoryRow>::new();
         let mut next = Some(request.clone());
         while let Some(request) = next {
             let mut visit = |topic: &str, ms, payload: &[u8]| {
                 let topic = match rows.last() {
-                    Some((previous, ..)) if previous.as_str() == topic => Some(previous.clone()),
+                    Some(previous) if previous.topic.as_str() == topic => {
+                        Some(previous.topic.clone())
+                    }
                     _ => Topic::new(topic).ok(),
                 };
                 if let Some(topic) = topic {
-                    rows.push((topic, ms, payload.to_vec()));
+                    rows.push(HistoryRow {
+                        topic,
+                        ms,
+                        payload: payload.to_vec(),
+                    });
                 }
             };
             next = self.history_page(&request, &mut visit).await?;
@@ -159,7 +183,10 @@ impl Client {
             scope,
             after,
         } = request;
-        let after = after.as_ref().map(|(topic, ms)| (topic.as_str(), *ms));
+        let after = after.as_ref().map(|row| HistoryCursor {
+            topic: &row.topic,
+            ms: row.ms,
+        });
         let command = Command::History {
             pattern: pattern.as_str(),
             times: times.clone(),
@@ -170,7 +197,10 @@ impl Client {
         let mut last = None;
         let mut visit = |topic: &str, ms, payload: &[u8]| {
             bytes += topic.len() + payload.len();
-            last = (bytes >= HISTORY_PAGE_BYTES).then(|| (topic.to_owned(), ms));
+            last = (bytes >= HISTORY_PAGE_BYTES).then(|| RowKey {
+                topic: topic.to_owned(),
+                ms,
+            });
             visit(topic, ms, payload);
             Some(())
         };

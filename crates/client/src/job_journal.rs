@@ -8,14 +8,14 @@ use std::collections::BTreeMap;
 use aklight_common::limits::FETCH_RECORDS_DEFAULT;
 use aklight_common::{Offset, PartitionId, PartitionOffsets, Pattern, PatternError};
 use aklight_protocol::jobs::{
-    COMMANDS, COMMITS, Job, JobAction, JobCommand, JobStatus, JobsServerLease, KEY, RunCommit,
-    SERVER, STATUS,
+    COMMANDS, COMMITS, Job, JobAction, JobCommand, JobStatus, JobsServerLease, KEY, Position,
+    RunCommit, SERVER, STATUS,
 };
 use aklight_protocol::wire::ErrorCode;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::{ClientError, ConnectionPool, FetchRequest, Login, Message};
+use crate::{ClientError, ConnectionPool, FetchRequest, Login, Message, RecordMetadata};
 
 /// `JobJournal::stage` splits a job's output into records of at most this size. Escaping may double the size, and the
 /// result must still fit into one line of the protocol.
@@ -26,9 +26,6 @@ const POLL_WAIT_MS: u64 = 1_000;
 
 /// How far back commands and queries are searched, in milliseconds.
 const RECENT_MS: u64 = 24 * 3_600_000;
-
-/// The partition and the offset of a record.
-pub type Position = (u32, u64);
 
 /// Why a record about jobs was not read or written.
 #[derive(Debug, thiserror::Error)]
@@ -71,7 +68,7 @@ impl JobJournal {
             .pool
             .produce(topic, KEY, &serde_json::to_vec(record)?)
             .await?;
-        Ok((stored.partition.0, stored.offset.0))
+        Ok(position_of(&stored))
     }
 
     /// Stores the status of a job, with the current time. Other accounts can read it, so the error of a job that has an
@@ -125,7 +122,11 @@ impl JobJournal {
             .filter(|(id, _)| !ends.contains(*id))
             .collect();
         for (id, offset) in unlisted {
-            let request = fetch_request(COMMITS, (id.0, u64::MAX), 1, 0)?;
+            let beyond_end = Position {
+                partition: id.0,
+                offset: u64::MAX,
+            };
+            let request = fetch_request(COMMITS, beyond_end, 1, 0)?;
             match self.pool.fetch(&request).await {
                 Ok(_) => ends.set(id, offset),
                 Err(error) if is_deleted_partition(&error) => {}
@@ -170,7 +171,10 @@ impl JobJournal {
     pub async fn recent_start(&self, partition: u32) -> Result<Position> {
         let from_ms = self.pool.time_ms().await?.saturating_sub(RECENT_MS);
         let offsets = self.pool.offsets_for_time(from_ms).await?;
-        Ok((partition, offsets.get(PartitionId(partition)).0))
+        Ok(Position {
+            partition,
+            offset: offsets.get(PartitionId(partition)).0,
+        })
     }
 
     /// Returns the newest status of each query of the last 24 hours, in the order of their submission.
@@ -227,12 +231,8 @@ impl JobJournal {
         let stored = stored.ok_or_else(|| JournalError::Deleted(topic.clone()))?;
 
         let mut committed = Vec::new();
-        self.read_into(
-            &mut committed,
-            &topic,
-            (stored.partition.0, stored.offset.0),
-        )
-        .await?;
+        self.read_into(&mut committed, &topic, position_of(&stored))
+            .await?;
         Ok(serde_json::from_slice(&committed)?)
     }
 
@@ -242,7 +242,7 @@ impl JobJournal {
         let mut chunks = Vec::new();
         for chunk in bytes.chunks(CHUNK_BYTES) {
             let stored = self.pool.produce(&job.staged_topic(), b"", chunk).await?;
-            chunks.push((stored.partition.0, stored.offset.0));
+            chunks.push(position_of(&stored));
         }
         Ok(chunks)
     }
@@ -302,7 +302,7 @@ impl TopicTailReader {
     /// Reads until the offset `end` is reached, and returns the records. Some records after `end` may be included.
     pub async fn read_until<T: DeserializeOwned>(&mut self, end: u64) -> Result<Vec<(u64, T)>> {
         let mut records = Vec::new();
-        while self.next.1 < end {
+        while self.next.offset < end {
             records.extend(self.read(0).await?);
         }
         Ok(records)
@@ -312,15 +312,20 @@ impl TopicTailReader {
         let request = fetch_request(&self.topic, self.next, FETCH_RECORDS_DEFAULT, wait_ms)?;
         match self.pool.fetch(&request).await {
             Ok(fetched) => {
-                self.next.1 = fetched.next.first().map_or(self.next.1, |(_, next)| next.0);
+                self.next.offset = fetched
+                    .next
+                    .first()
+                    .map_or(self.next.offset, |(_, next)| next.0);
                 Ok(decode_all(fetched.messages))
             }
             // The records were deleted or are corrupt. The reader continues after them.
             Err(error) if is_out_of_range(&error) => {
                 let partitions = self.pool.partitions().await?;
-                let partition = partitions.iter().find(|info| info.id.0 == self.next.0);
+                let partition = partitions
+                    .iter()
+                    .find(|info| info.id.0 == self.next.partition);
                 let start = partition.map_or(0, |info| info.start.0);
-                self.next.1 = start.max(self.next.1 + 1);
+                self.next.offset = start.max(self.next.offset + 1);
                 Ok(Vec::new())
             }
             Err(error) => Err(error.into()),
@@ -328,9 +333,16 @@ impl TopicTailReader {
     }
 }
 
+const fn position_of(stored: &RecordMetadata) -> Position {
+    Position {
+        partition: stored.partition.0,
+        offset: stored.offset.0,
+    }
+}
+
 fn fetch_request(topic: &str, position: Position, max: u64, wait_ms: u64) -> Result<FetchRequest> {
-    let partition = Some(PartitionId(position.0));
-    let offset = Offset(position.1);
+    let partition = Some(PartitionId(position.partition));
+    let offset = Offset(position.offset);
     Ok(FetchRequest {
         pattern: Pattern::new(topic)?,
         offset,

@@ -81,7 +81,7 @@ pub use connection::Client;
 pub use consumer::{Consumer, ConsumerEvent};
 pub use disconnect::DisconnectReason;
 pub use error::ClientError;
-pub use history::{HistoryRequest, QuerySample, SampleDigest};
+pub use history::{HistoryRequest, HistoryRow, QuerySample, SampleDigest};
 pub use login::Login;
 #[cfg(feature = "clap")]
 pub use login::args::LoginArgs;
@@ -102,6 +102,7 @@ pub use {
     failover::FailoverConnection,
     pool::ConnectionPool,
     stream::can_connect,
+    types::ProducerRecord,
 };
 
 #[cfg(doctest)]

@@ -10,13 +10,13 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use aklight_common::limits::SEQUENCE_WINDOW;
-use aklight_common::{Offset, PartitionOffsets, Pattern, Topic, boxed};
+use aklight_common::{Offset, PartitionOffsets, Pattern, boxed};
 use aklight_protocol::wire::{Command, ErrorCode, ProducerMode, Reply};
 use parking_lot::Mutex;
 
 use super::{
     Backoff, Client, ClientConfig, ClientError, FetchRequest, FetchResponse, HistoryRequest,
-    Message, PartitionInfo, QuerySample, RecordMetadata, TopicCount,
+    HistoryRow, Message, PartitionInfo, QuerySample, RecordMetadata, TopicCount,
 };
 
 /// The backoff between retries. It is short, because brokers elect a new leader in about a second.
@@ -206,10 +206,7 @@ impl ConnectionPool {
 
     /// Like [`Client::history`].
     #[boxed]
-    pub async fn history(
-        &self,
-        request: &HistoryRequest,
-    ) -> Result<Vec<(Topic, u64, Vec<u8>)>, ClientError> {
+    pub async fn history(&self, request: &HistoryRequest) -> Result<Vec<HistoryRow>, ClientError> {
         with_retry!(self, client => client.history(request).await)
     }
 

@@ -50,6 +50,17 @@ impl Message {
     }
 }
 
+/// A record to be stored.
+#[derive(Debug, Clone, Copy)]
+pub struct ProducerRecord<'a> {
+    /// The topic.
+    pub topic: &'a str,
+    /// The key; may be empty.
+    pub key: &'a [u8],
+    /// The payload.
+    pub payload: &'a [u8],
+}
+
 /// The position of a stored record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RecordMetadata {

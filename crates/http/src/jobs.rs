@@ -8,7 +8,7 @@ use aklight_common::{Offset, PartitionId};
 use aklight_protocol::api::DoneResponse;
 use aklight_protocol::jobs::{
     COMMANDS, Computation, Job, JobAction, JobCommand, JobDeadLetter, JobState, JobStatus,
-    JobsServerLease, KEY, OutputTarget, RowFormat, RunCommit, SERVER, STATUS, check_name,
+    JobsServerLease, KEY, OutputTarget, Position, RowFormat, RunCommit, SERVER, STATUS, check_name,
     unretried,
 };
 use aklight_store::StoreHandle;
@@ -100,11 +100,11 @@ fn read_at(
     })
 }
 
-fn read_staged(store: &StoreHandle, job: &Job, chunks: &[(u32, u64)]) -> Result<String, Problem> {
+fn read_staged(store: &StoreHandle, job: &Job, chunks: &[Position]) -> Result<String, Problem> {
     let chunks = chunks
         .iter()
         .take(CHUNKS_MAX)
-        .map(|&(partition, offset)| read_at(store, &job.staged_topic(), partition, offset))
+        .map(|chunk| read_at(store, &job.staged_topic(), chunk.partition, chunk.offset))
         .collect::<Result<Vec<_>, _>>()?;
     Ok(String::from_utf8_lossy(&chunks.concat()).into_owned())
 }

@@ -180,7 +180,7 @@ pub(crate) async fn handle(
             after,
             ..
         } => {
-            let after = after.map(|(topic, ms)| (topic.to_owned(), ms.min(MS_MAX).cast_signed()));
+            let after = after.map(|row| (row.topic.to_owned(), row.ms.min(MS_MAX).cast_signed()));
             let page = read(store, input_closed, move |reader, rows| {
                 let mut row_reader = match scope {
                     HistoryScope::Before(ends) => reader.rows(&pattern, signed(times), &ends)?,

@@ -13,8 +13,8 @@ use aklight_common::record::{
 use aklight_common::{BrokerId, Offset, PartitionId};
 use aklight_protocol::wire::escape::{escape_into, unescape};
 use aklight_protocol::wire::{
-    Command, ErrorCode, HistoryScope, Line, LineDecoder, MessageLineEncoder, ProduceOptions,
-    ProducerMode, Reply, WireError,
+    Command, ErrorCode, HistoryCursor, HistoryScope, Line, LineDecoder, MessageLineEncoder,
+    ProduceOptions, ProducerMode, Reply, WireError,
 };
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -283,7 +283,10 @@ fn command(values: &ProtocolValues) -> Command<'_> {
                 pattern,
                 times: 0..=values.a,
                 scope,
-                after: values.flag.then_some((topic, values.b)),
+                after: values.flag.then_some(HistoryCursor {
+                    topic,
+                    ms: values.b,
+                }),
             }
         }
         24 => Command::Days,

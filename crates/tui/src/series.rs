@@ -11,22 +11,31 @@ pub const SAMPLES_MAX: usize = 300;
 /// The samples of one measured quantity, the oldest first.
 #[derive(Debug, Clone, Default)]
 pub struct Series {
-    samples: VecDeque<(u64, f64)>,
+    samples: VecDeque<Sample>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Sample {
+    ts_ms: u64,
+    value: f64,
 }
 
 impl Series {
     /// Adds a sample. If the series is full and the sample is older than all others, it is dropped.
     pub fn insert(&mut self, ts_ms: u64, value: f64) {
-        let index = self.samples.iter().rposition(|(ts, _)| *ts <= ts_ms);
+        let index = self
+            .samples
+            .iter()
+            .rposition(|sample| sample.ts_ms <= ts_ms);
         match index {
-            Some(index) if self.samples[index].0 == ts_ms => {
-                self.samples[index].1 = value;
+            Some(index) if self.samples[index].ts_ms == ts_ms => {
+                self.samples[index].value = value;
                 return;
             }
             None if self.samples.len() == SAMPLES_MAX => return,
             _ => self
                 .samples
-                .insert(index.map_or(0, |index| index + 1), (ts_ms, value)),
+                .insert(index.map_or(0, |index| index + 1), Sample { ts_ms, value }),
         }
 
         if self.samples.len() > SAMPLES_MAX {
@@ -36,7 +45,9 @@ impl Series {
 
     /// Returns the samples, the oldest first. Each is a pair of a timestamp in milliseconds and a value.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = (u64, f64)> + '_ {
-        self.samples.iter().copied()
+        self.samples
+            .iter()
+            .map(|sample| (sample.ts_ms, sample.value))
     }
 
     /// Returns the highest value in each of `count` consecutive time spans of length `span_ms`. The last
@@ -45,7 +56,7 @@ impl Series {
     pub fn peaks(&self, until_ms: u64, span_ms: u64, count: usize) -> Vec<Option<f64>> {
         let mut peaks = vec![None; count];
         let last = until_ms / span_ms;
-        for (ts, value) in self.samples.iter().rev() {
+        for (ts, value) in self.iter().rev() {
             let Some(steps_back) = last.checked_sub(ts / span_ms) else {
                 continue;
             };
@@ -54,7 +65,7 @@ impl Series {
                 break;
             }
             let peak: &mut Option<f64> = &mut peaks[count - 1 - steps_back];
-            *peak = Some(peak.map_or(*value, |peak_so_far| peak_so_far.max(*value)));
+            *peak = Some(peak.map_or(value, |peak_so_far| peak_so_far.max(value)));
         }
         peaks
     }

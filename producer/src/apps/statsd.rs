@@ -323,13 +323,8 @@ impl StatsdAggregator {
         Some(state)
     }
 
-    /// Returns the samples to send now: the initial samples of new totals at `zero_ms`, the series that have changed,
-    /// and those that have not. The last are sent if they have gone stale, and at every 15th call.
-    fn flush(&mut self, zero_ms: u64, now_ms: u64) -> [RecordWriter; 3] {
-        self.flushes = self.flushes.wrapping_add(1);
-        self.members.clear();
-
-        let header = |ts_ms: u64, repeated| RecordHeader {
+    fn header(&self, ts_ms: u64) -> RecordHeader {
+        RecordHeader {
             ts: Some(ts_ms.cast_signed()),
             job: JOB.to_owned(),
             instance: self.producer.clone(),
@@ -337,13 +332,23 @@ impl StatsdAggregator {
                 .as_millis()
                 .try_into()
                 .ok(),
-            repeated,
             ..RecordHeader::default()
-        };
+        }
+    }
+
+    /// Returns the samples to send now: the initial samples of new totals at `zero_ms`, the series that have changed,
+    /// and those that have not. The last are sent if they have gone stale, and at every 15th call.
+    fn flush(&mut self, zero_ms: u64, now_ms: u64) -> [RecordWriter; 3] {
+        self.flushes = self.flushes.wrapping_add(1);
+        self.members.clear();
+
         let mut headers = [
-            header(zero_ms, false),
-            header(now_ms, false),
-            header(now_ms, true),
+            self.header(zero_ms),
+            self.header(now_ms),
+            RecordHeader {
+                repeated: true,
+                ..self.header(now_ms)
+            },
         ];
 
         let describes_all = u64::from(self.flushes)

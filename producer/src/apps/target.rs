@@ -135,6 +135,25 @@ impl ScrapeArg {
     }
 }
 
+/// Where a container serves its metrics.
+#[derive(Debug, Clone, Copy)]
+struct ScrapeEndpoint<'a> {
+    port: u16,
+    /// The path, without the leading slash.
+    path: &'a str,
+}
+
+impl<'a> ScrapeEndpoint<'a> {
+    /// Parses the value of [`SCRAPE_LABEL`].
+    fn parse(label: &'a str) -> Option<Self> {
+        let (port, path) = label.split_once('/').unwrap_or((label, "metrics"));
+        Some(Self {
+            port: port.parse().ok()?,
+            path,
+        })
+    }
+}
+
 impl ScrapeTarget {
     pub(super) fn key(&self) -> TargetKey {
         TargetKey {
@@ -155,11 +174,10 @@ impl ScrapeTarget {
         Some(format!("{} at {}", duplicate.job, duplicate.instance))
     }
 
-    /// Parses the value of [`SCRAPE_LABEL`].
+    /// Whether `label` is a valid value of [`SCRAPE_LABEL`].
     #[must_use]
-    pub fn port_and_path(label: &str) -> Option<(u16, &str)> {
-        let (port, path) = label.split_once('/').unwrap_or((label, "metrics"));
-        Some((port.parse().ok()?, path))
+    pub fn is_valid_label(label: &str) -> bool {
+        ScrapeEndpoint::parse(label).is_some()
     }
 
     /// Returns the target for the container at `address`. `label` is the value of the container's [`SCRAPE_LABEL`].
@@ -173,7 +191,7 @@ impl ScrapeTarget {
         producer: &str,
         interval: Duration,
     ) -> Option<Self> {
-        let (port, path) = Self::port_and_path(label)?;
+        let ScrapeEndpoint { port, path } = ScrapeEndpoint::parse(label)?;
         let address = SocketAddr::new(address, port);
         let url = Url::parse(&format!("http://{address}/{path}")).ok()?;
         Some(Self {

@@ -267,6 +267,14 @@ pub(super) struct NetworkInodes {
     pub(super) host: u64,
 }
 
+/// Which metrics of a container are read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ReadScope {
+    All,
+    /// Omits the metrics that the producer reports only every few seconds.
+    Frequent,
+}
+
 /// The kernel's files of one container, which are kept open.
 #[derive(Debug)]
 pub(crate) struct ContainerFiles {
@@ -302,8 +310,7 @@ impl ContainerFiles {
         }
     }
 
-    /// Reads the current values of the container. If `include_slow` is `false`, omits the metrics that the producer
-    /// reports only every few seconds.
+    /// Reads the current values of the container.
     ///
     /// # Errors
     /// When the cgroup no longer exists, because the container has exited.
@@ -313,8 +320,9 @@ impl ContainerFiles {
         buffer: &mut Vec<u8>,
         now: ClockReading,
         host_cpu: &HostCpuTimes,
-        include_slow: bool,
+        scope: ReadScope,
     ) -> Result<ContainerReading, ReadError> {
+        let include_slow = scope == ReadScope::All;
         let text = self.cpu.read(buffer)?;
         let used =
             cpu::usage_ns(&self.usage, text).ok_or_else(|| self.cpu.invalid_content("CPU time"))?;

@@ -10,8 +10,8 @@ use aklight_common::metrics::Metric;
 use aklight_protocol::monitoring::ContainerDescription;
 use tracing::debug;
 
-use super::cgroup::{CgroupHierarchies, ContainerFiles, NetworkInodes};
-use super::details::{ContainerDetails, EXIT_CODE_SIGKILL, EXIT_CODE_UNKNOWN};
+use super::cgroup::{CgroupHierarchies, ContainerFiles, NetworkInodes, ReadScope};
+use super::details::{ContainerDetails, ContainerExit, EXIT_CODE_SIGKILL, EXIT_CODE_UNKNOWN};
 use super::events::{
     ContainerEvent, EngineEventKind, RecentMeasurement, RecentUsage, ReportedEvent,
 };
@@ -191,14 +191,10 @@ impl Container {
         before
     }
 
-    /// Checks whether the details, which were requested after `event`, already show a later exit.
-    pub(super) fn detect_early_exit(
-        &mut self,
-        event: &ContainerEvent,
-        was_running: bool,
-        now: ClockReading,
-    ) {
-        if (was_running || event.action == EngineEventKind::Start) && !self.details.is_running() {
+    /// Checks whether the details, which were requested after an event of a running container, already show a later
+    /// exit.
+    pub(super) fn detect_early_exit(&mut self, now: ClockReading) {
+        if !self.details.is_running() {
             self.exit_event_deadline_us = Some(now.monotonic_us + EXIT_EVENT_TIMEOUT_US);
         }
     }
@@ -324,10 +320,18 @@ impl Container {
             // A user has started the container since, and so knows of the exit.
             return;
         } else if let Some(exit) = details.previous_exit {
-            details.as_exited(exit.code, exit.oom_killed, Some(false))
+            details.as_exited(ContainerExit {
+                code: exit.code,
+                oom_killed: exit.oom_killed,
+                stop_requested: Some(false),
+            })
         } else {
             // The container engine restarts only containers that were not stopped on request.
-            details.as_exited(EXIT_CODE_UNKNOWN, false, Some(false))
+            details.as_exited(ContainerExit {
+                code: EXIT_CODE_UNKNOWN,
+                oom_killed: false,
+                stop_requested: Some(false),
+            })
         };
         let finished_ms = details.finished_ms.unwrap_or(now.wall_ms);
         self.write_event(ReportedEvent::Die, finished_ms, &exited, out);
@@ -407,7 +411,11 @@ impl Container {
             && (by_engine || (self.oom_detected && code == EXIT_CODE_SIGKILL));
         self.oom_detected = false;
 
-        let exited = self.details.as_exited(code, oom_killed, stop_requested);
+        let exited = self.details.as_exited(ContainerExit {
+            code,
+            oom_killed,
+            stop_requested,
+        });
         if has_exited {
             self.exited_by_oom = oom_killed;
             self.details.oom_killed = oom_killed;
@@ -442,7 +450,7 @@ impl Container {
         self.source_name = files.source();
         let root = hierarchies.root();
         if let Ok(host_cpu) = HostCpuTimes::read(root)
-            && let Ok(baseline) = files.read(root, buffer, now, &host_cpu, true)
+            && let Ok(baseline) = files.read(root, buffer, now, &host_cpu, ReadScope::All)
         {
             self.oom_kills = baseline.oom_kills;
             // This reading is only the baseline for rates, so its samples are discarded.
@@ -474,13 +482,13 @@ impl Container {
         else {
             return false;
         };
-        match files.read(
-            hierarchies.root(),
-            buffer,
-            tick.now,
-            host_cpu,
-            tick.is_slow_tick,
-        ) {
+
+        let scope = if tick.is_slow_tick {
+            ReadScope::All
+        } else {
+            ReadScope::Frequent
+        };
+        match files.read(hierarchies.root(), buffer, tick.now, host_cpu, scope) {
             Ok(mut reading) => {
                 self.failed_reads = 0;
                 // A swap use of 0 is omitted on a host without swap. Otherwise, each container would have an empty

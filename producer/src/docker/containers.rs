@@ -30,7 +30,7 @@ use tracing::warn;
 use super::DockerConfig;
 use super::cgroup::CgroupHierarchies;
 use super::container::{Container, MetricSource, TickContext, host_oom_kills};
-use super::details::{ContainerDetails, removal};
+use super::details::{ContainerDetails, ContainerExit, removal};
 use super::discovery::short_name;
 use super::events::{ContainerEvent, EngineEventKind};
 use super::filter::ContainerFilter;
@@ -411,7 +411,9 @@ impl ContainerRegistry {
             let before = container.replace_details(details, cause.as_ref());
             match cause {
                 Some(event) => {
-                    container.detect_early_exit(&event, before.is_running(), now);
+                    if before.is_running() || event.action == EngineEventKind::Start {
+                        container.detect_early_exit(now);
+                    }
                     container.infer_oom_kill(&event, self.hierarchies.root());
                     container.report_event(&event, now, out);
                 }
@@ -481,7 +483,9 @@ impl ContainerRegistry {
         }
 
         if let Some(event) = cause {
-            container.detect_early_exit(&event, false, now);
+            if event.action == EngineEventKind::Start {
+                container.detect_early_exit(now);
+            }
             container.report_event(&event, now, out);
         } else if has_missed_exit {
             container.report_missed_exit(now, out);
@@ -492,7 +496,7 @@ impl ContainerRegistry {
 
         let ContainerDetails { name, labels, .. } = &container.details;
         let label = labels.get(SCRAPE_LABEL);
-        if label.is_some_and(|label| ScrapeTarget::port_and_path(label).is_none()) {
+        if label.is_some_and(|label| !ScrapeTarget::is_valid_label(label)) {
             warn!(
                 "the label {SCRAPE_LABEL} of {name} is ignored: write a port, as in 9100 or 9100/metrics"
             );
@@ -546,7 +550,11 @@ impl ContainerRegistry {
         if let EngineEventKind::Die(code) = event.action {
             let details = &mut container.details;
             let code = code.unwrap_or(details.exit_code);
-            *details = details.as_exited(code, false, details.stop_requested);
+            *details = details.as_exited(ContainerExit {
+                code,
+                oom_killed: false,
+                stop_requested: details.stop_requested,
+            });
             container.source = MetricSource::Stopped;
         }
 

@@ -58,6 +58,15 @@ pub struct PreviousExit {
     pub oom_killed: bool,
 }
 
+/// How a container has exited.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ContainerExit {
+    pub(crate) code: i64,
+    pub(crate) oom_killed: bool,
+    /// Whether the container was stopped on request; `None` if that is unknown.
+    pub(crate) stop_requested: Option<bool>,
+}
+
 /// A container as the container engine describes it.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ContainerDetails {
@@ -241,18 +250,13 @@ impl ContainerDetails {
     }
 
     /// Returns the details of this container as they were right after it exited, even if its state has changed since.
-    pub(crate) fn as_exited(
-        &self,
-        exit_code: i64,
-        oom_killed: bool,
-        stop_requested: Option<bool>,
-    ) -> Self {
+    pub(crate) fn as_exited(&self, exit: ContainerExit) -> Self {
         Self {
             state: "exited".to_owned(),
             health: "none".to_owned(),
-            exit_code,
-            oom_killed,
-            stop_requested,
+            exit_code: exit.code,
+            oom_killed: exit.oom_killed,
+            stop_requested: exit.stop_requested,
             ..self.clone()
         }
     }
@@ -477,7 +481,11 @@ pub(super) mod tests {
             (1, false, None, false),
             (137, true, None, true),
         ] {
-            let exited = details.as_exited(code, oom_killed, stop_requested);
+            let exited = details.as_exited(ContainerExit {
+                code,
+                oom_killed,
+                stop_requested,
+            });
             assert_eq!(
                 exited.is_failed(),
                 expect,
@@ -488,7 +496,11 @@ pub(super) mod tests {
         let mut details = details;
         details.is_interactive = true;
         for (code, expect) in [(1, false), (127, false), (137, true)] {
-            let exited = details.as_exited(code, false, Some(false));
+            let exited = details.as_exited(ContainerExit {
+                code,
+                oom_killed: false,
+                stop_requested: Some(false),
+            });
             assert_eq!(exited.is_failed(), expect, "a shell: {code}");
         }
 

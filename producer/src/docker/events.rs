@@ -229,6 +229,7 @@ impl RecentUsage {
 
 #[cfg(test)]
 mod tests {
+    use super::super::details::ContainerExit;
     use super::super::details::tests::running;
     use super::*;
 
@@ -278,7 +279,11 @@ mod tests {
     }
 
     fn killed() -> ContainerDetails {
-        running("ab", "web").as_exited(137, true, Some(false))
+        running("ab", "web").as_exited(ContainerExit {
+            code: 137,
+            oom_killed: true,
+            stop_requested: Some(false),
+        })
     }
 
     #[test]

@@ -208,12 +208,12 @@ impl DiskConfig {
                 mount.has_writers = false;
                 continue;
             };
-            let (limit, used) = dataset.shared_usage(&datasets);
-            let total = used.saturating_add(dataset.available);
+            let shared = dataset.shared_usage(&datasets);
+            let total = shared.used.saturating_add(dataset.available);
 
             // ZFS allocates inodes from the free space.
             let usage = FsUsage {
-                used,
+                used: shared.used,
                 total,
                 inodes_percent: None,
                 ..usages[dataset.name]
@@ -222,21 +222,16 @@ impl DiskConfig {
 
             // A dataset becomes read-only by itself. In its group, another mount would hide that.
             if !mount.became_read_only {
-                limit.clone_into(&mut mount.fs_id);
+                shared.limited_by.clone_into(&mut mount.fs_id);
             }
         }
     }
 }
 
 impl MountFilter {
-    /// Whether a mount is measured. `by_default` is whether the mount is measured by default. This default is ignored
-    /// if the user gave include patterns.
-    fn selects(&self, mount: &Mount, by_default: bool) -> bool {
-        let is_included = if self.include.is_empty() {
-            by_default
-        } else {
-            mount.matches(&self.include)
-        };
+    /// Whether the user's patterns allow a mount to be measured.
+    fn allows(&self, mount: &Mount) -> bool {
+        let is_included = self.include.is_empty() || mount.matches(&self.include);
         is_included && !mount.matches(&self.exclude)
     }
 }
@@ -281,7 +276,7 @@ impl FileSystemReader {
             became_read_only: mount.became_read_only,
             ..usage
         };
-        self.disks.filter.selects(mount, true).then_some(usage)
+        self.disks.filter.allows(mount).then_some(usage)
     }
 
     fn mounts(&mut self) -> Result<Vec<Mount>, ReadError> {
@@ -458,7 +453,9 @@ fn select_mounts(mounts: Vec<Mount>, primary: Option<&str>, filter: &MountFilter
         .into_iter()
         .filter(|mount| {
             let is_or_was_writable = mount.has_writers || mount.became_read_only;
-            filter.selects(mount, mount.is_on_disk() && is_or_was_writable)
+            let is_default = mount.is_on_disk() && is_or_was_writable;
+            // Include patterns replace the default selection.
+            (is_default || !filter.include.is_empty()) && filter.allows(mount)
         })
         .collect();
 

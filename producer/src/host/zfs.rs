@@ -21,6 +21,15 @@ pub struct ZfsDataset<'a> {
     pub available: u64,
 }
 
+/// The space that several datasets share.
+#[derive(Debug, Clone, Copy)]
+pub struct SharedUsage<'a> {
+    /// The name of the pool, or of the dataset with the quota.
+    pub limited_by: &'a str,
+    /// The bytes that are used within that limit.
+    pub used: u64,
+}
+
 impl<'a> ZfsDataset<'a> {
     fn is_within(&self, ancestor: &str) -> bool {
         self.name
@@ -28,9 +37,8 @@ impl<'a> ZfsDataset<'a> {
             .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
     }
 
-    /// Returns the name of the pool or of the dataset with the quota that limits this dataset, and the bytes that are
-    /// used within that limit. `mounted` has each mounted dataset once.
-    pub fn shared_usage(&self, mounted: &[ZfsDataset<'a>]) -> (&'a str, u64) {
+    /// Returns the usage of the pool or quota that limits this dataset. `mounted` has each mounted dataset once.
+    pub fn shared_usage(&self, mounted: &[ZfsDataset<'a>]) -> SharedUsage<'a> {
         let within = |name| {
             mounted
                 .iter()
@@ -49,7 +57,10 @@ impl<'a> ZfsDataset<'a> {
         let tolerance = used(pool).saturating_add(pool_available) / TOLERANCE_DIVISOR;
         let has_same_limit = |available: u64| available.abs_diff(self.available) <= tolerance;
         if has_same_limit(pool_available) {
-            return (pool, used(pool));
+            return SharedUsage {
+                limited_by: pool,
+                used: used(pool),
+            };
         }
 
         let ancestors = mounted
@@ -59,7 +70,10 @@ impl<'a> ZfsDataset<'a> {
             .map(|dataset| dataset.name)
             .min_by_key(|name| name.len())
             .unwrap_or(self.name);
-        (limit, used(limit))
+        SharedUsage {
+            limited_by: limit,
+            used: used(limit),
+        }
     }
 }
 
@@ -107,7 +121,9 @@ mod tests {
         let tank = ("tank", 9_614);
         let home = ("tank/home", 610);
         assert_eq!(
-            mounted.map(|dataset| dataset.shared_usage(&mounted)),
+            mounted
+                .map(|dataset| dataset.shared_usage(&mounted))
+                .map(|shared| (shared.limited_by, shared.used)),
             [
                 tank,
                 tank,

@@ -88,7 +88,8 @@ impl<'a> JobsClient<'a> {
 
     /// Stops a job. If no server is running, this function writes the job's new status itself.
     pub async fn stop(&self, job: &Job) -> anyhow::Result<()> {
-        let (_, command_offset) = self.journal.submit_command(JobAction::Stop, job).await?;
+        let position = self.journal.submit_command(JobAction::Stop, job).await?;
+        let command_offset = position.offset;
         if self.journal.active_lease().await?.is_none() {
             let statuses = self.journal.jobs().await?;
             let current = statuses
@@ -113,7 +114,8 @@ impl<'a> JobsClient<'a> {
         bar: &ProgressBar,
     ) -> anyhow::Result<JobStatus> {
         let submitted_ms = self.journal.pool.time_ms().await?;
-        let position @ (_, command_offset) = self.journal.submit_command(action, job).await?;
+        let position = self.journal.submit_command(action, job).await?;
+        let command_offset = position.offset;
         let mut feed = self.journal.tail(&job.status_topic(), position);
         let mut runner: Option<LocalJobProcess> = None;
         loop {
@@ -176,9 +178,9 @@ impl<'a> JobsClient<'a> {
 }
 
 fn show_progress(bar: &ProgressBar, status: &JobStatus) {
-    let (done, tasks) = status.progress();
-    bar.set_length(tasks);
-    bar.set_position(done);
+    let progress = status.progress();
+    bar.set_length(progress.tasks);
+    bar.set_position(progress.done);
     bar.set_message(match &status.error {
         Some(error) => format!("retrying: {}", printable(error.as_bytes())),
         None if status.job.every_ms.is_some() => format!("{} runs", status.runs),

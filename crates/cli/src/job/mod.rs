@@ -330,13 +330,13 @@ async fn print_status(
 }
 
 fn status_row(status: &JobStatus) -> Vec<String> {
-    let (done, tasks) = status.progress();
+    let progress = status.progress();
     let name = status.job.name.as_ref().unwrap_or(&status.job.id);
     let completed_at = status.result_ts.and_then(format_local_time);
     vec![
         printable(name),
         status.state.as_str().to_owned(),
-        format!("{done}/{tasks}"),
+        format!("{}/{}", progress.done, progress.tasks),
         status.runs.to_string(),
         status.rows.to_string(),
         status.retries.to_string(),

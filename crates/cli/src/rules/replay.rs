@@ -154,8 +154,8 @@ async fn fetch_rows(
             window.clone(),
             HistoryScope::Before(PartitionOffsets::default()),
         );
-        for (topic, ms, payload) in pool.history(&request).await? {
-            rows.insert((ms, topic), payload);
+        for row in pool.history(&request).await? {
+            rows.insert((row.ms, row.topic), row.payload);
         }
     }
     Ok(rows)

@@ -45,8 +45,15 @@ const SAMPLE_AGE_MS_MIN: u64 = 60_000;
 /// A day is read again if the brokers differ, because a late sample may have arrived between two requests.
 const DIGEST_ATTEMPTS: usize = 3;
 
-/// The records that only some brokers have. For each partition: the first one, and the number of others.
-type MissingRecords = BTreeMap<PartitionId, (String, u64)>;
+/// The records of a partition that only some brokers have.
+struct MissingRecords {
+    /// The finding about the first of them.
+    first: String,
+    /// The number of the others.
+    others: u64,
+}
+
+type MissingByPartition = BTreeMap<PartitionId, MissingRecords>;
 
 /// Checks the number of replicas, and compares the records that these brokers serve. `config` lists all of them.
 ///
@@ -88,7 +95,7 @@ async fn compare(config: &ClientConfig, findings: &mut Findings) -> anyhow::Resu
     }
 
     let mut stats = CompareStats::default();
-    let mut missing = MissingRecords::new();
+    let mut missing = MissingByPartition::new();
     let mut partitions: Vec<PartitionId> = clients
         .iter()
         .flat_map(|(_, cluster)| &cluster.partitions)
@@ -162,28 +169,31 @@ async fn compare_samples(clients: &mut [Client], findings: &mut Findings) -> any
             .iter()
             .any(|digest| digest.is_err() || *digest != digests[0])
         {
-            let describe = |(client, digest): (&Client, &Result<SampleDigest, String>)| match digest
-            {
-                Ok(SampleDigest { samples, checksum }) => {
-                    format!(
-                        "{} has {samples} (checksum {checksum:016x})",
-                        client.broker()
-                    )
-                }
-                Err(text) => format!("{}: {text}", client.broker()),
-            };
             let date = jiff::Timestamp::from_millisecond(first_ms.cast_signed())?.strftime("%F");
-            let replicas: Vec<_> = clients.iter().zip(&digests).map(describe).collect();
+            let replicas: Vec<_> = clients
+                .iter()
+                .zip(&digests)
+                .map(|(client, digest)| describe_digest(client.broker(), digest))
+                .collect();
             findings.add(format!("the samples of {date}: {}", replicas.join("; ")));
         }
     }
     Ok(samples)
 }
 
+fn describe_digest(broker: &str, digest: &Result<SampleDigest, String>) -> String {
+    match digest {
+        Ok(SampleDigest { samples, checksum }) => {
+            format!("{broker} has {samples} (checksum {checksum:016x})")
+        }
+        Err(text) => format!("{broker}: {text}"),
+    }
+}
+
 /// Adds a finding for each partition that lacks records on some broker, and is not compacted.
 async fn report_missing(
     config: &ClientConfig,
-    mut missing: MissingRecords,
+    mut missing: MissingByPartition,
     findings: &mut Findings,
 ) {
     if missing.is_empty() {
@@ -204,7 +214,7 @@ async fn report_missing(
         )),
     }
 
-    for (first, others) in missing.into_values() {
+    for MissingRecords { first, others } in missing.into_values() {
         findings.add(format!(
             "{first}; {others} more records are missing in this partition"
         ));
@@ -222,7 +232,7 @@ fn partition_info(cluster: &ClusterInfo, partition: PartitionId) -> Option<Parti
 async fn compare_partition(
     readers: Vec<(PartitionInfo, PartitionReader<'_>)>,
     findings: &mut Findings,
-    missing: &mut MissingRecords,
+    missing: &mut MissingByPartition,
     stats: &mut CompareStats,
 ) -> anyhow::Result<()> {
     let Some(mut from) = readers.iter().map(|(info, _)| info.start).max() else {
@@ -264,7 +274,7 @@ fn compare_at(
     offset: Offset,
     readers: &[PartitionReader<'_>],
     findings: &mut Findings,
-    missing: &mut MissingRecords,
+    missing: &mut MissingByPartition,
     stats: &mut CompareStats,
 ) {
     let records: Vec<_> = readers
@@ -293,8 +303,11 @@ fn compare_at(
                 let text = format!("{position}: {one_name} has a record, {other_name} has none");
                 missing
                     .entry(first.partition)
-                    .and_modify(|(_, others)| *others += 1)
-                    .or_insert((text, 0));
+                    .and_modify(|records| records.others += 1)
+                    .or_insert(MissingRecords {
+                        first: text,
+                        others: 0,
+                    });
             }
             Some(message) if *message != first => findings.add(format!(
                 "{position}: {one_name} and {other_name} hold different records: {} and {}",

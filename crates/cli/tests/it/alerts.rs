@@ -10,7 +10,7 @@ mod test_consumer;
 use std::collections::BTreeMap;
 use std::process::Command;
 
-use aklight_client::Client;
+use aklight_client::{Client, ProducerRecord};
 use aklight_common::Pattern;
 use nix::sys::signal::Signal;
 use serde_json::Value;
@@ -252,7 +252,11 @@ async fn produce_burst(broker: &TestBroker, containers: usize, value: f64) {
         .collect();
     let pairs = topics.iter().zip(&names);
     let records: Vec<_> = pairs
-        .map(|(topic, name)| (topic.as_str(), name.as_bytes(), payload.as_bytes()))
+        .map(|(topic, name)| ProducerRecord {
+            topic,
+            key: name.as_bytes(),
+            payload: payload.as_bytes(),
+        })
         .collect();
     let responses = broker
         .client()

@@ -11,7 +11,7 @@ use std::process::Command;
 use aklight_app::atomic_file;
 use aklight_auth::{ClusterSecrets, SECRET_FILE};
 use aklight_client::blocking::{ProducerEvent, ProducerLink};
-use aklight_client::{Client, ClientConfig, LoginArgs};
+use aklight_client::{Client, ClientConfig, LoginArgs, ProducerRecord};
 use aklight_common::Pattern;
 use aklight_common::clock::SystemClock;
 use clap::{Args, FromArgMatches};
@@ -394,7 +394,12 @@ fn large_records_do_not_stall_in_tls() {
     drive(&mut link, &mut events, |events| stored(events) == RECORDS);
     assert_eq!(events.len(), 1 + RECORDS, "one connection was enough");
 
-    let records = [("large/b", &b"k"[..], payload.as_slice()); RECORDS];
+    let record = ProducerRecord {
+        topic: "large/b",
+        key: b"k",
+        payload: &payload,
+    };
+    let records = [record; RECORDS];
     let last = block_on(async {
         let mut client = Client::connect(fixture.config("root")).await?;
         assert!(

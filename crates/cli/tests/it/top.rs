@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use aklight_client::Client;
+use aklight_client::{Client, ProducerRecord};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
@@ -20,7 +20,11 @@ impl TestBroker {
         };
         let payloads: Vec<_> = records.iter().map(payload).collect();
         let lines: Vec<_> = (records.iter().zip(&payloads))
-            .map(|((topic, _), payload)| (topic.as_str(), topic.as_bytes(), payload.as_bytes()))
+            .map(|((topic, _), payload)| ProducerRecord {
+                topic,
+                key: topic.as_bytes(),
+                payload: payload.as_bytes(),
+            })
             .collect();
         block_on(async {
             let mut client = Client::connect(self.config()).await.expect("connected");

@@ -30,6 +30,14 @@ const CHUNK_BYTES: usize = 64 << 10;
 /// The token of every PING on these connections. The PINGs can share one token, because replies arrive in order.
 const TOKEN: &[u8] = b"acks";
 
+/// Whether a transfer reads from the socket, besides writing to it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Reading {
+    Active,
+    /// The caller has not taken the previous records yet.
+    Paused,
+}
+
 /// A request that awaits its reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum PendingRequest {
@@ -242,9 +250,11 @@ impl ConsumerConnection {
         Ok(message)
     }
 
-    /// Waits until bytes were written to the socket or, if `reads` is set, were read from it. Sends a health check if
-    /// the connection is idle for too long. Returns an error if the broker does not reply in time. Cancel safe.
-    pub(super) async fn transfer(&mut self, reads: bool) -> Result<(), DisconnectReason> {
+    /// Waits until bytes were written to the socket or, unless reading is paused, were read from it. Sends a health
+    /// check if the connection is idle for too long. Returns an error if the broker does not reply in time. Cancel
+    /// safe.
+    pub(super) async fn transfer(&mut self, reading: Reading) -> Result<(), DisconnectReason> {
+        let reads = reading == Reading::Active;
         let buffer = self.decoder.buffer();
         buffer.reserve(CHUNK_BYTES);
         let io = self.stream.transfer(reads.then_some(buffer), &mut self.out);

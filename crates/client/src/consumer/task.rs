@@ -22,7 +22,7 @@ use aklight_protocol::wire::WireError;
 use aklight_protocol::wire::command::check_client_id;
 use tokio::sync::{mpsc, watch};
 
-use super::connection::{ConsumerConnection, ServerMessage};
+use super::connection::{ConsumerConnection, Reading, ServerMessage};
 use super::progress::{DeliveredOffsets, DeliveryProgress, LivePositions};
 use super::{ConsumerEvent, SharedAcks};
 use crate::config::{ClientConfig, prefixed};
@@ -230,14 +230,18 @@ impl ConsumerTask {
             }
 
             self.try_deliver_pending();
-            let reads = self.pending.is_empty();
+            let reading = if self.pending.is_empty() {
+                Reading::Active
+            } else {
+                Reading::Paused
+            };
             tokio::select! {
-                permit = self.events.reserve(), if !reads => match permit {
+                permit = self.events.reserve(), if reading == Reading::Paused => match permit {
                     Ok(permit) => send_next(&mut self.pending, permit),
                     // The caller is closing the subscription or has dropped it.
                     Err(_) => self.pending.clear(),
                 },
-                transferred = connection.transfer(reads) => transferred?,
+                transferred = connection.transfer(reading) => transferred?,
                 () = self.shared.acked.notified(), if may_acknowledge => {}
                 _ = closing.wait_for(|closing| *closing), if !is_closing => is_closing = true,
             }
@@ -374,6 +378,6 @@ pub(super) async fn next_message(
         if let Some(server_message) = connection.next_message()? {
             return Ok(server_message);
         }
-        connection.transfer(true).await?;
+        connection.transfer(Reading::Active).await?;
     }
 }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use aklight_client::{
     Client, ClientError, Consumer, ConsumerEvent, ConsumerMode, FetchRequest, Message, Producer,
+    ProducerRecord,
 };
 use aklight_common::clock::SystemClock;
 use aklight_common::limits::SEQUENCE_WINDOW;
@@ -75,9 +76,12 @@ async fn every_request_returns_owned_values() {
         (PartitionId(0), Offset(0))
     );
 
-    let records: Vec<(&str, &[u8], &[u8])> = (0..500)
-        .map(|_| ("metrics/a", &b""[..], &b"x"[..]))
-        .collect();
+    let record = ProducerRecord {
+        topic: "metrics/a",
+        key: b"",
+        payload: b"x",
+    };
+    let records = vec![record; 500];
     let results = client.produce_all(&records).await.expect("replied");
     let offsets: Vec<u64> = results
         .iter()

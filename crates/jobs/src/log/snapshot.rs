@@ -88,7 +88,7 @@ impl LogSnapshot {
         let rows = self.pool.history(&request).await?;
         Ok(rows
             .into_iter()
-            .map(|(topic, _, payload)| (topic, payload))
+            .map(|row| (row.topic, row.payload))
             .collect())
     }
 

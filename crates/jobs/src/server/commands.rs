@@ -8,9 +8,8 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use aklight_client::job_journal::Position;
 use aklight_protocol::jobs::{
-    COMMANDS, Job, JobAction, JobCommand, JobState, JobStatus, JobsServerLease,
+    COMMANDS, Job, JobAction, JobCommand, JobState, JobStatus, JobsServerLease, Position,
 };
 use anyhow::Result;
 use datafusion::common::runtime::SpawnedTask;
@@ -91,7 +90,7 @@ pub async fn serve(
     previous: Option<JobsServerLease>,
 ) -> Result<Infallible> {
     let journal = &engine.journal;
-    let start = journal.recent_start(lease.0).await?;
+    let start = journal.recent_start(lease.partition).await?;
     let statuses = journal
         .queries()
         .await?
@@ -110,7 +109,7 @@ pub async fn serve(
     }
 
     let mut commands = journal.tail(COMMANDS, start);
-    for (offset, JobCommand { action, job, .. }) in commands.read_until(lease.1).await? {
+    for (offset, JobCommand { action, job, .. }) in commands.read_until(lease.offset).await? {
         let key = job_key(&job);
         let old = recovered.get(&key).map(|old| old.status.clone());
         if let Some(status) = apply(old, offset, action, job) {

@@ -6,8 +6,8 @@
 
 use std::time::Duration;
 
-use aklight_client::job_journal::{JobJournal, Position};
-use aklight_protocol::jobs::{JobsServerLease, SERVER, WORKER_IDENTITY};
+use aklight_client::job_journal::JobJournal;
+use aklight_protocol::jobs::{JobsServerLease, Position, SERVER, WORKER_IDENTITY};
 use anyhow::Result;
 use tokio::time::{Instant, sleep};
 

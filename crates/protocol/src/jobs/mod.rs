@@ -26,8 +26,8 @@ mod records;
 
 pub use job::{Computation, Job, OutputTarget, RowFormat, check_name};
 pub use records::{
-    JobAction, JobCommand, JobDeadLetter, JobState, JobStatus, JobsServerLease, RecordLocation,
-    RunCommit, StageProgress, WorkerStatus, unretried,
+    JobAction, JobCommand, JobDeadLetter, JobState, JobStatus, JobsServerLease, Position,
+    RecordLocation, RunCommit, StageProgress, WorkerStatus, unretried,
 };
 
 /// The record key of all records about jobs, except staged output. It keeps them in one partition, and so in order.

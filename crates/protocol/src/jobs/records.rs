@@ -29,6 +29,28 @@ pub enum JobAction {
     Retry,
 }
 
+/// The position of a record about a job. It is stored as the array `[partition, offset]`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "(u32, u64)", into = "(u32, u64)")]
+pub struct Position {
+    /// The id of the partition.
+    pub partition: u32,
+    /// The offset in that partition.
+    pub offset: u64,
+}
+
+impl From<(u32, u64)> for Position {
+    fn from((partition, offset): (u32, u64)) -> Self {
+        Self { partition, offset }
+    }
+}
+
+impl From<Position> for (u32, u64) {
+    fn from(position: Position) -> Self {
+        (position.partition, position.offset)
+    }
+}
+
 /// The accepted result of one run of a job. If a run is computed several times, PRODUCE_ONCE keeps the first commit.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunCommit {
@@ -45,10 +67,10 @@ pub struct RunCommit {
     /// If this run repeats an earlier run that had dead letters, the number of that earlier run.
     pub repeats: Option<u64>,
     /// The partition and offset of each chunk of the output.
-    pub output: Vec<(u32, u64)>,
+    pub output: Vec<Position>,
     /// The positions of data that a later run needs. For SQL, this is the result, which the next run reads as the table
     /// `last`. For programs with dead letters, it is the published lines, which a repeat must not publish again.
-    pub retained: Vec<(u32, u64)>,
+    pub retained: Vec<Position>,
     /// The number of rows in the output.
     pub rows: u64,
     /// The number of rows in the output of all earlier runs.
@@ -145,7 +167,7 @@ pub struct JobStatus {
     /// When the last published run chose its input, in Unix milliseconds. It shows how recent the output is.
     pub result_ts: Option<u64>,
     /// The positions of the output chunks of the last published run, if the job's target is the client.
-    pub output: Vec<(u32, u64)>,
+    pub output: Vec<Position>,
     /// The number of inputs for which a program has failed in every attempt (dead letters).
     pub dead: u64,
     /// How often a run or a program was started again after a failure.
@@ -157,7 +179,7 @@ pub struct JobStatus {
     /// The position of the staged error of a job that has an owner. An error may quote data, so `error` is then stored
     /// without details.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub staged_error: Vec<(u32, u64)>,
+    pub staged_error: Vec<Position>,
     /// The server processes ([`JobsServerLease::instance`]) that have begun the current run and have not ended it. A
     /// server that takes over learns from this list how many servers have died during the run.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -212,15 +234,15 @@ impl JobStatus {
 
     /// Returns the numbers of finished tasks and of all tasks, over all stages.
     #[must_use]
-    pub fn progress(&self) -> (u64, u64) {
+    pub fn progress(&self) -> StageProgress {
         // The sums saturate, because the numbers come from a record and may be arbitrarily large.
         let mut done = 0;
-        let mut total = 0;
+        let mut tasks = 0;
         for stage in &self.stages {
             done = stage.done.saturating_add(done);
-            total = stage.tasks.saturating_add(total);
+            tasks = stage.tasks.saturating_add(tasks);
         }
-        (done, total)
+        StageProgress { tasks, done }
     }
 }
 

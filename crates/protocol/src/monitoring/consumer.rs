@@ -210,24 +210,21 @@ pub struct RuleWarning {
 }
 
 impl RuleWarning {
-    /// Returns a warning. A long text is shortened.
+    /// Returns a warning about a rule that is certainly wrong. A long text is shortened.
     #[must_use]
-    pub fn new(text: &str, is_error: bool) -> Self {
+    pub fn error(text: &str) -> Self {
         Self {
-            text: shorten(text, WARNING_CHARS_MAX, |_| 1).into_owned(),
-            is_error,
+            is_error: true,
+            ..Self::note(text)
         }
     }
 
-    /// Returns a warning about a rule that is certainly wrong.
-    #[must_use]
-    pub fn error(text: &str) -> Self {
-        Self::new(text, true)
-    }
-
-    /// Returns a warning about a rule that may be right.
+    /// Returns a warning about a rule that may be right. A long text is shortened.
     #[must_use]
     pub fn note(text: &str) -> Self {
-        Self::new(text, false)
+        Self {
+            text: shorten(text, WARNING_CHARS_MAX, |_| 1).into_owned(),
+            is_error: false,
+        }
     }
 }

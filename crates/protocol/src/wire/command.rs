@@ -47,6 +47,15 @@ pub struct ProduceOptions {
 /// last.
 pub const HISTORY_PAGE_BYTES: usize = 4 << 20;
 
+/// Identifies the row after which a page of HISTORY begins.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct HistoryCursor<'a> {
+    /// The topic of the row.
+    pub topic: &'a str,
+    /// Its time in Unix milliseconds.
+    pub ms: u64,
+}
+
 /// Selects among the samples that HISTORY finds.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum HistoryScope {
@@ -244,8 +253,8 @@ pub enum Command<'a> {
         times: RangeInclusive<u64>,
         /// Which of these samples are returned.
         scope: HistoryScope,
-        /// The topic and the time of the last row of the previous page.
-        after: Option<(&'a str, u64)>,
+        /// The last row of the previous page.
+        after: Option<HistoryCursor<'a>>,
     },
     /// Requests the days for which the series store may have samples.
     Days,
@@ -268,7 +277,11 @@ impl<'a> Command<'a> {
         // Most lines are PRODUCE commands.
         if let Some(rest) = line.strip_prefix(b"PRODUCE|") {
             let [topic, key, payload] = split_with_rest(Some(rest), PRODUCE_SYNTAX)?;
-            let (topic, key, payload) = record_fields(topic, key, payload)?;
+            let RecordFields {
+                topic,
+                key,
+                payload,
+            } = record_fields(topic, key, payload)?;
             return Ok(Self::Produce {
                 topic,
                 key,
@@ -289,7 +302,11 @@ impl<'a> Command<'a> {
                 let [sequence, topic, key, payload] =
                     split_with_rest(rest, "PRODUCE_ONCE|sequence|topic|key|payload")?;
                 let sequence = sequence_field(sequence)?;
-                let (topic, key, payload) = record_fields(topic, key, payload)?;
+                let RecordFields {
+                    topic,
+                    key,
+                    payload,
+                } = record_fields(topic, key, payload)?;
                 Ok(Self::ProduceOnce {
                     sequence,
                     topic,
@@ -403,7 +420,11 @@ fn decode_produce_with<'a>(
     attributes.set_nulls(null_key, null_payload);
     let key = if null_key { b"" } else { key };
     let payload = if null_payload { b"" } else { payload };
-    let (topic, key, payload) = record_fields(topic, key, payload)?;
+    let RecordFields {
+        topic,
+        key,
+        payload,
+    } = record_fields(topic, key, payload)?;
     let options = Box::new(ProduceOptions {
         sequence,
         attributes,
@@ -516,10 +537,10 @@ fn decode_history(rest: Option<&[u8]>) -> Result<Command<'_>, WireError> {
 
     let after = match (topic, ms) {
         ([], []) => None,
-        _ => Some((
-            topic_field(topic)?,
-            parse_number(ms, "a time in Unix milliseconds")?,
-        )),
+        _ => Some(HistoryCursor {
+            topic: topic_field(topic)?,
+            ms: parse_number(ms, "a time in Unix milliseconds")?,
+        }),
     };
     Ok(Command::History {
         pattern: pattern_field(pattern)?,
@@ -537,7 +558,12 @@ fn times_field(from: &[u8], to: &[u8]) -> Result<RangeInclusive<u64>, WireError>
 
 const PRODUCE_SYNTAX: &str = "PRODUCE|topic|key|payload";
 
-type RecordFields<'a> = (&'a str, Cow<'a, [u8]>, Cow<'a, [u8]>);
+/// The checked and unescaped fields that all forms of PRODUCE have.
+struct RecordFields<'a> {
+    topic: &'a str,
+    key: Cow<'a, [u8]>,
+    payload: Cow<'a, [u8]>,
+}
 
 #[inline]
 fn record_fields<'a>(
@@ -545,11 +571,11 @@ fn record_fields<'a>(
     key: &'a [u8],
     payload: &'a [u8],
 ) -> Result<RecordFields<'a>, WireError> {
-    Ok((
-        topic_field(topic)?,
-        unescape(key).map_err(|_| bad_escape("key"))?,
-        unescape(payload).map_err(|_| bad_escape("payload"))?,
-    ))
+    Ok(RecordFields {
+        topic: topic_field(topic)?,
+        key: unescape(key).map_err(|_| bad_escape("key"))?,
+        payload: unescape(payload).map_err(|_| bad_escape("payload"))?,
+    })
 }
 
 #[cold]
@@ -863,7 +889,7 @@ impl Command<'_> {
                     HistoryScope::Last => "last".to_owned(),
                 };
                 let after = after
-                    .map(|(topic, ms)| format!("|{topic}|{ms}"))
+                    .map(|HistoryCursor { topic, ms }| format!("|{topic}|{ms}"))
                     .unwrap_or_default();
                 let line = format!(
                     "HISTORY|{pattern}|{}|{}|{scope}{after}",

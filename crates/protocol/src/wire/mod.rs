@@ -15,7 +15,9 @@ pub mod line_decoder;
 mod line_encoder;
 pub mod reply;
 
-pub use command::{Command, HISTORY_PAGE_BYTES, HistoryScope, ProduceOptions, ProducerMode};
+pub use command::{
+    Command, HISTORY_PAGE_BYTES, HistoryCursor, HistoryScope, ProduceOptions, ProducerMode,
+};
 pub use error::{BROKER_STARTING, ErrorCode, WireError, format_resume_offset, parse_resume_offset};
 pub use line_decoder::{Line, LineDecoder, Lines};
 pub use line_encoder::{AckLineEncoder, MessageLineEncoder};

@@ -147,6 +147,10 @@ impl RuleMatches<'_> {
             skipped.len(),
             value_condition.field
         );
-        Some(RuleWarning::new(&text, skipped.len() == *count))
+        if skipped.len() == *count {
+            Some(RuleWarning::error(&text))
+        } else {
+            Some(RuleWarning::note(&text))
+        }
     }
 }

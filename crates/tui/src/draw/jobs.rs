@@ -111,7 +111,7 @@ fn job_row(
         (state @ JobState::Failed, _) => (state.as_str(), StatusLevel::Bad),
         (state @ JobState::Stopped, _) => (state.as_str(), StatusLevel::Neutral),
     };
-    let (done, tasks) = status.progress();
+    let progress = status.progress();
     let dead = if status.dead > 0 {
         theme.level(StatusLevel::Warn)
     } else {
@@ -120,7 +120,7 @@ fn job_row(
     vec![
         Span::raw(name),
         Span::styled(format!("● {state}"), theme.level(level)),
-        Span::raw(format!("{done}/{tasks}")),
+        Span::raw(format!("{}/{}", progress.done, progress.tasks)),
         Span::raw(status.runs.to_string()),
         Span::raw(status.rows.to_string()),
         Span::raw(status.retries.to_string()),

@@ -58,7 +58,13 @@ fn read(tree: &FakeFs, id: &str, pid: i32) -> Option<ContainerReading> {
     };
     Some(
         files
-            .read(&tree.root(), &mut Vec::new(), now, &host_cpu, true)
+            .read(
+                &tree.root(),
+                &mut Vec::new(),
+                now,
+                &host_cpu,
+                ReadScope::All,
+            )
             .expect("a reading"),
     )
 }
