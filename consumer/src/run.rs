@@ -34,7 +34,7 @@ use aklight_notify::sender::DeliveryEvent;
 use aklight_protocol::monitoring::ConsumerStatus;
 use aklight_protocol::wire::{ErrorCode, WireError};
 use aklight_rules::query::RuleGroup;
-use aklight_rules::{Channel, RuleEvaluator};
+use aklight_rules::{Channel, Rule, RuleEvaluator};
 use anyhow::bail;
 use clock_jump::ClockJumpDetector;
 use lease_task::{LeaseTask, lease_changed};
@@ -93,12 +93,7 @@ impl ConsumerSettings {
             policy,
             clock,
         } = self;
-        let dead_letter_file = DeadLetterFile::new(&args.offsets_dir);
-        dead_letter_file.check_version()?;
-
-        file_mode::restrict(&args.offsets_dir, |name| {
-            state_file::is_consumer_file(&args.offsets_dir, name)
-        });
+        let dead_letter_file = prepare_state_dir(&args)?;
         let now_ms = clock.wall_ms();
         let (store, state) = open_state(&args, now_ms)?;
 
@@ -114,8 +109,7 @@ impl ConsumerSettings {
             EffectiveSettings::new(context, rules, notifiers, policy, events_tx, replies_tx);
         let (rules, handles) = settings.apply();
         let channels: Vec<_> = handles.iter().map(|handle| handle.channel).collect();
-        warn_unconfigured_channels(&rules.list, &channels);
-        log_start(&args, rules.list.len(), &channels);
+        log_start(&args, &rules.list, &channels);
 
         let mut tasks = JoinSet::new();
         let publisher = start_event_publisher(&mut tasks, &config, &clock, &state);
@@ -125,24 +119,18 @@ impl ConsumerSettings {
             tasks.spawn(settings.poller(updates_tx));
         }
         if let Some(heartbeat) = heartbeat {
-            tasks.spawn(send_heartbeats(
-                heartbeat,
-                progress.clone(),
-                Arc::clone(&clock),
-            ));
+            let sender = send_heartbeats(heartbeat, progress.clone(), Arc::clone(&clock));
+            tasks.spawn(sender);
         }
 
-        let out = anstream::AutoStream::auto(std::io::stdout());
-        let console = Console::new(Box::new(out), args.output, args.samples);
-        let group_wait_ms = u64::try_from(args.group_wait.as_millis()).unwrap_or(u64::MAX);
         let parts = EngineParts {
             evaluator: RuleEvaluator::new(rules.list),
             quiet_hours: rules.quiet_hours,
             state,
             store,
             dead_letter_file,
-            console,
-            group_wait_ms,
+            console: open_console(&args),
+            group_wait_ms: u64::try_from(args.group_wait.as_millis()).unwrap_or(u64::MAX),
             notifiers: handles,
             alert_events: publisher.events,
         };
@@ -153,14 +141,8 @@ impl ConsumerSettings {
         }
 
         let lease_task = if args.persistent {
-            Some(start_lease_task(
-                &config,
-                &args.id,
-                &instance,
-                &clock,
-                engine.status(),
-                &progress,
-            )?)
+            let task = start_lease_task(&settings.context, &instance, engine.status(), &progress)?;
+            Some(task)
         } else {
             engine.activate(now_ms);
             None
@@ -199,12 +181,19 @@ impl ConsumerSettings {
     }
 }
 
-fn log_start(args: &ConsumerArgs, rule_count: usize, channels: &[Channel]) {
+fn open_console(args: &ConsumerArgs) -> Console {
+    let out = anstream::AutoStream::auto(std::io::stdout());
+    Console::new(Box::new(out), args.output, args.samples)
+}
+
+fn log_start(args: &ConsumerArgs, rules: &[Rule], channels: &[Channel]) {
+    warn_unconfigured_channels(rules, channels);
+
     let channel_names: Vec<_> = channels.iter().map(|channel| channel.as_str()).collect();
     info!(
         id = args.id,
         brokers = args.brokers,
-        rules = rule_count,
+        rules = rules.len(),
         channels = channel_names.join(","),
         "consumer started"
     );
@@ -267,6 +256,17 @@ fn start_cluster_poll(
     brokers
 }
 
+/// Checks the version of the dead-letter file and returns it. Restricts access to the files of the consumer.
+fn prepare_state_dir(args: &ConsumerArgs) -> anyhow::Result<DeadLetterFile> {
+    let dead_letter_file = DeadLetterFile::new(&args.offsets_dir);
+    dead_letter_file.check_version()?;
+
+    file_mode::restrict(&args.offsets_dir, |name| {
+        state_file::is_consumer_file(&args.offsets_dir, name)
+    });
+    Ok(dead_letter_file)
+}
+
 /// Returns the state with which the consumer starts, and its file if the consumer is persistent.
 fn open_state(
     args: &ConsumerArgs,
@@ -279,15 +279,19 @@ fn open_state(
     Ok((Some(store), state))
 }
 
-/// Starts the task that acquires and renews the lease of the consumer `id`.
+/// Starts the task that acquires and renews the lease of the consumer.
 fn start_lease_task(
-    config: &ClientConfig,
-    id: &str,
+    context: &ConsumerContext,
     instance: &str,
-    clock: &SharedClock,
     status: ConsumerStatus,
     progress: &EvalProgress,
 ) -> anyhow::Result<LeaseTask> {
+    let ConsumerContext {
+        args,
+        config,
+        clock,
+    } = context;
+    let id = args.id.as_str();
     let (status_tx, status_rx) = watch::channel(status);
     let lease = Lease::new(config, id, instance, Arc::clone(clock), status_rx)?;
     let (lease_status_tx, lease_status) = watch::channel(LeaseStatus::Unknown);

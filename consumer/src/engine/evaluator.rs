@@ -5,7 +5,6 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::mem::take;
-use std::sync::Arc;
 
 use aklight_common::{Pattern, Topic};
 use aklight_protocol::monitoring::{ALL_RULES, RULE_ACTION_MESSAGE, RuleWarning, topics};
@@ -14,7 +13,7 @@ use aklight_rules::alert_context::AlertContext;
 use aklight_rules::container::{host_of, with_prefix};
 use aklight_rules::container_names::ContainerNames;
 use aklight_rules::evaluator::warnings::WARNINGS_MAX;
-use aklight_rules::evaluator::{CONTAINERS_MAX, ContainerLabels, EvalResult};
+use aklight_rules::evaluator::{AlertInstance, CONTAINERS_MAX, ContainerLabels, EvalResult};
 use aklight_rules::query::RuleEvaluation;
 use aklight_rules::sample::{Sample, SampleError};
 use aklight_rules::series::{SeriesExpander, source_patterns};
@@ -100,10 +99,10 @@ impl AlertEvaluator {
 
     /// Copies the evaluator's part of the state into `state`.
     pub(super) fn save(&self, state: &mut ConsumerState) {
-        let states = self.rules.states().map(|(rule, topic, state)| AlertState {
-            rule: rule.name.clone(),
-            topic: topic.to_string(),
-            state: state.clone(),
+        let states = self.rules.states().map(|alert| AlertState {
+            rule: alert.rule.name.clone(),
+            topic: alert.topic.to_string(),
+            state: alert.state.clone(),
         });
         state.alert_states = states.collect();
         state.labels = self.rules.labels().collect();
@@ -232,14 +231,15 @@ impl AlertEvaluator {
         &'a self,
         rule: &'a str,
         pattern: &'a Pattern,
-    ) -> impl Iterator<Item = (&'a Arc<Rule>, &'a Topic, &'a AlertInstanceState)> {
+    ) -> impl Iterator<Item = AlertInstance<'a>> {
         let firing = self.rules.firing(pattern);
-        firing.filter(move |(candidate, ..)| rule == ALL_RULES || candidate.name == rule)
+        firing.filter(move |alert| rule == ALL_RULES || alert.rule.name == rule)
     }
 
     /// Describes the current state of the alerts that [`Self::firing`] returns.
     pub(super) fn firing_alerts(&self, rule: &str, pattern: &Pattern, now_ms: u64) -> Vec<Alert> {
-        let alerts = self.firing(rule, pattern).map(|(rule, topic, state)| {
+        let alerts = self.firing(rule, pattern).map(|alert| {
+            let AlertInstance { rule, topic, state } = alert;
             let change = StateChange {
                 kind: ChangeKind::Reminder,
                 scope: NotifyScope::ConsoleOnly,

@@ -578,10 +578,10 @@ impl Engine {
                     .test_channels(&by, channel.as_deref(), now_ms)
             }
             Ok(AlertAction::Acknowledge { rule, pattern, by }) => {
-                for (rule, topic, _) in self.evaluator.firing(&rule, &pattern) {
+                for alert in self.evaluator.firing(&rule, &pattern) {
                     self.dispatcher
                         .suppressions
-                        .acknowledge(&rule.name, topic, &by);
+                        .acknowledge(&alert.rule.name, alert.topic, &by);
                 }
                 self.dispatcher
                     .republish(&self.evaluator, &rule, &pattern, now_ms);

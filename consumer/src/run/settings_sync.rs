@@ -76,7 +76,7 @@ pub(super) struct EffectiveSettings {
     channels: Vec<RunningChannel>,
     /// Why stored settings have no effect, by their kind and name.
     errors: BTreeMap<(&'static str, String), String>,
-    context: ConsumerContext,
+    pub(super) context: ConsumerContext,
     policy: RetryPolicy,
     events: mpsc::Sender<DeliveryEvent>,
     replies: mpsc::Sender<ReplyRequest>,
@@ -260,31 +260,37 @@ impl EffectiveSettings {
             own(&name, file.trim_matches(['(', ')']), fields)
         });
 
-        let with_stored = |kind: SettingKind, own: Vec<SettingView>, stored: &[SettingView]| {
-            let applied = stored.iter().map(|view| SettingView {
-                name: view.name.clone(),
-                source: view.source.clone(),
-                revision: view.revision,
-                error: self.errors.get(&(kind.noun(), view.name.clone())).cloned(),
-                ..SettingView::default()
-            });
-            (
-                kind.as_str().to_owned(),
-                own.into_iter().chain(applied).collect(),
-            )
-        };
-
         let settings = [
-            with_stored(
+            self.report_entry(
                 SettingKind::Channels,
                 channels.collect(),
                 &self.stored.channels,
             ),
-            with_stored(SettingKind::Rules, rules.collect(), &self.stored.rules),
+            self.report_entry(SettingKind::Rules, rules.collect(), &self.stored.rules),
         ];
         AppliedSettings {
             settings: settings.into(),
         }
+    }
+
+    /// Returns the name of `kind` and its settings: the consumer's own, and then the stored ones with their errors.
+    fn report_entry(
+        &self,
+        kind: SettingKind,
+        own: Vec<SettingView>,
+        stored: &[SettingView],
+    ) -> (String, Vec<SettingView>) {
+        let applied = stored.iter().map(|view| SettingView {
+            name: view.name.clone(),
+            source: view.source.clone(),
+            revision: view.revision,
+            error: self.errors.get(&(kind.noun(), view.name.clone())).cloned(),
+            ..SettingView::default()
+        });
+        (
+            kind.as_str().to_owned(),
+            own.into_iter().chain(applied).collect(),
+        )
     }
 
     /// Returns the task that polls the brokers. It sends the settings when they change, and after its first attempt.

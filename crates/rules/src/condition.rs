@@ -228,9 +228,30 @@ impl ValueCondition {
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct CounterIncrease {
     last: Option<f64>,
-    steps: Vec<(u64, f64)>,
+    steps: Vec<IncreaseStep>,
     /// The time of the first value.
     started_ms: u64,
+}
+
+/// The increase within one bucket of the window. It is stored as a pair.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[serde(from = "(u64, f64)", into = "(u64, f64)")]
+struct IncreaseStep {
+    /// The time of the last increase in the bucket.
+    at_ms: u64,
+    delta: f64,
+}
+
+impl From<(u64, f64)> for IncreaseStep {
+    fn from((at_ms, delta): (u64, f64)) -> Self {
+        Self { at_ms, delta }
+    }
+}
+
+impl From<IncreaseStep> for (u64, f64) {
+    fn from(step: IncreaseStep) -> Self {
+        (step.at_ms, step.delta)
+    }
 }
 
 impl CounterIncrease {
@@ -242,17 +263,17 @@ impl CounterIncrease {
                 let bucket_ms = window_ms.div_ceil(INCREASE_BUCKETS).max(1);
                 let merged = self
                     .steps
-                    .pop_if(|(ms, _)| *ms / bucket_ms == at_ms / bucket_ms);
-                let before = merged.map_or(0.0, |(_, delta)| delta);
-                self.steps
-                    .push((at_ms, saturating_add(before, saturating_add(value, -last))));
+                    .pop_if(|step| step.at_ms / bucket_ms == at_ms / bucket_ms);
+                let before = merged.map_or(0.0, |step| step.delta);
+                let delta = saturating_add(before, saturating_add(value, -last));
+                self.steps.push(IncreaseStep { at_ms, delta });
             }
             Some(_) => {}
         }
 
         self.last = Some(value);
         self.steps
-            .retain(|(step_ms, _)| step_ms.saturating_add(window_ms) > at_ms);
+            .retain(|step| step.at_ms.saturating_add(window_ms) > at_ms);
         self.within(at_ms, window_ms)
     }
 
@@ -260,8 +281,8 @@ impl CounterIncrease {
     pub fn within(&self, at_ms: u64, window_ms: u64) -> f64 {
         self.steps
             .iter()
-            .filter(|(step_ms, _)| step_ms.saturating_add(window_ms) > at_ms)
-            .fold(0.0, |sum, (_, delta)| saturating_add(sum, *delta))
+            .filter(|step| step.at_ms.saturating_add(window_ms) > at_ms)
+            .fold(0.0, |sum, step| saturating_add(sum, step.delta))
     }
 
     /// Whether the counter has been observed for the whole window before `at_ms`.
@@ -278,8 +299,8 @@ impl CounterIncrease {
     /// Adjusts the stored times after the source host's clock has jumped by `by_ms`.
     pub fn on_clock_jump(&mut self, by_ms: i64) {
         self.started_ms = self.started_ms.saturating_add_signed(by_ms);
-        for (step_ms, _) in &mut self.steps {
-            *step_ms = step_ms.saturating_add_signed(by_ms);
+        for step in &mut self.steps {
+            step.at_ms = step.at_ms.saturating_add_signed(by_ms);
         }
     }
 

@@ -38,11 +38,16 @@ pub(super) struct DuplicateIdDetector {
 #[derive(Debug)]
 struct ProducerInstances {
     since_ms: u64,
-    /// The processes that sent samples, each with the time of its last sample. The process that sent most
-    /// recently is last.
-    last_seen: Vec<(String, u64)>,
+    /// The processes that sent samples. The process that sent most recently is last.
+    last_seen: Vec<SeenInstance>,
     /// The last time at which two processes were seen to send samples alternately. This shows that both are running.
     interleaved_ms: Option<u64>,
+}
+
+#[derive(Debug)]
+struct SeenInstance {
+    id: String,
+    last_sample_ms: u64,
 }
 
 impl DuplicateIdDetector {
@@ -71,13 +76,9 @@ impl DuplicateIdDetector {
             });
         let expiry_ms = sample.interval_ms.saturating_mul(EXPIRY_INTERVALS);
         let is_recent = |last_seen_ms: u64| now_ms.saturating_sub(last_seen_ms) < expiry_ms;
-        name.last_seen
-            .retain(|(_, last_seen_ms)| is_recent(*last_seen_ms));
+        name.last_seen.retain(|seen| is_recent(seen.last_sample_ms));
 
-        let position = name
-            .last_seen
-            .iter()
-            .position(|(other, _)| other == instance);
+        let position = name.last_seen.iter().position(|seen| seen.id == instance);
         if let Some(index) = position {
             if index + 1 < name.last_seen.len() {
                 name.interleaved_ms = Some(now_ms);
@@ -86,7 +87,10 @@ impl DuplicateIdDetector {
         } else if name.last_seen.len() == INSTANCES_MAX {
             name.last_seen.remove(0);
         }
-        name.last_seen.push((instance.to_owned(), now_ms));
+        name.last_seen.push(SeenInstance {
+            id: instance.to_owned(),
+            last_sample_ms: now_ms,
+        });
 
         let others = if name.interleaved_ms.is_some_and(is_recent) {
             (name.last_seen.len() - 1).max(1)

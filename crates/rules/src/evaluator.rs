@@ -130,9 +130,37 @@ pub struct RuleEvaluator {
     duplicate_ids: DuplicateIdDetector,
     topic_quota: quota::SourceQuota,
     label_quota: quota::SourceQuota,
-    /// The alert states of rules that were removed, each with its topic and its rule. The next call of `tick` ends
-    /// these alerts.
-    orphaned: Vec<(Topic, Arc<Rule>, AlertInstanceState)>,
+    /// The next call of `tick` ends these alerts.
+    orphaned: Vec<OrphanedAlert>,
+}
+
+/// An alert instance whose rule was removed.
+#[derive(Debug)]
+struct OrphanedAlert {
+    topic: Topic,
+    rule: Arc<Rule>,
+    state: AlertInstanceState,
+}
+
+impl OrphanedAlert {
+    fn as_instance(&self) -> AlertInstance<'_> {
+        AlertInstance {
+            rule: &self.rule,
+            topic: &self.topic,
+            state: &self.state,
+        }
+    }
+}
+
+/// The state of one rule for one topic.
+#[derive(Debug, Clone, Copy)]
+pub struct AlertInstance<'a> {
+    /// The rule, as it applies to the topic.
+    pub rule: &'a Arc<Rule>,
+    /// The topic whose samples the rule evaluates.
+    pub topic: &'a Topic,
+    /// The state of the alert.
+    pub state: &'a AlertInstanceState,
 }
 
 /// The result of evaluating one sample.
@@ -217,7 +245,7 @@ impl RuleEvaluator {
     /// stopped. Also ends the alerts of rules that were removed.
     pub fn tick(&mut self, now_ms: u64, receiving_since_ms: u64) -> Vec<AlertTransition> {
         let mut transitions = self.report_refusals(now_ms);
-        for (topic, rule, state) in std::mem::take(&mut self.orphaned) {
+        for OrphanedAlert { topic, rule, state } in std::mem::take(&mut self.orphaned) {
             if let Some(change) = cancel_alert(&state, RULE_REMOVED, now_ms) {
                 transitions.push(AlertTransition::new(&rule, &topic, change));
             }
@@ -479,8 +507,8 @@ impl RuleEvaluator {
         for (_, state) in self.topics.values_mut().flatten() {
             state.on_clock_jump(by_ms);
         }
-        for (_, _, state) in &mut self.orphaned {
-            state.on_clock_jump(by_ms);
+        for alert in &mut self.orphaned {
+            alert.state.on_clock_jump(by_ms);
         }
     }
 
@@ -488,7 +516,7 @@ impl RuleEvaluator {
     /// the consumer's clock count.
     pub fn newest_ms(&self) -> u64 {
         self.states()
-            .map(|(_, _, state)| state.latest_ms())
+            .map(|alert| alert.state.latest_ms())
             .max()
             .unwrap_or_default()
     }
@@ -522,7 +550,11 @@ impl RuleEvaluator {
                 match states.iter_mut().find(|(new, _)| new.name == rule.name) {
                     Some((_, initial)) => *initial = state,
                     None if state.phase == AlertPhase::Ok => {}
-                    None => self.orphaned.push((topic.clone(), rule, state)),
+                    None => self.orphaned.push(OrphanedAlert {
+                        topic: topic.clone(),
+                        rule,
+                        state,
+                    }),
                 }
             }
 
@@ -539,26 +571,22 @@ impl RuleEvaluator {
     }
 
     /// Returns the firing alerts of a pattern's topics. It visits only the topics that begin like the pattern.
-    pub fn firing<'a>(
-        &'a self,
-        pattern: &'a Pattern,
-    ) -> impl Iterator<Item = (&'a Arc<Rule>, &'a Topic, &'a AlertInstanceState)> {
+    pub fn firing<'a>(&'a self, pattern: &'a Pattern) -> impl Iterator<Item = AlertInstance<'a>> {
         // `a/#` also matches `a`.
         let text = pattern
             .as_str()
             .strip_suffix("/#")
             .unwrap_or(pattern.as_str());
         let prefix = text.split(['+', '#']).next().unwrap_or_default();
-        let orphaned = self
-            .orphaned
-            .iter()
-            .map(|(topic, rule, state)| (rule, topic, state));
+        let orphaned = self.orphaned.iter().map(OrphanedAlert::as_instance);
         let current = with_prefix(&self.topics, prefix).flat_map(|(topic, states)| {
-            states.iter().map(move |(rule, state)| (rule, topic, state))
+            states
+                .iter()
+                .map(move |(rule, state)| AlertInstance { rule, topic, state })
         });
         orphaned
             .chain(current)
-            .filter(|(_, topic, state)| state.is_firing() && pattern.matches(topic.as_str()))
+            .filter(|alert| alert.state.is_firing() && pattern.matches(alert.topic.as_str()))
     }
 
     /// Restores the saved alert state of a rule for a topic. If the rule was removed or no longer matches the topic,
@@ -577,7 +605,11 @@ impl RuleEvaluator {
         } else if state.phase != AlertPhase::Ok
             && let Some(rule) = placeholder_rule(rule, topic)
         {
-            self.orphaned.push((topic.clone(), Arc::new(rule), state));
+            self.orphaned.push(OrphanedAlert {
+                topic: topic.clone(),
+                rule: Arc::new(rule),
+                state,
+            });
         }
     }
 
@@ -600,16 +632,13 @@ impl RuleEvaluator {
     }
 
     /// Returns the alert states that are still needed after a restart. They are written to the state file.
-    pub fn states(&self) -> impl Iterator<Item = (&Arc<Rule>, &Topic, &AlertInstanceState)> {
-        let orphaned = self
-            .orphaned
-            .iter()
-            .map(|(topic, rule, state)| (rule, topic, state));
+    pub fn states(&self) -> impl Iterator<Item = AlertInstance<'_>> {
+        let orphaned = self.orphaned.iter().map(OrphanedAlert::as_instance);
         orphaned.chain(self.topics.iter().flat_map(move |(topic, states)| {
             states
                 .iter()
-                .map(move |(rule, state)| (rule, topic, state))
-                .filter(|(rule, _, state)| {
+                .map(move |(rule, state)| AlertInstance { rule, topic, state })
+                .filter(|AlertInstance { rule, state, .. }| {
                     state.phase != AlertPhase::Ok
                         || state.firing_notified
                         || state.ended_ms > 0

@@ -516,7 +516,13 @@ pub fn on_sample(
         after.reminder_pending = false;
     }
     let since_ms = after.since_ms(event_ms).or(started_ms);
-    let change = state_change(before, &mut after, kind, since_ms, event_ms, late);
+    let outcome = StepOutcome {
+        kind,
+        since_ms,
+        at_ms: event_ms,
+        late,
+    };
+    let change = state_change(before, &mut after, outcome);
     (after, change)
 }
 
@@ -733,7 +739,13 @@ fn evaluate_last_value(
     let since_ms = after
         .since_ms(before.last_seen_ms)
         .or(before.since_ms(before.last_seen_ms));
-    let change = state_change(before, &mut after, kind, since_ms, now_ms, false);
+    let outcome = StepOutcome {
+        kind,
+        since_ms,
+        at_ms: now_ms,
+        late: false,
+    };
+    let change = state_change(before, &mut after, outcome);
     // The start of `clear_for` is a change of the state even though nobody is notified.
     (change.is_some() || after.clear_since_ms != before.clear_since_ms).then_some((after, change))
 }
@@ -849,15 +861,28 @@ impl EvalStep<'_> {
     }
 }
 
+/// What a step of the state machine has determined, before it is decided who is notified.
+#[derive(Clone, Copy)]
+struct StepOutcome {
+    kind: Option<ChangeKind>,
+    since_ms: Option<u64>,
+    at_ms: u64,
+    /// Whether a late sample caused the step.
+    late: bool,
+}
+
 /// Returns the change to report after a step of the state machine, if there is one.
 fn state_change(
     before: &AlertInstanceState,
     after: &mut AlertInstanceState,
-    kind: Option<ChangeKind>,
-    since_ms: Option<u64>,
-    at_ms: u64,
-    late: bool,
+    outcome: StepOutcome,
 ) -> Option<StateChange> {
+    let StepOutcome {
+        kind,
+        since_ms,
+        at_ms,
+        late,
+    } = outcome;
     let (kind, scope) = route_change(before, after, kind, late)?;
     Some(StateChange {
         kind,
