@@ -257,8 +257,15 @@ pub(crate) async fn start_query(
     }))
 }
 
-/// Returns a query and the position of its command, which is its id. It blocks.
-fn find_query(store: &StoreHandle, id: &str) -> Result<(Job, (u32, u64)), Problem> {
+/// A query and the position of its command, which is its id.
+struct SubmittedQuery {
+    job: Job,
+    partition: PartitionId,
+    offset: Offset,
+}
+
+/// Returns the query with this id. It blocks.
+fn find_query(store: &StoreHandle, id: &str) -> Result<SubmittedQuery, Problem> {
     let missing = || Problem::new(StatusCode::NOT_FOUND, "there is no such query");
     let position = id
         .split_once('-')
@@ -268,7 +275,11 @@ fn find_query(store: &StoreHandle, id: &str) -> Result<(Job, (u32, u64)), Proble
     let payload = read_at(store, COMMANDS, partition, offset)?;
     let command = serde_json::from_slice::<JobCommand>(&payload).ok();
     match command {
-        Some(command) if command.job.name.is_none() => Ok((command.job, (partition, offset))),
+        Some(command) if command.job.name.is_none() => Ok(SubmittedQuery {
+            job: command.job,
+            partition: PartitionId(partition),
+            offset: Offset(offset),
+        }),
         _ => Err(missing()),
     }
 }
@@ -282,18 +293,21 @@ pub(crate) async fn query_status(
     Path(id): Path<String>,
 ) -> Result<Response, Problem> {
     let read = context.read(parse_patterns(&["jobs/#", "$jobs/#"])?, move |store, _| {
-        let (job, (partition, offset)) = find_query(store, &id)?;
-        let partition = PartitionId(partition);
+        let SubmittedQuery {
+            job,
+            partition,
+            offset,
+        } = find_query(store, &id)?;
         let end = store
             .partitions()
             .get(partition)
-            .map_or(Offset(offset), |view| view.end);
+            .map_or(offset, |view| view.end);
 
         let mut last = None;
         let next = store.read_forward(
             &parse_patterns(&[STATUS])?,
             partition,
-            Offset(offset),
+            offset,
             READ_BYTES_MAX,
             &mut |_, record| {
                 let status = serde_json::from_slice::<JobStatus>(record.payload).ok();
@@ -337,7 +351,7 @@ pub(crate) async fn stop_query(
     AuthenticatedStore(store): AuthenticatedStore,
     Path(id): Path<String>,
 ) -> Result<Json<DoneResponse>, Problem> {
-    let (job, _) = aklight_store::run_blocking(|| find_query(&store, &id))?;
-    submit(&store, JobAction::Stop, job).await?;
+    let query = aklight_store::run_blocking(|| find_query(&store, &id))?;
+    submit(&store, JobAction::Stop, query.job).await?;
     Ok(done_response("the query is being stopped"))
 }

@@ -95,25 +95,14 @@ impl ParameterTree {
     fn json_field(name: String, node: Self, action: &str) -> (String, Value) {
         match &*name {
             "Attribute" | "MessageAttribute" | "MessageSystemAttribute" | "Tag" => {
-                let entry = |mut pair: Self| {
-                    let key = pair
-                        .children
-                        .remove("Name")
-                        .or_else(|| pair.children.remove("Key"));
-                    let value = pair.children.remove("Value").unwrap_or_default();
-                    (
-                        key.unwrap_or_default().value,
-                        value.into_json("Value", action),
-                    )
-                };
-
                 let is_lower_case = name == "Tag" && action == "CreateQueue";
                 let name = if is_lower_case {
                     "tags".to_owned()
                 } else {
                     name + "s"
                 };
-                (name, Value::Object(node.into_items().map(entry).collect()))
+                let entries = node.into_items().map(|pair| pair.into_map_entry(action));
+                (name, Value::Object(entries.collect()))
             }
             "AttributeName" | "MessageAttributeName" | "MessageSystemAttributeName" | "TagKey" => (
                 name + "s",
@@ -127,6 +116,19 @@ impl ParameterTree {
             ),
             _ => (name.clone(), node.into_json(&name, action)),
         }
+    }
+
+    /// Returns the key and the value of an attribute or a tag.
+    fn into_map_entry(mut self, action: &str) -> (String, Value) {
+        let key = self
+            .children
+            .remove("Name")
+            .or_else(|| self.children.remove("Key"));
+        let value = self.children.remove("Value").unwrap_or_default();
+        (
+            key.unwrap_or_default().value,
+            value.into_json("Value", action),
+        )
     }
 
     /// Returns the items of a list in the order of their numbers. A single item may have no number.

@@ -223,7 +223,6 @@ fn build(
     count_containers(&mut entities);
 
     let search = query.search.as_deref().unwrap_or_default().trim();
-    let is_reversed = query.reverse == Some(true);
     let (hosts, containers): (Vec<_>, Vec<_>) = entities
         .into_values()
         .partition(|entity| entity.container.is_empty());
@@ -235,15 +234,20 @@ fn build(
         .iter()
         .filter(|container| container.state_level <= StatusLevel::Warning)
         .count();
-    let mut hosts = select(hosts, search, None, false, 0, query.hosts);
-    let mut containers = select(
-        containers,
+    let host_selection = Selection {
         search,
-        query.sort,
-        is_reversed,
-        query.skip.unwrap_or_default(),
-        query.containers,
-    );
+        limit: query.hosts,
+        ..Selection::default()
+    };
+    let container_selection = Selection {
+        search,
+        sort: query.sort,
+        is_reversed: query.reverse == Some(true),
+        skip: query.skip.unwrap_or_default(),
+        limit: query.containers,
+    };
+    let mut hosts = select(hosts, host_selection);
+    let mut containers = select(containers, container_selection);
 
     // The keys keep the order of the selection while the other records are loaded.
     let mut keys = Vec::new();
@@ -409,14 +413,25 @@ fn count_containers(entities: &mut Entities) {
     }
 }
 
-fn select(
-    mut items: Vec<MonitoredEntity>,
-    search: &str,
+/// Which entities a list has, and in which order.
+#[derive(Clone, Copy, Default)]
+struct Selection<'a> {
+    search: &'a str,
+    /// Without an order, the entities with problems come first.
     sort: Option<ContainerOrder>,
     is_reversed: bool,
     skip: usize,
     limit: Option<usize>,
-) -> EntityList {
+}
+
+fn select(mut items: Vec<MonitoredEntity>, selection: Selection<'_>) -> EntityList {
+    let Selection {
+        search,
+        sort,
+        is_reversed,
+        skip,
+        limit,
+    } = selection;
     let total = items.len();
     items.retain(|entity| search.is_empty() || matches(entity, search));
 
@@ -573,14 +588,13 @@ mod tests {
             container("busy", 1, 50),
         ];
         let names = |skip: usize| -> Vec<String> {
-            let list = select(
-                all.clone(),
-                "",
-                Some(ContainerOrder::Cpu),
-                false,
+            let selection = Selection {
+                sort: Some(ContainerOrder::Cpu),
                 skip,
-                Some(2),
-            );
+                limit: Some(2),
+                ..Selection::default()
+            };
+            let list = select(all.clone(), selection);
             assert_eq!(list.total, 3);
             list.items.into_iter().map(|item| item.container).collect()
         };

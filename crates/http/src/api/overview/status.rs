@@ -35,8 +35,12 @@ pub(super) fn is_running(entity: &MonitoredEntity) -> bool {
 /// Sets the state and the levels.
 pub(super) fn evaluate(entity: &mut MonitoredEntity, now_ms: u64) {
     let state_sample: ContainerStateSample = entity.payload("state").unwrap_or_default();
-    let (level, state, detail) = describe(entity, &state_sample, now_ms);
-    entity.state = state.to_owned();
+    let EntityState {
+        level,
+        name,
+        detail,
+    } = describe(entity, &state_sample, now_ms);
+    entity.state = name.to_owned();
     entity.state_level = level;
     entity.detail = detail;
 
@@ -50,12 +54,28 @@ pub(super) fn evaluate(entity: &mut MonitoredEntity, now_ms: u64) {
     entity.level = worst_alert.map_or(level, |worst| worst.min(level));
 }
 
-/// Returns the level of the entity's state, the name of that state, and its details.
+/// The state of a host or a container, apart from its alerts.
+struct EntityState<'a> {
+    level: StatusLevel,
+    name: &'a str,
+    detail: String,
+}
+
+impl<'a> EntityState<'a> {
+    fn new(level: StatusLevel, name: &'a str, detail: String) -> Self {
+        Self {
+            level,
+            name,
+            detail,
+        }
+    }
+}
+
 fn describe<'a>(
     entity: &MonitoredEntity,
     state_sample: &'a ContainerStateSample,
     now_ms: u64,
-) -> (StatusLevel, &'a str, String) {
+) -> EntityState<'a> {
     use StatusLevel::{Critical, Info, Off, Ok, Warning};
 
     let is_host = entity.container.is_empty();
@@ -70,21 +90,21 @@ fn describe<'a>(
         let detail = format!("no data for {}", format_duration(idle_ms - idle_ms % 1000));
         // The containers of a host that is down are not further problems.
         return if is_host {
-            (Critical, "down", detail)
+            EntityState::new(Critical, "down", detail)
         } else {
-            (Off, "stale", detail)
+            EntityState::new(Off, "stale", detail)
         };
     }
 
     if is_host {
         let usage: UsageSample = entity.payload("cost").unwrap_or_default();
         return match usage.engine_error {
-            Some(error) => (
+            Some(error) => EntityState::new(
                 Warning,
                 "up",
                 format!("containers are not monitored: {error}"),
             ),
-            None => (Ok, "up", String::new()),
+            None => EntityState::new(Ok, "up", String::new()),
         };
     }
 
@@ -103,19 +123,23 @@ fn describe<'a>(
         state_sample.state.as_deref(),
         state_sample.health.as_deref(),
     ) {
-        (None, _) => (Off, "unknown", String::new()),
-        (Some("running"), Some(UNHEALTHY)) => (Critical, "unhealthy", "running".to_owned()),
-        (Some("running"), Some("starting")) => (Info, "starting", "running".to_owned()),
-        (Some("running"), Some("healthy")) => (Ok, "healthy", throttled),
-        (Some("running"), _) => (Ok, "running", throttled),
-        (Some("restarting"), _) if is_oom_killed => {
-            (Warning, "restarting", format!("{exit}, OOM-killed"))
+        (None, _) => EntityState::new(Off, "unknown", String::new()),
+        (Some("running"), Some(UNHEALTHY)) => {
+            EntityState::new(Critical, "unhealthy", "running".to_owned())
         }
-        (Some("restarting"), _) => (Warning, "restarting", exit),
-        (Some(state @ ("paused" | "created")), _) => (Off, state, String::new()),
-        _ if is_oom_killed => (Critical, "OOM-killed", exit),
-        (Some(state), _) if state_sample.failed => (Critical, state, exit),
-        (Some(state), _) => (Off, state, exit),
+        (Some("running"), Some("starting")) => {
+            EntityState::new(Info, "starting", "running".to_owned())
+        }
+        (Some("running"), Some("healthy")) => EntityState::new(Ok, "healthy", throttled),
+        (Some("running"), _) => EntityState::new(Ok, "running", throttled),
+        (Some("restarting"), _) if is_oom_killed => {
+            EntityState::new(Warning, "restarting", format!("{exit}, OOM-killed"))
+        }
+        (Some("restarting"), _) => EntityState::new(Warning, "restarting", exit),
+        (Some(state @ ("paused" | "created")), _) => EntityState::new(Off, state, String::new()),
+        _ if is_oom_killed => EntityState::new(Critical, "OOM-killed", exit),
+        (Some(state), _) if state_sample.failed => EntityState::new(Critical, state, exit),
+        (Some(state), _) => EntityState::new(Off, state, exit),
     }
 }
 

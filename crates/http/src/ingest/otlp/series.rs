@@ -13,6 +13,7 @@
 //! | a summary | a series for each `quantile`, `…_sum` and `…_count` |
 
 use std::borrow::Cow;
+use std::ops::Range;
 
 use aklight_common::histogram::{BUCKETS_MAX, EXPONENTIAL_SCHEMAS, Histogram};
 use aklight_common::labels::NAME;
@@ -94,7 +95,7 @@ struct PointContext<'a> {
     name: &'a str,
     labels: Labels<'a>,
     /// The start and the end of the point's period, in Unix nanoseconds.
-    period_ns: (u64, u64),
+    period_ns: Range<u64>,
     temporality: AggregationTemporality,
     is_stale: bool,
 }
@@ -149,23 +150,6 @@ pub(super) fn add(
             .join("/");
         let has_id = instance.is_some();
 
-        let is_promoted = |attribute: &&KeyValue| {
-            let has_prefix = |prefixes: &str| {
-                prefixes
-                    .split(' ')
-                    .any(|prefix| attribute.key.starts_with(prefix))
-            };
-            let is_known = if has_id {
-                has_prefix(LOCATION_PREFIXES)
-            } else {
-                INSTANCE_ATTRIBUTES.contains(&&*attribute.key)
-            };
-            !is_known
-                && !IDENTITY_KEYS.contains(&&*attribute.key)
-                && !has_prefix(DESCRIPTIVE_PREFIXES)
-                && to_text(attribute).len() <= PROMOTED_BYTES_MAX
-        };
-
         let instance = instance.unwrap_or_else(|| {
             INSTANCE_ATTRIBUTES
                 .into_iter()
@@ -182,7 +166,10 @@ pub(super) fn add(
         .filter(|(_, text)| !text.is_empty())
         .collect();
 
-        let inherited = to_labels(attributes.iter().filter(is_promoted));
+        let promoted = attributes
+            .iter()
+            .filter(|attribute| is_promoted(attribute, has_id));
+        let inherited = to_labels(promoted);
         let mut converter = ResourceConverter {
             batch,
             request: context,
@@ -196,6 +183,25 @@ pub(super) fn add(
         ordinal = converter.ordinal;
     }
     Ok(())
+}
+
+/// Whether an attribute of a resource becomes a label of all its series. `has_id` is whether the resource has a
+/// `service.instance.id`.
+fn is_promoted(attribute: &KeyValue, has_id: bool) -> bool {
+    let has_prefix = |prefixes: &str| {
+        prefixes
+            .split(' ')
+            .any(|prefix| attribute.key.starts_with(prefix))
+    };
+    let is_implied_by_instance = if has_id {
+        has_prefix(LOCATION_PREFIXES)
+    } else {
+        INSTANCE_ATTRIBUTES.contains(&&*attribute.key)
+    };
+    !is_implied_by_instance
+        && !IDENTITY_KEYS.contains(&&*attribute.key)
+        && !has_prefix(DESCRIPTIVE_PREFIXES)
+        && to_text(attribute).len() <= PROMOTED_BYTES_MAX
 }
 
 /// Returns the labels that all samples of a point have: its own, the inherited ones that it does not override, and
@@ -386,7 +392,7 @@ impl<'a> ResourceConverter<'a> {
                 for point in data_points {
                     let context = context(
                         &point.attributes,
-                        (point.start_time_unix_nano, point.time_unix_nano),
+                        point.start_time_unix_nano..point.time_unix_nano,
                         point.flags,
                     );
                     let value = point.value.map(|value| match value {
@@ -413,7 +419,7 @@ impl<'a> ResourceConverter<'a> {
 
                     let context = context(
                         &point.attributes,
-                        (point.start_time_unix_nano, point.time_unix_nano),
+                        point.start_time_unix_nano..point.time_unix_nano,
                         point.flags,
                     );
                     self.add_histogram_point(&context, point)?;
@@ -423,7 +429,7 @@ impl<'a> ResourceConverter<'a> {
                 for point in &histogram.data_points {
                     let context = context(
                         &point.attributes,
-                        (point.start_time_unix_nano, point.time_unix_nano),
+                        point.start_time_unix_nano..point.time_unix_nano,
                         point.flags,
                     );
                     self.add_point(&context, [PointSample::new("", to_native(point).into())])?;
@@ -431,8 +437,7 @@ impl<'a> ResourceConverter<'a> {
             }
             Data::Summary(summary) => {
                 for point in &summary.data_points {
-                    let context =
-                        context(&point.attributes, (0, point.time_unix_nano), point.flags);
+                    let context = context(&point.attributes, 0..point.time_unix_nano, point.flags);
                     self.add_summary_point(&context, point)?;
                 }
             }
@@ -498,12 +503,12 @@ impl<'a> ResourceConverter<'a> {
     ) -> Result<(), Problem> {
         let PointContext {
             name,
-            period_ns,
             temporality,
             is_stale,
             ..
         } = *context;
-        let (start_ns, end_ns) = period_ns;
+        let start_ns = context.period_ns.start;
+        let end_ns = context.period_ns.end;
         self.ordinal += 1;
         self.newest_ns = self.newest_ns.max(end_ns);
 
@@ -544,7 +549,7 @@ impl<'a> ResourceConverter<'a> {
             return Ok(());
         }
 
-        let delta = (temporality == AggregationTemporality::Delta).then_some(period_ns);
+        let delta = (temporality == AggregationTemporality::Delta).then_some((start_ns, end_ns));
         // A delta without a value adds nothing to its total.
         if delta.is_some() && is_stale {
             return Ok(());
@@ -601,7 +606,7 @@ impl<'a> ResourceConverter<'a> {
         let context = PointContext {
             name,
             labels,
-            period_ns: (0, self.newest_ns),
+            period_ns: 0..self.newest_ns,
             temporality: AggregationTemporality::Unspecified,
             is_stale: false,
         };
