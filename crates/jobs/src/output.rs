@@ -107,15 +107,24 @@ pub fn printable(text: &str) -> String {
     text.replace(|c| c != '\n' && is_control_char(c), "\u{fffd}")
 }
 
-/// Splits text into one payload for each line. In CSV, a line break between quotes does not end the line.
-pub fn split_records(lines: &[u8], is_csv: bool) -> Vec<&[u8]> {
+/// Which line breaks end a row.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RowSyntax {
+    /// Every line break ends a row.
+    Lines,
+    /// A line break between quotes does not end a row.
+    Csv,
+}
+
+/// Splits text into one payload for each row.
+pub fn split_records(lines: &[u8], syntax: RowSyntax) -> Vec<&[u8]> {
     let Some(lines) = lines.strip_suffix(b"\n") else {
         return Vec::new();
     };
 
     let mut is_quoted = false;
     let ends_row = |byte: &u8| {
-        if is_csv && *byte == b'"' {
+        if syntax == RowSyntax::Csv && *byte == b'"' {
             is_quoted = !is_quoted;
         }
         *byte == b'\n' && !is_quoted
@@ -131,10 +140,10 @@ mod tests {
     fn a_line_break_in_a_field_of_csv_does_not_end_the_record() {
         let lines = b"1,\"a\n\"\"b\"\n\n2,c\n";
         assert_eq!(
-            split_records(lines, true),
+            split_records(lines, RowSyntax::Csv),
             [&b"1,\"a\n\"\"b\""[..], b"", b"2,c"]
         );
-        assert_eq!(split_records(lines, false).len(), 4);
-        assert!(split_records(b"", true).is_empty());
+        assert_eq!(split_records(lines, RowSyntax::Lines).len(), 4);
+        assert!(split_records(b"", RowSyntax::Csv).is_empty());
     }
 }

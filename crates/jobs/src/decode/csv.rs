@@ -46,19 +46,9 @@ impl CsvOpener {
         let all_columns = source.table_schema().file_schema().clone();
         let texts = as_texts(&all_columns);
 
-        let text_source = |has_header| {
-            CsvSource::new(texts.clone()).with_csv_options(CsvOptions {
-                has_header: Some(has_header),
-                delimiter: source.delimiter(),
-                quote: source.quote(),
-                terminator: source.terminator(),
-                escape: source.escape(),
-                comment: source.comment(),
-                truncated_rows: Some(source.truncate_rows()),
-                ..CsvOptions::default()
-            })
-        };
-        let rows = text_source(source.has_header())
+        let options = options_of(source);
+        let rows = CsvSource::new(texts.clone())
+            .with_csv_options(options.clone())
             .try_pushdown_projection(&ProjectionExprs::from_indices(columns, &texts))?
             .ok_or_else(|| internal_datafusion_err!("the columns of CSV cannot be selected"))?;
 
@@ -69,7 +59,12 @@ impl CsvOpener {
         };
         let rows = opener(&*rows, batch_rows)?;
         let header = if source.has_header() {
-            Some(opener(&text_source(false), 1)?)
+            let header_as_row = CsvOptions {
+                has_header: Some(false),
+                ..options
+            };
+            let lines = CsvSource::new(texts).with_csv_options(header_as_row);
+            Some(opener(&lines, 1)?)
         } else {
             None
         };
@@ -79,6 +74,20 @@ impl CsvOpener {
             schema: all_columns.project(columns)?.into(),
             all_columns,
         })
+    }
+}
+
+/// Returns the options of `source` that determine how a file is divided into rows and fields.
+fn options_of(source: &CsvSource) -> CsvOptions {
+    CsvOptions {
+        has_header: Some(source.has_header()),
+        delimiter: source.delimiter(),
+        quote: source.quote(),
+        terminator: source.terminator(),
+        escape: source.escape(),
+        comment: source.comment(),
+        truncated_rows: Some(source.truncate_rows()),
+        ..CsvOptions::default()
     }
 }
 
@@ -111,14 +120,21 @@ impl FileOpener for CsvOpener {
 #[derive(Clone)]
 pub struct CsvRecordDecoder {
     format: Format,
-    /// The delimiter and the quote, unless the table has an escape character.
-    plain_quoting: Option<(u8, u8)>,
+    /// `None` if the table has an escape character.
+    plain_quoting: Option<PlainQuoting>,
     terminator: u8,
     texts: SchemaRef,
     columns: Vec<usize>,
     /// The selected columns.
     schema: SchemaRef,
     batch_rows: usize,
+}
+
+/// The characters that begin and end a quoted field in CSV without an escape character.
+#[derive(Clone, Copy)]
+struct PlainQuoting {
+    delimiter: u8,
+    quote: u8,
 }
 
 impl CsvRecordDecoder {
@@ -141,10 +157,10 @@ impl CsvRecordDecoder {
         let all_columns = source.table_schema().file_schema();
         Ok(Self {
             format,
-            plain_quoting: source
-                .escape()
-                .is_none()
-                .then_some((source.delimiter(), source.quote())),
+            plain_quoting: source.escape().is_none().then_some(PlainQuoting {
+                delimiter: source.delimiter(),
+                quote: source.quote(),
+            }),
             terminator: source.terminator().unwrap_or(b'\n'),
             texts: as_texts(all_columns),
             columns: columns.to_vec(),
@@ -163,7 +179,7 @@ impl CsvRecordDecoder {
             // Later records would become a part of the quoted field.
             if self
                 .plain_quoting
-                .is_some_and(|(delimiter, quote)| is_quote_open(payload, delimiter, quote))
+                .is_some_and(|quoting| is_quote_open(payload, quoting))
             {
                 return exec_err!("a quoted field is not closed");
             }
@@ -189,7 +205,8 @@ fn as_texts(columns: &Schema) -> SchemaRef {
 }
 
 /// Whether CSV ends within a quoted field. A quote in the middle of another field is an ordinary character.
-fn is_quote_open(csv: &[u8], delimiter: u8, quote: u8) -> bool {
+fn is_quote_open(csv: &[u8], quoting: PlainQuoting) -> bool {
+    let PlainQuoting { delimiter, quote } = quoting;
     let mut last_closing = None;
     let mut is_open = false;
     for position in memchr::memchr_iter(quote, csv) {
@@ -312,11 +329,15 @@ mod tests {
 
     #[test]
     fn only_a_quote_that_begins_a_field_can_stay_open() {
+        let quoting = PlainQuoting {
+            delimiter: b',',
+            quote: b'\'',
+        };
         for open in ["1,'a", "'", "1,'a''b", "5' disk,'a,b"] {
-            assert!(is_quote_open(open.as_bytes(), b',', b'\''), "{open}");
+            assert!(is_quote_open(open.as_bytes(), quoting), "{open}");
         }
         for closed in ["1,a", "1,'a'", "'a''b',''", "5' disk,1"] {
-            assert!(!is_quote_open(closed.as_bytes(), b',', b'\''), "{closed}");
+            assert!(!is_quote_open(closed.as_bytes(), quoting), "{closed}");
         }
     }
 }

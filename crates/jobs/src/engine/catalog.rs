@@ -26,7 +26,7 @@ use super::limits::NESTED_TYPES_MAX;
 use super::session::Session;
 use super::{dialect, inference};
 use crate::decode::split_compression;
-use crate::log::{PayloadFormat, TopicTable, builtin};
+use crate::log::{PayloadFormat, RecordScope, TopicTable, builtin};
 
 /// To infer the columns of a JSON table, up to this many records are read from each partition.
 const SAMPLE_RECORDS: u64 = 1_000;
@@ -220,7 +220,7 @@ impl Session {
             encoding,
             schema: schema.into(),
             snapshot: self.snapshot.clone(),
-            only_new: false,
+            scope: RecordScope::All,
             skips_invalid,
         }))
     }
@@ -342,7 +342,7 @@ impl Session {
     /// Returns the JSON objects among the first records of each partition.
     async fn sample_objects(&self, pattern: Pattern) -> Result<Vec<serde_json::Value>> {
         let mut objects = Vec::new();
-        for (id, offsets) in self.snapshot.offsets(&pattern, false).await? {
+        for (id, offsets) in self.snapshot.offsets(&pattern, RecordScope::All).await? {
             let request = FetchRequest {
                 pattern: pattern.clone(),
                 offset: Offset(offsets.start),

@@ -65,7 +65,15 @@ fn count_nested_types(tokens: &[Token]) -> usize {
     let parses_strings = tokens.iter().any(
         |token| matches!(token, Token::Word(word) if word.value.to_lowercase().starts_with("arrow_")),
     );
-    let levels = |pair: &[&Token]| match pair {
+    tokens
+        .windows(2)
+        .map(|pair| added_levels(pair, parses_strings))
+        .sum()
+}
+
+/// Returns how many levels of nested types two adjacent tokens may add.
+fn added_levels(pair: &[&Token], parses_strings: bool) -> usize {
+    match pair {
         [Token::RBracket, Token::LBracket] => 1,
         [Token::Word(word), Token::Lt]
             if matches!(word.keyword, Keyword::ARRAY | Keyword::STRUCT) =>
@@ -76,8 +84,7 @@ fn count_nested_types(tokens: &[Token]) -> usize {
             token.to_string().matches('(').count()
         }
         _ => 0,
-    };
-    tokens.windows(2).map(levels).sum()
+    }
 }
 
 /// Checks a statement before it is planned.

@@ -19,7 +19,7 @@ use futures::StreamExt;
 
 use super::{Engine, limits};
 use crate::decode::InvalidRecords;
-use crate::log::{LogSnapshot, TopicTable};
+use crate::log::{LogSnapshot, RecordScope, TopicTable};
 
 /// The tables, functions and settings of one run.
 pub struct Session {
@@ -177,7 +177,7 @@ impl Session {
             .downcast_ref::<TopicTable>()
             .context("from must name a table over topics")?;
         let new_records = TopicTable {
-            only_new: true,
+            scope: RecordScope::New,
             ..table.clone()
         };
         self.context.register_table("new", Arc::new(new_records))?;

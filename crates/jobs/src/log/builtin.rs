@@ -10,7 +10,7 @@ use anyhow::Result;
 use datafusion::arrow::datatypes::{DataType, Field, Schema, TimeUnit};
 use serde_json::{Map, Value};
 
-use super::snapshot::LogSnapshot;
+use super::snapshot::{LogSnapshot, RecordScope};
 use super::split::flatten_series_sample;
 use super::table::{PayloadFormat, TopicTable};
 
@@ -128,7 +128,7 @@ pub async fn table(name: &str, snapshot: &Arc<LogSnapshot>) -> Result<Option<Top
         encoding: PayloadFormat::Samples,
         schema: Arc::new(Schema::new(columns)),
         snapshot: snapshot.clone(),
-        only_new: false,
+        scope: RecordScope::All,
         skips_invalid: false,
     }))
 }

@@ -13,7 +13,7 @@ mod split;
 mod store;
 mod table;
 
-pub use snapshot::{LogSnapshot, OffsetWindow};
+pub use snapshot::{LogSnapshot, OffsetWindow, PartitionScan, RecordScope};
 pub use split::{FramedRecord, LineFormat, LogSplit, SplitRange};
 pub use store::{LOG_URL, LogStore};
 pub use table::{PayloadFormat, TopicTable};

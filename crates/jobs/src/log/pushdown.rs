@@ -48,22 +48,12 @@ pub fn select_topics(
     let are_series = candidates
         .iter()
         .all(|(topic, _)| series::parts(topic.as_str()).is_some());
-    let is_constant = |name: &str| match name {
-        "topic" | "producer" | "container" => true,
-        "unit" | "type" | "histogram" => false,
-        _ => {
-            are_series
-                && schema
-                    .field_with_name(name)
-                    .is_ok_and(|field| *field.data_type() == DataType::Utf8)
-        }
-    };
     let is_usable = |filter: &&Expr| {
         !filter.is_volatile()
             && filter
                 .column_refs()
                 .iter()
-                .all(|column| is_constant(&column.name))
+                .all(|column| is_constant(schema, &column.name, are_series))
     };
     let usable = filters
         .iter()
@@ -86,27 +76,10 @@ pub fn select_topics(
         .cloned()
         .collect();
 
-    let column = |name: &str| -> ArrayRef {
-        let value = |(topic, row): &(Topic, Vec<u8>)| {
-            let TopicColumns {
-                topic,
-                producer,
-                container,
-            } = TopicColumns::from_topic(topic.as_str());
-            match name {
-                "topic" => Some(topic.to_owned()),
-                "producer" => producer.map(str::to_owned),
-                "container" => container.map(str::to_owned),
-                _ => flatten_series_sample(row)
-                    .get(name)?
-                    .as_str()
-                    .map(str::to_owned),
-            }
-        };
-        Arc::new(candidates.iter().map(value).collect::<StringArray>())
-    };
-
-    let columns = fields.iter().map(|field| column(field.name())).collect();
+    let columns = fields
+        .iter()
+        .map(|field| constant_column(candidates, field.name()))
+        .collect();
     let options = RecordBatchOptions::new().with_row_count(Some(candidates.len()));
     let batch =
         RecordBatch::try_new_with_options(Arc::new(Schema::new(fields)), columns, &options)?;
@@ -117,6 +90,41 @@ pub fn select_topics(
         .iter()
         .map(|passes| passes == Some(true))
         .collect())
+}
+
+/// Whether the column `name` has the same value in all rows of a topic.
+fn is_constant(schema: &Schema, name: &str, are_series: bool) -> bool {
+    match name {
+        "topic" | "producer" | "container" => true,
+        "unit" | "type" | "histogram" => false,
+        _ => {
+            are_series
+                && schema
+                    .field_with_name(name)
+                    .is_ok_and(|field| *field.data_type() == DataType::Utf8)
+        }
+    }
+}
+
+/// Returns the value of the constant column `name` for each candidate.
+fn constant_column(candidates: &[(Topic, Vec<u8>)], name: &str) -> ArrayRef {
+    let values = candidates
+        .iter()
+        .map(|(topic, row)| constant_value(topic, row, name));
+    Arc::new(values.collect::<StringArray>())
+}
+
+fn constant_value(topic: &Topic, row: &[u8], name: &str) -> Option<String> {
+    let columns = TopicColumns::from_topic(topic.as_str());
+    match name {
+        "topic" => Some(columns.topic.to_owned()),
+        "producer" => columns.producer.map(str::to_owned),
+        "container" => columns.container.map(str::to_owned),
+        _ => flatten_series_sample(row)
+            .get(name)?
+            .as_str()
+            .map(str::to_owned),
+    }
 }
 
 /// Returns patterns that match `topics`, and only topics of `pattern`. No topic matches two of them.

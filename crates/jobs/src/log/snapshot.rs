@@ -32,6 +32,22 @@ pub struct OffsetWindow {
     pub to: PartitionOffsets,
 }
 
+/// Which of the records before a run's end offsets are read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RecordScope {
+    /// All records that are still stored.
+    All,
+    /// Only the records that were added since the job's previous run.
+    New,
+}
+
+/// The records of some topics in a range of offsets of one partition.
+pub struct PartitionScan {
+    pub pattern: Pattern,
+    pub partition: PartitionId,
+    pub offsets: Range<u64>,
+}
+
 /// A view of the log with fixed end offsets, so that all tables of one run read up to the same point.
 #[derive(Debug)]
 pub struct LogSnapshot {
@@ -53,16 +69,15 @@ impl LogSnapshot {
         }
     }
 
-    /// Returns the range of offsets to read in each partition that may hold records for `pattern`. If `only_new` is
-    /// set, a range begins where the previous run ended, and otherwise at the oldest stored record.
+    /// Returns the range of offsets to read in each partition that may hold records for `pattern`.
     pub async fn offsets(
         &self,
         pattern: &Pattern,
-        only_new: bool,
+        scope: RecordScope,
     ) -> Result<Vec<(PartitionId, Range<u64>)>> {
         let ends = self.ends().await?;
         let partitions = self.pool.partitions_for(pattern).await?;
-        let from = if only_new && !self.window.from.is_empty() {
+        let from = if scope == RecordScope::New && !self.window.from.is_empty() {
             Some(&self.window.from)
         } else {
             None
@@ -127,17 +142,17 @@ impl LogSnapshot {
     pub fn assign_splits(
         &self,
         format: LineFormat,
-        ranges: &[(Pattern, PartitionId, Range<u64>)],
+        scans: &[PartitionScan],
         tasks: usize,
     ) -> Vec<Vec<LogSplit>> {
         let parts_max = tasks as u64 * SPLITS_PER_TASK;
         let mut splits = Vec::new();
-        for (pattern, partition, offsets) in ranges {
-            for offsets in split_range(offsets.clone(), SPLIT_OFFSETS_MIN, parts_max) {
+        for scan in scans {
+            for offsets in split_range(scan.offsets.clone(), SPLIT_OFFSETS_MIN, parts_max) {
                 splits.push(LogSplit {
                     format,
-                    pattern: pattern.clone(),
-                    range: SplitRange::Offsets(*partition, offsets),
+                    pattern: scan.pattern.clone(),
+                    range: SplitRange::Offsets(scan.partition, offsets),
                     account: self.pool.restriction().map(str::to_owned),
                 });
             }

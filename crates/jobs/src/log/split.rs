@@ -149,18 +149,20 @@ pub struct FramedRecord<'a> {
 impl<'a> FramedRecord<'a> {
     /// Returns the records that [`LineFormat::write`] has appended to a chunk.
     pub fn parse_all(mut chunk: &'a [u8]) -> Vec<Self> {
-        let parse = || {
-            let offset = chunk.try_get_u64_le().ok()?;
-            let topic_bytes = chunk.try_get_u64_le().ok()?;
-            let lines_bytes = chunk.try_get_u64_le().ok()?;
-            let topic = std::str::from_utf8(chunk.split_off(..topic_bytes as usize)?).ok()?;
-            Some(Self {
-                offset: Offset(offset),
-                topic,
-                lines: chunk.split_off(..lines_bytes as usize)?,
-            })
-        };
-        std::iter::from_fn(parse).collect()
+        std::iter::from_fn(|| Self::parse_next(&mut chunk)).collect()
+    }
+
+    /// Removes the first frame from `chunk` and returns it.
+    fn parse_next(chunk: &mut &'a [u8]) -> Option<Self> {
+        let offset = chunk.try_get_u64_le().ok()?;
+        let topic_bytes = chunk.try_get_u64_le().ok()?;
+        let lines_bytes = chunk.try_get_u64_le().ok()?;
+        let topic = std::str::from_utf8(chunk.split_off(..topic_bytes as usize)?).ok()?;
+        Some(Self {
+            offset: Offset(offset),
+            topic,
+            lines: chunk.split_off(..lines_bytes as usize)?,
+        })
     }
 }
 
@@ -224,21 +226,30 @@ fn write_scrape(out: &mut Vec<u8>, topic: &str, payload: &[u8]) {
     let Some(record) = SeriesRecord::parse(topic, payload) else {
         return;
     };
-    let to_row = |(field, value): (&str, Option<&sample::Value>)| {
-        let labels: Labels = record.labels(field)?;
-        let metadata = series::family_names(labels.get(NAME))
-            .find_map(|name| record.header.metadata.get(name));
-        let payload = series::sample_payload(
-            &labels,
-            record.header.ts?,
-            value?,
-            &metadata.cloned().unwrap_or_default(),
-        );
-        Some((series::series_topic(&labels), payload))
-    };
-    for (topic, payload) in record.samples().filter_map(to_row) {
+    let rows = record
+        .samples()
+        .filter_map(|(field, value)| scrape_row(&record, field, value));
+    for (topic, payload) in rows {
         write_series_sample(out, &topic, &payload);
     }
+}
+
+/// Returns the topic and the payload that one sample of a scrape has in the series store.
+fn scrape_row(
+    record: &SeriesRecord,
+    field: &str,
+    value: Option<&sample::Value>,
+) -> Option<(String, Vec<u8>)> {
+    let labels: Labels = record.labels(field)?;
+    let metadata =
+        series::family_names(labels.get(NAME)).find_map(|name| record.header.metadata.get(name));
+    let payload = series::sample_payload(
+        &labels,
+        record.header.ts?,
+        value?,
+        &metadata.cloned().unwrap_or_default(),
+    );
+    Some((series::series_topic(&labels), payload))
 }
 
 /// Ends a line with the [`TopicColumns`] and `time`.

@@ -19,7 +19,7 @@ use datafusion::logical_expr::{Expr, TableProviderFilterPushDown, TableType};
 use datafusion::physical_plan::ExecutionPlan;
 
 use super::pushdown;
-use super::snapshot::LogSnapshot;
+use super::snapshot::{LogSnapshot, PartitionScan, RecordScope};
 use super::split::{LineFormat, LogSplit};
 use super::store::{LOG_URL, LogStore};
 use crate::failure;
@@ -48,8 +48,7 @@ pub struct TopicTable {
     pub schema: SchemaRef,
     /// The view of the log, which determines the offsets that are read.
     pub snapshot: Arc<LogSnapshot>,
-    /// Whether the table holds only the records that were added since the job's previous run.
-    pub only_new: bool,
+    pub scope: RecordScope,
     /// Whether records that do not fit the columns are left out.
     pub skips_invalid: bool,
 }
@@ -66,15 +65,18 @@ impl TopicTable {
             .patterns
             .iter()
             .all(|pattern| pattern.as_str().starts_with("metrics/"));
-        if matches!(self.encoding, PayloadFormat::Samples) && is_metrics && !self.only_new {
+        if matches!(self.encoding, PayloadFormat::Samples)
+            && is_metrics
+            && self.scope == RecordScope::All
+        {
             return self.plan_series_tasks(state, filters).await;
         }
 
         let pool = &self.snapshot.pool;
-        let mut ranges = Vec::new();
+        let mut scans = Vec::new();
         let mut records = 0;
         for pattern in &self.patterns {
-            let offsets = self.snapshot.offsets(pattern, self.only_new).await?;
+            let offsets = self.snapshot.offsets(pattern, self.scope).await?;
             let mut topics = pool.topics(pattern).await?;
             let mut patterns = vec![pattern.clone()];
 
@@ -96,17 +98,17 @@ impl TopicTable {
             records += topics.iter().map(|topic| topic.records).sum::<u64>();
             let offsets = pushdown::prune_offsets(pool, filters, &topics, offsets).await?;
             for pattern in patterns {
-                ranges.extend(
-                    offsets
-                        .iter()
-                        .map(|(id, range)| (pattern.clone(), *id, range.clone())),
-                );
+                scans.extend(offsets.iter().map(|(id, range)| PartitionScan {
+                    pattern: pattern.clone(),
+                    partition: *id,
+                    offsets: range.clone(),
+                }));
             }
         }
 
-        let offsets = ranges
+        let offsets = scans
             .iter()
-            .map(|(.., range)| range.end.saturating_sub(range.start))
+            .map(|scan| scan.offsets.end.saturating_sub(scan.offsets.start))
             .sum();
         let format = match &self.encoding {
             PayloadFormat::Csv(_) | PayloadFormat::Json => LineFormat::Records {
@@ -114,9 +116,9 @@ impl TopicTable {
             },
             PayloadFormat::Samples => LineFormat::Labelled,
         };
-        let tasks =
-            self.snapshot
-                .assign_splits(format, &ranges, state.config().target_partitions());
+        let tasks = self
+            .snapshot
+            .assign_splits(format, &scans, state.config().target_partitions());
         Ok((tasks, records.min(offsets)))
     }
 

@@ -14,7 +14,7 @@ use futures::StreamExt;
 
 use super::map_reduce::MapReduce;
 use crate::engine::{Engine, ExecutionTarget, Query, RunContext};
-use crate::output;
+use crate::output::{self, RowSyntax};
 
 /// The maximum size of a run's output, in bytes. It is held in memory, and staged in the log.
 const OUTPUT_BYTES_MAX: usize = 256 << 20;
@@ -118,7 +118,10 @@ async fn run_programs(
     let is_into_topic = matches!(job.into, OutputTarget::Topic(_));
     let original = if is_into_topic { repeated } else { None };
     let published = read_carried_state(engine, job, original).await?;
-    let lines = subtract(&result.lines, &output::split_records(&published, false));
+    let lines = subtract(
+        &result.lines,
+        &output::split_records(&published, RowSyntax::Lines),
+    );
 
     let carried_state = if is_into_topic && !result.dead_letters.is_empty() {
         [published, join_lines(&lines)].concat()

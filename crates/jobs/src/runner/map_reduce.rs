@@ -18,7 +18,7 @@ use futures::TryStreamExt;
 
 use crate::engine::{Engine, ExecutionTarget, RunContext, Session, catalog};
 use crate::failure::TEMPORARY;
-use crate::log::{LOG_URL, LineFormat, LogSplit};
+use crate::log::{LOG_URL, LineFormat, LogSplit, PartitionScan, RecordScope};
 use crate::programs::{
     DEAD_LETTERS_MAX, ProgramDir, ProgramExec, ProgramRole, ProgramStep, TaskEvent,
 };
@@ -151,14 +151,18 @@ impl MapReduce<'_> {
         match OutputTarget::from_location(self.from) {
             OutputTarget::Topic(topics) => {
                 let pattern = catalog::pattern_of(&topics).context("from")?;
-                let offsets = session.snapshot.offsets(&pattern, true).await?;
-                let ranges: Vec<_> = offsets
+                let offsets = session.snapshot.offsets(&pattern, RecordScope::New).await?;
+                let scans: Vec<_> = offsets
                     .into_iter()
-                    .map(|(id, offsets)| (pattern.clone(), id, offsets))
+                    .map(|(partition, offsets)| PartitionScan {
+                        pattern: pattern.clone(),
+                        partition,
+                        offsets,
+                    })
                     .collect();
                 let assigned = session
                     .snapshot
-                    .assign_splits(LineFormat::Plain, &ranges, tasks);
+                    .assign_splits(LineFormat::Plain, &scans, tasks);
                 let url = |split: LogSplit| format!("{LOG_URL}/{}", split.path());
                 Ok(assigned
                     .into_iter()

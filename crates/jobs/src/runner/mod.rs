@@ -472,7 +472,12 @@ impl JobRunner {
     fn split_records<'a>(&self, bytes: &'a [u8]) -> Vec<&'a [u8]> {
         let is_csv =
             matches!(self.job.work, Computation::Sql { .. }) && self.job.format == RowFormat::Csv;
-        output::split_records(bytes, is_csv)
+        let syntax = if is_csv {
+            output::RowSyntax::Csv
+        } else {
+            output::RowSyntax::Lines
+        };
+        output::split_records(bytes, syntax)
     }
 
     /// Copies the output of a commit to the job's target. It is idempotent.
