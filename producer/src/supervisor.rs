@@ -46,6 +46,7 @@ use crate::host::{ClockReading, FsRoot};
 use crate::outbox::Outbox;
 use crate::pipeline::RecordPipeline;
 use crate::producer_id;
+use crate::sample::Sample;
 use crate::spool::{Spool, SpoolError};
 use crate::ticker::{Ticker, round_up_to_ticks};
 

@@ -393,8 +393,14 @@ mod tests {
         let path = |name: &str| dir.path().join(name);
         fs::write(path("aside"), "old").expect("a file");
         let moved = [
-            (path("here"), path("aside")),
-            (path("other"), path("missing")),
+            MovedFile {
+                from: path("here"),
+                to: path("aside"),
+            },
+            MovedFile {
+                from: path("other"),
+                to: path("missing"),
+            },
         ];
         assert_eq!(move_back(&moved), 1);
         assert!(path("here").exists() && !path("aside").exists());

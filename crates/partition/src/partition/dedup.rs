@@ -273,6 +273,7 @@ mod tests {
 
     use super::super::sequences::ProducerSequences;
     use super::*;
+    use crate::partition::sequences::SequencedRecord;
 
     fn body(sequences: &[Option<u64>]) -> RecordBatch {
         let mut builder = RecordBatchBuilder::new();
@@ -294,11 +295,11 @@ mod tests {
 
     fn check(stored: &[(u64, u64)], earlier: &[&[u64]], sequences: &[Option<u64>]) -> DedupResult {
         let table = ProducerSequences::default();
-        table.store(
-            stored
-                .iter()
-                .map(|(sequence, offset)| ("p", *sequence, Offset(*offset))),
-        );
+        table.store(stored.iter().map(|(sequence, offset)| SequencedRecord {
+            producer: "p",
+            sequence: *sequence,
+            offset: Offset(*offset),
+        }));
 
         let mut proposals: Vec<(u64, AcceptedSequences)> = Vec::new();
         for (number, sequences) in (0..).zip(earlier) {
@@ -351,7 +352,11 @@ mod tests {
         );
         assert!(deduplicate(&[1, 2]).accepted.has_gapless());
 
-        table.store([(producer.as_str(), 1, Offset(0))].into_iter());
+        table.store(std::iter::once(SequencedRecord {
+            producer: producer.as_str(),
+            sequence: 1,
+            offset: Offset(0),
+        }));
         assert_eq!(
             deduplicate(&[2, 4]).outcomes,
             Some(vec![

@@ -540,7 +540,8 @@ fn count_union(
                 included: selection.included.clone(),
                 excluded,
             };
-            counter.count(partition, &Arc::new(rest), *from, false)?
+            let has_all = false;
+            counter.count(partition, &Arc::new(rest), *from, has_all)?
         };
     }
     Ok(total)
