@@ -34,6 +34,7 @@
 //!
 //! The client supports only Linux. It does not support client certificates, and does not renew tokens.
 
+#[cfg(feature = "admin")]
 mod admin;
 #[doc(hidden)]
 pub mod blocking;
@@ -50,7 +51,6 @@ mod history;
 #[doc(hidden)]
 pub mod job_journal;
 mod login;
-#[cfg(feature = "admin")]
 mod login_error;
 mod offset_for_time;
 mod pipeline;

@@ -162,6 +162,10 @@ impl ConsumerTask {
                 }
                 Ok(positions)
             }
+            ServerMessage::RegistrationRejected(error) if error.is_broker_starting() => {
+                self.report_rejection(error.clone());
+                Err(DisconnectReason::Ended(error))
+            }
             ServerMessage::RegistrationRejected(error) => {
                 let reason = format!("the broker rejected the registration: {error}");
                 self.report_rejection(error);
