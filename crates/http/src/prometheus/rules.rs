@@ -27,7 +27,7 @@ use super::params::RulesParams;
 use super::put;
 use crate::api::readable_pattern;
 
-/// The maximum memory of the records that one request reads for a pattern. It suffices for about 6,000 PromQL rules.
+/// The maximum memory of the records that one request reads for a pattern. It suffices for about 50,000 PromQL rules.
 const BYTES_MAX: usize = 32 << 20;
 
 /// The maximum size of the labels or the annotations of an alert, as JSON. Parsing takes about ten times as much.
@@ -51,20 +51,41 @@ pub(crate) async fn alerts(request: super::PrometheusRequest) -> axum::response:
 
 /// A type into which a request parses the payloads of records.
 trait ListedPayload: DeserializeOwned {
-    /// Estimates the memory of a payload without parsing it. A list of short items takes many times its size.
-    fn memory_bytes(json: &[u8]) -> usize {
+    /// Returns the most memory that parsing a payload can take.
+    fn parsing_bytes(json: &[u8]) -> usize {
         value_bytes(json)
+    }
+
+    /// Returns the memory of the payload's lists. A list of short items takes many times the size of its JSON.
+    fn list_bytes(&self) -> usize;
+}
+
+impl ListedPayload for ConsumerRecord {
+    fn list_bytes(&self) -> usize {
+        size_of_val(self.rule_names.as_slice())
     }
 }
 
-impl ListedPayload for ConsumerRecord {}
-impl ListedPayload for GroupDefinition {}
-impl ListedPayload for GroupStatus {}
+impl ListedPayload for GroupDefinition {
+    fn list_bytes(&self) -> usize {
+        size_of_val(self.rules.as_slice())
+    }
+}
+
+impl ListedPayload for GroupStatus {
+    fn list_bytes(&self) -> usize {
+        size_of_val(self.seconds.as_slice()) + self.errors.len() * size_of::<(usize, String)>()
+    }
+}
 
 impl ListedPayload for ListedAlert {
     /// An alert has no lists, and [`bounded_labels`] limits the parsing of its labels.
-    fn memory_bytes(json: &[u8]) -> usize {
+    fn parsing_bytes(json: &[u8]) -> usize {
         json.len()
+    }
+
+    fn list_bytes(&self) -> usize {
+        0
     }
 }
 
@@ -243,12 +264,12 @@ struct ParsedPayload<T> {
 
 /// Parses a payload, unless it is invalid or could take more than `BYTES_MAX`.
 fn parse_bounded<T: ListedPayload>(json: &[u8]) -> Option<ParsedPayload<T>> {
-    let memory_bytes = T::memory_bytes(json);
-    if memory_bytes > BYTES_MAX {
+    if T::parsing_bytes(json) > BYTES_MAX {
         return None;
     }
 
-    let payload = serde_json::from_slice(json).ok()?;
+    let payload: T = serde_json::from_slice(json).ok()?;
+    let memory_bytes = json.len() + payload.list_bytes();
     Some(ParsedPayload {
         payload,
         memory_bytes,
@@ -617,5 +638,12 @@ mod tests {
         let parsed = parse_bounded::<GroupDefinition>(&json).expect("within the limit");
         assert_eq!(parsed.payload.rules.len(), 1_000);
         assert!(parsed.memory_bytes >= 1_000 * size_of::<RuleDefinition>());
+    }
+
+    #[test]
+    fn an_ignored_field_counts_only_with_its_length() {
+        let json = list("unknown", "{}", 20_000);
+        let parsed = parse_bounded::<GroupDefinition>(&json).expect("within the limit");
+        assert_eq!(parsed.memory_bytes, json.len());
     }
 }
