@@ -109,7 +109,7 @@ fn settings_routes() -> Vec<Route> {
             AllTopics(Write, ACTIONS),
             channel_test::handler
         )
-        .with_class(Messages),
+        .with_class(Interactive),
         post!("/api/alerts/preview", AnyTopic(Read), preview::handler).with_class(Promql),
     ]
 }

@@ -33,8 +33,9 @@ const ONE_CHANNEL_TIMEOUT: Duration = Duration::from_secs(15);
 /// The same for a test of all channels. It is long, because a mail server may scan a message for viruses first.
 const ALL_CHANNELS_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A larger record of a delivery is skipped, because its list could take ten times as much memory.
-const DELIVERY_BYTES_MAX: usize = 1 << 20;
+/// The maximum size of the records of one test together. A real one has a few hundred bytes, but any consumer can write
+/// others, whose lists take ten times their size in memory.
+const DELIVERIES_BYTES_MAX: usize = 1 << 20;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -120,12 +121,20 @@ pub(crate) async fn handler(
         channel,
         expected,
         deliveries: BTreeMap::new(),
+        record_bytes: 0,
     };
     while Instant::now() < deadline && !progress.is_complete() {
         sleep(POLL_INTERVAL).await;
         let mut add = |_, _, record: &Record<'_>| progress.add(record);
         while store.push(&mut subscriptions, &mut add)?.has_more && Instant::now() < deadline {
             tokio::task::yield_now().await;
+        }
+
+        if progress.is_over_limit() {
+            return Err(Problem::new(
+                StatusCode::CONFLICT,
+                "the consumers report too many results of this test: see `aklight alerts deliveries`",
+            ));
         }
     }
     Ok(Json(progress.into_response()))
@@ -139,12 +148,14 @@ struct TestProgress {
     expected: usize,
     /// The newest record of each notification, by its id.
     deliveries: BTreeMap<String, ObservedDelivery>,
+    /// The size of all records of this test so far.
+    record_bytes: usize,
 }
 
 impl TestProgress {
     /// Takes a record of a delivery into account, if it belongs to this test.
     fn add(&mut self, record: &Record<'_>) {
-        if record.payload.len() > DELIVERY_BYTES_MAX {
+        if record.payload.len() > DELIVERIES_BYTES_MAX {
             return;
         }
         let Some(MonitoringTopic::Delivery { consumer, channel }) =
@@ -158,7 +169,12 @@ impl TestProgress {
         let is_first = delivery.topic == topics::ACTIONS
             && delivery.status == Some(DeliveryStatus::Queued)
             && delivery.tested == self.channel;
-        if is_first || self.deliveries.contains_key(&delivery.id) {
+        if !is_first && !self.deliveries.contains_key(&delivery.id) {
+            return;
+        }
+
+        self.record_bytes += record.topic.len() + record.payload.len();
+        if !self.is_over_limit() {
             let id = delivery.id.clone();
             let observed = ObservedDelivery {
                 consumer: consumer.to_owned(),
@@ -167,6 +183,10 @@ impl TestProgress {
             };
             self.deliveries.insert(id, observed);
         }
+    }
+
+    fn is_over_limit(&self) -> bool {
+        self.record_bytes > DELIVERIES_BYTES_MAX
     }
 
     fn is_complete(&self) -> bool {
@@ -214,5 +234,39 @@ impl ObservedDelivery {
             status: record.status.map_or("", DeliveryStatus::as_str).to_owned(),
             reason: record.reason,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_test_keeps_a_limited_amount_of_records() {
+        let mut progress = TestProgress {
+            channel: None,
+            expected: 1,
+            deliveries: BTreeMap::new(),
+            record_bytes: 0,
+        };
+        let topic = MonitoringTopic::Delivery {
+            consumer: "c1",
+            channel: "webhook",
+        }
+        .to_string();
+
+        for number in 0..10 {
+            let delivery = DeliveryRecord {
+                id: number.to_string(),
+                topic: topics::ACTIONS.to_owned(),
+                status: Some(DeliveryStatus::Queued),
+                to: Some("x".repeat(DELIVERIES_BYTES_MAX / 4)),
+                ..DeliveryRecord::default()
+            };
+            progress.add(&Record::new(&topic, b"", delivery.to_json().as_bytes()));
+        }
+
+        assert!(progress.is_over_limit());
+        assert_eq!(progress.deliveries.len(), 3);
     }
 }
