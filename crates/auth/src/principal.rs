@@ -23,7 +23,7 @@ use crate::state::{AuthState, Identity};
 /// How often [`Principal::revoked`] checks whether a token has expired. It polls because the system clock may be set.
 const EXPIRY_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long a client is told to wait if it has too many connections. It is short, because one may close at any time.
+/// How long a client should wait if it has too many connections. It is short, because one may close at any time.
 const CONNECT_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The client that makes a request. Only the [`Authenticator`](crate::Authenticator) creates one.
