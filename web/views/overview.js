@@ -59,7 +59,7 @@ const LEVEL_NAMES = {
   critical: 'critical',
   warning: 'with warnings',
   info: 'starting or with notices',
-  ok: 'running',
+  ok: 'without problems',
   off: 'not running',
 };
 

@@ -16,6 +16,7 @@ use aklight_cli_support::connect::{BrokerListArgs, block_on};
 use aklight_cli_support::consumer_status::{ConsumerInfo, fetch_consumers, format_mute};
 use aklight_cli_support::output::{Format, Output, OutputArgs, printable};
 use aklight_client::Message;
+use aklight_common::clock::{Clock as _, SystemClock};
 use aklight_common::{Pattern, Topic};
 use aklight_consumer::RetryArgs;
 use aklight_protocol::api::Severity;
@@ -125,9 +126,10 @@ async fn list(args: &ListArgs) -> anyhow::Result<()> {
     consumers.retain(|consumer| !consumer.forgotten);
     alerts.sort_by_key(|alert| alert.record.since);
 
+    let now_ms = SystemClock::new().wall_ms();
     let rows: Vec<_> = alerts
         .iter()
-        .map(|alert| alert_row(&alert.record, &consumers))
+        .map(|alert| alert_row(&alert.record, &consumers, now_ms))
         .collect();
     let header = [
         "STATE", "SEVERITY", "RULE", "TOPIC", "VALUE", "LIMIT", "SINCE", "HANDLED",
@@ -147,7 +149,7 @@ async fn list(args: &ListArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn alert_row(alert: &AlertRecord, consumers: &[ConsumerInfo]) -> Vec<String> {
+fn alert_row(alert: &AlertRecord, consumers: &[ConsumerInfo], now_ms: u64) -> Vec<String> {
     vec![
         alert.state.map_or("", AlertState::as_str).to_owned(),
         alert.severity.map_or("", Severity::as_str).to_owned(),
@@ -156,7 +158,7 @@ fn alert_row(alert: &AlertRecord, consumers: &[ConsumerInfo]) -> Vec<String> {
         format_value(alert.value.unwrap_or_default(), &printable(&alert.unit)),
         printable(&alert.limit),
         alert.since.map(format_time).unwrap_or_default(),
-        handling_status(alert, consumers),
+        handling_status(alert, consumers, now_ms),
     ]
 }
 
@@ -181,12 +183,15 @@ fn show_consumers(output: &mut Output, consumers: &[ConsumerInfo]) -> anyhow::Re
 }
 
 /// Describes who acknowledged the alert, until when it is muted, and whether its consumer has stopped running.
-fn handling_status(alert: &AlertRecord, consumers: &[ConsumerInfo]) -> String {
+fn handling_status(alert: &AlertRecord, consumers: &[ConsumerInfo], now_ms: u64) -> String {
     let mut notes = Vec::new();
     if let Some(by) = &alert.acknowledged_by {
         notes.push(format!("by {by}"));
     }
-    if let Some(until) = alert.muted_until {
+    // The end of a mute does not change the record.
+    if let Some(until) = alert.muted_until
+        && until > now_ms
+    {
         notes.push(format!("muted until {}", format_time(until)));
     }
     if consumers
@@ -258,5 +263,20 @@ impl<T: Payload> Stored<T> {
             record: T::from_value(&json)?,
             json,
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_mute_is_shown_only_until_it_ends() {
+        let alert = AlertRecord {
+            muted_until: Some(2_000),
+            ..AlertRecord::default()
+        };
+        assert!(handling_status(&alert, &[], 1_999).starts_with("muted until"));
+        assert_eq!(handling_status(&alert, &[], 2_000), "");
     }
 }

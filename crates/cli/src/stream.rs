@@ -112,7 +112,8 @@ struct AddArgs {
 struct SetArgs {
     #[command(flatten)]
     stream: NameArgs,
-    /// Raise the number of partitions to N. New records of a key may then go to another partition
+    /// Raise the number of partitions to N, without other settings. New records of a key may then go to another
+    /// partition
     // With other settings this would take two requests, of which only the first might succeed.
     #[arg(long, value_name = "N", conflicts_with_all = SETTINGS)]
     partitions: Option<u32>,

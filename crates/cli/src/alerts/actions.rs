@@ -36,6 +36,16 @@ impl ActionArgs {
     fn rule_or_all(&self) -> &str {
         self.rule.as_deref().unwrap_or(ALL_RULES)
     }
+
+    /// Fails if neither a rule nor a container is named, so that a forgotten argument does not suppress every
+    /// notification. `subcommand` is used in the error.
+    fn check_selection(&self, subcommand: &str) -> anyhow::Result<()> {
+        ensure!(
+            self.rule.is_some() || self.container.is_some(),
+            "name a rule, or a container with --container. For all alerts, run: aklight alerts {subcommand} +"
+        );
+        Ok(())
+    }
 }
 
 #[derive(Debug, Args)]
@@ -67,16 +77,13 @@ fn parse_mute_duration(text: &str) -> Result<Duration, String> {
 
 /// Notifies the consumers that a user is handling the matching alerts.
 pub fn acknowledge(args: &ActionArgs) -> anyhow::Result<()> {
+    args.check_selection("ack")?;
     block_on(submit(args, ActionKind::Acknowledge, None, "acknowledged"))
 }
 
 /// Suppresses notifications for the matching alerts for some time.
 pub fn mute(args: &MuteArgs) -> anyhow::Result<()> {
-    // A forgotten argument must not suppress every notification.
-    ensure!(
-        args.action.rule.is_some() || args.action.container.is_some(),
-        "name a rule, or a container with --container. To mute everything, run: aklight alerts mute +"
-    );
+    args.action.check_selection("mute")?;
 
     let for_ms = u64::try_from(args.duration.as_millis()).unwrap_or(u64::MAX);
     let until = SystemClock::new().wall_ms().saturating_add(for_ms);

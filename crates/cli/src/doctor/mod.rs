@@ -14,10 +14,12 @@ use aklight_cli_support::connect::{block_on, is_listening};
 use aklight_cli_support::http::{HttpArgs, HttpSession};
 use aklight_cli_support::login;
 use aklight_cli_support::output::{OutputArgs, printable};
+use aklight_client::ClientError;
 use aklight_common::clock::{Clock as _, SystemClock};
 use aklight_protocol::api::{DiagnosticsView, Finding, FindingLevel};
 use clap::Args;
 use nix::unistd::{AccessFlags, access};
+use reqwest::StatusCode;
 use serde_json::json;
 
 /// How often the command asks whether a consumer that has just started has evaluated its first record, and the time
@@ -53,6 +55,9 @@ pub fn run(args: &DoctorArgs) -> anyhow::Result<ExitCode> {
                     Finding::problem("login", login::LOGIN_HINT.to_owned()),
                 ]
             }
+            Err(error) if is_forbidden(&error) => {
+                vec![Finding::problem("login", format!("{error:#}"))]
+            }
             Err(error) => diagnose_unreachable(args, &error),
         })
     })?;
@@ -67,6 +72,14 @@ pub fn run(args: &DoctorArgs) -> anyhow::Result<ExitCode> {
     } else {
         ExitCode::FAILURE
     })
+}
+
+/// Whether a broker has responded that the account lacks a permission.
+fn is_forbidden(error: &anyhow::Error) -> bool {
+    match error.downcast_ref() {
+        Some(ClientError::Http { status, .. }) => *status == StatusCode::FORBIDDEN,
+        _ => false,
+    }
 }
 
 fn format_finding(finding: &Finding) -> String {

@@ -119,6 +119,7 @@ fn an_alert_is_listed_acknowledged_muted_and_its_deliveries_shown() {
         (&["mute", "web"][..], "write --container web"),
         (&["mute"], "aklight alerts mute +"),
         (&["mute", "--for=2h"], "name a rule"),
+        (&["ack"], "aklight alerts ack +"),
         (&["mute", "hott"], "did you mean 'hot'?"),
         (&["mute", "--container=wep"], "did you mean 'web'?"),
         (&["mute", "hot", "metrics/x/#"], "no topic matches"),

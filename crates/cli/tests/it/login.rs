@@ -540,6 +540,22 @@ fn every_command_explains_how_to_give_a_key() {
 }
 
 #[test]
+fn doctor_reports_a_missing_permission_and_no_problem_with_the_port() {
+    let fixture = SecuredBroker::start_broker();
+    fixture.add_key("writer", &["write a"]);
+
+    let output = aklight(&["doctor", &fixture.brokers])
+        .args(fixture.login("writer"))
+        .output()
+        .expect("ran");
+
+    let text = String::from_utf8_lossy(&output.stdout);
+    assert!(!output.status.success(), "{text}");
+    assert_eq!(text.lines().count(), 1, "{text}");
+    assert!(text.contains("'read PATTERN'"), "{text}");
+}
+
+#[test]
 fn a_command_finds_the_local_secret_and_ignores_a_stale_one() {
     let fixture = SecuredBroker::start_broker();
     ClusterSecrets::read_or_create(&fixture.path("stale").join(SECRET_FILE)).expect("a secret");
