@@ -91,7 +91,7 @@ pub fn routes() -> Vec<Route> {
 
 /// Returns the routes of stored settings. The store checks the permissions for each kind.
 fn settings_routes() -> Vec<Route> {
-    use RequestClass::{Interactive, Messages, Promql};
+    use RequestClass::{Interactive, Promql};
     use RoutePolicy::{AllTopics, AnyPermission, AnyTopic};
 
     let editor = AnyPermission(&[Admin, Write]);
