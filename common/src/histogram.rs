@@ -42,7 +42,7 @@ pub struct Histogram {
     /// The number of observations.
     pub count: f64,
     /// The sum of the observations.
-    #[serde(with = "crate::series::json_float")]
+    #[serde(with = "crate::json_float")]
     pub sum: f64,
     /// The zero bucket has the observations whose magnitude is at most this.
     #[serde(skip_serializing_if = "is_default")]

@@ -8,9 +8,11 @@
 pub mod budget;
 pub mod byte_scan;
 pub mod clock;
+mod float;
 pub mod histogram;
 pub mod ids;
 pub mod json;
+mod json_float;
 pub mod labels;
 pub mod limits;
 pub mod matcher;

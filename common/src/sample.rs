@@ -2,17 +2,8 @@
 
 use std::sync::Arc;
 
+pub use crate::float::{STALE, format_float, is_stale};
 use crate::histogram::Histogram;
-
-/// The value of a staleness marker, which ends a series. It is a NaN with the bits that Prometheus uses.
-pub const STALE: f64 = f64::from_bits(0x7ff0_0000_0000_0002);
-
-/// Whether a value is the staleness marker, and not another NaN.
-#[inline]
-#[must_use]
-pub const fn is_stale(value: f64) -> bool {
-    value.to_bits() == STALE.to_bits()
-}
 
 /// The value of a sample.
 #[derive(Debug, Clone, PartialEq)]
@@ -64,16 +55,6 @@ impl From<f64> for Value {
 impl From<Histogram> for Value {
     fn from(histogram: Histogram) -> Self {
         Self::Histogram(Arc::new(histogram))
-    }
-}
-
-/// Formats a number as Prometheus does in labels and responses: without an exponent, and `+Inf` for infinity.
-#[must_use]
-pub fn format_float(value: f64) -> String {
-    match value {
-        f64::INFINITY => "+Inf".to_owned(),
-        f64::NEG_INFINITY => "-Inf".to_owned(),
-        _ => value.to_string(),
     }
 }
 

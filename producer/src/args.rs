@@ -15,21 +15,14 @@ use sysinfo::System;
 
 use crate::apps::{AppsConfig, ScrapeArg, ScrapeTarget, config_file};
 use crate::docker::DockerConfig;
-use crate::docker::client::DockerHostArg;
+use crate::docker::engine::DockerHostArg;
 use crate::docker::filter::{ContainerFilter, ContainerPattern};
 use crate::host::FsRoot;
 use crate::host::file_systems::{self, DiskConfig, MountFilter};
 use crate::spool::SPOOL_BYTES_MIN;
+use crate::ticker::parse_interval;
 
 const DEFAULT_BROKER: &str = "127.0.0.1:7000";
-
-/// The minimum interval between two measurements. With a shorter one, the producer would mostly measure the CPU time
-/// that it uses itself.
-const INTERVAL_MIN: Duration = Duration::from_millis(100);
-
-/// The maximum interval between two measurements. A producer that measures less than once a day is of no use for
-/// monitoring.
-const INTERVAL_MAX: Duration = Duration::from_secs(86_400);
 
 /// The settings of `aklight-producer` and `aklight producer`.
 #[derive(Debug, Clone, clap::Args)]
@@ -224,17 +217,6 @@ fn parse_spool_size(text: &str) -> Result<ByteSize, String> {
     }
 }
 
-pub(crate) fn parse_interval(text: &str) -> Result<Duration, String> {
-    let interval = humantime::parse_duration(text).map_err(|error| error.to_string())?;
-    if interval < INTERVAL_MIN {
-        return Err("the interval must be at least 100ms".to_owned());
-    }
-    if interval > INTERVAL_MAX {
-        return Err("the interval must be at most 1d".to_owned());
-    }
-    Ok(interval)
-}
-
 /// The settings, with all defaults filled in.
 #[derive(Debug, Clone)]
 pub struct ProducerSettings {
@@ -390,7 +372,7 @@ mod tests {
     use clap::Parser;
 
     use super::*;
-    use crate::docker::client::EngineAddress;
+    use crate::docker::engine::EngineAddress;
 
     #[derive(Debug, Parser)]
     struct TestCli {

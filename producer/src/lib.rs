@@ -25,6 +25,7 @@ mod args;
 mod backlog;
 mod collector;
 pub mod docker;
+mod glob;
 pub mod host;
 mod join;
 mod outbox;
@@ -37,6 +38,7 @@ pub mod sample;
 pub mod spool;
 mod supervisor;
 mod ticker;
+mod topic_level;
 
 use std::process::ExitCode;
 

@@ -8,6 +8,26 @@ use std::time::Duration;
 /// A measurement gets its scheduled time if it is at most this late, and at most a tenth of its interval.
 const ALIGNMENT_TOLERANCE_US: u64 = 20_000;
 
+/// The minimum interval between two measurements. With a shorter one, the producer would mostly measure the CPU time
+/// that it uses itself.
+const INTERVAL_MIN: Duration = Duration::from_millis(100);
+
+/// The maximum interval between two measurements. A producer that measures less than once a day is of no use for
+/// monitoring.
+const INTERVAL_MAX: Duration = Duration::from_secs(86_400);
+
+/// Parses the interval between two measurements, such as `15s`.
+pub fn parse_interval(text: &str) -> Result<Duration, String> {
+    let interval = humantime::parse_duration(text).map_err(|error| error.to_string())?;
+    if interval < INTERVAL_MIN {
+        return Err("the interval must be at least 100ms".to_owned());
+    }
+    if interval > INTERVAL_MAX {
+        return Err("the interval must be at most 1d".to_owned());
+    }
+    Ok(interval)
+}
+
 /// Removes the jitter of the scheduler from timestamps, as Prometheus does for scrapes. Equally spaced timestamps take
 /// almost no space in a block.
 #[derive(Debug)]

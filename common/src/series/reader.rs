@@ -7,10 +7,10 @@ use serde::de::{DeserializeSeed, MapAccess, Visitor};
 use serde_json::value::RawValue;
 
 use super::{
-    OWN_JOB, OWN_PREFIX, RULES_PREFIX, RecordHeader, json_float, level_value, normalize, source,
-    source_topic,
+    OWN_JOB, OWN_PREFIX, RULES_PREFIX, RecordHeader, level_value, normalize, source, source_topic,
 };
 use crate::histogram::Histogram;
+use crate::json_float;
 use crate::labels::{Labels, ParsedLabel, parse_text};
 use crate::sample::Value;
 

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-use super::{MetricMetadata, MetricType, json_float, level_value, source, source_topic};
+use super::{MetricMetadata, MetricType, level_value, source, source_topic};
+use crate::json_float;
 use crate::labels::{Labels, NAME, put_text};
 use crate::sample::Value;
 

@@ -6,6 +6,7 @@ pub mod api;
 pub mod jobs;
 pub mod monitoring;
 pub mod rule_groups;
+mod severity;
 pub mod wire;
 pub mod worker_report;
 

@@ -129,7 +129,7 @@ pub fn load(path: &Path, producer: &str, interval: Duration) -> anyhow::Result<V
 }
 
 fn parse_duration(text: &str) -> anyhow::Result<Duration> {
-    crate::args::parse_interval(text).map_err(|error| anyhow!("'{text}': {error}"))
+    crate::ticker::parse_interval(text).map_err(|error| anyhow!("'{text}': {error}"))
 }
 
 impl ScrapeConfig {

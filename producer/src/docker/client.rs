@@ -11,10 +11,7 @@
 //! tunnel can provide them. Named pipes are not supported either.
 
 use std::collections::HashMap;
-use std::path::PathBuf;
-use std::str::FromStr;
 use std::sync::Arc;
-use std::time::Duration;
 use std::{fmt, io};
 
 use aklight_common::json::RESERVED_KEY;
@@ -32,6 +29,7 @@ use serde_path_to_error::Segment;
 use tokio::time::timeout;
 use tracing::debug;
 
+use super::engine::{EngineAddress, EngineError, RESPONSE_TIMEOUT};
 use super::events::EVENT_ACTIONS;
 use super::logs::{LOG_LINES_MAX, join_frames, last_lines};
 use super::transport::EngineTransport;
@@ -41,9 +39,6 @@ const API_VERSION_MAX: ApiVersion = ApiVersion {
     major: 1,
     minor: 52,
 };
-
-/// The response timeout. A busy container engine takes a second or two.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The maximum size of a response. A list of a thousand containers takes about 2 MiB.
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
@@ -62,73 +57,6 @@ const OUTPUT_BEFORE_START_MS: u64 = 1_000;
 const LOG_LINES_AFTER_RESTART: usize = 1_000;
 
 const EVENTS_PATH: &str = "/events";
-
-/// The default TCP port of a container engine without TLS.
-const DEFAULT_TCP_PORT: u16 = 2375;
-
-/// One value of `--docker-host`. An empty environment variable counts as not set.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DockerHostArg(pub Option<EngineAddress>);
-
-impl FromStr for DockerHostArg {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        if text.is_empty() {
-            return Ok(Self(None));
-        }
-        Ok(Self(Some(text.parse()?)))
-    }
-}
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum EngineAddress {
-    /// A Unix socket on this host.
-    Unix(PathBuf),
-    /// A host and a port: a container engine on another host, or a proxy that allows only GET requests.
-    Tcp(String),
-}
-
-impl FromStr for EngineAddress {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let invalid = || {
-            format!(
-                "write the address of an engine as unix:///PATH or tcp://HOST:PORT, not '{text}'; \
-                 for TLS or ssh, use the address of a proxy or a tunnel"
-            )
-        };
-        if let Some(path) = text.strip_prefix("unix://")
-            && path.starts_with('/')
-        {
-            return Ok(Self::Unix(PathBuf::from(path)));
-        }
-
-        let host_port = text
-            .strip_prefix("tcp://")
-            .ok_or_else(invalid)?
-            .trim_end_matches('/');
-        match host_port.rsplit_once(':') {
-            Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok() => {
-                Ok(Self::Tcp(format!("{host}:{port}")))
-            }
-            None if !host_port.is_empty() => {
-                Ok(Self::Tcp(format!("{host_port}:{DEFAULT_TCP_PORT}")))
-            }
-            _ => Err(invalid()),
-        }
-    }
-}
-
-impl fmt::Display for EngineAddress {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Unix(path) => write!(f, "unix://{}", path.display()),
-            Self::Tcp(host_port) => write!(f, "tcp://{host_port}"),
-        }
-    }
-}
 
 /// A version of the container engine's API, such as `1.41`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -151,31 +79,6 @@ impl fmt::Display for ApiVersion {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}.{}", self.major, self.minor)
     }
-}
-
-#[derive(Debug, thiserror::Error)]
-pub enum EngineError {
-    /// The container engine does not run, or this process may not connect to it.
-    #[error("{address} cannot be reached: {source}{}", permission_hint(source))]
-    Unreachable {
-        address: EngineAddress,
-        source: io::Error,
-    },
-    #[error("the connection failed: {0}")]
-    Connection(Box<Error>),
-    #[error("no response to {0} within {RESPONSE_TIMEOUT:?}")]
-    Timeout(String),
-    #[error("{path} returned {status}: {message}")]
-    ErrorStatus {
-        path: String,
-        status: u16,
-        message: String,
-    },
-    #[error("invalid response to {path}: {reason}")]
-    InvalidResponse { path: String, reason: String },
-    /// The container engine closed the event stream, because it stops or restarts.
-    #[error("the engine closed the event stream")]
-    EventStreamClosed,
 }
 
 impl EngineError {
@@ -207,15 +110,6 @@ impl EngineError {
             path: path.to_owned(),
             reason: reason.to_string(),
         }
-    }
-}
-
-fn permission_hint(source: &io::Error) -> &'static str {
-    match source.kind() {
-        io::ErrorKind::PermissionDenied => {
-            " (run the producer as root or in the group docker, or specify a proxy with DOCKER_HOST)"
-        }
-        _ => "",
     }
 }
 
@@ -526,44 +420,6 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unix_and_tcp_addresses_are_parsed() {
-        let unix = EngineAddress::Unix(PathBuf::from("/run/docker.sock"));
-        assert_eq!("unix:///run/docker.sock".parse(), Ok(unix));
-        assert_eq!(
-            "tcp://proxy:2376".parse(),
-            Ok(EngineAddress::Tcp("proxy:2376".to_owned()))
-        );
-        assert_eq!(
-            "tcp://proxy".parse(),
-            Ok(EngineAddress::Tcp("proxy:2375".to_owned()))
-        );
-        assert_eq!(
-            "tcp://[::1]:1/".parse(),
-            Ok(EngineAddress::Tcp("[::1]:1".to_owned()))
-        );
-
-        for text in [
-            "ssh://host",
-            "/run/docker.sock",
-            "npipe://x",
-            "unix://x",
-            "tcp://",
-            "tcp://x:y",
-        ] {
-            let error = text.parse::<EngineAddress>().expect_err(text);
-            assert!(error.contains("unix:///PATH or tcp://HOST:PORT"), "{error}");
-        }
-    }
-
-    #[test]
-    fn an_empty_variable_counts_as_unset() {
-        assert_eq!("".parse(), Ok(DockerHostArg(None)));
-        let tcp = EngineAddress::Tcp("x:2375".to_owned());
-        assert_eq!("tcp://x".parse(), Ok(DockerHostArg(Some(tcp))));
-        assert!("x".parse::<DockerHostArg>().is_err());
-    }
-
-    #[test]
     fn versions_compare_by_their_numbers() {
         let parse = |text| ApiVersion::parse(text).expect("a version");
         assert!(parse("1.9") < parse("1.41"));
@@ -572,7 +428,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_call_that_changes_a_container_is_not_sent() {
-        let address = EngineAddress::Unix(PathBuf::from("/nonexistent"));
+        let address = EngineAddress::Unix("/nonexistent".into());
         let client = DockerClient {
             address,
             version: API_VERSION_MAX,

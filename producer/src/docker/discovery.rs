@@ -6,7 +6,7 @@ use std::collections::HashSet;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-use super::client::EngineAddress;
+use super::engine::EngineAddress;
 use crate::host::FsRoot;
 
 /// The sockets of engines, relative to `/run` or to a user's runtime directory.

@@ -22,11 +22,12 @@
 //! response; when the engine is not available, measurements continue and the collector tries to connect again.
 
 pub mod cgroup;
-pub(crate) mod client;
+mod client;
 mod container;
 pub mod containers;
 pub mod details;
 mod discovery;
+pub(crate) mod engine;
 pub mod events;
 pub(crate) mod filter;
 mod logs;
@@ -35,7 +36,7 @@ mod reading;
 mod request;
 pub mod state_file;
 mod stop_reason;
-pub(crate) mod topics;
+mod topics;
 mod transport;
 mod watcher;
 
@@ -55,8 +56,8 @@ use tokio::time::sleep;
 use tracing::info;
 
 use self::cgroup::CgroupHierarchies;
-use self::client::EngineAddress;
 use self::containers::{ContainerRegistry, DockerUpdate};
+use self::engine::EngineAddress;
 use self::filter::ContainerFilter;
 use self::watcher::{EngineWatcher, StatsTargets};
 use crate::apps::AppCollector;

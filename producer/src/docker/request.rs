@@ -10,8 +10,9 @@ use std::time::Duration;
 use bollard::models::ContainerStatsResponse;
 use tokio::time::timeout;
 
-use super::client::{DockerClient, EngineError};
+use super::client::DockerClient;
 use super::details::{ContainerDetails, EXIT_CODE_SIGKILL, PreviousExit};
+use super::engine::EngineError;
 use super::events::{ContainerEvent, EngineEventKind, container_id};
 use super::stop_reason::StopRequests;
 

@@ -5,18 +5,13 @@
 //! bytes that are not visible ASCII characters are written as `%` and two hexadecimal digits. A name that is too long
 //! for a topic is truncated and ends with the container's id, so that two long names stay distinct.
 
-use std::fmt::Write as _;
-
-use aklight_common::limits::TOPIC_BYTES_MAX;
 use aklight_common::metrics::Metric;
 use aklight_protocol::monitoring::MonitoringTopic;
 
+use crate::topic_level::encode_level;
+
 /// The length in bytes of a container's longest topic, not counting the producer's name and the container's name.
 const OVERHEAD_BYTES: usize = "metrics/docker///throttling".len();
-
-/// The number of id digits in a truncated container name. If a name is too long for a topic, it is
-/// truncated and the first digits of the container's id are appended.
-const ID_DIGITS: usize = 12;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ContainerTopics {
@@ -63,36 +58,6 @@ impl ContainerTopics {
         }
         .to_string()
     }
-}
-
-/// Encodes `name` as one level of a topic. `overhead` is the length of the rest of the topic, in bytes. A name that is
-/// too long is truncated, and the first digits of `id` are appended.
-pub fn encode_level(name: &str, overhead: usize, id: &str) -> String {
-    let mut level = String::with_capacity(name.len());
-    let capacity = TOPIC_BYTES_MAX.saturating_sub(overhead);
-    let truncate_at = capacity.saturating_sub(1 + ID_DIGITS);
-    let mut truncated_len = 0;
-    for byte in name.bytes() {
-        if is_plain(byte) {
-            level.push(char::from(byte));
-        } else {
-            // Writing into a String cannot fail.
-            let _ = write!(level, "%{byte:02X}");
-        }
-        if level.len() <= truncate_at {
-            truncated_len = level.len();
-        }
-    }
-
-    if level.len() > capacity || level.is_empty() {
-        level.truncate(truncated_len);
-        let _ = write!(level, "-{}", id.get(..ID_DIGITS).unwrap_or(id));
-    }
-    level
-}
-
-fn is_plain(byte: u8) -> bool {
-    byte.is_ascii_graphic() && !matches!(byte, b'/' | b'+' | b'#' | b'|' | b'%' | b'\\')
 }
 
 #[cfg(test)]

@@ -22,7 +22,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::Notify;
 
-use super::client::{EngineAddress, EngineError};
+use super::engine::{EngineAddress, EngineError};
 
 /// The transport of one call to the container engine.
 pub struct EngineTransport {

@@ -40,9 +40,10 @@ use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use tracing::{info, warn};
 
 use super::DockerConfig;
-use super::client::{DockerClient, EngineAddress, EngineError, EventStream};
+use super::client::{DockerClient, EventStream};
 use super::containers::{CONTAINERS_MAX, DockerUpdate};
 use super::details::{RUNNING, state_name};
+use super::engine::{EngineAddress, EngineError};
 use super::events::{ContainerEvent, EngineEventKind, container_id, event_nanos};
 use super::filter::ContainerFilter;
 use super::request::{

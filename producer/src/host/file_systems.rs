@@ -35,9 +35,9 @@ use nix::sys::statvfs::{FsFlags, statvfs};
 use super::cgroup::unescape;
 use super::zfs::ZfsDataset;
 use super::{FsRoot, ReadError, percent};
-use crate::docker::filter::glob_matches;
-use crate::docker::topics::encode_level;
+use crate::glob::glob_matches;
 use crate::sample::Sample;
+use crate::topic_level::encode_level;
 
 /// How often file systems are measured. They fill up slowly, and there may be many.
 pub const FILE_SYSTEMS_INTERVAL_US: u64 = 5_000_000;

@@ -16,10 +16,10 @@ mod overview;
 mod query;
 mod queue;
 mod settings;
-mod severity;
 mod stream;
 mod transaction;
 
+pub use crate::severity::Severity;
 #[cfg(feature = "openapi")]
 pub use account::Permissions;
 pub use account::{
@@ -46,7 +46,6 @@ pub use settings::{
     RetentionSetting, RuleSetting, SettingKind, SettingView, Settings, StorageView, TargetSetting,
     TestDelivery,
 };
-pub use severity::Severity;
 pub use stream::{
     CleanupPolicy, NewStream, StreamPartitionView, StreamSettings, StreamSettingsPatch, StreamView,
 };

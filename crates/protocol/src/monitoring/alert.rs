@@ -4,7 +4,7 @@ use aklight_common::labels::Labels;
 use serde::{Deserialize, Serialize};
 
 use super::{Payload, or_default};
-use crate::api::Severity;
+use crate::severity::Severity;
 
 /// The state of an alert.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
