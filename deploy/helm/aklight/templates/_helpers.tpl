@@ -23,6 +23,22 @@ app.kubernetes.io/component: {{ last . }}
 {{- end }}
 {{- end }}
 
+{{/* A pod's labels and annotations. The arguments are `root`, the `component`'s name, its `values`, and optionally the
+chart's own `annotations`. */}}
+{{- define "aklight.podMetadata" -}}
+{{- $labels := include "aklight.labels" (list .root .component) | fromYaml }}
+{{- range $name, $_ := .values.podLabels }}
+{{- if hasKey $labels $name }}
+{{- fail (printf "the chart selects pods by the label %s: remove it from podLabels" $name) }}
+{{- end }}
+{{- end -}}
+labels: {{- merge $labels (.values.podLabels | default dict) | toYaml | nindent 2 }}
+{{- with merge (.annotations | default dict) (.values.podAnnotations | default dict) }}
+annotations: {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- end }}
+
+{{/* The fields that all pods have. The arguments are `root`, the `component`'s name and its `values`. */}}
 {{- define "aklight.pod" -}}
 # The variables of a service that is called aklight would be taken for settings.
 enableServiceLinks: false
@@ -33,49 +49,96 @@ securityContext:
   fsGroup: 10001
   fsGroupChangePolicy: OnRootMismatch
   seccompProfile: { type: RuntimeDefault }
-{{- with .Values.imagePullSecrets }}
+{{- with .root.Values.imagePullSecrets }}
 imagePullSecrets: {{ toJson . }}
+{{- end }}
+{{- range $field, $value := pick .values "nodeSelector" "tolerations" "affinity" "priorityClassName" }}
+{{- if $value }}
+{{ $field }}: {{ toJson $value }}
+{{- end }}
+{{- end }}
+{{- with .values.topologySpreadConstraints }}
+{{- $selector := dict "matchLabels" (include "aklight.labels" (list $.root $.component) | fromYaml) }}
+topologySpreadConstraints:
+  {{- range $constraint := . }}
+  {{- if hasKey $constraint "labelSelector" }}
+  - {{ toJson $constraint }}
+  {{- else }}
+  - {{ set (deepCopy $constraint) "labelSelector" $selector | toJson }}
+  {{- end }}
+  {{- end }}
 {{- end }}
 {{- end }}
 
+{{/* The fields that all containers have. The arguments are `root`, the component's `values`, and optionally an `image`.
+An init container gets the resources of its component. That satisfies a quota, and does not raise the pod's requests,
+because the two containers never run together. */}}
 {{- define "aklight.container" -}}
-imagePullPolicy: {{ .Values.imagePullPolicy }}
+{{- $image := .image | default .root.Values.image -}}
+image: {{ printf "%s:%s" $image.repository ($image.tag | default .root.Chart.AppVersion) | quote }}
+imagePullPolicy: {{ .root.Values.imagePullPolicy }}
+{{- with .values.resources }}
+resources: {{ toJson . }}
+{{- end }}
 securityContext:
   allowPrivilegeEscalation: false
   readOnlyRootFilesystem: true
   capabilities: { drop: [ALL] }
 {{- end }}
 
-{{/* The resources of a component, and the beginning of its list of variables. The argument is the component's values. */}}
-{{- define "aklight.settings" -}}
-resources: {{ toJson .resources }}
-{{- with .envSecret }}
-envFrom: [{ secretRef: { name: {{ quote . }} } }]
-{{- end }}
+{{/* A container's variables. The arguments are the component's `values`, and the chart's own `variables` in YAML. Those
+come first, so that the user's can refer to them as $(NAME). */}}
+{{- define "aklight.env" -}}
 env:
-{{- range $name, $value := .env }}
-  - { name: {{ quote $name }}, value: {{ ternary (toString (int64 $value)) (toString $value) (kindIs "float64" $value) | quote }} }
+  {{- .variables | nindent 2 }}
+  {{- range $variable := fromYamlArray .variables }}
+  {{- if hasKey ($.values.env | default dict) $variable.name }}
+  {{- fail (printf "the chart sets the variable %s itself: remove it from env" $variable.name) }}
+  {{- end }}
+  {{- end }}
+  {{- range $name, $value := .values.env }}
+  - name: {{ quote $name }}
+    {{- if kindIs "map" $value }}
+    valueFrom: {{ toJson $value.valueFrom }}
+    {{- else if kindIs "float64" $value }}
+    value: {{ int64 $value | quote }}
+    {{- else }}
+    value: {{ quote $value }}
+    {{- end }}
+  {{- end }}
+{{- with .values.envSecret }}
+envFrom: [{ secretRef: { name: {{ quote . }} } }]
 {{- end }}
 {{- end }}
 
+{{- define "aklight.missingSecret" -}}
+existingSecret is not set. It names the Secret with the cluster's secret. For a new cluster, create one:
+
+  kubectl create namespace {{ .Release.Namespace }}
+  openssl rand -base64 32 | kubectl create secret generic {{ .Release.Name }}-secret -n {{ .Release.Namespace }} --from-file=cluster.secret=/dev/stdin
+
+Then add --set existingSecret={{ .Release.Name }}-secret. A cluster that already has data needs the secret that it had before.
+{{- end }}
+
+{{/* The chart does not create the secret. Argo CD and `helm template` cannot look up an existing one, so each rendering
+would replace it, and with it every key. */}}
 {{- define "aklight.secretVolume" -}}
 - name: secret
   secret:
-    secretName: {{ .Values.existingSecret | default (printf "%s-secret" .Release.Name) | quote }}
+    secretName: {{ required (include "aklight.missingSecret" .) .Values.existingSecret | quote }}
     defaultMode: 0440
 {{- end }}
 
-{{/* An init container that derives a client's key, so that the client itself does not see the cluster's secret. The argument
-is a list of the root context and the key's name. */}}
+{{/* An init container that derives a client's key, so that the client itself does not see the cluster's secret. The
+arguments are `root`, the `component`'s name and its `values`. */}}
 {{- define "aklight.keyContainer" -}}
 - name: key
-  image: {{ (first .).Values.image | quote }}
-  {{- include "aklight.container" (first .) | nindent 2 }}
+  {{- include "aklight.container" . | nindent 2 }}
   command: [aklight, secret, client-keys, /app/keys, --cluster-secret-file=/app/secret/cluster.secret]
   volumeMounts:
     - { name: secret, mountPath: /app/secret, readOnly: true }
     - { name: other-keys, mountPath: /app/keys }
-    - { name: key, mountPath: /app/keys/{{ last . }} }
+    - { name: key, mountPath: /app/keys/{{ .component }} }
 {{- end }}
 
 {{- define "aklight.keyVolumes" -}}

@@ -1,4 +1,27 @@
-{{- $labels := include "aklight.labels" (list . "broker") }}
+{{- define "aklight.brokerVariables" -}}
+- { name: POD_NAME, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
+- name: POD_INDEX
+  valueFrom: { fieldRef: { fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']" } }
+# It is empty unless the cluster copies the node's zone to its pods.
+- name: AKLIGHT_RACK
+  valueFrom: { fieldRef: { fieldPath: "metadata.labels['topology.kubernetes.io/zone']" } }
+- { name: AKLIGHT_ADVERTISE, value: "$(POD_NAME).{{ include "aklight.domain" . }}" }
+- { name: AKLIGHT_PEERS, value: {{ include "aklight.peers" . | quote }} }
+- { name: AKLIGHT_DATA_DIR, value: /app/data/broker }
+- { name: AKLIGHT_CLUSTER_SECRET_FILE, value: /app/secret/cluster.secret }
+- { name: AKLIGHT_LISTEN_KAFKA, value: "0.0.0.0:9092" }
+- { name: AKLIGHT_LISTEN_MQTT, value: "0.0.0.0:1883" }
+- { name: AKLIGHT_PUBLIC_URL, value: {{ .Values.publicUrl | quote }} }
+- name: AKLIGHT_CLI_COMMAND
+  value: kubectl exec -n {{ .Release.Namespace }} {{ .Release.Name }}-broker-0 -- aklight
+{{- with .Values.brokers.objectStore }}
+- { name: AKLIGHT_OBJECT_STORE, value: {{ quote . }} }
+{{- end }}
+{{- end }}
+
+{{- $pod := dict "root" . "component" "broker" "values" .Values.brokers }}
+{{- $labels := include "aklight.labels" (list . $pod.component) }}
+{{- $variables := include "aklight.brokerVariables" . }}
 # Gives each broker a name. Brokers must find each other before they are ready.
 apiVersion: v1
 kind: Service
@@ -51,45 +74,18 @@ spec:
     matchLabels: {{- $labels | nindent 6 }}
   template:
     metadata:
-      labels: {{- $labels | nindent 8 }}
+      {{- include "aklight.podMetadata" $pod | nindent 6 }}
     spec:
-      {{- include "aklight.pod" . | nindent 6 }}
+      {{- include "aklight.pod" $pod | nindent 6 }}
       automountServiceAccountToken: false
-      topologySpreadConstraints:
-        {{- range list "kubernetes.io/hostname" "topology.kubernetes.io/zone" }}
-        - topologyKey: {{ . }}
-          maxSkew: 1
-          whenUnsatisfiable: ScheduleAnyway
-          labelSelector:
-            matchLabels: {{- $labels | nindent 14 }}
-        {{- end }}
       containers:
         - name: broker
-          image: {{ .Values.image | quote }}
-          {{- include "aklight.container" . | nindent 10 }}
+          {{- include "aklight.container" $pod | nindent 10 }}
           command:
             - bash
             - -c
             - ids=({{ range .Values.brokers.ids }} {{ int . }}{{ end }} ); exec aklight broker --node-id="${ids[POD_INDEX]}"
-          {{- include "aklight.settings" .Values.brokers | nindent 10 }}
-            - { name: POD_NAME, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
-            - name: POD_INDEX
-              valueFrom: { fieldRef: { fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']" } }
-            # It is empty unless the cluster copies the node's zone to its pods.
-            - name: AKLIGHT_RACK
-              valueFrom: { fieldRef: { fieldPath: "metadata.labels['topology.kubernetes.io/zone']" } }
-            - { name: AKLIGHT_ADVERTISE, value: "$(POD_NAME).{{ include "aklight.domain" . }}" }
-            - { name: AKLIGHT_PEERS, value: {{ include "aklight.peers" . | quote }} }
-            - { name: AKLIGHT_DATA_DIR, value: /app/data/broker }
-            - { name: AKLIGHT_CLUSTER_SECRET_FILE, value: /app/secret/cluster.secret }
-            - { name: AKLIGHT_LISTEN_KAFKA, value: "0.0.0.0:9092" }
-            - { name: AKLIGHT_LISTEN_MQTT, value: "0.0.0.0:1883" }
-            - { name: AKLIGHT_PUBLIC_URL, value: {{ .Values.publicUrl | quote }} }
-            - name: AKLIGHT_CLI_COMMAND
-              value: kubectl exec -n {{ .Release.Namespace }} {{ .Release.Name }}-broker-0 -- aklight
-            {{- with .Values.brokers.objectStore }}
-            - { name: AKLIGHT_OBJECT_STORE, value: {{ quote . }} }
-            {{- end }}
+          {{- include "aklight.env" (dict "values" .Values.brokers "variables" $variables) | nindent 10 }}
           ports:
             - { name: line, containerPort: 7000 }
             - { name: http, containerPort: 7070 }
@@ -111,7 +107,9 @@ spec:
             - { name: secret, mountPath: /app/secret, readOnly: true }
       volumes: {{- include "aklight.secretVolume" . | nindent 8 }}
   volumeClaimTemplates:
-    - metadata: { name: data }
+    - apiVersion: v1
+      kind: PersistentVolumeClaim
+      metadata: { name: data }
       spec:
         accessModes: [ReadWriteOnce]
         resources: { requests: { storage: {{ .Values.brokers.storage | quote }} } }

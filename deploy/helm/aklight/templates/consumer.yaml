@@ -1,4 +1,19 @@
-{{- $labels := include "aklight.labels" (list . "consumer") }}
+{{- define "aklight.consumerVariables" -}}
+- { name: AKLIGHT_ID, value: consumer1 }
+- { name: AKLIGHT_BROKERS, value: {{ include "aklight.brokers" . | quote }} }
+- { name: AKLIGHT_KEY_FILE, value: /app/key/consumer.key }
+- { name: AKLIGHT_CA, value: /app/key/ca.pem }
+- { name: AKLIGHT_OFFSETS_DIR, value: /app/data/offsets }
+- { name: AKLIGHT_SAMPLES, value: "false" }
+- { name: AKLIGHT_PUBLIC_URL, value: {{ .Values.publicUrl | quote }} }
+{{- if .Values.consumer.rules }}
+- { name: AKLIGHT_RULES, value: /app/rules/rules.toml }
+{{- end }}
+{{- end }}
+
+{{- $pod := dict "root" . "component" "consumer" "values" .Values.consumer }}
+{{- $labels := include "aklight.labels" (list . $pod.component) }}
+{{- $variables := include "aklight.consumerVariables" . }}
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -19,28 +34,17 @@ spec:
     matchLabels: {{- $labels | nindent 6 }}
   template:
     metadata:
-      labels: {{- $labels | nindent 8 }}
-      annotations: { checksum/rules: {{ sha256sum .Values.consumer.rules | quote }} }
+      {{- $annotations := dict "checksum/rules" (sha256sum .Values.consumer.rules) }}
+      {{- include "aklight.podMetadata" (merge (dict "annotations" $annotations) $pod) | nindent 6 }}
     spec:
-      {{- include "aklight.pod" . | nindent 6 }}
+      {{- include "aklight.pod" $pod | nindent 6 }}
       automountServiceAccountToken: false
-      initContainers: {{- include "aklight.keyContainer" (list . "consumer") | nindent 8 }}
+      initContainers: {{- include "aklight.keyContainer" $pod | nindent 8 }}
       containers:
         - name: consumer
-          image: {{ .Values.image | quote }}
-          {{- include "aklight.container" . | nindent 10 }}
+          {{- include "aklight.container" $pod | nindent 10 }}
           command: [aklight, consumer]
-          {{- include "aklight.settings" .Values.consumer | nindent 10 }}
-            - { name: AKLIGHT_ID, value: consumer1 }
-            - { name: AKLIGHT_BROKERS, value: {{ include "aklight.brokers" . | quote }} }
-            - { name: AKLIGHT_KEY_FILE, value: /app/key/consumer.key }
-            - { name: AKLIGHT_CA, value: /app/key/ca.pem }
-            - { name: AKLIGHT_OFFSETS_DIR, value: /app/data/offsets }
-            - { name: AKLIGHT_SAMPLES, value: "false" }
-            - { name: AKLIGHT_PUBLIC_URL, value: {{ .Values.publicUrl | quote }} }
-            {{- if .Values.consumer.rules }}
-            - { name: AKLIGHT_RULES, value: /app/rules/rules.toml }
-            {{- end }}
+          {{- include "aklight.env" (dict "values" .Values.consumer "variables" $variables) | nindent 10 }}
           volumeMounts:
             - { name: data, mountPath: /app/data }
             - { name: key, mountPath: /app/key, readOnly: true }
@@ -49,7 +53,9 @@ spec:
         {{- include "aklight.keyVolumes" . | nindent 8 }}
         - { name: rules, configMap: { name: {{ .Release.Name }}-rules } }
   volumeClaimTemplates:
-    - metadata: { name: data }
+    - apiVersion: v1
+      kind: PersistentVolumeClaim
+      metadata: { name: data }
       spec:
         accessModes: [ReadWriteOnce]
         resources: { requests: { storage: {{ .Values.consumer.storage | quote }} } }

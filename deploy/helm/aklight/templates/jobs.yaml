@@ -1,7 +1,19 @@
+{{- define "aklight.jobsVariables" -}}
+- { name: AKLIGHT_BROKERS, value: {{ include "aklight.brokers" .root | quote }} }
+- { name: AKLIGHT_KEY_FILE, value: /app/key/key }
+- { name: AKLIGHT_CA, value: /app/key/ca.pem }
+{{- if eq .component "jobs-server" }}
+- { name: AKLIGHT_JOBS_LISTEN, value: "0.0.0.0:7060" }
+- { name: AKLIGHT_ADVERTISE, valueFrom: { fieldRef: { fieldPath: status.podIP } } }
+{{- end }}
+{{- end }}
+
 {{- if .Values.jobs.workers }}
 {{- range $role := list "server" "worker" }}
 {{- with $ }}
-{{- $labels := include "aklight.labels" (list . (print "jobs-" $role)) }}
+{{- $pod := dict "root" . "component" (print "jobs-" $role) "values" .Values.jobs }}
+{{- $labels := include "aklight.labels" (list . $pod.component) }}
+{{- $variables := include "aklight.jobsVariables" $pod }}
 ---
 apiVersion: apps/v1
 kind: Deployment
@@ -14,16 +26,15 @@ spec:
     matchLabels: {{- $labels | nindent 6 }}
   template:
     metadata:
-      labels: {{- $labels | nindent 8 }}
+      {{- include "aklight.podMetadata" $pod | nindent 6 }}
     spec:
-      {{- include "aklight.pod" . | nindent 6 }}
+      {{- include "aklight.pod" $pod | nindent 6 }}
       automountServiceAccountToken: false
       # Programs may leave processes behind, which the pod's first process then reaps.
       shareProcessNamespace: true
       initContainers:
         - name: key
-          image: {{ .Values.image | quote }}
-          {{- include "aklight.container" . | nindent 10 }}
+          {{- include "aklight.container" $pod | nindent 10 }}
           command: [aklight-jobs-keys, jobs-{{ $role }}]
           env:
             - { name: AKLIGHT_BROKERS, value: {{ include "aklight.brokers" . | quote }} }
@@ -33,17 +44,9 @@ spec:
             - { name: key, mountPath: /app/keys/jobs-{{ $role }} }
       containers:
         - name: {{ $role }}
-          image: {{ .Values.jobs.image | quote }}
-          {{- include "aklight.container" . | nindent 10 }}
+          {{- include "aklight.container" (merge (dict "image" .Values.jobs.image) $pod) | nindent 10 }}
           command: [aklight-jobs, {{ $role }}]
-          {{- include "aklight.settings" .Values.jobs | nindent 10 }}
-            - { name: AKLIGHT_BROKERS, value: {{ include "aklight.brokers" . | quote }} }
-            - { name: AKLIGHT_KEY_FILE, value: /app/key/key }
-            - { name: AKLIGHT_CA, value: /app/key/ca.pem }
-            {{- if eq $role "server" }}
-            - { name: AKLIGHT_JOBS_LISTEN, value: "0.0.0.0:7060" }
-            - { name: AKLIGHT_ADVERTISE, valueFrom: { fieldRef: { fieldPath: status.podIP } } }
-            {{- end }}
+          {{- include "aklight.env" (dict "values" .Values.jobs "variables" $variables) | nindent 10 }}
           volumeMounts:
             - { name: key, mountPath: /app/key, readOnly: true }
             - { name: work, mountPath: /tmp }

@@ -1,5 +1,19 @@
+{{- define "aklight.producerVariables" -}}
+- { name: AKLIGHT_ID, valueFrom: { fieldRef: { fieldPath: spec.nodeName } } }
+- { name: NODE_IP, valueFrom: { fieldRef: { fieldPath: status.hostIP } } }
+- { name: AKLIGHT_BROKERS, value: {{ include "aklight.brokers" . | quote }} }
+- { name: AKLIGHT_KEY_FILE, value: /app/key/producer.key }
+- { name: AKLIGHT_CA, value: /app/key/ca.pem }
+- { name: AKLIGHT_DOCKER, value: "off" }
+- { name: AKLIGHT_HOST_ROOT, value: /host }
+- { name: AKLIGHT_SCRAPE_CONFIG, value: /app/data/scrape.yml }
+- { name: AKLIGHT_SPOOL_DIR, value: /app/data/spool }
+{{- end }}
+
 {{- if .Values.producers.enabled }}
-{{- $labels := include "aklight.labels" (list . "producer") }}
+{{- $pod := dict "root" . "component" "producer" "values" .Values.producers }}
+{{- $labels := include "aklight.labels" (list . $pod.component) }}
+{{- $variables := include "aklight.producerVariables" . }}
 {{- $role := printf "%s-%s-producer" .Release.Namespace .Release.Name }}
 apiVersion: v1
 kind: ServiceAccount
@@ -33,16 +47,14 @@ spec:
     matchLabels: {{- $labels | nindent 6 }}
   template:
     metadata:
-      labels: {{- $labels | nindent 8 }}
+      {{- include "aklight.podMetadata" $pod | nindent 6 }}
     spec:
-      {{- include "aklight.pod" . | nindent 6 }}
+      {{- include "aklight.pod" $pod | nindent 6 }}
       serviceAccountName: {{ .Release.Name }}-producer
-      tolerations: [{ operator: Exists }]
-      initContainers: {{- include "aklight.keyContainer" (list . "producer") | nindent 8 }}
+      initContainers: {{- include "aklight.keyContainer" $pod | nindent 8 }}
       containers:
         - name: producer
-          image: {{ .Values.image | quote }}
-          {{- include "aklight.container" . | nindent 10 }}
+          {{- include "aklight.container" $pod | nindent 10 }}
           command:
             - bash
             - -c
@@ -61,16 +73,7 @@ spec:
                       labels: { instance: '$AKLIGHT_ID', node: '$AKLIGHT_ID' }
               " >"$AKLIGHT_SCRAPE_CONFIG"
               exec aklight producer
-          {{- include "aklight.settings" .Values.producers | nindent 10 }}
-            - { name: AKLIGHT_ID, valueFrom: { fieldRef: { fieldPath: spec.nodeName } } }
-            - { name: NODE_IP, valueFrom: { fieldRef: { fieldPath: status.hostIP } } }
-            - { name: AKLIGHT_BROKERS, value: {{ include "aklight.brokers" . | quote }} }
-            - { name: AKLIGHT_KEY_FILE, value: /app/key/producer.key }
-            - { name: AKLIGHT_CA, value: /app/key/ca.pem }
-            - { name: AKLIGHT_DOCKER, value: "off" }
-            - { name: AKLIGHT_HOST_ROOT, value: /host }
-            - { name: AKLIGHT_SCRAPE_CONFIG, value: /app/data/scrape.yml }
-            - { name: AKLIGHT_SPOOL_DIR, value: /app/data/spool }
+          {{- include "aklight.env" (dict "values" .Values.producers "variables" $variables) | nindent 10 }}
           livenessProbe:
             exec: { command: [aklight-health, producer] }
             periodSeconds: 60
