@@ -13,6 +13,7 @@ use std::io;
 use std::thread::{Builder, available_parallelism, sleep};
 use std::time::Duration;
 
+use aklight_app::keep_alive::KeepAlive;
 use tokio::runtime::Runtime;
 
 /// How often a sleeping runtime thread is woken, so that it can take over from a thread that hangs on the disk. Clients
@@ -42,6 +43,15 @@ pub fn start() -> io::Result<Runtime> {
             }
         })?;
     Ok(runtime)
+}
+
+/// Shows the broker's supervisor that the runtime still runs tasks. The messages continue while logs are recovered or a
+/// disk hangs, because a restart would not help then.
+pub async fn send_keep_alives(mut keep_alive: KeepAlive) {
+    loop {
+        keep_alive.send_if_due();
+        tokio::time::sleep(Duration::from_millis(keep_alive.interval_ms())).await;
+    }
 }
 
 #[cfg(test)]

@@ -24,6 +24,7 @@ use std::time::Duration;
 
 use activity::{LoopActivity, send_heartbeats};
 use aklight_app::file_mode;
+use aklight_app::keep_alive::KeepAlive;
 use aklight_client::{BrokerInfo, Client, ClientConfig, Consumer, ConsumerEvent, PartitionInfo};
 use aklight_common::clock::SharedClock;
 use aklight_common::text::with_causes;
@@ -82,6 +83,7 @@ impl ConsumerSettings {
     async fn run(
         self,
         signals: &mut SignalHandlers,
+        keep_alive: &mut KeepAlive,
         progress: EvalProgress,
     ) -> anyhow::Result<ExitCode> {
         let Self {
@@ -177,7 +179,7 @@ impl ConsumerSettings {
             published: publisher.published,
             ticks: 0,
         };
-        main_loop.run(signals).await
+        main_loop.run(signals, keep_alive).await
     }
 }
 
@@ -353,10 +355,15 @@ struct MainLoop {
 }
 
 impl MainLoop {
-    async fn run(mut self, signals: &mut SignalHandlers) -> anyhow::Result<ExitCode> {
+    async fn run(
+        mut self,
+        signals: &mut SignalHandlers,
+        keep_alive: &mut KeepAlive,
+    ) -> anyhow::Result<ExitCode> {
         let mut tick = tokio::time::interval(TICK);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let code = loop {
+            keep_alive.send_if_due();
             self.check_lease().await?;
             let can_receive = !self.has_buffered_record();
             tokio::select! {

@@ -25,6 +25,7 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
+use aklight_app::keep_alive::{HangDetector, KeepAlive};
 use aklight_common::clock::SharedClock;
 use aklight_common::metrics::Metric;
 use aklight_protocol::monitoring::MonitoringTopic;
@@ -53,10 +54,6 @@ use crate::ticker::{Ticker, TimestampAligner, round_up_to_ticks};
 pub const EXIT_ORPHANED: i32 = 0;
 /// The exit code of a collector process that failed. Rust uses the same code after a panic.
 pub const EXIT_FAILED: i32 = 101;
-
-/// The maximum time that a collector process sleeps before it checks whether its parent is alive. This is only a
-/// safeguard, because the kernel kills the collector at once when the parent dies.
-const SLEEP_MS_MAX: u64 = 60_000;
 
 /// The maximum number of bytes that the parent reads from a collector's pipe at once: the default capacity of a pipe
 /// (pipe(7)).
@@ -147,20 +144,21 @@ pub struct CollectorProcess {
     partial_line: Vec<u8>,
 }
 
-/// Starts a collector process.
+/// Starts a collector process, which sends its keep-alive messages to `detector`.
 ///
 /// # Errors
 /// When this process has several threads, or the kernel refuses to create a process or a pipe.
 pub fn fork(
     collector: CollectorKind,
     config: &CollectorConfig,
+    detector: &HangDetector,
 ) -> Result<CollectorProcess, ForkError> {
     let PipeEnds {
         read_end,
         write_end,
     } = create_pipe(collector)?;
     let parent = getpid();
-    let pid = fork_process(|| run_child(collector, config, &write_end, parent))?;
+    let pid = fork_process(|| run_child(collector, config, &write_end, detector, parent))?;
     Ok(CollectorProcess {
         pid,
         pipe: Some(read_end),
@@ -217,12 +215,20 @@ fn run_child(
     collector: CollectorKind,
     config: &CollectorConfig,
     pipe: &OwnedFd,
+    detector: &HangDetector,
     parent: Pid,
 ) -> i32 {
-    if let Err(error) = init_child(collector, pipe) {
-        error!("{} cannot start: {error}", collector.name());
-        return EXIT_FAILED;
-    }
+    // The socket is created last, because `init_child` closes all other files.
+    let keep_alive = init_child(collector, pipe).and_then(|()| {
+        KeepAlive::new(detector.address(), detector.timeout(), config.clock.clone())
+    });
+    let keep_alive = match keep_alive {
+        Ok(keep_alive) => keep_alive,
+        Err(error) => {
+            error!("{} cannot start: {error}", collector.name());
+            return EXIT_FAILED;
+        }
+    };
 
     // From now on, the kernel kills this process when its parent dies. But the parent may have died already.
     if getppid() != parent {
@@ -232,20 +238,30 @@ fn run_child(
     match collector {
         CollectorKind::Cpu => {
             let mut reader = CpuReader::new(config.root.clone(), &config.groups);
-            collect(collector, config, pipe, config.interval_us, |wall_ms| {
-                Ok(reader.read(wall_ms)?.iter().map(encode_line).collect())
-            })
+            collect(
+                collector,
+                config,
+                pipe,
+                keep_alive,
+                config.interval_us,
+                |wall_ms| Ok(reader.read(wall_ms)?.iter().map(encode_line).collect()),
+            )
         }
         CollectorKind::Memory => {
             let reader = MemoryReader::new(config.root.clone(), &config.groups);
-            collect(collector, config, pipe, config.interval_us, |wall_ms| {
-                Ok(vec![encode_line(&reader.read(wall_ms)?)])
-            })
+            collect(
+                collector,
+                config,
+                pipe,
+                keep_alive,
+                config.interval_us,
+                |wall_ms| Ok(vec![encode_line(&reader.read(wall_ms)?)]),
+            )
         }
         CollectorKind::Disk => {
             let mut reader = FileSystemReader::new(config.disks.clone());
             let period_us = round_up_to_ticks(FILE_SYSTEMS_INTERVAL_US, config.interval_us);
-            collect(collector, config, pipe, period_us, |wall_ms| {
+            collect(collector, config, pipe, keep_alive, period_us, |wall_ms| {
                 let mut lines = Vec::new();
                 for (topic, sample) in reader.read(wall_ms)? {
                     lines.push(encode_record(&topic, &sample.with_interval(period_us)));
@@ -256,7 +272,7 @@ fn run_child(
         CollectorKind::System => {
             let mut reader = SystemReader::new(&config.root);
             let period_us = round_up_to_ticks(SYSTEM_INTERVAL_US, config.interval_us);
-            collect(collector, config, pipe, period_us, |wall_ms| {
+            collect(collector, config, pipe, keep_alive, period_us, |wall_ms| {
                 let mut lines = Vec::new();
                 for (metric, sample) in reader.read(wall_ms) {
                     let host = &config.disks.producer;
@@ -270,11 +286,17 @@ fn run_child(
             let Some(settings) = &config.docker else {
                 return EXIT_ORPHANED;
             };
-            let Err(error) = docker::run(settings, &config.clock, config.interval_us, pipe);
+            let Err(error) = docker::run(
+                settings,
+                &config.clock,
+                config.interval_us,
+                pipe,
+                keep_alive,
+            );
             exit_code(collector, &error)
         }
         CollectorKind::Apps => {
-            let Err(error) = apps::run(&config.apps, &config.clock, pipe);
+            let Err(error) = apps::run(&config.apps, &config.clock, pipe, keep_alive);
             exit_code(collector, &error)
         }
     }
@@ -354,6 +376,7 @@ fn collect(
     collector: CollectorKind,
     config: &CollectorConfig,
     pipe: &OwnedFd,
+    mut keep_alive: KeepAlive,
     period_us: u64,
     mut read: impl FnMut(u64) -> Result<Vec<Vec<u8>>, ReadError>,
 ) -> i32 {
@@ -389,7 +412,9 @@ fn collect(
             }
         }
 
-        if wait_for_parent_exit(pipe, ticker.wait_ms(clock.monotonic_us())) {
+        keep_alive.send_if_due();
+        let wait_ms = ticker.wait_ms(clock.monotonic_us());
+        if wait_for_parent_exit(pipe, wait_ms.min(keep_alive.interval_ms())) {
             return EXIT_ORPHANED;
         }
     }
@@ -416,7 +441,7 @@ fn write_atomic(pipe: &OwnedFd, line: &[u8]) -> Result<(), Errno> {
 fn wait_for_parent_exit(pipe: &OwnedFd, wait_ms: u64) -> bool {
     // No poll flags are needed, because `poll` always reports an error for a pipe that has no reader.
     let mut fds = [PollFd::new(pipe.as_fd(), PollFlags::empty())];
-    let wait = PollTimeout::try_from(wait_ms.min(SLEEP_MS_MAX)).unwrap_or(PollTimeout::MAX);
+    let wait = PollTimeout::try_from(wait_ms).unwrap_or(PollTimeout::MAX);
     match poll(&mut fds, wait) {
         Ok(_) => fds[0].any().unwrap_or(true),
         Err(error) => error != Errno::EINTR,
@@ -525,7 +550,8 @@ mod tests {
                 statsd: None,
             },
         };
-        let error = fork(CollectorKind::Cpu, &config).expect_err("threads");
+        let detector = HangDetector::new(Duration::from_secs(60)).expect("a socket");
+        let error = fork(CollectorKind::Cpu, &config, &detector).expect_err("threads");
         assert!(matches!(error, ForkError::Threads(n) if n > 1), "{error}");
     }
 

@@ -19,9 +19,15 @@
 //!
 //! A collector that dies is forked again as soon as `RESTART_DELAY_US` has passed since its last fork. Without
 //! this delay, a collector that dies at its start would keep a CPU busy.
+//!
+//! The loop sends keep-alive messages to the producer's own supervisor, whether or not a broker is reachable. It
+//! receives those of the collectors, with the same timeout, and kills a collector that hangs.
 
+use std::io;
 use std::os::fd::AsFd;
 
+use aklight_app::format::format_duration_in_words;
+use aklight_app::keep_alive::{HangDetector, KeepAlive};
 use aklight_client::ClientConfig;
 use aklight_client::blocking::ProducerLink;
 use aklight_common::clock::SharedClock;
@@ -68,10 +74,6 @@ const SELF_USAGE_INTERVAL_US: u64 = 10_000_000;
 /// takes less CPU to send, store, sync and deliver to consumers than separate samples do.
 const LINGER_MS: u16 = 20;
 
-/// The maximum duration of one `poll` call. It is only a safeguard, because the next measurement or the connection to
-/// the broker wakes the loop earlier.
-const POLL_MS_MAX: u64 = 60_000;
-
 #[derive(Debug, thiserror::Error)]
 pub enum ProducerError {
     #[error(
@@ -80,6 +82,8 @@ pub enum ProducerError {
     Kernel(#[from] Errno),
     #[error("the collectors cannot be started")]
     Fork(#[from] ForkError),
+    #[error("the sockets for keep-alive messages cannot be created: are Unix sockets permitted?")]
+    KeepAlive(#[source] io::Error),
     #[error(transparent)]
     Spool(SpoolError),
 }
@@ -88,12 +92,14 @@ struct CollectorSlot {
     collector: CollectorKind,
     child: Option<CollectorProcess>,
     restart_at_us: u64,
+    hang_detector: HangDetector,
 }
 
 /// The parent process: it supervises the collectors, and sends their samples.
 pub struct Supervisor {
     config: CollectorConfig,
     signals: SignalFd,
+    keep_alive: KeepAlive,
     slots: Vec<CollectorSlot>,
     disk: DiskReader,
     network: NetworkReader,
@@ -119,12 +125,18 @@ impl Supervisor {
     ) -> Result<Self, ProducerError> {
         let signals = block_signals()?;
         let now_us = config.clock.monotonic_us();
-        let fork = |collector| -> Result<CollectorSlot, ForkError> {
-            let child = Some(collector::fork(collector, &config)?);
+        let keep_alive =
+            KeepAlive::from_env(config.clock.clone()).map_err(ProducerError::KeepAlive)?;
+        let fork = |collector| -> Result<CollectorSlot, ProducerError> {
+            let mut hang_detector =
+                HangDetector::new(keep_alive.timeout()).map_err(ProducerError::KeepAlive)?;
+            let child = Some(collector::fork(collector, &config, &hang_detector)?);
+            hang_detector.watch(now_us / 1000);
             Ok(CollectorSlot {
                 collector,
                 child,
                 restart_at_us: now_us + RESTART_DELAY_US,
+                hang_detector,
             })
         };
 
@@ -152,6 +164,7 @@ impl Supervisor {
             self_usage_ticker: Ticker::new(now_us, SELF_USAGE_INTERVAL_US),
             config,
             signals,
+            keep_alive,
             slots,
             instance: outbox.producer_id().to_owned(),
             pipeline: RecordPipeline::new(&settings.id, settings.interval_us, outbox),
@@ -165,11 +178,13 @@ impl Supervisor {
     /// When the kernel does not let the process wait for events.
     pub fn run(mut self) -> Result<Signal, ProducerError> {
         let signal = loop {
+            self.keep_alive.send_if_due();
             self.wait(self.wait_ms())?;
             if let Some(signal) = self.take_pending_signals()? {
                 break signal;
             }
             self.reap_children();
+            self.kill_hung_collectors();
             self.restart_collectors();
             self.read_pipes();
             self.send_samples_if_due();
@@ -182,7 +197,10 @@ impl Supervisor {
 
     fn wait_ms(&self) -> u64 {
         let now_us = self.config.clock.monotonic_us();
-        let mut wait_ms = self.ticker.wait_ms(now_us);
+        let mut wait_ms = self
+            .ticker
+            .wait_ms(now_us)
+            .min(self.keep_alive.interval_ms());
         for slot in self.slots.iter().filter(|slot| slot.child.is_none()) {
             let restart_in_ms = slot.restart_at_us.saturating_sub(now_us).div_ceil(1000);
             wait_ms = wait_ms.min(restart_in_ms);
@@ -213,7 +231,7 @@ impl Supervisor {
             fds.push(PollFd::new(socket, PollFlags::POLLIN | writing));
         }
 
-        let wait = PollTimeout::try_from(wait_ms.min(POLL_MS_MAX)).unwrap_or(PollTimeout::MAX);
+        let wait = PollTimeout::try_from(wait_ms).unwrap_or(PollTimeout::MAX);
         poll_fds(&mut fds, wait)?;
         let is_tick = self.ticker.wait_ms(self.config.clock.monotonic_us()) == 0;
         if is_tick || fds[pipes].iter().any(|pipe| pipe.any() == Some(true)) {
@@ -262,6 +280,26 @@ impl Supervisor {
         }
     }
 
+    /// Kills the collectors that hang. Each is restarted when it has ended, so those that are blocked in the kernel do
+    /// not accumulate.
+    fn kill_hung_collectors(&mut self) {
+        let now_ms = self.config.clock.monotonic_ms();
+        for slot in &mut self.slots {
+            if let Some(child) = &slot.child
+                && let Some(duration) = slot.hang_detector.check(now_ms)
+            {
+                warn!(
+                    "{} ({}) has not responded for {}: killing it",
+                    slot.collector.name(),
+                    child.pid,
+                    format_duration_in_words(duration)
+                );
+                // An error only means that the collector has already died.
+                let _ = kill(child.pid, Signal::SIGKILL);
+            }
+        }
+    }
+
     fn restart_collectors(&mut self) {
         let now_us = self.config.clock.monotonic_us();
         for slot in &mut self.slots {
@@ -269,10 +307,11 @@ impl Supervisor {
                 continue;
             }
             slot.restart_at_us = now_us + RESTART_DELAY_US;
-            match collector::fork(slot.collector, &self.config) {
+            match collector::fork(slot.collector, &self.config, &slot.hang_detector) {
                 Ok(child) => {
                     info!("{} is running again ({})", slot.collector.name(), child.pid);
                     slot.child = Some(child);
+                    slot.hang_detector.watch(now_us / 1000);
                 }
                 Err(error) => error!("{} cannot be restarted yet: {error}", slot.collector.name()),
             }

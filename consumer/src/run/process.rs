@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_app::file_mode;
+use aklight_app::keep_alive::KeepAlive;
 use aklight_app::settings::EXIT_INTERRUPTED;
 use aklight_common::clock::SystemClock;
 use anyhow::{Context as _, anyhow};
@@ -47,12 +48,14 @@ pub fn run(args: ConsumerArgs) -> anyhow::Result<ExitCode> {
         .build()
         .context(RUNTIME_ERROR)?;
     let mut signals = runtime.block_on(async { SignalHandlers::new() })?;
+    let mut keep_alive = KeepAlive::from_env(Arc::clone(&clock))?;
 
     let mut logged_error = String::new();
     let result = loop {
+        keep_alive.send_if_due();
         let attempt = catch_unwind(AssertUnwindSafe(|| {
             let settings = ConsumerSettings::resolve(args.clone(), Arc::clone(&clock))?;
-            runtime.block_on(settings.run(&mut signals, progress.clone()))
+            runtime.block_on(settings.run(&mut signals, &mut keep_alive, progress.clone()))
         }));
         let panicked = |_| {
             Err(anyhow!(

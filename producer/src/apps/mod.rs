@@ -31,6 +31,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 use std::time::Duration;
 
+use aklight_app::keep_alive::KeepAlive;
 use aklight_client::ClientConfig;
 use aklight_common::clock::SharedClock;
 use aklight_common::series::RecordWriter;
@@ -143,6 +144,7 @@ pub(crate) fn run(
     config: &AppsConfig,
     clock: &SharedClock,
     pipe: &OwnedFd,
+    mut keep_alive: KeepAlive,
 ) -> io::Result<Infallible> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -162,7 +164,9 @@ pub(crate) fn run(
         let (targets_tx, mut targets) = watch::channel(Vec::new());
         tokio::spawn(stored_targets::poll(config.clone(), targets_tx));
         loop {
+            keep_alive.send_if_due();
             tokio::select! {
+                () = sleep(Duration::from_millis(keep_alive.interval_ms())) => {}
                 () = apps.collect(&mut lines) => {}
                 Ok(()) = targets.changed() => apps.set_targets(targets.borrow_and_update().clone()),
             }

@@ -46,6 +46,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use aklight_app::keep_alive::KeepAlive;
 use aklight_common::clock::SharedClock;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -107,12 +108,13 @@ pub(crate) fn run(
     clock: &SharedClock,
     interval_us: u64,
     pipe: &OwnedFd,
+    keep_alive: KeepAlive,
 ) -> io::Result<Infallible> {
     raise_open_file_limit();
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
-    Ok(runtime.block_on(collect(config, clock, interval_us, pipe))?)
+    Ok(runtime.block_on(collect(config, clock, interval_us, pipe, keep_alive))?)
 }
 
 /// Raises the limit on open files of this process to the hard limit. About a dozen files are kept open for each
@@ -130,6 +132,7 @@ async fn collect(
     clock: &SharedClock,
     interval_us: u64,
     pipe: &OwnedFd,
+    mut keep_alive: KeepAlive,
 ) -> Result<Infallible, Errno> {
     let hierarchies = CgroupHierarchies::find(config.host.clone());
     let mut containers = ContainerRegistry::new(config, hierarchies, interval_us);
@@ -168,7 +171,9 @@ async fn collect(
             }
         }
 
-        let wait = Duration::from_millis(ticker.wait_ms(clock.monotonic_us()));
+        keep_alive.send_if_due();
+        let wait_ms = ticker.wait_ms(clock.monotonic_us());
+        let wait = Duration::from_millis(wait_ms.min(keep_alive.interval_ms()));
         tokio::select! {
             biased;
             Some((engine, update)) = updates.recv() => {

@@ -1,7 +1,9 @@
 //! Tests of the producer's processes: their names, how they are restarted, and how they end.
 
+use std::os::unix::net::UnixDatagram;
 use std::time::{Duration, Instant};
 
+use aklight_testkit::process::children;
 use nix::sys::signal::Signal;
 
 use crate::support::{ProducerProcess, dir_and_broker, is_alive, send, wait_until};
@@ -35,6 +37,36 @@ fn a_killed_collector_is_restarted() {
             broker.records_of(metric).len() > count_before + 1
         });
     }
+}
+
+/// No measurement is due and no broker is reachable, and yet all other processes must show that they work.
+#[test]
+fn only_a_collector_that_hangs_is_restarted() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let path = dir.path().join("notify");
+    let systemd = UnixDatagram::bind(&path).expect("bound");
+    systemd.set_nonblocking(true).expect("set");
+
+    let mut command = ProducerProcess::command("127.0.0.1:1", &dir.path().join("spool"));
+    command
+        .env("AKLIGHT_INTERVAL", "1h")
+        .env("DOCKER_HOST", "tcp://127.0.0.1:1")
+        .env("NOTIFY_SOCKET", &path)
+        .env("WATCHDOG_USEC", "4000000");
+    let producer = ProducerProcess::start_command(command);
+    wait_until("all collectors run", || children(producer.pid()).len() == 6);
+
+    // After these messages, the other collectors have run for longer than the timeout when the hang is detected.
+    for _ in 0..3 {
+        wait_until("a keep-alive message", || systemd.recv(&mut [0]).ok());
+    }
+    let hung = wait_until("the collector", || producer.collector("cpu_collector"));
+    send(hung, Signal::SIGSTOP);
+    producer.wait_for_log("cpu_collector is running again");
+    assert!(!is_alive(hung));
+
+    let log = producer.log();
+    assert_eq!(log.matches("has not responded").count(), 1, "{log}");
 }
 
 #[test]

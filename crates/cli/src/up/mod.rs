@@ -3,8 +3,8 @@
 //!
 //! Each broker, producer and consumer is a separate process that runs this same program with another subcommand. A
 //! demonstration therefore runs the same code as containers do. The output of the processes is printed with their
-//! names, and a process that dies is restarted. Ctrl-C ends the processes in an order in which no data is lost: the
-//! consumer, the producers, the brokers.
+//! names, and a process that dies or hangs is restarted. Ctrl-C ends the processes in an order in which no data is
+//! lost: the consumer, the producers, the brokers.
 //!
 //! [`layout`] decides which brokers run and where, [`service`] manages one process, [`console`] prints the output of
 //! all of them, and [`supervisor`] is the loop that keeps them running. [`key_provisioner`] gives clients their keys if
@@ -34,7 +34,7 @@ use clap::Args;
 use key_provisioner::KeyProvisioner;
 use layout::{ClusterLayout, PORT_DEFAULT, PORT_MAX};
 use service::ChildService;
-use supervisor::Supervisor;
+use supervisor::{Supervisor, SupervisorArgs};
 
 /// The order in which the kinds of processes are ended, lower numbers first.
 const STAGE_CONSUMERS: u8 = 0;
@@ -96,6 +96,8 @@ pub struct UpArgs {
     #[arg(long, value_name = "DIR", requires = "workers")]
     files: Option<PathBuf>,
     #[command(flatten)]
+    supervisor: SupervisorArgs,
+    #[command(flatten)]
     program: JobsExecutableArgs,
 }
 
@@ -144,7 +146,7 @@ pub fn run(args: &UpArgs, log: &LogArgs) -> anyhow::Result<ExitCode> {
         None
     };
     add_auth_flags(&mut services, keys.as_ref());
-    Supervisor::new(services, layout, keys, &args.dir)?.run()
+    Supervisor::new(services, layout, keys, &args.dir, &args.supervisor)?.run()
 }
 
 /// Writes the rules of the demonstration, for users to read and change. An existing file is kept.

@@ -10,6 +10,7 @@ use std::path::PathBuf;
 use std::process::{Child, ChildStderr, ChildStdout, ExitStatus, Stdio};
 use std::time::Duration;
 
+use aklight_app::keep_alive::{self, HangDetector};
 use aklight_cli_support::child;
 use backon::{BackoffBuilder, ExponentialBackoff, ExponentialBuilder};
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
@@ -32,7 +33,7 @@ const HEALTHY_AFTER_MS: u64 = 30_000;
 /// The number of bytes that are read from a pipe at once.
 const CHUNK_BYTES: usize = 16 << 10;
 
-/// A child process that is restarted when it dies.
+/// A child process that is restarted when it dies or hangs.
 pub struct ChildService {
     pub name: String,
     /// The stage of the shutdown in which the process is ended. The lowest stage is the first.
@@ -43,6 +44,8 @@ pub struct ChildService {
     pub env: Vec<(&'static str, Option<String>)>,
     /// The standard input, if it is not `/dev/null`.
     pub stdin: Option<OwnedFd>,
+    /// `None` if the program sends no keep-alive messages.
+    pub hang_detector: Option<HangDetector>,
     args: Vec<String>,
     running: Option<RunningProcess>,
     start_at_ms: Option<u64>,
@@ -52,6 +55,7 @@ pub struct ChildService {
 struct RunningProcess {
     child: Child,
     started_ms: u64,
+    is_hung: bool,
     stdout: Pipe<ChildStdout>,
     stderr: Pipe<ChildStderr>,
 }
@@ -71,6 +75,7 @@ impl ChildService {
             program: None,
             env: Vec::new(),
             stdin: None,
+            hang_detector: None,
             args,
             running: None,
             start_at_ms: None,
@@ -123,6 +128,14 @@ impl ChildService {
             };
         }
 
+        match &mut self.hang_detector {
+            Some(detector) => {
+                detector.set_env(&mut command);
+                detector.watch(now_ms);
+            }
+            None => keep_alive::remove_env(&mut command),
+        }
+
         if let Some(stdin) = &self.stdin {
             command.stdin(stdin.try_clone()?);
         }
@@ -138,6 +151,7 @@ impl ChildService {
         self.running = Some(RunningProcess {
             child,
             started_ms: now_ms,
+            is_hung: false,
             stdout,
             stderr,
         });
@@ -161,6 +175,17 @@ impl ChildService {
         fds.into_iter().flatten()
     }
 
+    /// Kills the process if it hangs, and then returns for how long it has not responded.
+    pub fn kill_if_hung(&mut self, now_ms: u64) -> Option<Duration> {
+        let running = self.running.as_mut()?;
+        let duration = self.hang_detector.as_mut()?.check(now_ms)?;
+        running.is_hung = true;
+
+        // A process that is suspended or blocked would not handle SIGTERM.
+        self.signal(Signal::SIGKILL);
+        Some(duration)
+    }
+
     /// Returns the exit reason, if the process has exited. Its last lines are passed to `on_line` first.
     pub fn reap(&mut self, mut on_line: impl FnMut(&[u8])) -> Option<ExitReason> {
         let running = self.running.as_mut()?;
@@ -172,6 +197,7 @@ impl ChildService {
         Some(ExitReason {
             status,
             started_ms: running.started_ms,
+            is_hung: running.is_hung,
         })
     }
 
@@ -206,6 +232,8 @@ impl ChildService {
 pub struct ExitReason {
     status: ExitStatus,
     started_ms: u64,
+    /// Whether the process was killed because it hung.
+    pub is_hung: bool,
 }
 
 impl ExitReason {
@@ -222,6 +250,9 @@ impl ExitReason {
 
 impl std::fmt::Display for ExitReason {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        if self.is_hung {
+            return write!(f, "was killed because it did not respond");
+        }
         match (self.status.code(), self.status.signal()) {
             (Some(code), _) => write!(f, "ended with exit code {code}"),
             (None, Some(signal)) => match Signal::try_from(signal) {
@@ -274,6 +305,7 @@ mod tests {
         let mut service = ChildService::new("x", 0, Vec::new());
         let exit_reason = ExitReason {
             status: ExitStatus::from_raw(9),
+            is_hung: false,
             started_ms: 0,
         };
         let delays: Vec<u128> = (0..6)
@@ -294,6 +326,7 @@ mod tests {
         let display = |raw| {
             ExitReason {
                 status: ExitStatus::from_raw(raw),
+                is_hung: false,
                 started_ms: 0,
             }
             .to_string()

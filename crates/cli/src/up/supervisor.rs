@@ -15,6 +15,9 @@
 //! `up` also stops after a signal, when standard output has no reader any more, and when a process ends because its
 //! settings are wrong. Each process gets SIGTERM, and SIGKILL if it still runs after [`GRACE_PERIOD_MS`].
 //!
+//! A broker, a producer or a consumer that sends no keep-alive messages for `--hang-timeout` is killed and restarted
+//! ([`aklight_app::keep_alive`]). This loop sends such messages too, if systemd asks for them.
+//!
 //! The consumer's watchdog runs in this process, so that it also reports a consumer that is suspended or killed.
 //! `aklight serve` runs unattended. If it has a notification channel, a failure of the broker, the producer or the
 //! output does not stop it, and the consumer is started even if the broker never responds, so that it finds the cause.
@@ -31,13 +34,15 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use aklight_app::format::format_duration_in_words;
+use aklight_app::keep_alive::{HangDetector, KeepAlive};
 use aklight_app::logging::LogArgs;
 use aklight_app::settings::{EXIT_FAILED, EXIT_INTERRUPTED, EXIT_SUCCESS, EXIT_USAGE};
 use aklight_common::clock::{Clock, SystemClock};
 use aklight_consumer::ConsumerArgs;
 use aklight_consumer::watchdog::SupervisorWatchdog;
 use anyhow::Context;
-use clap::{Args as _, FromArgMatches as _};
+use clap::{Args, FromArgMatches as _};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
@@ -77,6 +82,27 @@ const STARTED_AFTER_MS: u64 = 5_000;
 /// The maximum time that the loop sleeps.
 const SLEEP_MS_MAX: u64 = 1_000;
 
+/// The shortest `--hang-timeout`. The main loop of a consumer can wait several seconds for a broker.
+const HANG_TIMEOUT_MIN: Duration = Duration::from_secs(10);
+
+/// The settings that `up` and `serve` share.
+#[derive(Debug, Args)]
+pub struct SupervisorArgs {
+    /// How long a broker, a producer or a consumer may hang before it is restarted; at least 10s
+    #[arg(long, env = "AKLIGHT_HANG_TIMEOUT", default_value = "1m", value_parser = parse_hang_timeout,
+          value_name = "DURATION")]
+    hang_timeout: Duration,
+}
+
+fn parse_hang_timeout(text: &str) -> Result<Duration, String> {
+    let timeout =
+        humantime::parse_duration(text).map_err(|error| format!("{error}: write 30s or 5m"))?;
+    if timeout < HANG_TIMEOUT_MIN {
+        return Err(format!("the timeout must be at least {HANG_TIMEOUT_MIN:?}"));
+    }
+    Ok(timeout)
+}
+
 enum SupervisorPhase {
     Starting {
         next_probe_ms: u64,
@@ -100,6 +126,7 @@ pub struct Supervisor {
     failed_brokers: BTreeSet<usize>,
     clock: SystemClock,
     signals: SignalFd,
+    keep_alive: KeepAlive,
     console: PrefixedOutput,
     phase: SupervisorPhase,
     /// From this time on, a second signal to stop (such as Ctrl-C) kills all processes at once.
@@ -120,7 +147,17 @@ impl Supervisor {
         layout: ClusterLayout,
         keys: Option<KeyProvisioner>,
         dir: &Path,
+        args: &SupervisorArgs,
     ) -> anyhow::Result<Self> {
+        // Only the subcommands of this program send keep-alive messages.
+        for service in &mut services {
+            if service.program.is_none() {
+                let detector = HangDetector::new(args.hang_timeout)
+                    .context("no socket for keep-alive messages can be created")?;
+                service.hang_detector = Some(detector);
+            }
+        }
+
         let handled = [
             Signal::SIGINT,
             Signal::SIGTERM,
@@ -147,6 +184,7 @@ impl Supervisor {
             failed_brokers: BTreeSet::new(),
             clock: SystemClock::new(),
             signals,
+            keep_alive: KeepAlive::from_env(SystemClock::shared())?,
             console: PrefixedOutput::new(width),
             phase: SupervisorPhase::Starting {
                 next_probe_ms: 0,
@@ -169,9 +207,11 @@ impl Supervisor {
 
         loop {
             let now_ms = self.clock.monotonic_ms();
+            self.keep_alive.send_if_due();
             self.handle_signals(now_ms);
             self.forward_output();
             self.reap(now_ms);
+            self.kill_hung(now_ms);
             self.start_scheduled(now_ms);
             if self.console.is_closed() && !self.keeps_consumer && !self.is_stopping() {
                 self.stop(EXIT_SUCCESS, now_ms);
@@ -256,6 +296,25 @@ impl Supervisor {
         }
     }
 
+    fn kill_hung(&mut self, now_ms: u64) {
+        // A process that is shutting down sends no messages, and has its grace period.
+        if self.is_stopping() {
+            return;
+        }
+
+        for index in 0..self.services.len() {
+            let service = &mut self.services[index];
+            if let Some(duration) = service.kill_if_hung(now_ms) {
+                let duration = format_duration_in_words(duration);
+                let text = format!(
+                    "{} has not responded for {duration}: killing it",
+                    service.name
+                );
+                self.report_failure(index, &text);
+            }
+        }
+    }
+
     /// Decides what to do after a service has ended.
     fn on_exit(&mut self, index: usize, name: &str, exit_reason: &ExitReason, now_ms: u64) {
         if self.is_stopping() {
@@ -264,7 +323,9 @@ impl Supervisor {
         }
 
         let is_starting = matches!(self.phase, SupervisorPhase::Starting { .. });
-        if is_starting && !self.keeps_consumer && !self.can_start_without(index) {
+        // A broker that hung may only have been slow, and gets more time at its next start.
+        let has_failed_to_start = is_starting && !exit_reason.is_hung;
+        if has_failed_to_start && !self.keeps_consumer && !self.can_start_without(index) {
             self.log(&format!(
                 "{name} {exit_reason} before it was ready: see its last lines"
             ));

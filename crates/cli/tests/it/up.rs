@@ -1,13 +1,16 @@
 //! Tests of `aklight up` as users run it: with real processes, which measure this host.
 
 use std::collections::BTreeSet;
-use std::fs::Permissions;
+use std::fs::{File, Permissions};
 use std::os::unix::fs::PermissionsExt;
+use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
+use nix::sys::stat::Mode;
+use nix::unistd::{Pid, mkfifo};
 
 use crate::support::{
     RunningProcess, aklight, children, error_of, free_port, free_ports, is_alive, run, send,
@@ -210,6 +213,95 @@ fn a_dead_process_is_reported_and_restarted() {
     );
 }
 
+/// The broker and one producer are suspended. Of the consumer, only the main loop is blocked. The other producer has
+/// no broker meanwhile, which is no reason to restart it.
+#[test]
+fn a_process_that_hangs_is_reported_and_restarted() {
+    let dir = temp_dir();
+    let mut up = up(
+        free_ports(3),
+        dir.path(),
+        &["--brokers=1", "--hang-timeout=10s"],
+    );
+    up.wait_for(&["consumer1 | ", "metrics/docker/producer1/cpu"]);
+    let producer = child_of(&up, "--id=producer1");
+    let collectors = children(producer);
+
+    // Opening a FIFO blocks until it has a writer.
+    let rules = dir.path().join("demo.toml");
+    let saved_rules = dir.path().join("saved.toml");
+    std::fs::rename(&rules, &saved_rules).expect("renamed");
+    mkfifo(&rules, Mode::S_IRWXU).expect("created");
+    send(child_of(&up, "consumer"), Signal::SIGHUP);
+    send(child_of(&up, "broker"), Signal::SIGSTOP);
+    send(collectors[0].0, Signal::SIGSTOP);
+    send(producer, Signal::SIGSTOP);
+
+    for name in ["broker1", "producer1", "consumer1"] {
+        let text = format!("{name} was killed because it did not respond; it is started again");
+        wait_until(&text, || {
+            up.poll();
+            up.stdout_lines.iter().any(|line| line.contains(&text))
+        });
+    }
+    wait_until("the collectors have exited", || {
+        collectors.iter().all(|(pid, _)| !is_alive(*pid))
+    });
+
+    // The new consumer may have opened the FIFO already. It then gets the rules from there.
+    let mut fifo = File::options()
+        .read(true)
+        .write(true)
+        .open(&rules)
+        .expect("opened");
+    std::fs::rename(&saved_rules, &rules).expect("renamed");
+    std::io::copy(&mut File::open(&rules).expect("opened"), &mut fifo).expect("written");
+    drop(fifo);
+
+    up.wait_for(&["consumer1 | ", "metrics/docker/producer1/cpu"]);
+    let output = up.stdout_lines.join("\n");
+    assert_eq!(
+        output.matches("has not responded for").count(),
+        3,
+        "{output}"
+    );
+}
+
+#[test]
+fn serve_sends_keep_alive_messages_to_systemd() {
+    let dir = temp_dir();
+    let path = dir.path().join("notify");
+    let systemd = UnixDatagram::bind(&path).expect("bound");
+    systemd.set_nonblocking(true).expect("set");
+
+    // As systemd does, the shell sets the variable to the id of the process that becomes `aklight serve`.
+    let serve = serve_command(dir.path(), free_port(), &[]);
+    let mut command = Command::new("sh");
+    command
+        .args(["-c", r#"WATCHDOG_PID=$$ exec "$0" serve"#])
+        .arg(serve.get_program())
+        .envs(
+            serve
+                .get_envs()
+                .filter_map(|(name, value)| Some((name, value?))),
+        )
+        .env("NOTIFY_SOCKET", &path)
+        .env("WATCHDOG_USEC", "2000000");
+    let mut serve = RunningProcess::start(command);
+    serve.wait_for(&["up ", "ready"]);
+
+    let mut message = [0; 64];
+    for _ in 0..3 {
+        let length = wait_until("a message", || systemd.recv(&mut message).ok());
+        assert_eq!(&message[..length], b"WATCHDOG=1");
+    }
+
+    // A child that inherited these variables would send nothing to `aklight serve`, and would be killed.
+    let broker = child_of(&serve, "broker");
+    let environment = std::fs::read_to_string(format!("/proc/{broker}/environ")).expect("read");
+    assert!(!environment.contains("WATCHDOG_PID") && environment.contains("NOTIFY_SOCKET=@"));
+}
+
 #[test]
 fn a_cluster_keeps_its_broker_count_across_restarts() {
     let dir = temp_dir();
@@ -322,6 +414,7 @@ fn a_service_reports_a_process_that_is_suspended_or_killed_repeatedly() {
         let mut command = serve_command(dir.path(), port, &["--require-auth"]);
         command
             .env("AKLIGHT_DOCKER", "off")
+            .env("AKLIGHT_HANG_TIMEOUT", "1h")
             .env("AKLIGHT_WATCHDOG_TIMEOUT", "20s");
 
         let mut serve = RunningProcess::start(command);
@@ -398,6 +491,7 @@ fn a_dead_broker_raises_an_alert_and_a_lost_majority_is_reported_directly() {
 
     // The consumer must know the cause by then. A leader takes seconds to step down, and the probes to time out.
     command.env("AKLIGHT_WATCHDOG_TIMEOUT", "35s");
+    command.env("AKLIGHT_HANG_TIMEOUT", "1h");
     let mut up = RunningProcess::start(command);
     up.wait_for(&["consumer1 | ", "subscribing to"]);
     let brokers = children(up.child.id());

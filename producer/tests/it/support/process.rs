@@ -3,7 +3,7 @@
 use std::fs;
 use std::ops::{Deref, DerefMut};
 use std::path::Path;
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 
 use aklight_testkit::process::{RunningProcess, children, program};
 use aklight_testkit::{TIMEOUT, wait_until};
@@ -19,14 +19,24 @@ impl ProducerProcess {
 
     /// Starts a producer with further flags.
     pub fn start_with(brokers: &str, spool: &Path, flags: &[&str]) -> Self {
-        let mut command = program("aklight-producer");
+        let mut command = Self::command(brokers, spool);
+        command.args(flags);
+        Self::start_command(command)
+    }
+
+    /// Returns the command of a producer that measures five times a second.
+    pub fn command(brokers: &str, spool: &Path) -> Command {
+        let mut command = program("aklight-agent");
         command
             .args(["--id", "p1", "--brokers", brokers, "--spool-dir"])
             .arg(spool)
-            .args(flags)
             .env("AKLIGHT_INTERVAL", "200ms")
             .env_remove("DOCKER_HOST")
             .stderr(Stdio::piped());
+        command
+    }
+
+    pub fn start_command(command: Command) -> Self {
         Self(RunningProcess::start_with_timeout(command, TIMEOUT))
     }
 

@@ -29,10 +29,10 @@ impl TestServer {
     fn health_check(&self, extra_args: &[&str]) -> (bool, String) {
         let mut check = Command::new("bash");
         check
-            .args([
-                concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/docker/health"),
-                "broker",
-            ])
+            .arg(concat!(
+                env!("CARGO_MANIFEST_DIR"),
+                "/../../deploy/docker/health"
+            ))
             .args(extra_args);
         check.env("AKLIGHT_LISTEN_HTTP", format!("0.0.0.0:{}", self.port + 70));
 
@@ -109,7 +109,7 @@ fn a_single_broker_recovers_from_a_failed_fsync_and_reports_it() {
 
 #[test]
 fn all_health_checks_fail_while_the_consumer_makes_no_progress() {
-    let server = TestServer::start("127.0.0.1", &["--require-auth"]);
+    let server = TestServer::start("127.0.0.1", &["--require-auth", "--hang-timeout=1h"]);
     wait_until("the check passes", || server.health_check(&[]).0);
     let processes = children(server.serve.child.id());
     let consumer = processes
