@@ -206,8 +206,8 @@ def wait_for_samples(project, count, timeout):
     wait_for(lambda: len(project.consumed()) > before + count, timeout, what="new samples", interval=0.5)
 
 
-def test_every_container_is_healthy(project):
-    for service in SERVICES:
+def test_every_broker_is_healthy(project):
+    for service in BROKERS:
         wait_for(lambda: project.inspect(service, "{{.State.Health.Status}}") == "healthy", 60, what=service)
 
 

@@ -202,7 +202,6 @@ def test_the_chart_monitors_pods_and_its_cluster_grows(node):
     query = f'container_memory_working_set_bytes{{node="{NODE_NAME}",pod="web-0"}}'
     wait_for(lambda: "1234567" in aklight(node, "query", query, "--output=json"))
     wait_for(lambda: NODE_NAME in aklight(node, "hosts", "list") and "large-pod" in aklight(node, "alerts", "list"))
-    node.probe("aklight-producer-0", "livenessProbe")
     node.exec("aklight-producer-0", "test", "!", "-e", "/app/secret/cluster.secret")
 
     aklight(node, "cluster", "add", "7@aklight-broker-3.aklight-brokers.monitoring.svc.cluster.local:7090")

@@ -107,8 +107,6 @@ class DockerNode:
         """Runs a probe of a pod's container, which must succeed."""
         container = self.pods[pod]
         probe = container[kind]
-        if "exec" in probe:
-            return self.exec(pod, *probe["exec"]["command"])
         port = next(
             declared["containerPort"] for declared in container["ports"] if declared["name"] == probe["httpGet"]["port"]
         )

@@ -95,13 +95,15 @@ spec:
           # /livez responds while the logs are being opened, so a long start needs no startup probe.
           livenessProbe:
             httpGet: { path: /livez, port: http }
-            timeoutSeconds: 5
-            failureThreshold: 6
+            # A restart does not help a broker that is only slow because its node is busy.
+            periodSeconds: 20
+            timeoutSeconds: 20
+            failureThreshold: 4
           # The consumer needs a broker, so a broker must not need the consumer.
           readinessProbe:
             httpGet: { path: "/readyz?exclude=alerting", port: http }
             periodSeconds: 5
-            timeoutSeconds: 3
+            timeoutSeconds: 15
           volumeMounts:
             - { name: data, mountPath: /app/data }
             - { name: secret, mountPath: /app/secret, readOnly: true }

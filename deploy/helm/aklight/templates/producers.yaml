@@ -74,10 +74,6 @@ spec:
               " >"$AKLIGHT_SCRAPE_CONFIG"
               exec aklight producer
           {{- include "aklight.env" (dict "values" .Values.producers "variables" $variables) | nindent 10 }}
-          livenessProbe:
-            exec: { command: [aklight-health, producer] }
-            periodSeconds: 60
-            timeoutSeconds: 5
           volumeMounts:
             - { name: data, mountPath: /app/data }
             - { name: key, mountPath: /app/key, readOnly: true }
