@@ -194,6 +194,15 @@ pub fn cgroup_path<'a>(proc_cgroup: &'a str, controller: &str) -> Option<&'a str
     })
 }
 
+/// Removes the group of a systemd service from the end of a path. In a container with its own systemd, as those of
+/// LXC have, the rest is the group of the whole container.
+fn without_service(path: &str) -> &str {
+    match path.rsplit_once("/system.slice/") {
+        Some((container, unit)) if unit.ends_with(".service") && !unit.contains('/') => container,
+        _ => path,
+    }
+}
+
 struct ResolvedCgroup {
     group: Cgroup,
     is_container: bool,
@@ -216,7 +225,7 @@ impl CgroupResolver<'_> {
 
         let path =
             cgroup_path(self.proc_cgroup, if mount.v1 { controller } else { "" }).unwrap_or("/");
-        let dir = self.dir(mount, path);
+        let dir = self.dir(mount, without_service(path));
         let is_container = self.is_container(mount, path);
         let group = if mount.v1 {
             Cgroup::V1(dir)
@@ -303,6 +312,22 @@ mod tests {
         for group in [groups.cpu, groups.cpuacct, groups.memory, groups.blkio] {
             assert_eq!(group, v2("/sys/fs/cgroup"));
         }
+    }
+
+    #[test]
+    fn a_service_in_a_container_measures_the_whole_container() {
+        let tree = FakeFs::new(&[
+            ("/proc/self/cgroup", "0::/system.slice/agent.service\n"),
+            (
+                "/proc/self/mountinfo",
+                "9 1 0:27 / /sys/fs/cgroup ro - cgroup2 cgroup rw\n",
+            ),
+            ("/sys/fs/cgroup/cgroup.events", "populated 1\n"),
+            ("/sys/fs/cgroup/system.slice/agent.service/cpu.stat", ""),
+        ]);
+        let groups = ProcessCgroups::find(&tree.root());
+        assert!(groups.is_container);
+        assert_eq!(groups.memory, v2("/sys/fs/cgroup"));
     }
 
     #[test]

@@ -98,8 +98,8 @@ struct Mount {
     point: String,
     kind: String,
     source: String,
-    /// Whether this mount shows the whole file system, and not only a subdirectory as a bind mount may.
-    is_complete: bool,
+    /// The directory of the file system that this mount shows. It is `/` unless this is a bind mount or a subvolume.
+    directory: String,
     is_writable: bool,
     /// Whether the file system is writable, through this mount or another.
     has_writers: bool,
@@ -150,10 +150,13 @@ impl FsUsage {
 impl DiskConfig {
     /// Returns the mount point and the size of the file system that the producer's `disk` sample describes. That is the
     /// file system at `/`, or at `/var` if `/` is a read-only system image. Returns `None` if both are images.
-    fn primary(&self) -> Option<(&'static str, FsUsage)> {
+    fn primary(&self, mounts: &[Mount]) -> Option<(&'static str, FsUsage)> {
         ["/", "/var"].into_iter().find_map(|point| {
             let usage = FsUsage::from_path(&self.host.path(Path::new(point)))?;
-            (!usage.is_image).then_some((point, usage))
+            // A full disk looks like an image if it is mounted read-only for this process.
+            let mount = mounts.iter().rfind(|mount| mount.point == point);
+            let has_writers = mount.is_some_and(|mount| mount.has_writers);
+            (!usage.is_image || has_writers).then_some((point, usage))
         })
     }
 
@@ -173,13 +176,10 @@ impl DiskConfig {
     fn mounts(&self) -> Result<Vec<Mount>, ReadError> {
         // In a container, `/proc/self` lists the container's mounts. So if the host's file tree is mounted at
         // `self.host`, the mounts of the host's process 1 are read instead.
-        let process = if self.host == FsRoot::system() {
-            "self"
-        } else {
-            "1"
-        };
-        let text = self.host.read(format!("/proc/{process}/mountinfo"))?;
-        Ok(text.lines().filter_map(Mount::parse).collect())
+        if self.host == FsRoot::system() {
+            return native_mounts(&self.host);
+        }
+        read_mounts(&self.host, "1")
     }
 
     /// Gives the datasets that share a pool or a quota the same id and the same usage.
@@ -228,6 +228,27 @@ impl DiskConfig {
     }
 }
 
+fn read_mounts(root: &FsRoot, process: &str) -> Result<Vec<Mount>, ReadError> {
+    let text = root.read(format!("/proc/{process}/mountinfo"))?;
+    Ok(text.lines().filter_map(Mount::parse).collect())
+}
+
+/// Returns the mounts of process 1 if it has the same root as this process, and otherwise those of this process.
+///
+/// The sandbox of a systemd service makes all mounts read-only, and adds a writable one for the service's directory.
+/// That would rename the file system of this directory, and hide that a file system has failed.
+fn native_mounts(root: &FsRoot) -> Result<Vec<Mount>, ReadError> {
+    let root_of = |mounts: &[Mount]| {
+        let mount = mounts.iter().rfind(|mount| mount.point == "/")?;
+        Some(format!("{} {}", mount.fs_id, mount.directory))
+    };
+    let own = read_mounts(root, "self")?;
+    match read_mounts(root, "1") {
+        Ok(mounts) if root_of(&mounts) == root_of(&own) => Ok(mounts),
+        _ => Ok(own),
+    }
+}
+
 impl MountFilter {
     /// Whether the user's patterns allow a mount to be measured.
     fn allows(&self, mount: &Mount) -> bool {
@@ -266,8 +287,8 @@ impl FileSystemReader {
     /// Measures the file system that the producer's `disk` sample describes. Returns `None` if there is none, or if the
     /// patterns exclude it.
     pub fn read_primary(&mut self) -> Option<FsUsage> {
-        let (point, usage) = self.disks.primary()?;
         let mounts = self.mounts().unwrap_or_default();
+        let (point, usage) = self.disks.primary(&mounts)?;
         let Some(mount) = mounts.iter().rfind(|mount| mount.point == point) else {
             return Some(usage);
         };
@@ -304,8 +325,9 @@ impl FileSystemReader {
     /// # Errors
     /// When the kernel does not list the mounts.
     pub fn read(&mut self, wall_ms: u64) -> Result<Vec<(String, Sample)>, ReadError> {
-        let primary = self.disks.primary().map(|(point, _)| point);
-        let selected = select_mounts(self.mounts()?, primary, &self.disks.filter);
+        let mounts = self.mounts()?;
+        let primary = self.disks.primary(&mounts).map(|(point, _)| point);
+        let selected = select_mounts(mounts, primary, &self.disks.filter);
         self.pending
             .retain(|point, _| selected.iter().any(|mount| mount.point == *point));
 
@@ -403,7 +425,7 @@ impl Mount {
             point: unescape(point),
             kind: kind.to_owned(),
             source: unescape(source),
-            is_complete: root == "/",
+            directory: unescape(root),
             is_writable,
             has_writers,
             became_read_only: has_failed,
@@ -464,7 +486,7 @@ fn select_mounts(mounts: Vec<Mount>, primary: Option<&str>, filter: &MountFilter
     selected.sort_by_key(|mount| {
         (
             !mount.is_writable && !mount.became_read_only,
-            !mount.is_complete,
+            mount.directory != "/",
         )
     });
     selected.retain(|mount| covered.insert(mount.fs_id.clone()));
@@ -519,6 +541,27 @@ mod tests {
     fn every_writable_disk_of_a_host_is_measured_once() {
         let disks = ["/boot/efi", "/data", "/tank", "/var/log"];
         assert_eq!(selected_points(HOST_MOUNTS, Some("/"), &[], &[]), disks);
+    }
+
+    #[test]
+    fn the_sandbox_of_a_service_does_not_change_the_mounts() {
+        let host = "1 0 8:1 / / rw - ext4 /dev/sda1 rw
+2 1 8:2 / /var rw - ext4 /dev/sda2 rw
+3 1 8:3 / /failed rw - ext4 /dev/sda3 ro";
+        let sandbox = "4 0 8:1 / / ro - ext4 /dev/sda1 rw
+5 4 8:2 / /var ro - ext4 /dev/sda2 rw
+6 4 8:3 / /failed ro - ext4 /dev/sda3 ro
+7 5 8:2 /lib/agent /var/lib/agent rw - ext4 /dev/sda2 rw";
+        let container = "8 0 8:1 /containers/a / rw - ext4 /dev/sda1 rw";
+        let points = |own: &str| -> Vec<String> {
+            let files = FakeFs::new(&[("/proc/1/mountinfo", host), ("/proc/self/mountinfo", own)]);
+            let mounts = native_mounts(&files.root()).expect("the mounts");
+            let selected = select_mounts(mounts, Some("/"), &MountFilter::default());
+            selected.into_iter().map(|mount| mount.point).collect()
+        };
+
+        assert_eq!(points(sandbox), ["/failed", "/var"]);
+        assert!(points(container).is_empty());
     }
 
     #[test]
