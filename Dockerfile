@@ -3,9 +3,9 @@
 #   docker build -t aklight .                        everything for one host: deploy/single.yml
 #   docker build --target broker -t aklight-broker .
 #
-# Targets: broker, producer, consumer, stress, command, aklight. All images contain the same program. The file works
-# with the classic builder and with BuildKit. `--build-arg PROFILE=dev` builds an unoptimized program, which takes a
-# fraction of the time.
+# Targets: broker, producer, consumer, stress, command, agent, aklight. All but `agent` contain the same programs. The
+# file works with the classic builder and with BuildKit. `--build-arg PROFILE=dev` builds unoptimized programs, which
+# takes a fraction of the time.
 
 # ---- the workspace without its code --------------------------------------------------------
 # Keeps the manifests, and a stub of each file that can be the root of a target. The result does not change when code is
@@ -32,16 +32,14 @@ WORKDIR /src
 ARG PROFILE=release
 ENV CARGO_INCREMENTAL=0
 COPY --from=manifests /src .
-# Both cargo commands must be the same, because other flags would select other features.
-RUN cargo build --profile "$PROFILE" --locked -p aklight -p aklight-stress
+COPY deploy/build-programs deploy/
+# Both commands must be the same, because other flags would select other features.
+RUN deploy/build-programs --profile "$PROFILE" /tmp/stubs aklight aklight-agent stress
 COPY . .
 # cargo rebuilds a crate if a file is newer than the last build. Copied files keep their times, which are older
 # than the build of the stubs, so the files are touched.
 RUN find . -path ./target -prune -o -name '*.rs' -exec touch {} + \
- && cargo build --profile "$PROFILE" --locked -p aklight -p aklight-stress \
- && mkdir bin \
- && strip -o bin/aklight target/*/aklight \
- && strip -o bin/stress target/*/stress \
+ && deploy/build-programs --profile "$PROFILE" /src/out aklight aklight-agent stress \
  && rm -r target
 
 # ---- the base of all images ---------------------------------------------------------------
@@ -59,8 +57,11 @@ RUN apt-get update \
  && mkdir -p /app/data /app/offsets /app/spool /app/secret /app/keys/producer /app/keys/consumer \
       /app/keys/jobs-server /app/keys/jobs-worker \
  && chown 10001:10001 /app/data /app/offsets /app/spool /app/secret /app/keys/* \
- && chmod g+w /app/spool /app/data /app/keys/jobs-server
-COPY --from=build /src/bin/aklight /usr/local/bin/
+ && chmod g+w /app/spool /app/data /app/keys/jobs-server \
+ && ln -s "../lib/aklight/agents/aklight-agent-linux-$(dpkg --print-architecture)" /usr/local/bin/aklight-agent
+COPY --from=build /src/out/bin/aklight /usr/local/bin/
+# The agents that Add host installs on other hosts.
+COPY --from=build /src/out/lib /usr/local/lib
 COPY deploy/docker/health /usr/local/bin/aklight-health
 # The license of Swagger UI, which the program contains, requires this notice.
 COPY LICENSE /usr/share/doc/aklight/
@@ -75,8 +76,9 @@ FROM runtime AS broker
 ENV AKLIGHT_DATA_DIR=/app/data AKLIGHT_LISTEN=0.0.0.0:7000 AKLIGHT_LISTEN_HTTP=0.0.0.0:7070
 VOLUME /app/data
 EXPOSE 7000 7070
-# An election, or the restart of another container, takes less than six checks.
-HEALTHCHECK --interval=5s --timeout=3s --start-period=30s --retries=6 CMD ["aklight-health", "broker"]
+# An election, or the restart of another container, takes less than four checks. On a busy host, Docker needs seconds
+# merely to start one.
+HEALTHCHECK --interval=15s --timeout=30s --start-period=30s --retries=4 CMD ["aklight-health"]
 # The watchdog reports why this container is unhealthy. The rule container-unhealthy would repeat that after the recovery.
 LABEL aklight.alert.health=off
 ENTRYPOINT ["aklight", "broker"]
@@ -84,44 +86,49 @@ ENTRYPOINT ["aklight", "broker"]
 FROM runtime AS producer
 ENV AKLIGHT_SPOOL_DIR=/app/spool
 VOLUME /app/spool
-HEALTHCHECK --interval=10s --timeout=3s --start-period=10s --retries=3 CMD ["aklight-health", "producer"]
 ENTRYPOINT ["aklight", "producer"]
 
 FROM runtime AS consumer
 COPY config/demo.toml /etc/aklight/demo.toml
 ENV AKLIGHT_OFFSETS_DIR=/app/offsets
 VOLUME /app/offsets
-HEALTHCHECK --interval=10s --timeout=3s --start-period=10s --retries=3 CMD ["aklight-health", "consumer"]
-# The watchdog reports why this container is unhealthy. The rule container-unhealthy would repeat that after the recovery.
-LABEL aklight.alert.health=off
 ENTRYPOINT ["aklight", "consumer"]
 
 # A producer that measures its own container, and a program that loads this container:
 #   docker-compose exec stress1 ./stress cpu 30
 FROM producer AS stress
-COPY --from=build /src/bin/stress /app/stress
+COPY --from=build /src/out/bin/stress /app/stress
 # The container loads itself for twenty seconds at its start, so that `up stress1` alone triggers the alert. The
 # producer runs as the container's first process.
 ENTRYPOINT ["/bin/bash", "-c", "./stress cpu 20 & exec aklight producer \"$@\"", "stress1"]
 
-# For the services `keys`, `jobs-keys`, `login` and `prepare` of the Compose files. They keep no data and need no health check.
+# For the services `keys`, `jobs-keys` and `login` of docker-compose.yml. They keep no data and need no health check.
 FROM runtime AS command
 COPY deploy/docker/login /usr/local/bin/aklight-login
-COPY deploy/docker/prepare /usr/local/bin/aklight-prepare
 COPY deploy/docker/jobs-keys /usr/local/bin/aklight-jobs-keys
 ENTRYPOINT ["aklight"]
 
-# The image of deploy/single.yml and deploy/agent.yml. The last target is the default one.
+# Only the agent, for further hosts. It is root, because the group of an engine's socket differs from host to host. It
+# needs none of root's capabilities.
+FROM scratch AS agent
+COPY --from=runtime /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
+COPY --from=build /src/out/bin/aklight-agent /usr/local/bin/aklight-agent
+ENV AKLIGHT_SPOOL_DIR=/app/spool AKLIGHT_INTERVAL=2s
+VOLUME /app/spool
+ENTRYPOINT ["/usr/local/bin/aklight-agent"]
+
+# The image of deploy/single.yml and deploy/helm. The last target is the default one.
 FROM runtime AS aklight
 # `aklight job run` reads the job's file where the command runs.
 COPY examples/word-count/word-count.toml examples/word-count/
-# For the init containers of deploy/helm.
+# For the containers that run once, before the others.
+COPY deploy/docker/prepare /usr/local/bin/aklight-prepare
 COPY deploy/docker/jobs-keys /usr/local/bin/aklight-jobs-keys
 ENV AKLIGHT_DIR=/app/data AKLIGHT_LISTEN=0.0.0.0:7000 AKLIGHT_LISTEN_HTTP=0.0.0.0:7070
 VOLUME /app/data
 EXPOSE 7000 7070
 # Docker takes about 35 ms of CPU time to start a check. That is as much as AKLight takes in four seconds.
-HEALTHCHECK --interval=60s --timeout=3s --start-period=30s --retries=3 CMD ["aklight-health", "broker"]
+HEALTHCHECK --interval=60s --timeout=30s --start-period=30s --retries=3 CMD ["aklight-health"]
 # The watchdog reports why this container is unhealthy. The rule container-unhealthy would repeat that after the recovery.
 LABEL aklight.alert.health=off
 ENTRYPOINT ["aklight"]

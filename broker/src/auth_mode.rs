@@ -19,12 +19,12 @@ use aklight_auth::{
 };
 use aklight_common::clock::SharedClock;
 use aklight_log::RealDisk;
-use aklight_net::host_of;
 use aklight_net::tls::{CertAndKeyFiles, CertificateSources};
+use aklight_net::{host_of, is_local};
 use aklight_store::data_dir;
 use aklight_store::events::EventLog;
 
-use crate::config::{BrokerConfig, TlsMode, is_local, is_loopback};
+use crate::config::{BrokerConfig, TlsMode, is_loopback};
 
 /// Why a broker has no usable secret.
 #[derive(Debug, thiserror::Error)]

@@ -13,6 +13,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use aklight_app::file_mode;
+use aklight_app::keep_alive::KeepAlive;
 use aklight_app::settings::{EXIT_INTERRUPTED, EXIT_SUCCESS, EXIT_USAGE};
 use aklight_auth::Authenticator;
 use aklight_common::boxed;
@@ -157,7 +158,7 @@ impl Broker {
         let http_handler = http::HttpServer::new(
             store.clone(),
             telemetry.clone(),
-            http_config(&config, &addresses, &protocols),
+            http_config(&config, &addresses, &protocols, &ui_url),
             clock.clone(),
             stopping.clone(),
             authenticator.clone(),
@@ -444,6 +445,7 @@ fn http_config(
     config: &BrokerConfig,
     addresses: &AdvertisedAddresses,
     protocols: &ProtocolListeners,
+    web_ui_url: &str,
 ) -> http::HttpConfig {
     let mqtt_address = match (protocols.mqtt.first(), &config.http.mqtt_address) {
         (None, _) => None,
@@ -451,6 +453,7 @@ fn http_config(
         (Some(listener), None) => Some(format!(":{}", bound_address(listener).port())),
     };
     http::HttpConfig {
+        web_ui_url: web_ui_url.to_owned(),
         line_address: addresses.client.clone(),
         kafka_address: protocols.advertised.first().cloned(),
         mqtt_address,
@@ -511,6 +514,9 @@ pub fn run(args: BrokerArgs) -> anyhow::Result<ExitCode> {
         let mut interrupt = signal(SignalKind::interrupt())?;
         let clock = SystemClock::shared();
         let telemetry = Telemetry::new(clock.clone());
+        let keep_alive = KeepAlive::from_env(clock.clone())?;
+        tokio::spawn(runtime::send_keep_alives(keep_alive));
+
         loop {
             // The start can take a long time, because the brokers of a new cluster wait for each other.
             // A signal can stop the process during this wait.

@@ -14,7 +14,8 @@ use aklight_common::limits::LINE_BYTES_MAX;
 use aklight_common::series::PER_SOURCE_MAX;
 use aklight_http::{HttpConfig, MetricNamingScheme};
 use aklight_log::{Fsync, LogOptions, Retention};
-use aklight_net::{ClientLimits, host_of};
+use aklight_net::ClientLimits;
+pub use aklight_net::is_local;
 use aklight_protocol::HTTP_PORT_OFFSET;
 use aklight_store::transport::Peer;
 use aklight_store::{ElectionTimeout, PlacementConfig, SeriesConfig, StoreConfig, TieringConfig};
@@ -120,6 +121,14 @@ pub struct BrokerArgs {
         value_name = "COMMAND"
     )]
     pub cli_command: String,
+
+    /// The directory of the agents that Add host installs [default: ../lib/aklight/agents, seen from this program]
+    #[arg(long, env = "AKLIGHT_AGENTS_DIR", value_name = "DIR")]
+    pub agents_dir: Option<PathBuf>,
+
+    /// The broker runs in a container whose ports only its host can reach. `aklight serve` sets this
+    #[arg(long, hide = true)]
+    pub published_on_loopback: bool,
 
     /// Which names /metrics uses for container metrics
     #[arg(
@@ -613,6 +622,8 @@ impl BrokerArgs {
                     MetricNamesArg::Cadvisor => MetricNamingScheme::Cadvisor,
                 },
                 public_url: self.security.public_url.clone(),
+                is_loopback_only: self.published_on_loopback || is_loopback(listen.ip()),
+                agents_dir: self.agents_dir.clone().unwrap_or_else(default_agents_dir),
                 is_insecure: self.security.insecure,
                 requires_tls: self.security.tls == TlsMode::Required,
                 has_own_certificate: self.security.tls_cert.is_some(),
@@ -758,16 +769,17 @@ fn unreachable_peer_error(listen_peer: SocketAddr, peers: &[Peer]) -> Option<Str
     })
 }
 
-/// Returns whether `host:port` or `host` is `localhost` or a loopback address.
-pub(crate) fn is_local(address: &str) -> bool {
-    let host = host_of(address);
-    host.eq_ignore_ascii_case("localhost") || host.parse().is_ok_and(is_loopback)
-}
-
 /// Returns whether only this host can connect to the address. Unlike the standard library's `is_loopback`, this also
 /// recognizes `::ffff:127.0.0.1`.
 pub(crate) fn is_loopback(address: IpAddr) -> bool {
     address.to_canonical().is_loopback()
+}
+
+/// Returns the directory of the agents in the prefix of this program, such as `/usr/lib/aklight/agents`.
+fn default_agents_dir() -> PathBuf {
+    let program = std::env::current_exe().unwrap_or_default();
+    let prefix = program.ancestors().nth(2).unwrap_or("/usr".as_ref());
+    prefix.join("lib/aklight/agents")
 }
 
 fn parse_election_timeout(text: &str) -> Result<ElectionTimeout, String> {

@@ -16,8 +16,8 @@ COPY crates crates
 # Cargo's profile: release or dev.
 ARG PROFILE=release
 ENV CARGO_INCREMENTAL=0
-RUN cargo install --profile "$PROFILE" --locked --path crates/jobs --root /src --target-dir /tmp/target \
- && strip bin/aklight-jobs \
+COPY deploy/build-programs deploy/
+RUN CARGO_TARGET_DIR=/tmp/target deploy/build-programs --profile "$PROFILE" /src/out aklight-jobs \
  && rm -r /tmp/target
 
 FROM debian:bookworm-slim AS runtime
@@ -26,7 +26,7 @@ RUN apt-get update \
  && apt-get install -y --no-install-recommends ca-certificates python3 \
  && rm -rf /var/lib/apt/lists/* /var/cache/apt/* \
  && install -d -o 10001 -g 10001 -m 775 /app/key
-COPY --from=build /src/bin/aklight-jobs /usr/local/bin/
+COPY --from=build /src/out/bin/aklight-jobs /usr/local/bin/
 WORKDIR /app
 USER 10001:10001
 # Each container gets its own volume for the rows that do not fit into memory.

@@ -19,12 +19,12 @@ use crate::docker::engine::DockerHostArg;
 use crate::docker::filter::{ContainerFilter, ContainerPattern};
 use crate::host::FsRoot;
 use crate::host::file_systems::{self, DiskConfig, MountFilter};
-use crate::spool::SPOOL_BYTES_MIN;
+use crate::spool::{self, SPOOL_BYTES_MIN};
 use crate::ticker::parse_interval;
 
 const DEFAULT_BROKER: &str = "127.0.0.1:7000";
 
-/// The settings of `aklight-producer` and `aklight producer`.
+/// The settings of `aklight-agent` and `aklight producer`.
 #[derive(Debug, Clone, clap::Args)]
 pub struct ProducerArgs {
     /// The brokers, separated by commas; the first that responds is used [default: those of --join, or 127.0.0.1:7000]
@@ -36,7 +36,7 @@ pub struct ProducerArgs {
     )]
     pub brokers: Option<BrokerList>,
 
-    /// The token that Add host in the web UI or `aklight hosts add` prints. It gives the name, the brokers and their
+    /// The token that `aklight hosts add NAME --token` prints. It gives the name, the brokers and their
     /// certificate authority, and is exchanged once for a key, which is kept in --spool-dir. It replaces --key and --ca
     #[arg(
         long,
@@ -45,6 +45,10 @@ pub struct ProducerArgs {
         hide_env_values = true
     )]
     pub join: Option<String>,
+
+    /// Check the settings, exchange a new --join token, log in to a broker, and exit
+    #[arg(long)]
+    pub check: bool,
 
     /// The name of this producer in topics: one level of a topic [default: the hostname; in a container that of
     /// /etc/hostname below --host-root]
@@ -241,7 +245,7 @@ impl ProducerArgs {
     ///
     /// # Errors
     /// When no id is given and the host's name is not a valid id, or two exporters would have the same series,
-    /// or the token is refused.
+    /// the spool has the format of another version, or the token is refused.
     pub(crate) fn resolve(self) -> Result<ProducerSettings, anyhow::Error> {
         let host = FsRoot::new(&self.host_root);
         let token = match self.join.as_deref() {
@@ -301,6 +305,14 @@ impl ProducerArgs {
 
         let interval = self.scrape_interval;
         let targets = scrape_targets(self.scrape, self.scrape_config.as_deref(), &id, interval)?;
+
+        if let Some(path) = spool::find_other_format(&spool_dir) {
+            bail!(
+                "{} was written by another version of AKLight: run that version, move the file away, or choose another \
+                 directory with --spool-dir",
+                path.display()
+            );
+        }
 
         // This comes last, so that a wrong setting does not use up the token.
         let login = match &token {

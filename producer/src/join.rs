@@ -25,25 +25,23 @@ const KEY_FILE: &str = "join.key";
 /// # Errors
 /// When no broker accepts the token, or the key cannot be saved.
 pub(crate) fn login(token: &JoinToken, brokers: &[String], dir: &Path) -> anyhow::Result<Login> {
-    let login = Login::default().or_ca_pem(token.ca_pem.clone());
+    let login = Login::from_ca_fingerprints(token.ca_fingerprints.clone());
     let path = dir.join(KEY_FILE);
-    let checksum = format!("{:08x}\n", crc32c::crc32c(token.secret.as_bytes()));
+    let checksum = format!("{:08x}\n", crc32c::crc32c(token.code.as_bytes()));
     let saved = fs::read_to_string(&path).unwrap_or_default();
     if let Some(key) = read_key(&saved, &checksum) {
         return Ok(login.or_key(key));
     }
 
-    // The token works once, so it is not used before it is known that the key can be saved.
-    save(dir, &saved)?;
+    // The token works once, so it is not used before it is known that the key can be saved. An empty file would
+    // fit on a full disk.
+    save(dir, &format!("{}\n", saved.trim_end()))?;
     let config = ClientConfig {
         login: login.clone(),
         ..ClientConfig::new(brokers.to_vec(), &token.host)
     };
     let join = || -> anyhow::Result<()> {
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()?;
-        let key = runtime.block_on(Client::join(config, &token.secret))?;
+        let key = new_runtime()?.block_on(Client::join(config, &token.credential()))?;
         save(dir, &format!("{checksum}{key}\n"))
     };
 
@@ -70,13 +68,28 @@ pub(crate) fn login(token: &JoinToken, brokers: &[String], dir: &Path) -> anyhow
     Ok(login.or_key(key))
 }
 
+/// Logs in to a broker. The process must not fork afterwards.
+///
+/// # Errors
+/// When no broker responds, or the key is refused.
+pub(crate) fn check_login(config: ClientConfig) -> anyhow::Result<()> {
+    new_runtime()?.block_on(Client::connect(config))?;
+    Ok(())
+}
+
+fn new_runtime() -> io::Result<tokio::runtime::Runtime> {
+    tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+}
+
 /// Replaces the key file in a directory.
 fn save(dir: &Path, text: &str) -> anyhow::Result<()> {
     let path = dir.join(KEY_FILE);
     let written = fs::create_dir_all(dir).and_then(|()| atomic_file::write(&path, text.as_bytes()));
     written.with_context(|| {
         format!(
-            "{} cannot be written: name a writable --spool-dir",
+            "{} cannot be written: free some disk space, or name a writable --spool-dir",
             path.display()
         )
     })

@@ -64,14 +64,11 @@ use crate::supervisor::Supervisor;
 /// another version.
 pub fn run(args: ProducerArgs) -> anyhow::Result<ExitCode> {
     file_mode::set_private_umask();
+    let is_check = args.check;
     let settings = args.resolve()?;
-    // This precedes the start of the collectors, because one of them writes to the directory.
-    if let Some(path) = spool::find_other_format(&settings.spool_dir) {
-        anyhow::bail!(
-            "{} was written by another version of AKLight: run that version, move the file away, or choose another \
-             directory with --spool-dir",
-            path.display()
-        );
+    if is_check {
+        join::check_login(settings.apps.brokers)?;
+        return Ok(ExitCode::SUCCESS);
     }
 
     file_mode::restrict(&settings.spool_dir, spool::is_spool_file);

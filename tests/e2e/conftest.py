@@ -4,16 +4,17 @@ import contextlib
 import math
 import os
 import resource
+import shutil
 import sys
 from pathlib import Path
 
 import pytest
 
-from support import ROOT, Cluster, Processes
+from support import ROOT, Cluster, Processes, run
 from support.mqtt_client import MqttClient
 from support.receiver import Receiver
 
-pytest_plugins = ["support.docker", "support.browser"]
+pytest_plugins = ["support.docker", "support.browser", "support.systemd"]
 
 # The process groups of all fixtures that are in use. The report of a failure shows their logs.
 _active_processes = []
@@ -90,6 +91,28 @@ def programs(pytestconfig):
 def aklight(programs):
     """The path of `aklight`."""
     return programs / "aklight"
+
+
+@pytest.fixture(scope="session")
+def agents_dir(programs):
+    """The directory of the statically linked agents: that of `programs`, or else the one that `.ci/run` builds."""
+    for prefix in (programs.parent, ROOT / "target/ci/agent"):
+        if (prefix / "lib/aklight/agents").exists():
+            return prefix / "lib/aklight/agents"
+    pytest.fail("there is no static agent: run `.ci/run --call build_agent`")
+
+
+@pytest.fixture(scope="session")
+def program_prefix(tmp_path_factory, programs, agents_dir):
+    """The programs under test, in a directory as deploy/build-programs leaves it."""
+    prefix = tmp_path_factory.mktemp("prefix")
+    shutil.copytree(agents_dir, prefix / "lib/aklight/agents")
+    (prefix / "bin").mkdir()
+    for name in ("aklight", "stress"):
+        run("strip", "-o", prefix / "bin" / name, programs / name)
+    architecture = run("dpkg", "--print-architecture").strip()
+    (prefix / "bin/aklight-agent").symlink_to(f"../lib/aklight/agents/aklight-agent-linux-{architecture}")
+    return prefix
 
 
 @pytest.fixture(scope="session")

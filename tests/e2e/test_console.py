@@ -69,7 +69,7 @@ def system(module_processes, aklight):
     env = {"AKLIGHT_KEY": cluster.add_key("alerts", "--role=consumer"), "AKLIGHT_BROKERS": cluster.addresses}
     flags = [f"--offsets-dir={directory}/offsets", "--group-wait=0s", f"--public-url={broker.url}"]
     module_processes.start("consumer", aklight, "consumer", *flags, env=env)
-    env = {"AKLIGHT_JOIN": cluster.admin("hosts", "add", "web1", f"--address={cluster.addresses}").strip()}
+    env = {"AKLIGHT_JOIN": cluster.admin("hosts", "add", "web1", "--token", f"--address={cluster.addresses}").strip()}
     flags = [f"--spool-dir={directory}/spool", f"--include={PROJECT}-*", "--scrape-interval=2s"]
     module_processes.start("producer", aklight, "producer", *flags, env=env)
     start = ["docker", "run", "--detach", "--network=none", f"--label=com.docker.compose.project={PROJECT}"]

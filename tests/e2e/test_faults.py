@@ -54,7 +54,7 @@ def exit_status(*command):
 
 
 def is_ready():
-    return exit_status("aklight-health", "broker") == 0
+    return exit_status("aklight-health") == 0
 
 
 @pytest.fixture(scope="class")
@@ -62,6 +62,7 @@ def notifications(disk, server, receiver, compose):
     """Starts AKLight. Returns a function that lists the notifications so far."""
     (server.directory / "deploy/own/rules.toml").write_text(RULES)
     settings = [
+        "COMPOSE_PROJECT_NAME=aklight",
         f"AKLIGHT_WEBHOOK_URL=ntfy+{receiver.url}/faults",
         f"AKLIGHT_HEARTBEAT_URL={receiver.url}/heartbeat",
         "AKLIGHT_RULES=/etc/aklight/own/rules.toml",

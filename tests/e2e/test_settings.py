@@ -72,7 +72,7 @@ def test_a_secret_is_encrypted_and_survives_the_loss_of_a_broker_and_a_new_clust
 
 def test_a_join_token_works_once_and_only_for_its_host_and_its_cluster(start_cluster, processes, aklight, tmp_path):
     cluster = start_cluster(auth=True)
-    token = cluster.admin("hosts", "add", "web2", f"--address={cluster.addresses}").strip()
+    token = cluster.admin("hosts", "add", "web2", "--token", f"--address={cluster.addresses}").strip()
 
     def command(spool, *flags):
         return [aklight, "producer", "--docker=off", f"--spool-dir={tmp_path / spool}", f"--join={token}", *flags]

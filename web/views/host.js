@@ -38,6 +38,7 @@ import { loadOverview } from '../lib/overview.js';
 import { may, now } from '../lib/session.js';
 import { decodeLevel, parseTopic } from '../lib/topics.js';
 import { poll } from '../lib/view_state.js';
+import { otherVersionNote } from './add_host.js';
 
 const FIELDS = [
   'value',
@@ -386,6 +387,7 @@ function hostProperties(host) {
   const hasUptime = !host.isStale && system.uptime_s >= 0;
   const loads = [system.value, system.load5, system.load15];
   const agentCpu = host.metrics.has('cost') && `CPU ${formatPercent(host.number('cost'))}`;
+  const agent = joinPresent([system.version, agentCpu], ' · ');
   return properties([
     ['System', system.os],
     ['Kernel', system.kernel],
@@ -398,7 +400,7 @@ function hostProperties(host) {
       'Highest temperature',
       host.metrics.has('temperature') && `${formatCompact(host.number('temperature'))} °C`,
     ],
-    ['Agent', joinPresent([system.version, agentCpu], ' · ')],
+    ['Agent', agent && [agent, ' ', otherVersionNote(host)]],
     ['Clock skew', formatSkew(host.clockOffset)],
   ]);
 }

@@ -47,7 +47,7 @@ import {
   pollServer,
 } from '../lib/session.js';
 import { currentParameters, linkTo, poll } from '../lib/view_state.js';
-import { addHostButton } from './add_host.js';
+import { addHostButton, otherVersionNote } from './add_host.js';
 import { formatSkew, removeHostButton } from './host.js';
 
 // The producers' default interval is one or two seconds.
@@ -102,6 +102,7 @@ function nameCell(host) {
     link(entityLink(host), host.name),
     small(host.metrics.get('system')?.os),
     el('small', { 'data-level': 'warning' }, formatSkew(host.clockOffset)),
+    otherVersionNote(host),
   ];
 }
 

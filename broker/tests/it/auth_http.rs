@@ -17,7 +17,8 @@ use crate::support::auth::{invalid_tokens, read_secrets, token_of};
 use crate::support::{BrokerProcess, file_contains, send_raw, start_broker, wait_until};
 
 // These lists repeat part of the table of routes on purpose: no route can become public unless this file changes too.
-const PUBLIC_ROUTES: [&str; 9] = [
+const PUBLIC_ROUTES: [&str; 10] = [
+    AGENT_FILE,
     "GET /",
     "GET /page/{*name}",
     "GET /openapi.json",
@@ -28,14 +29,17 @@ const PUBLIC_ROUTES: [&str; 9] = [
     "GET /.well-known/jwks.json",
     "GET /auth/ca.pem",
 ];
+/// The brokers of these tests have no agents to hand out.
+const AGENT_FILE: &str = "GET /agent/{name}";
 const LOGINS: [&str; 4] = [
     "POST /oauth/token",
     "POST /auth/login",
     "POST /auth/link",
     "POST /auth/password",
 ];
-const ANY_ACCOUNT_ROUTES: [&str; 6] = [
+const ANY_ACCOUNT_ROUTES: [&str; 7] = [
     "GET /api/server",
+    "GET /api/agent-upgrade",
     "GET /cluster",
     "GET /auth/me",
     "POST /auth/logout",
@@ -316,7 +320,8 @@ fn assert_auth_required(routes: &[Route]) {
             .replace(['{', '*', '}'], "");
         if PUBLIC_ROUTES.contains(&action.as_str()) {
             assert_eq!(route.policy, RoutePolicy::Public);
-            fixture.request(&request, "").expect_status(200);
+            let status = if action == AGENT_FILE { 404 } else { 200 };
+            fixture.request(&request, "").expect_status(status);
             continue;
         }
 

@@ -4,7 +4,7 @@
 mod verifier;
 
 #[cfg(feature = "tls")]
-pub use verifier::CertificateVerifier;
+pub use verifier::{CertificateVerifier, key_fingerprint};
 
 /// The name in every certificate that a cluster issues to its own brokers. A client that trusts the cluster's CA
 /// expects this name, so it does not matter under which host name or port it reaches a broker. No public CA issues a

@@ -3,9 +3,14 @@
 //! A certificate is trusted if a trusted authority signed it, or if it is itself one of the trusted certificates. The
 //! second rule is that of OpenSSL and Go. webpki alone refuses what `openssl req -x509` creates: a certificate with
 //! `CA:TRUE`, whose only name may be the common name.
+//!
+//! An authority can also be named by the fingerprint of its key. The server must then send that authority's certificate.
 
 use std::sync::Arc;
 
+use ::aws_lc_rs::digest::{SHA256, digest};
+use base64::Engine;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::crypto::{
@@ -19,11 +24,25 @@ use x509_cert::der::{Decode, Encode};
 use x509_cert::ext::pkix::SubjectAltName;
 use x509_cert::{Certificate, Version};
 
+/// The length of a fingerprint in bytes. Finding a second key for it takes 2^128 attempts, as does breaking P-256.
+const FINGERPRINT_BYTES: usize = 16;
+
+/// Returns the fingerprint of a certificate's public key: the first 16 bytes of the SHA-256 hash of its
+/// SubjectPublicKeyInfo, in base64url. Returns `None` if the certificate cannot be parsed.
+#[must_use]
+pub fn key_fingerprint(certificate: &CertificateDer<'_>) -> Option<String> {
+    let parsed = ParsedCertificate::try_from(certificate).ok()?;
+    let hash = digest(&SHA256, &parsed.subject_public_key_info());
+    Some(BASE64_URL_SAFE_NO_PAD.encode(&hash.as_ref()[..FINGERPRINT_BYTES]))
+}
+
 /// Verifies servers against a set of trusted certificates.
 #[derive(Debug)]
 pub struct CertificateVerifier {
     trusted: Vec<CertificateDer<'static>>,
     roots: RootCertStore,
+    /// The results of [`key_fingerprint`] for the trusted authorities. If there are any, `roots` is empty.
+    fingerprints: Vec<String>,
     provider: Arc<CryptoProvider>,
     skips_verification: bool,
 }
@@ -38,9 +57,30 @@ impl CertificateVerifier {
         Self {
             trusted,
             roots,
+            fingerprints: Vec::new(),
             provider,
             skips_verification: false,
         }
+    }
+
+    /// Trusts the authorities for whose certificates [`key_fingerprint`] returns one of `fingerprints`.
+    #[must_use]
+    pub fn from_fingerprints(fingerprints: Vec<String>) -> Self {
+        Self {
+            fingerprints,
+            ..Self::new(Vec::new())
+        }
+    }
+
+    /// Returns those of a server's certificates whose keys have a trusted fingerprint.
+    fn pinned_roots(&self, certificates: &[CertificateDer<'_>]) -> RootCertStore {
+        let pinned = certificates.iter().filter(|certificate| {
+            key_fingerprint(certificate)
+                .is_some_and(|fingerprint| self.fingerprints.contains(&fingerprint))
+        });
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(pinned.cloned());
+        roots
     }
 
     /// Trusts every certificate, for the setting `insecure_skip_verify`.
@@ -126,7 +166,11 @@ impl ServerCertVerifier for CertificateVerifier {
             verify_trusted(end_entity, name, now)?;
         } else if !self.skips_verification {
             let parsed = ParsedCertificate::try_from(end_entity)?;
-            let roots = &self.roots;
+            let roots = if self.fingerprints.is_empty() {
+                &self.roots
+            } else {
+                &self.pinned_roots(intermediates)
+            };
             let algorithms = self.provider.signature_verification_algorithms.all;
             verify_server_cert_signed_by_trust_anchor(
                 &parsed,

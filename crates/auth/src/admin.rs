@@ -18,6 +18,7 @@ use crate::acl::{Acl, Permission, PermissionGrant};
 use crate::authenticator::RedeemedLoginLink;
 use crate::directory::{DirectoryChange, Session};
 use crate::error::AuthError;
+use crate::join_code::JoinCode;
 use crate::principal::Principal;
 use crate::state::Identity;
 use crate::token::{self, Claims, TokenPurpose};
@@ -359,8 +360,8 @@ impl Principal {
         ))
     }
 
-    /// Returns the token with which a host gets the key `id`, once. That key must have only the permission `grant`, so
-    /// that a host whose name is that of another key does not get that key.
+    /// Returns the code of the token with which a host gets the key `id`, once. That key must have only the permission
+    /// `grant`, so that a host whose name is that of another key does not get that key.
     ///
     /// # Errors
     /// When there is no such key, it has other permissions, or the principal does not manage it.
@@ -376,13 +377,8 @@ impl Principal {
         }
 
         self.audit(&format!("make a join token for {}", key.name));
-        let claims = Claims::new(
-            TokenPurpose::Join,
-            &key.name,
-            key.generation,
-            self.state.now(),
-        );
-        Ok(claims.sign(&self.state.snapshot().secrets))
+        let snapshot = self.state.snapshot();
+        Ok(JoinCode::new(snapshot.secrets.current(), &key, self.state.now()).encode())
     }
 
     /// Returns the claims of a new token. A principal that has presented a token gets no new token, because a stolen

@@ -22,6 +22,7 @@ use crate::acl::Acl;
 use crate::audit::{AuditEntry, AuditLog};
 use crate::directory::{AccountDirectory, DirectoryChange};
 use crate::error::AuthError;
+use crate::join_code::{self, JoinCode};
 use crate::password::PasswordHasher;
 use crate::principal::Principal;
 use crate::rate_limit::{AccountLimiters, KeyedRateLimiter, network};
@@ -518,7 +519,7 @@ impl Authenticator {
         Ok((self.new_principal(identity, from)?, link))
     }
 
-    /// Checks a join token. The returned change makes the token invalid, so a token works once.
+    /// Checks a join token, given as `HOST.CODE`. The returned change makes the token invalid, so a token works once.
     ///
     /// # Errors
     /// When the token is invalid, has expired or was used.
@@ -533,16 +534,13 @@ impl Authenticator {
 
     fn check_join_token(&self, from: IpAddr, token: &str) -> Result<RedeemedJoinToken, AuthError> {
         let snapshot = self.state.snapshot();
-        let identity = self.token_identity(&snapshot, token, TokenPurpose::Join)?;
-        let old = snapshot
-            .directory()?
-            .account(&identity.name)
-            .filter(|account| account.generation == identity.generation);
-        let Some(old) = old else {
-            return Err(AuthError::unauthorized(
-                "the join token was used, or its key was deleted: `aklight hosts add` prints a new one",
-            ));
-        };
+        let (name, code) = token.rsplit_once('.').unwrap_or_default();
+        let code = JoinCode::decode(code).ok_or_else(|| {
+            AuthError::unauthorized("the join token is incomplete: copy it again")
+        })?;
+        let old = snapshot.directory()?.account(name);
+        let old = old.ok_or_else(join_code::invalid)?;
+        let secret = code.verify(&snapshot.secrets, old, self.state.now())?;
 
         let mut account = old.revised();
         account.rotate_credentials();
@@ -553,8 +551,10 @@ impl Authenticator {
         };
 
         let identity = Identity {
+            name: old.name.clone(),
+            generation: old.generation,
+            secret: Some(secret.id.clone()),
             token: None,
-            ..identity
         };
         Ok(RedeemedJoinToken {
             principal: self.new_principal(identity, from)?,

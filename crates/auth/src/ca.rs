@@ -10,7 +10,7 @@
 
 use std::time::Duration;
 
-use aklight_common::tls::{AUTHORITY_NAME, BROKER_NAME};
+use aklight_common::tls::{AUTHORITY_NAME, BROKER_NAME, key_fingerprint};
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DistinguishedName, DnType,
     ExtendedKeyUsagePurpose, IsCa, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, date_time_ymd,
@@ -40,6 +40,8 @@ const KEY_DER_SUFFIX: [u8; 12] = [
 pub struct IssuedCertificate {
     /// The certificate. It is valid for a server and for a client.
     pub certificate: CertificateDer<'static>,
+    /// The certificate of its CA, for clients that know only the CA's fingerprint.
+    pub authority: CertificateDer<'static>,
     /// The private key.
     pub key: PrivateKeyDer<'static>,
 }
@@ -51,6 +53,15 @@ impl ClusterSecrets {
         self.all()
             .iter()
             .map(|secret| certificate_authority(secret).pem())
+            .collect()
+    }
+
+    /// Returns the fingerprint of the key of each secret's CA, the current one first. They are public.
+    #[must_use]
+    pub fn ca_fingerprints(&self) -> Vec<String> {
+        self.all()
+            .iter()
+            .filter_map(|secret| key_fingerprint(certificate_authority(secret).der()))
             .collect()
     }
 
@@ -89,9 +100,11 @@ impl ClusterSecrets {
         ];
 
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).expect("aws-lc-rs has P-256");
-        let signed = params.signed_by(&key, &certificate_authority(self.current()));
+        let authority = certificate_authority(self.current());
+        let signed = params.signed_by(&key, &authority);
         IssuedCertificate {
             certificate: signed.expect("the parameters are valid").into(),
+            authority: authority.der().clone(),
             key: key.into(),
         }
     }
@@ -129,6 +142,7 @@ fn common_name(text: &str) -> DistinguishedName {
 mod tests {
     use std::sync::Arc;
 
+    use aklight_common::tls::CertificateVerifier;
     use rustls::client::WebPkiServerVerifier;
     use rustls::client::danger::ServerCertVerifier;
     use rustls::crypto::aws_lc_rs::default_provider;
@@ -171,6 +185,27 @@ mod tests {
                 .count(),
             2
         );
+    }
+
+    #[test]
+    fn a_fingerprint_accepts_only_certificates_of_its_authority() {
+        let own = ClusterSecrets::random();
+        let verifier = CertificateVerifier::from_fingerprints(own.ca_fingerprints());
+        let name = ServerName::try_from(BROKER_NAME).expect("a name");
+        let now = UnixTime::since_unix_epoch(Duration::from_secs(NOW));
+        let is_accepted = |server: &IssuedCertificate, chain: &[CertificateDer<'_>]| {
+            verifier
+                .verify_server_cert(&server.certificate, chain, &name, &[], now)
+                .is_ok()
+        };
+
+        let genuine = own.issue_certificate(&[], NOW);
+        let foreign = ClusterSecrets::random().issue_certificate(&[], NOW);
+        let both = [genuine.authority.clone(), foreign.authority.clone()];
+        assert!(is_accepted(&genuine, &both[..1]));
+        assert!(!is_accepted(&genuine, &[]));
+        assert!(!is_accepted(&foreign, &both[1..]));
+        assert!(!is_accepted(&foreign, &both));
     }
 
     #[test]

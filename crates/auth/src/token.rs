@@ -1,8 +1,7 @@
 //! Signed tokens: JWTs (RFC 7519) with EdDSA (RFC 8037). The header's `kid` names the cluster's secret.
 //!
 //! A token identifies an account. It carries no permissions, because they can change while a token is valid. The claim
-//! `aud` marks a token as an access token, a session, a login link or a join token, so that none can be used as
-//! another.
+//! `aud` marks a token as an access token, a session or a login link, so that none can be used as another.
 
 use aws_lc_rs::signature::{Ed25519KeyPair, KeyPair};
 use base64::Engine;
@@ -21,9 +20,6 @@ pub const ACCESS_SECONDS: u64 = 15 * 60;
 /// How long a login link is valid, in seconds.
 pub const LINK_SECONDS: u64 = 3600;
 
-/// How long a join token is valid, in seconds. The new host may first have to build its image.
-pub const JOIN_SECONDS: u64 = 24 * 3600;
-
 /// How long a browser stays logged in, in seconds. A dashboard on a status display then needs a login once a month.
 pub const SESSION_SECONDS: u64 = 30 * 24 * 3600;
 
@@ -38,7 +34,6 @@ pub(crate) enum TokenPurpose {
     Access,
     Session,
     Link,
-    Join,
 }
 
 impl TokenPurpose {
@@ -47,7 +42,6 @@ impl TokenPurpose {
             Self::Access => "aklight",
             Self::Session => "aklight-session",
             Self::Link => "aklight-link",
-            Self::Join => "aklight-join",
         }
     }
 
@@ -56,7 +50,6 @@ impl TokenPurpose {
             Self::Access => ACCESS_SECONDS,
             Self::Session => SESSION_SECONDS,
             Self::Link => LINK_SECONDS,
-            Self::Join => JOIN_SECONDS,
         }
     }
 }
@@ -148,7 +141,6 @@ pub(crate) fn expired(purpose: TokenPurpose) -> AuthError {
         TokenPurpose::Access => "the token has expired: get a new one",
         TokenPurpose::Session => "the session has expired: log in again",
         TokenPurpose::Link => "the link has expired: `aklight users login-link` prints a new one",
-        TokenPurpose::Join => "the join token has expired: `aklight hosts add` prints a new one",
     })
 }
 

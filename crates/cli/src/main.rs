@@ -218,6 +218,7 @@ fn main() -> ExitCode {
     // `up` and `serve` start this program again as /proc/self/exe. Without this call, process lists would show it as
     // `exe`. A failure is ignored, because the program also runs without the right name.
     let _ = nix::sys::prctl::set_name(c"aklight");
+    aklight_app::name_service::init();
     let Cli { log, command } = parse();
     if command.is_service() {
         log.init();

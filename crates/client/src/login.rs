@@ -76,6 +76,8 @@ pub(crate) enum KeySource {
 pub(crate) enum CaSource {
     Pem(String),
     File(PathBuf),
+    /// The fingerprints of the keys of a cluster's own authorities.
+    Fingerprints(Vec<String>),
     System,
 }
 
@@ -111,6 +113,16 @@ impl Login {
         Self {
             ca_source: self.ca_source.or(Some(CaSource::Pem(pem))),
             ..self
+        }
+    }
+
+    /// Returns a login without a key that trusts the authorities of a join token.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn from_ca_fingerprints(fingerprints: Vec<String>) -> Self {
+        Self {
+            ca_source: Some(CaSource::Fingerprints(fingerprints)),
+            ..Self::default()
         }
     }
 
@@ -171,6 +183,9 @@ impl Login {
                     LoginError(format!("--ca {}: {reason}", path.display()))
                 })?;
                 Some(config)
+            }
+            Some(CaSource::Fingerprints(fingerprints)) => {
+                Some(TlsConfig::from_fingerprints(fingerprints.clone()))
             }
             Some(CaSource::System) => Some(TlsConfig::from_system()?),
         };

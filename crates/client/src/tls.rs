@@ -36,11 +36,16 @@ impl TlsConfig {
         )
     }
 
+    /// Trusts those authorities of a cluster whose keys have these fingerprints.
+    pub(super) fn from_fingerprints(fingerprints: Vec<String>) -> Self {
+        Self::new(CertificateVerifier::from_fingerprints(fingerprints), true)
+    }
+
     fn from_certificates(
         certificates: impl IntoIterator<Item = CertificateDer<'static>>,
         empty_error: &str,
     ) -> Result<Self, LoginError> {
-        let verifier = Arc::new(CertificateVerifier::new(certificates.into_iter().collect()));
+        let verifier = CertificateVerifier::new(certificates.into_iter().collect());
         let roots = verifier.roots();
         if roots.is_empty() {
             return Err(LoginError(empty_error.to_owned()));
@@ -50,13 +55,17 @@ impl TlsConfig {
             .roots
             .iter()
             .any(|root| memchr::memmem::find(&root.subject, AUTHORITY_NAME.as_bytes()).is_some());
-        let mut config = verifier.client_config().with_no_client_auth();
+        Ok(Self::new(verifier, is_cluster_ca))
+    }
+
+    fn new(verifier: CertificateVerifier, is_cluster_ca: bool) -> Self {
+        let mut config = Arc::new(verifier).client_config().with_no_client_auth();
         // Each connection builds a new configuration, so a saved TLS session would never be resumed.
         config.resumption = Resumption::disabled();
-        Ok(Self {
+        Self {
             config: Arc::new(config),
             is_cluster_ca,
-        })
+        }
     }
 
     pub(super) fn config(&self) -> Arc<ClientConfig> {

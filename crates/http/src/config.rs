@@ -1,5 +1,7 @@
 //! The settings of the HTTP server.
 
+use std::path::PathBuf;
+
 pub use aklight_store::history::container_metrics::MetricNamingScheme;
 
 /// The HTTP server's configuration.
@@ -14,6 +16,12 @@ pub struct HttpConfig {
     pub metric_names: MetricNamingScheme,
     /// The external URL of the web UI (`--public-url`).
     pub public_url: Option<String>,
+    /// `public_url`, or else the URL that follows from the advertised address.
+    pub web_ui_url: String,
+    /// Whether only this host can connect to the line protocol.
+    pub is_loopback_only: bool,
+    /// The directory of the agents that this broker hands out (`--agents-dir`).
+    pub agents_dir: PathBuf,
     /// The address that this broker advertises for the line protocol.
     pub line_address: String,
     /// The address that this broker advertises to Kafka clients, if it accepts them.

@@ -23,6 +23,7 @@
 // The futures of the store are nested more deeply than the default limit allows.
 #![recursion_limit = "256"]
 
+mod agents;
 mod api;
 mod assets;
 mod auth;

@@ -33,7 +33,8 @@ use super::problem::Problem;
 use super::prometheus::{labels, query, rules};
 use super::settings::{channel_test, preview};
 use super::{
-    SharedState, assets, auth, cluster, diagnostics, health, jobs, metrics, settings, sqs, streams,
+    SharedState, agents, assets, auth, cluster, diagnostics, health, jobs, metrics, settings, sqs,
+    streams,
 };
 
 /// One route of the HTTP interface.
@@ -290,6 +291,7 @@ fn broker_routes() -> Vec<Route> {
         get!("/openapi.json", Public, assets::openapi),
         get!("/docs", Public, assets::docs_index),
         get!("/docs/{name}", Public, assets::docs_asset),
+        get!("/agent/{name}", Public, agents::file),
         get!("/livez", Public, health::livez),
         get!("/readyz", Public, health::readyz),
         get!("/.well-known/jwks.json", Public, auth::jwks),
@@ -300,6 +302,7 @@ fn broker_routes() -> Vec<Route> {
         get!("/api/overview", AnyTopic(Read), overview::handler).with_class(Interactive),
         get!("/api/diagnostics", AnyTopic(Read), diagnostics::handler).with_class(Interactive),
         get!("/api/server", Authenticated, server::info),
+        get!("/api/agent-upgrade", Authenticated, agents::upgrade_command).with_class(Interactive),
         get!("/api/storage", AllTopics(Read, "#"), server::storage).with_class(Interactive),
         get!("/api/history", AnyTopic(Read), history::handler).with_class(Interactive),
         get!("/api/series", AnyTopic(Read), series::list).with_class(Interactive),

@@ -42,6 +42,14 @@ pub fn host_of(address: &str) -> &str {
     host.trim_matches(['[', ']'])
 }
 
+/// Whether the host of `host:port` is `localhost` or a loopback address.
+#[must_use]
+pub fn is_local(address: &str) -> bool {
+    let host = host_of(address);
+    let is_loopback = |ip: std::net::IpAddr| ip.to_canonical().is_loopback();
+    host.eq_ignore_ascii_case("localhost") || host.parse().is_ok_and(is_loopback)
+}
+
 /// Whether no attacker can register a host name in the public DNS: it is an IP address, has no dot, or is in a reserved
 /// domain. Those are the domains of RFC 6761, RFC 6762 and RFC 8375, ICANN's `.internal`, and `.lan` and `.home`, which
 /// routers use.

@@ -163,6 +163,16 @@ impl Store {
             .collect()
     }
 
+    /// Returns the addresses for clients that the brokers of the cluster have announced.
+    #[must_use]
+    pub fn client_addresses(&self) -> Vec<String> {
+        let brokers = self.metadata.state().brokers().into_values();
+        brokers
+            .map(|broker| broker.client)
+            .filter(|address| !address.is_empty())
+            .collect()
+    }
+
     /// Whether a broker was removed from the cluster, as far as this broker knows.
     #[must_use]
     pub fn is_removed(&self, broker: BrokerId) -> bool {

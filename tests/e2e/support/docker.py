@@ -7,6 +7,7 @@ The images `aklight-e2e*` stay as that cache until a session has other programs.
 
 import ipaddress
 import json
+import os
 import re
 import shutil
 import subprocess
@@ -59,15 +60,13 @@ def receiver(host_address):
 
 @pytest.fixture(scope="session")
 def build_stage(tmp_path_factory):
-    """Returns a function that builds the stage `build` of a Dockerfile, which leaves `programs` in /src/bin."""
+    """Returns a function that builds the stage `build` of a Dockerfile, which leaves `prefix` in /src/out."""
 
-    def build(dockerfile, *programs):
+    def build(dockerfile, prefix):
         image = BUILD_IMAGES[dockerfile]
         previous = run("docker", "images", "--quiet", image).split()
         context = tmp_path_factory.mktemp("programs")
-        (context / "src/bin").mkdir(parents=True)
-        for program in programs:
-            run("strip", "-o", context / "src/bin" / program.name, program)
+        shutil.copytree(prefix, context / "src/out", symlinks=True, copy_function=os.link)
         (context / "Dockerfile").write_text("FROM scratch\nCOPY src /src\n")
         run("docker", "build", "-t", image, context)
         shutil.rmtree(context)
@@ -79,9 +78,12 @@ def build_stage(tmp_path_factory):
 
 
 @pytest.fixture(scope="session")
-def jobs_image(build_stage, jobs_program):
+def jobs_image(build_stage, jobs_program, tmp_path_factory):
     """Allows a checkout to start the Compose profile `jobs`."""
-    build_stage("crates/jobs/Dockerfile", jobs_program)
+    prefix = tmp_path_factory.mktemp("jobs")
+    (prefix / "bin").mkdir()
+    run("strip", "-o", prefix / "bin/aklight-jobs", jobs_program)
+    build_stage("crates/jobs/Dockerfile", prefix)
 
 
 @pytest.fixture(scope="session")
@@ -100,9 +102,9 @@ def no_abandoned_containers():
 
 
 @pytest.fixture(scope="session")
-def new_checkout(tmp_path_factory, build_stage, programs, no_abandoned_containers):
+def new_checkout(tmp_path_factory, build_stage, program_prefix, no_abandoned_containers):
     """Returns a function that copies the deployment files into a new directory, and returns that directory."""
-    build_stage("Dockerfile", programs / "aklight", programs / "stress")
+    build_stage("Dockerfile", program_prefix)
 
     def create():
         directory = tmp_path_factory.mktemp("checkout") / "aklight-e2e"
@@ -134,17 +136,19 @@ def new_shell(new_checkout):
         shell.close()
 
 
+def check_no_installation():
+    """Fails if AKLight is installed with Compose on this host, because a test would delete its data."""
+    existing = {"aklight-data", "aklight-producer-key"} & set(run("docker", "volume", "ls", "-q").split())
+    assert not existing, f"this test would delete the volumes {existing} of the AKLight that is installed here"
+
+
 @pytest.fixture(scope="class")
 def server(new_shell, compose):
     """A shell in a checkout for deploy/single.yml. Removes the installation and its data at the end."""
-    existing = {"aklight-data", "aklight-spool", "aklight-producer-key"} & set(
-        run("docker", "volume", "ls", "-q").split()
-    )
-    assert not existing, f"this test would delete the volumes {existing} of the AKLight that is installed here"
+    check_no_installation()
     shell = new_shell()
-    with Project(compose, shell.directory, "deploy", "deploy/single.yml"):
+    with Project(compose, shell.directory, "aklight", "deploy/single.yml"):
         yield shell
         (shell.directory / "deploy/.env").touch()
     run("docker", "tag", "aklight", "aklight-e2e-single", check=False)
-    built = [f"deploy{separator}{service}" for separator in "-_" for service in ("jobs-keys", "prepare")]
-    run("docker", "rmi", "aklight", "aklight-jobs", *built, check=False)
+    run("docker", "rmi", "aklight", "aklight-jobs", check=False)

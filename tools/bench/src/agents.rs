@@ -51,7 +51,7 @@ const PLUGINS: [&str; 8] = [
 pub enum MonitoringAgent {
     /// `aklight producer`, which measures only the host and sends to a broker.
     Producer(Aklight),
-    /// The smaller program `aklight-producer`, from the directory of `aklight`. It also measures containers.
+    /// The smaller program `aklight-agent`, from the directory of `aklight`. It also measures containers.
     StandaloneProducer(Aklight),
     /// collectd, which writes files.
     Collectd,
@@ -92,7 +92,7 @@ impl MonitoringAgent {
         match self {
             Self::Producer(aklight) => aklight.program(),
             Self::StandaloneProducer(aklight) => {
-                let program = aklight.program.with_file_name("aklight-producer");
+                let program = aklight.program.with_file_name("aklight-agent");
                 program.is_file().then_some(program)
             }
             Self::Collectd => find_in_path("collectd"),

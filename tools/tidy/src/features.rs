@@ -38,7 +38,11 @@ const OPTIONAL_FEATURES: &[OptionalFeatures] = &[
     optional("aklight-client", "clap", &["LoginArgs"]),
     // `openapi` implements traits of utoipa, which only tests use.
     optional("aklight-common", "openapi", &[]),
-    optional("aklight-common", "tls", &["CertificateVerifier"]),
+    optional(
+        "aklight-common",
+        "tls",
+        &["CertificateVerifier", "key_fingerprint"],
+    ),
     optional("aklight-protocol", "openapi", &[]),
     optional(
         "futures-util",

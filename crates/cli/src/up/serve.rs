@@ -1,9 +1,9 @@
 //! `aklight serve`: runs a broker, a producer and a consumer for one host, in one process tree.
 //!
 //! It is meant to be started by an init system or a container engine. It ends with exit code 0 on SIGTERM, restarts
-//! processes that die, and keeps all its data in one directory. The three processes inherit the environment, and each
-//! reads its own variables from it (`AKLIGHT_WEBHOOK_URL` is for the consumer, `AKLIGHT_HOST_ROOT` for the producer).
-//! `aklight serve` therefore needs no options for these settings.
+//! processes that die or hang, and keeps all its data in one directory. The three processes inherit the environment,
+//! and each reads its own variables from it (`AKLIGHT_WEBHOOK_URL` is for the consumer, `AKLIGHT_HOST_ROOT` for the
+//! producer). `aklight serve` therefore needs no options for these settings.
 //!
 //! The broker decides whether it requires a login, creates the secret and prints the login link. If a login is
 //! required, the producer and the consumer get their keys in files ([`KeyProvisioner`]), and use TLS.
@@ -24,10 +24,13 @@ use super::key_provisioner::KeyProvisioner;
 use super::layout::ClusterLayout;
 use super::published::PublishedArgs;
 use super::service::ChildService;
-use super::supervisor::Supervisor;
+use super::supervisor::{Supervisor, SupervisorArgs};
 use super::{
     STAGE_BROKERS, STAGE_CONSUMERS, STAGE_PRODUCERS, add_auth_flags, add_log_flags, path_arg,
 };
+
+const LINE_PORT: u16 = 7000;
+const HTTP_PORT: u16 = 7070;
 
 #[derive(Debug, Args)]
 pub struct ServeArgs {
@@ -35,26 +38,17 @@ pub struct ServeArgs {
     #[arg(long, env = "AKLIGHT_DIR", default_value_os_t = state_dir(), hide_default_value = true,
           value_name = "DIR")]
     dir: PathBuf,
-    /// Where clients, and producers on other hosts, connect. With 0.0.0.0:7000, other hosts can connect, and all
-    /// clients need a key or a login
-    #[arg(
-        long,
-        env = "AKLIGHT_LISTEN",
-        default_value = "127.0.0.1:7000",
-        value_name = "IP:PORT"
-    )]
-    listen: SocketAddr,
-    /// Where the web UI is served
-    #[arg(
-        long,
-        env = "AKLIGHT_LISTEN_HTTP",
-        default_value = "127.0.0.1:7070",
-        value_name = "IP:PORT"
-    )]
-    listen_http: SocketAddr,
+    /// Where clients, and agents on other hosts, connect [default: port 7000 of --bind-address]
+    #[arg(long, env = "AKLIGHT_LISTEN", value_name = "IP:PORT")]
+    listen: Option<SocketAddr>,
+    /// Where the web UI is served [default: port 7070 of --bind-address]
+    #[arg(long, env = "AKLIGHT_LISTEN_HTTP", value_name = "IP:PORT")]
+    listen_http: Option<SocketAddr>,
     /// Start no producer, because it runs elsewhere with more privileges. Its key is written to DIR/keys/producer
     #[arg(long, env = "AKLIGHT_WITHOUT_PRODUCER")]
     without_producer: bool,
+    #[command(flatten)]
+    supervisor: SupervisorArgs,
     #[command(flatten)]
     listeners: ListenerArgs,
     #[command(
@@ -62,11 +56,21 @@ pub struct ServeArgs {
         next_help_heading = "Security of the broker, whose --data-dir is DIR/data"
     )]
     security: SecurityArgs,
-    #[command(flatten, next_help_heading = "In a container")]
+    #[command(flatten, next_help_heading = "Access from other hosts")]
     published: PublishedArgs,
 }
 
 impl ServeArgs {
+    fn listen(&self) -> SocketAddr {
+        self.listen
+            .unwrap_or(SocketAddr::new(self.published.bind_address(), LINE_PORT))
+    }
+
+    fn listen_http(&self) -> SocketAddr {
+        self.listen_http
+            .unwrap_or(SocketAddr::new(self.published.bind_address(), HTTP_PORT))
+    }
+
     /// Returns a `KeyProvisioner`, which writes the clients' key files, if the broker will require a login or TLS.
     /// `listeners` are the addresses at which the broker listens for Kafka and MQTT.
     fn key_provisioner(&self, listeners: &[SocketAddr]) -> Option<KeyProvisioner> {
@@ -78,7 +82,7 @@ impl ServeArgs {
             ..
         } = &self.security;
         let is_loopback = |address: SocketAddr| address.ip().to_canonical().is_loopback();
-        let is_reachable = ![self.listen, self.listen_http]
+        let is_reachable = ![self.listen(), self.listen_http()]
             .iter()
             .chain(listeners)
             .copied()
@@ -163,14 +167,14 @@ impl ServeArgs {
 /// Runs the three processes until the program is ended.
 pub fn run(mut args: ServeArgs, log: &LogArgs) -> anyhow::Result<ExitCode> {
     crate::backup::dirs::check_formats(&args.dir)?;
-    let http_port = args.listen_http.port();
+    let http_port = args.listen_http().port();
     args.published
         .set_defaults(&mut args.security, &mut args.listeners, http_port);
 
     let in_dir = |name: &str| path_arg(&args.dir.join(name));
     let layout = ClusterLayout::single_broker(
-        local_address(args.listen),
-        local_address(args.listen_http),
+        local_address(args.listen()),
+        local_address(args.listen_http()),
         args.dir.join("data"),
     );
     let layout = ClusterLayout {
@@ -184,8 +188,8 @@ pub fn run(mut args: ServeArgs, log: &LogArgs) -> anyhow::Result<ExitCode> {
         "broker".to_owned(),
         "--expect-consumer".to_owned(),
         format!("--data-dir={}", in_dir("data")),
-        format!("--listen={}", args.listen),
-        format!("--listen-http={}", args.listen_http),
+        format!("--listen={}", args.listen()),
+        format!("--listen-http={}", args.listen_http()),
     ];
     let spool = in_dir("spool");
     let offsets = in_dir("offsets");
@@ -209,6 +213,9 @@ pub fn run(mut args: ServeArgs, log: &LogArgs) -> anyhow::Result<ExitCode> {
     let keys = args.key_provisioner(&[listeners.kafka, listeners.mqtt].concat());
     services[0].add_args(args.listener_flags());
     services[0].add_args(args.security_flags(keys.is_some()));
+    if args.published.is_bound_to_loopback() {
+        services[0].add_args(["--published-on-loopback".to_owned()]);
+    }
     if let Some(url) = &args.security.public_url {
         services[2].add_args([format!("--public-url={url}")]);
     }
@@ -216,7 +223,7 @@ pub fn run(mut args: ServeArgs, log: &LogArgs) -> anyhow::Result<ExitCode> {
     add_auth_flags(&mut services, keys.as_ref());
     add_log_flags(&mut services, log);
 
-    let mut supervisor = Supervisor::new(services, layout, keys, &args.dir)?;
+    let mut supervisor = Supervisor::new(services, layout, keys, &args.dir, &args.supervisor)?;
     supervisor.keeps_consumer =
         has_channel() || aklight_consumer::has_stored_channel(offsets.as_ref(), "consumer1");
     supervisor.reloads_on_hangup = true;

@@ -1,8 +1,8 @@
 //! The requests about users, keys, sessions and join tokens.
 
 use aklight_protocol::api::{
-    AccountKind, AccountLimits, AccountResponse, DoneResponse, JoinTokenResponse, LoginLink,
-    Session,
+    AccountKind, AccountLimits, AccountResponse, AgentUpgradeResponse, DoneResponse,
+    JoinTokenResponse, LoginLink, Session,
 };
 use reqwest::Method;
 use serde::Serialize;
@@ -151,20 +151,33 @@ impl AdminClient {
         self.post("/auth/links", &json!({ "username": user })).await
     }
 
-    /// Creates the token with which a new host gets its key. `brokers` holds the addresses at which the host reaches
-    /// the brokers, separated by commas.
+    /// Creates the token with which a new host gets its key, and the commands that install its agent. `url` is the
+    /// address at which the host reaches the web UI, and `brokers` holds those of the brokers, separated by commas. The
+    /// server has a default for each.
     ///
     /// # Errors
     /// Fails in the same cases as [`Self::mutate`].
     pub async fn create_join_token(
         &self,
         host: &str,
-        brokers: &str,
+        url: Option<&str>,
+        brokers: Option<&str>,
     ) -> Result<JoinTokenResponse, ClientError> {
-        self.post(
-            "/auth/join-tokens",
-            &json!({ "host": host, "brokers": brokers }),
-        )
-        .await
+        let body = json!({ "host": host, "url": url, "brokers": brokers });
+        self.post("/auth/join-tokens", &body).await
+    }
+
+    /// Returns the command that upgrades an installed agent. `url` is as for [`Self::create_join_token`].
+    ///
+    /// # Errors
+    /// When no broker responds, or the broker has no agents to hand out.
+    pub async fn agent_upgrade_command(
+        &self,
+        url: Option<&str>,
+    ) -> Result<AgentUpgradeResponse, ClientError> {
+        let query = form_urlencoded::Serializer::new(String::new())
+            .extend_pairs(url.map(|url| ("url", url)))
+            .finish();
+        self.get(&format!("/api/agent-upgrade?{query}")).await
     }
 }

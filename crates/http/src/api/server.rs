@@ -16,6 +16,8 @@ pub(crate) struct ServerInfo {
     version: &'static str,
     /// Changes with the files of the web UI.
     page: String,
+    /// The external URL of the web UI, if one is set.
+    public_url: Option<String>,
     /// The broker's address for the line protocol, as `host:port`. The host may be valid only in its own network.
     line: String,
     /// The address that Kafka clients are given, if the broker accepts them.
@@ -39,6 +41,7 @@ pub(crate) async fn info(
         now: store.now_ms(),
         version: env!("CARGO_PKG_VERSION"),
         page: assets::version(),
+        public_url: config.public_url.clone(),
         line: config.line_address.clone(),
         kafka: config.kafka_address.clone(),
         mqtt: config.mqtt_address.clone(),

@@ -8,6 +8,7 @@ use axum::extract::State;
 use axum::http::uri::Authority;
 use serde::Deserialize;
 
+use crate::agents::{Agents, DownloadUrl};
 use crate::body::JsonBody;
 use crate::problem::Problem;
 use crate::{AuthenticatedStore, SharedState};
@@ -19,12 +20,16 @@ pub(crate) struct NewJoinToken {
     /// The name of the host.
     #[cfg_attr(test, schema(example = "web2"))]
     host: String,
-    /// The addresses at which the host reaches the brokers: `host:port`, separated by commas.
+    /// The URL at which the host reaches this server, to download the agent. The default is that of the web UI.
+    #[cfg_attr(test, schema(example = "http://192.168.1.10:7070"))]
+    url: Option<String>,
+    /// The addresses at which the host reaches the brokers: `host:port`, separated by commas. The default for a single
+    /// broker is the host of `url` with the broker's port, and for a cluster the addresses that its brokers advertise.
     #[cfg_attr(test, schema(example = "192.168.1.10:7000"))]
-    brokers: String,
+    brokers: Option<String>,
 }
 
-/// Returns a token with which a host gets its key, once.
+/// Returns a token with which a host gets its key, once, and the commands that install the agent with it.
 ///
 /// The key has the name of the host, and is created unless it exists. Using the token makes an earlier secret of that
 /// key invalid. Deleting the key revokes the token.
@@ -34,23 +39,21 @@ pub(crate) struct NewJoinToken {
 pub(crate) async fn create(
     State(state): State<SharedState>,
     AuthenticatedStore(store): AuthenticatedStore,
-    JsonBody(NewJoinToken { host, brokers }): JsonBody<NewJoinToken>,
+    JsonBody(request): JsonBody<NewJoinToken>,
 ) -> Result<Json<JoinTokenResponse>, Problem> {
-    // The token is pasted into a shell.
-    let is_address = |text: &str| {
-        text.bytes()
-            .all(|byte| byte.is_ascii_alphanumeric() || b".-_:[]".contains(&byte))
-            && text.parse().is_ok_and(|authority: Authority| {
-                authority.port_u16() > Some(0) && !authority.host().is_empty()
-            })
-    };
-    let host = host.trim().to_owned();
-    let brokers = brokers.replace(' ', "");
+    let config = &state.config;
+    let host = request.host.trim().to_owned();
+    let url = DownloadUrl::new(request.url.as_deref(), config)?;
+    let mut brokers = request.brokers.unwrap_or_default().replace(' ', "");
+    if brokers.is_empty() {
+        brokers = default_brokers(&state, &url)?;
+    }
     if !brokers.split(',').all(is_address) {
         return Err(FieldError::new("brokers", "write host:port, as in 192.168.1.10:7000").into());
     }
+    let agents = Agents::read(&config.agents_dir).await?;
 
-    let secret = store
+    let code = store
         .accounts()
         .join_token(&host)
         .await
@@ -60,16 +63,45 @@ pub(crate) async fn create(
             }
             error => error.into(),
         })?;
-    let ca_pem = state.authenticator.secrets().ca_certificates_pem();
     let token = JoinToken {
         host,
         brokers,
-        ca_pem,
-        secret,
+        ca_fingerprints: state.authenticator.secrets().ca_fingerprints(),
+        code,
     }
     .to_string();
+
+    let command = |arguments: &[&str]| Some(agents.as_ref()?.command(&url, arguments));
     Ok(Json(JoinTokenResponse {
+        service_command: command(&[&token]),
+        docker_command: command(&[&token, "--docker"]),
+        warning: url.warning(config),
         token,
         expires_in: JOIN_SECONDS,
     }))
+}
+
+/// Whether a text is `host:port`, and is safe to paste into a shell.
+fn is_address(text: &str) -> bool {
+    text.bytes()
+        .all(|byte| byte.is_ascii_alphanumeric() || b".-_:[]".contains(&byte))
+        && text.parse().is_ok_and(|authority: Authority| {
+            authority.port_u16() > Some(0) && !authority.host().is_empty()
+        })
+}
+
+fn default_brokers(state: &SharedState, url: &DownloadUrl) -> Result<String, Problem> {
+    let advertised = state.store()?.client_addresses();
+    if advertised.len() > 1 {
+        return Ok(advertised.join(","));
+    }
+
+    // A broker in a container knows only the name of that container.
+    let port = state
+        .config
+        .line_address
+        .rsplit(':')
+        .next()
+        .unwrap_or_default();
+    Ok(format!("{}:{port}", url.host))
 }

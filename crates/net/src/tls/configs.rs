@@ -61,7 +61,8 @@ impl TlsConfigs {
         let mut peers = None;
         if let Some(secrets) = secrets {
             let issued = secrets.issue_certificate(hosts, now);
-            let key = CertifiedKey::from_der(vec![issued.certificate], issued.key, &provider)?;
+            let chain = vec![issued.certificate, issued.authority];
+            let key = CertifiedKey::from_der(chain, issued.key, &provider)?;
             let key = cluster_cert.insert(Arc::new(key));
             peers = Some(PeerConfigs::new(secrets, key.clone(), &provider, revoked)?);
         }

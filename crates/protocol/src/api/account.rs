@@ -108,8 +108,26 @@ pub struct LoginLink {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[expect(missing_docs, reason = "the comments are those of `/openapi.json`")]
 pub struct JoinTokenResponse {
-    /// The value for `aklight producer --join`. It is a secret until it is used.
+    /// The value for the agent's `--join`. It is a secret until it is used.
     pub token: String,
     /// How long it is valid, in seconds.
     pub expires_in: u64,
+    /// The shell command that installs the agent as a systemd service, with this token. It is absent if the server has
+    /// no agents to hand out.
+    pub service_command: Option<String>,
+    /// The same command, for the agent as a Docker container.
+    pub docker_command: Option<String>,
+    /// Why these commands will probably not work on another host, and what to change.
+    pub warning: Option<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[expect(missing_docs, reason = "the comments are those of `/openapi.json`")]
+pub struct AgentUpgradeResponse {
+    /// The shell command that replaces an installed agent with that of the server. It holds no secret, and is the same
+    /// for all hosts.
+    pub command: String,
+    /// Why the command will probably not work on another host, and what to change.
+    pub warning: Option<String>,
 }

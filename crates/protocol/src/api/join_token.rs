@@ -3,39 +3,37 @@
 use std::fmt;
 use std::str::FromStr;
 
-const PEM_BEGIN: &str = "-----BEGIN CERTIFICATE-----";
-const PEM_END: &str = "-----END CERTIFICATE-----";
-
-/// Everything that a producer needs to join a cluster. As text it is `HOST~BROKERS~CERTIFICATES~SECRET`.
-///
-/// The token holds the certificates themselves and not their hash, so the producer makes no unverified connection.
+/// Everything that a producer needs to join a cluster. As text it is `HOST~BROKERS~FINGERPRINTS~CODE`.
 #[derive(Clone, PartialEq, Eq)]
 pub struct JoinToken {
     /// The name of the new host.
     pub host: String,
     /// The addresses of the brokers, separated by commas.
     pub brokers: String,
-    /// The certificates of the cluster's authorities, in the PEM format.
-    pub ca_pem: String,
-    /// The signed token that the command JOIN takes.
-    pub secret: String,
+    /// The fingerprints of the keys of the cluster's authorities. With them, the producer verifies a broker before it
+    /// sends the code.
+    pub ca_fingerprints: Vec<String>,
+    /// The secret part.
+    pub code: String,
+}
+
+impl JoinToken {
+    /// Returns the argument of the command JOIN, which is `HOST.CODE`.
+    #[must_use]
+    pub fn credential(&self) -> String {
+        format!("{}.{}", self.host, self.code)
+    }
 }
 
 impl fmt::Display for JoinToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let bodies = self.ca_pem.replace(PEM_BEGIN, "").replace(PEM_END, ",");
-        let bodies: String = bodies.split_whitespace().collect();
         let Self {
             host,
             brokers,
-            secret,
-            ..
+            ca_fingerprints,
+            code,
         } = self;
-        write!(
-            f,
-            "{host}~{brokers}~{}~{secret}",
-            bodies.trim_end_matches(',')
-        )
+        write!(f, "{host}~{brokers}~{}~{code}", ca_fingerprints.join(","))
     }
 }
 
@@ -44,16 +42,15 @@ impl FromStr for JoinToken {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let parts: Vec<_> = text.trim().split('~').collect();
-        let [host, brokers, bodies, secret] = parts[..] else {
+        let [host, brokers, fingerprints, code] = parts[..] else {
             return Err("this is not a complete join token: copy it again from Add host");
         };
 
-        let pem = |body| format!("{PEM_BEGIN}\n{body}\n{PEM_END}\n");
         Ok(Self {
             host: host.to_owned(),
             brokers: brokers.to_owned(),
-            ca_pem: bodies.split(',').map(pem).collect(),
-            secret: secret.to_owned(),
+            ca_fingerprints: fingerprints.split(',').map(str::to_owned).collect(),
+            code: code.to_owned(),
         })
     }
 }

@@ -23,7 +23,8 @@ pub use crate::severity::Severity;
 #[cfg(feature = "openapi")]
 pub use account::Permissions;
 pub use account::{
-    AccountKind, AccountLimits, AccountResponse, JoinTokenResponse, LoginLink, Session,
+    AccountKind, AccountLimits, AccountResponse, AgentUpgradeResponse, JoinTokenResponse,
+    LoginLink, Session,
 };
 pub use cluster::{BrokerState, BrokerView, ClusterView, RaftGroupView, ReplicaView};
 pub use consumer::{

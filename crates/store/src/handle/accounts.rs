@@ -166,7 +166,7 @@ impl AccountsHandle<'_> {
         Ok(self.handle.principal.login_link_for(name, url)?)
     }
 
-    /// Returns the token with which `host` gets a key for itself alone. The key is created unless it exists.
+    /// Returns the code of the token with which `host` gets a key for itself alone. The key is created unless it exists.
     ///
     /// # Errors
     /// Fails in the same cases as [`Self::create`], and when a key of that name has other permissions.
