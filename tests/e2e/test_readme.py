@@ -72,7 +72,8 @@ def readme(compose, host_address, receiver, exporter_port):
             # Compose 1.29 needs this flag if there is no terminal.
             "docker-compose exec": "docker-compose exec -T",
             "https://ntfy.sh": f"ntfy+{receiver.url}",
-            "192.168.1.10": host_address,
+            # Other hosts must not reach the test's server.
+            "--public-host 192.168.1.10": f"--public-host {host_address} --bind-address {host_address}",
             "internal:9100": f"internal:{exporter_port}",
         }
     )
@@ -84,9 +85,9 @@ def context():
         yield context
 
 
-def query(shell, promql):
+def query(shell, promql, host="localhost"):
     """Returns the values of a PromQL query, with the key that the README has created for Grafana."""
-    url = f"http://localhost:7070/api/v1/query?query={urllib.parse.quote(promql)}"
+    url = f"http://{host}:7070/api/v1/query?query={urllib.parse.quote(promql)}"
     response = json.loads(shell.run(f"curl -fsS --oauth2-bearer \"$VIEWER\" '{url}'"))
     return [series["value"][1] for series in response["data"]["result"]]
 
@@ -234,7 +235,8 @@ EXPORTER = {
 
 class TestDailyUse:
     def test_the_server_starts_and_requires_a_login(self, readme, server, context):
-        server.run(readme.next("deploy/single.yml up"), timeout=900)
+        assert server.run(readme.next("deploy/install.sh"), timeout=900).startswith("http://localhost:7070/#login=")
+        assert run("docker", "port", "aklight", "7070") == "127.0.0.1:7070\n"
         link = server.run(readme.next("login-link")).strip()
         assert link.startswith("http://localhost:7070/#login=")
         page = browser.open_page(context, "http://localhost:7070/")
@@ -243,6 +245,7 @@ class TestDailyUse:
         assert "#login=" in server.run(command.inner_text())
         page = browser.open_page(context, link)
         expect(page.locator("main")).to_contain_text("aklight", timeout=UI_TIMEOUT)
+        expect(page.locator("#plaintext")).to_be_hidden()
 
     def test_only_the_collector_has_privileges(self, server):
         assert set(run("docker", "top", "aklight", "-o", "uid,pid").split()[2::2]) == {"10001"}
@@ -306,7 +309,7 @@ class TestDailyUse:
         server.run(readme.next("AWS_ENDPOINT_URL"))
         assert "resize 18.png" in server.run(f"python -c '{SQS_CLIENT}'")
 
-    def test_kafka_reads_what_mqtt_has_written(self, readme, server):
+    def test_a_kafka_group_reads_what_mqtt_has_written(self, readme, server):
         temperature, sample = server.run(readme.next("kcat")).splitlines()
         assert temperature == "21.5"
         assert re.match(r"metrics/docker/[^/]+/cpu \{", sample)
@@ -317,49 +320,34 @@ class TestDailyUse:
         server.run(f"printf 'debit\\ncredit\\n' | {kcat} -P -p 0 -X transactional.id=bookkeeper")
         assert server.run(f"{kcat} -C -e -q").splitlines() == ["debit", "credit"]
 
-    def test_a_second_host_reports_and_loopback_stays_published(
-        self, readme, server, new_shell, context, host_address, compose
-    ):
-        assert server.run(readme.next("AKLIGHT_ADDRESS")).split()[-1].startswith(f"host2~{host_address}:7000~")
-        page = browser.open_page(context, "http://localhost:7070/")
-        values = {"Name of the host": "host2", "Address of this server": f"{host_address}:7000"}
-        browser.use_dialog(page, "Add host", "Create command", values)
-        command = page.locator(".copy-box code").first.inner_text().replace("docker compose", compose)
-        assert re.sub("JOIN=[^']+", "JOIN=TOKEN", command) == readme.next("deploy/agent.yml up").strip()
-        try:
-            new_shell().run(command, timeout=900)
-            wait_for(lambda: query(server, 'aklight_value{topic="metrics/docker/host2/cpu"}'))
-            wait_for(lambda: run("docker", "inspect", "-f", "{{.State.Health.Status}}", "aklight-agent") == "healthy\n")
-        finally:
-            run("docker", "rm", "--force", "--volumes", "aklight-agent", check=False)
-            run("docker", "volume", "rm", "aklight-spool", check=False)
-        assert http(f"http://{host_address}:7070/livez").body
-        assert server.run("aklight users login-link").startswith(f"http://{host_address}:7070/#login=")
+    def test_a_second_host_reports(self, readme, server, host_address, new_systemd_host):
+        link = server.run(readme.next("--public-host"), timeout=900)
+        assert link.startswith(f"http://{host_address}:7070/#login=")
+        new_systemd_host().run(server.run(readme.next("hosts add")))
+        wait_for(lambda: query(server, 'aklight_value{topic="metrics/docker/host2/cpu"}', host_address))
 
     def test_one_setting_turns_on_https(self, readme, server, context, host_address, compose):
         expect(browser.open_page(context, f"http://{host_address}:7070/").locator("#plaintext")).to_be_visible()
-        expect(browser.open_page(context, "http://localhost:7070/").locator("#plaintext")).to_be_hidden()
         assert server.run(readme.next("AKLIGHT_TLS")).split()[-1].startswith(f"https://{host_address}:7070/#login=")
-        assert http("http://localhost:7070/", check=False).status == 403
+        assert http(f"http://{host_address}:7070/", check=False).status == 403
         assert "AKLight" in server.run(f"curl -fsS --cacert ca.pem https://{host_address}:7070/")
         with context.browser.new_context(ignore_https_errors=True) as secure:
             page = browser.open_page(secure, server.run("aklight users login-link").strip())
             connect.check_snippets(page, server, "tls")
         server.run(f"sed -i /AKLIGHT_TLS/d deploy/.env && {compose} -f deploy/single.yml up -d")
 
-    def test_every_setting_works_from_the_env_file(self, server, compose):
+    def test_every_setting_works_from_the_env_file(self, server, compose, host_address):
         server.run("printf '%s\\n' AKLIGHT_PUBLIC_URL=https://mon.example.com AKLIGHT_ID=nas >> deploy/.env")
         server.run(f"{compose} -f deploy/single.yml up -d")
         assert server.run("aklight users login-link --wait").startswith("https://mon.example.com/#login=")
-        wait_for(lambda: query(server, 'aklight_value{topic="metrics/docker/nas/cpu"}'))
+        wait_for(lambda: query(server, 'aklight_value{topic="metrics/docker/nas/cpu"}', host_address))
 
 
 @pytest.mark.full
 @pytest.mark.jobs
 class TestJobs:
     def test_sql_and_jobs_work_with_the_profile(self, readme, server, jobs_image):
-        server.run(readme.find("deploy/single.yml up"), timeout=900)
-        server.run("aklight users login-link --wait")
+        server.run(readme.find("deploy/install.sh"), timeout=900)
         # The section on jobs must undo the variables that the section on queues exports.
         server.run(readme.find("queue send") + readme.find("export AWS_ENDPOINT_URL"))
         start, sql, job = map(readme.find, JOBS_BLOCKS)
