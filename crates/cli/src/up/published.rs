@@ -12,7 +12,7 @@ use clap::Args;
 #[derive(Debug, Args)]
 pub struct PublishedArgs {
     /// The DNS name or IP address by which other hosts reach this one: in links, in Add host, and for Kafka and MQTT
-    /// clients [default: --bind-address, if that is one address]
+    /// clients. With it, all clients need a key or a login [default: --bind-address, if that is one address]
     #[arg(long, env = "AKLIGHT_PUBLIC_HOST", value_name = "HOST", value_parser = parse_public_host)]
     public_host: Option<String>,
     /// The IP address at which connections are accepted; in a container, that at which its ports are published. Unless
@@ -108,7 +108,8 @@ impl PublishedArgs {
         })
     }
 
-    /// Sets each address for clients that the user has not set. The web UI is published at `http_port`.
+    /// Sets each address for clients that the user has not set, and requires authentication if there is a public host.
+    /// The web UI is published at `http_port`.
     pub fn set_defaults(
         &mut self,
         security: &mut SecurityArgs,
@@ -118,6 +119,11 @@ impl PublishedArgs {
         let Some(host) = self.client_host() else {
             return;
         };
+
+        // Even if only loopback is bound, a proxy may bring other hosts to that name.
+        if self.configured_public_host().is_some() && !is_local(&host) && !security.insecure {
+            security.require_auth = true;
+        }
 
         let scheme = match security.tls {
             TlsMode::Required => "https",
@@ -235,6 +241,22 @@ mod tests {
                 .err()
                 .expect("an error");
             assert!(error.to_string().contains(hint), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_public_host_requires_authentication_even_behind_a_proxy() {
+        for (flags, expected) in [
+            ("--public-host=mon --bind-address=127.0.0.1", true),
+            ("--public-host=mon --insecure", false),
+            ("--public-host=localhost", false),
+            ("--public-host= --bind-address=127.0.0.1", false),
+        ] {
+            let mut settings = Settings::parse_from(format!("serve {flags}").split_whitespace());
+            settings
+                .published
+                .set_defaults(&mut settings.security, &mut settings.listeners, 7070);
+            assert_eq!(settings.security.require_auth, expected, "{flags}");
         }
     }
 
