@@ -13,6 +13,7 @@ readonly DOWNLOAD_URL=
 
 readonly SERVICE_SETTINGS=/etc/default/aklight
 readonly SERVICE_DATA=/var/lib/aklight
+readonly COMPOSE_CHECKSUM=compose.yaml.sha256
 # A broker with a large log needs minutes to start.
 readonly START_TIMEOUT_SECONDS=600
 
@@ -133,6 +134,19 @@ existing_method() {
   fi
 }
 
+# An installation would replace the files of another Compose project, and --purge would delete its volumes.
+check_directory() {
+  if grep -qsx COMPOSE_PROJECT_NAME=aklight "$directory/.env"; then
+    return
+  fi
+  for name in compose.yaml compose.yml docker-compose.yaml docker-compose.yml; do
+    if [ -e "$directory/$name" ]; then
+      fail "$directory/$name is not AKLight's, because .env beside it lacks the line COMPOSE_PROJECT_NAME=aklight." \
+        "Choose another directory with --directory"
+    fi
+  done
+}
+
 choose_method() {
   if is_checkout; then
     if [ "${method:-compose}" != compose ] || [ -n "$directory" ]; then
@@ -150,6 +164,8 @@ choose_method() {
   fi
   directory=$(realpath -m "${directory:-/opt/aklight}")
   compose_file=$directory/compose.yaml
+
+  check_directory
 
   existing=$(existing_method)
   if [ -n "$existing" ]; then
@@ -317,10 +333,25 @@ has_compose() { docker compose version >/dev/null 2>&1 || has docker-compose; }
 
 # Usage: compose FILE ARGUMENT...
 compose() {
+  file=$1
+  shift
+  # Compose reads this file by itself only if no other file is named.
+  if ! is_checkout && [ -e "$directory/compose.override.yaml" ]; then
+    set -- --file "$directory/compose.override.yaml" "$@"
+  fi
+
   if docker compose version >/dev/null 2>&1; then
-    docker compose --project-name aklight --file "$@" >&2
+    docker compose --project-name aklight --file "$file" "$@" >&2
   else
-    docker-compose --project-name aklight --file "$@" >&2
+    docker-compose --project-name aklight --file "$file" "$@" >&2
+  fi
+}
+
+# The user may have removed a privilege from the file, which an upgrade must not give back without notice.
+check_compose_file() {
+  if [ -e "$directory/$COMPOSE_CHECKSUM" ] && ! (cd "$directory" && sha256sum --check --status "$COMPOSE_CHECKSUM"); then
+    fail "$compose_file was edited, and an upgrade would replace it. Move your changes to compose.override.yaml" \
+      "beside it, and delete $directory/$COMPOSE_CHECKSUM. Nothing was changed"
   fi
 }
 
@@ -355,6 +386,7 @@ install_checkout() {
 }
 
 install_compose() {
+  check_compose_file
   mkdir -p "$(dirname "$directory")"
   if [ -d "$directory" ]; then
     create_staging_directory "$directory"
@@ -362,13 +394,14 @@ install_compose() {
     create_staging_directory "$(dirname "$directory")"
   fi
   download compose.yaml
+  (cd "$staging" && sha256sum compose.yaml >"$COMPOSE_CHECKSUM")
   stage_compose_settings
   # The file names each image by its digest, which Docker verifies.
   compose "$staging/compose.yaml" pull || fail "the images could not be downloaded. Nothing was changed"
 
   previous_images=$(docker container inspect --format '{{.Image}}' aklight aklight-jobs 2>/dev/null) || true
   install -d -m 755 "$directory/own" "$directory/programs"
-  mv "$staging/.env" "$staging/compose.yaml" "$directory/"
+  mv "$staging/.env" "$staging/compose.yaml" "$staging/$COMPOSE_CHECKSUM" "$directory/"
   start_compose
 
   # Docker refuses to remove an image that is still in use.
@@ -389,7 +422,7 @@ uninstall_compose() {
   rm "$settings_file"
   if ! is_checkout; then
     # The directory may have been given by the user, and hold other files.
-    rm -rf "$compose_file" "$directory/own" "$directory/programs"
+    rm -rf "$compose_file" "${directory:?}/$COMPOSE_CHECKSUM" "$directory/own" "$directory/programs"
     rmdir --ignore-fail-on-non-empty "$directory"
   fi
 }

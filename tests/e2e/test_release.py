@@ -410,9 +410,28 @@ def test_compose_keeps_running_if_an_image_cannot_be_downloaded(site, first, sec
     assert "images could not be downloaded" in error
     assert state() == before
 
+    compose_file = compose_server.directory / "compose.yaml"
+    compose_file.write_text(compose_file.read_text().replace("pid: host", ""))
+    assert "compose.override.yaml" in compose_server.run_installer(second, fails=True)
+    (compose_server.directory / "compose.yaml.sha256").unlink()
+    override = {"services": {"aklight": {"labels": {"own": "kept"}}}}
+    (compose_server.directory / "compose.override.yaml").write_text(json.dumps(override))
+
     link = compose_server.run_installer(second, "--public-host other.example.test")
+    assert run("docker", "container", "inspect", "--format={{.Config.Labels.own}}", "aklight") == "kept\n"
     assert link.startswith("http://other.example.test:7070/#login=")
     assert run("docker", "port", "aklight", "7070") == f"{compose_server.address}:7070\n"
+
+
+@pytest.mark.parametrize("options", ["--public-host=", "--uninstall --purge"])
+def test_the_directory_of_another_compose_project_is_refused(first, tmp_path, options):
+    files = {"compose.yaml": "services: {}", ".env": "PASSWORD=1"}
+    for name, text in files.items():
+        (tmp_path / name).write_text(text)
+
+    command = installer(first.make("archives"), f"--directory {tmp_path} {options}")
+    assert "is not AKLight's" in run("sh", "-c", command, fails=True)
+    assert {path.name: path.read_text() for path in tmp_path.iterdir()} == files
 
 
 def test_every_archive_has_the_notices_of_its_programs(first):
