@@ -111,6 +111,7 @@ download() {
 print_settings() {
   if [ -z "$installed" ]; then
     echo "# Settings of the agent. \`$NAME --help\` lists them: the flag --disk-exclude is AKLIGHT_DISK_EXCLUDE."
+    echo "# The agent can write only to its own directory, so do not set AKLIGHT_SPOOL_DIR."
     echo "AKLIGHT_JOIN=$token"
   elif [ -n "$token" ]; then
     sed /^AKLIGHT_JOIN=/d "$SETTINGS"

@@ -45,6 +45,7 @@ use crate::backlog::Backlog;
 use crate::collector::{
     self, CollectorConfig, CollectorKind, CollectorProcess, FailureLogLimiter, ForkError,
 };
+use crate::docker::NO_ENGINE;
 use crate::host::disk::DiskReader;
 use crate::host::network::NetworkReader;
 use crate::host::self_usage::SelfUsageReader;
@@ -361,12 +362,12 @@ impl Supervisor {
         let stats = &self.pipeline.collector_stats;
         if stats.engine_error.is_empty() {
             usage.engine_lost = Some(false);
-        } else {
+        } else if stats.containers > 0 {
+            usage.engine_lost = Some(true);
             usage.engine_error = Some(stats.engine_error.clone());
-            // A host without containers may have no engine at all.
-            if stats.containers > 0 {
-                usage.engine_lost = Some(true);
-            }
+        } else if stats.engine_error != NO_ENGINE {
+            // A host without containers may have no engine at all, which is no error.
+            usage.engine_error = Some(stats.engine_error.clone());
         }
         usage.containers = stats.containers;
         usage.dropped = stats.dropped;

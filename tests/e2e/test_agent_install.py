@@ -63,6 +63,17 @@ def new_host(new_systemd_host, host_address):
 
 
 @pytest.fixture
+def private_disk(tmp_path):
+    """The mount point of a small file system on a device of its own."""
+    directory = tmp_path / "disk"
+    directory.mkdir()
+    run("mkfs.ext4", "-q", tmp_path / "disk.img", "8M")
+    run("mount", "-o", "loop", tmp_path / "disk.img", directory)
+    yield directory
+    run("umount", directory)
+
+
+@pytest.fixture
 def faulty_proxy(server, host_address):
     """Returns a function that starts a proxy in front of the server, and returns its URL.
 
@@ -91,20 +102,26 @@ def faulty_proxy(server, host_address):
 
 
 @pytest.mark.parametrize("suite", [DEBIAN_12, pytest.param(DEBIAN_11, marks=pytest.mark.full)])
-def test_one_command_installs_a_service_and_others_upgrade_and_remove_it(server, new_host, suite):
-    host = new_host(suite)
-    # A statically linked program must not load the module that this line names.
-    host.run("sed -i 's/^hosts:.*/hosts: systemd compat files dns/' /etc/nsswitch.conf")
+def test_one_command_installs_a_service_and_others_upgrade_and_remove_it(server, new_host, private_disk, suite):
+    def metrics():
+        return server.host("web2")["metrics"]
+
+    host = new_host(suite, f"--volume={private_disk}:/srv/private/disk")
+    host.run("chmod 700 /srv/private")
     command = server.command("add", "web2")
     assert len(command) <= 300
 
     assert "is running" in host.run(command)
     server.wait_for_new_sample("web2")
-    wait_for(lambda: set(server.host("web2")["metrics"]) >= {"cpu", "memory", "disk", "network", "system"})
-    wait_for(lambda: server.host("web2")["metrics"]["disk"].get("fs_read_only") in (0, False))
+    wait_for(lambda: set(metrics()) >= {"cpu", "memory", "disk", "network", "system"})
+    wait_for(lambda: metrics()["disk"].get("fs_read_only") in (0, False))
     # The agent measures its host, and not only its own service.
     host.run("head -c 200M /dev/zero >/run/memory")
-    wait_for(lambda: server.host("web2")["metrics"]["memory"]["bytes"] > 200 << 20)
+    wait_for(lambda: metrics()["memory"]["bytes"] > 200 << 20)
+    wait_for(lambda: any(sample.get("mount") == "/srv/private/disk" for sample in metrics().values()))
+    # A host without Docker has no problem.
+    wait_for(lambda: "cost" in metrics())
+    assert server.host("web2")["detail"] == ""
     assert set(host.run("ps -C aklight-agent -o user:20=").split()) == {"aklight-agent"}
     assert host.run("stat -c %a /etc/default/aklight-agent") == "600\n"
     exposure = re.search(r"exposure level.*: ([\d.]+)", host.run("systemd-analyze security aklight-agent"))
@@ -115,9 +132,13 @@ def test_one_command_installs_a_service_and_others_upgrade_and_remove_it(server,
     server.release_another_agent()
     assert "FAILED" in host.run(f"{command} 2>&1", status=1)
     host.run(server.command("upgrade"))
-    running = host.run(f"sha256sum </proc/$({MAIN_PID})/exe", user="aklight-agent")
+    running = host.run(f"sha256sum </proc/$({MAIN_PID})/exe")
     assert running.split()[0] in (server.agents / "SHA256SUMS").read_text()
     assert host.run("cat /etc/default/aklight-agent") == settings
+    server.wait_for_new_sample("web2")
+
+    # A statically linked program must not use the modules of the name service switch.
+    host.run("echo 'hosts: mdns4 [UNAVAIL=return]' >/etc/nsswitch.conf && systemctl restart aklight-agent")
     server.wait_for_new_sample("web2")
 
     host.run("aklight-agent-setup --uninstall")

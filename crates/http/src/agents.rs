@@ -179,6 +179,8 @@ pub(crate) async fn file(
     let headers = [
         (header::CONTENT_TYPE, "application/octet-stream"),
         (header::CACHE_CONTROL, "no-store"),
+        // After a download, the connection would keep the time limit of a stream.
+        (header::CONNECTION, "close"),
     ];
     if name == SCRIPT_NAME {
         return Ok((headers, agents.script()).into_response());

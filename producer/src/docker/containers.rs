@@ -28,6 +28,7 @@ use bollard::models::ContainerStatsResponse;
 use tracing::warn;
 
 use super::DockerConfig;
+use super::NO_ENGINE;
 use super::cgroup::CgroupHierarchies;
 use super::container::{Container, MetricSource, TickContext, host_oom_kills};
 use super::details::{ContainerDetails, ContainerExit, removal};
@@ -145,7 +146,7 @@ impl ContainerRegistry {
     /// only if that one was configured or has containers: the sockets of other users may refuse this process.
     pub(crate) fn engine_error(&self) -> &str {
         if self.engines.is_empty() {
-            return "no Docker or Podman socket was found";
+            return NO_ENGINE;
         }
 
         let is_disconnected =

@@ -117,6 +117,9 @@ pub(crate) fn run(
     Ok(runtime.block_on(collect(config, clock, interval_us, pipe, keep_alive))?)
 }
 
+/// The error of a collector that has found no engine.
+pub(crate) const NO_ENGINE: &str = "no Docker or Podman socket was found";
+
 /// Raises the limit on open files of this process to the hard limit. About a dozen files are kept open for each
 /// container, and the usual limit is 1,024. The raised limit is usually enough for any number of containers.
 fn raise_open_file_limit() {
@@ -145,8 +148,7 @@ async fn collect(
     let mut discovery_ticker = Ticker::new(clock.monotonic_us(), DISCOVERY_INTERVAL_US);
     if config.addresses.is_empty() && discovery::find_sockets(&config.host).is_empty() {
         info!(
-            "no Docker or Podman socket was found: containers are not watched until there is one \
-             (set DOCKER_HOST, or use --docker=off)"
+            "{NO_ENGINE}: containers are not watched until there is one (set DOCKER_HOST, or use --docker=off)"
         );
     }
 

@@ -23,6 +23,7 @@
 //! start threads, and the disk collector is such a process.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
+use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::str::FromStr;
@@ -31,6 +32,7 @@ use std::thread;
 
 use aklight_protocol::monitoring::{DiskSample, MonitoringTopic};
 use nix::sys::statvfs::{FsFlags, statvfs};
+use tracing::warn;
 
 use super::cgroup::unescape;
 use super::zfs::ZfsDataset;
@@ -266,6 +268,8 @@ pub struct FileSystemReader {
     pending: BTreeMap<String, UsageReceiver>,
     /// The mounted file systems that this process has seen writable.
     seen_writable: HashSet<MountKey>,
+    /// The mount points that this process may not reach, and has warned about.
+    denied: HashSet<String>,
 }
 
 /// Identifies a file system at a mount point.
@@ -281,6 +285,7 @@ impl FileSystemReader {
             disks,
             pending: BTreeMap::new(),
             seen_writable: HashSet::new(),
+            denied: HashSet::new(),
         }
     }
 
@@ -328,8 +333,9 @@ impl FileSystemReader {
         let mounts = self.mounts()?;
         let primary = self.disks.primary(&mounts).map(|(point, _)| point);
         let selected = select_mounts(mounts, primary, &self.disks.filter);
-        self.pending
-            .retain(|point, _| selected.iter().any(|mount| mount.point == *point));
+        let is_selected = |point: &str| selected.iter().any(|mount| mount.point == point);
+        self.pending.retain(|point, _| is_selected(point));
+        self.denied.retain(|point| is_selected(point));
 
         let samples = selected.into_iter().filter_map(|mount| {
             let usage = mount
@@ -363,6 +369,16 @@ impl FileSystemReader {
     fn read_mount_usage(&mut self, mount: &Mount) -> Option<FsUsage> {
         let path = self.disks.host.path(Path::new(&mount.point));
         if mount.is_on_disk() {
+            let is_denied = path
+                .metadata()
+                .is_err_and(|error| error.kind() == ErrorKind::PermissionDenied);
+            if is_denied && self.denied.insert(mount.point.clone()) {
+                warn!(
+                    "the file system at {} is not measured, because this user may not enter the directory above it: \
+                     allow that, or give the service the capability CAP_DAC_READ_SEARCH",
+                    mount.point
+                );
+            }
             return usage_if_mounted(&path);
         }
 

@@ -61,6 +61,8 @@ class SystemdHost:
         flags = [f"--name={self.name}", "--label=aklight.enable=false", "--memory=2g", *flags]
         # systemd mounts file systems: its cgroups, and those of each service's sandbox.
         flags += ["--cap-add=SYS_ADMIN", "--security-opt=apparmor=unconfined", "--security-opt=seccomp=unconfined"]
+        # The agent's service has the first capability, and root needs the second to inspect it.
+        flags += ["--cap-add=DAC_READ_SEARCH", "--cap-add=SYS_PTRACE"]
         flags += ["--cgroupns=private", "--tmpfs=/run", "--tmpfs=/run/lock"]
         # The controllers of cgroups are available only in the version that this host uses.
         is_unified = os.path.exists("/sys/fs/cgroup/cgroup.controllers")

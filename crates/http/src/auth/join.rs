@@ -1,6 +1,7 @@
 //! `POST /auth/join-tokens`: issues the token with which a new host gets a key for itself alone.
 
 use aklight_auth::{AuthError, JOIN_SECONDS};
+use aklight_net::host_of;
 use aklight_protocol::api::{FieldError, JoinToken, JoinTokenResponse};
 use aklight_store::StoreError;
 use axum::Json;
@@ -45,8 +46,10 @@ pub(crate) async fn create(
     let host = request.host.trim().to_owned();
     let url = DownloadUrl::new(request.url.as_deref(), config)?;
     let mut brokers = request.brokers.unwrap_or_default().replace(' ', "");
+    let mut warning = url.warning(config);
     if brokers.is_empty() {
         brokers = default_brokers(&state, &url)?;
+        warning = warning.or_else(|| brokers_warning(&brokers, &url));
     }
     if !brokers.split(',').all(is_address) {
         return Err(FieldError::new("brokers", "write host:port, as in 192.168.1.10:7000").into());
@@ -75,7 +78,7 @@ pub(crate) async fn create(
     Ok(Json(JoinTokenResponse {
         service_command: command(&[&token]),
         docker_command: command(&[&token, "--docker"]),
-        warning: url.warning(config),
+        warning,
         token,
         expires_in: JOIN_SECONDS,
     }))
@@ -88,6 +91,21 @@ fn is_address(text: &str) -> bool {
         && text.parse().is_ok_and(|authority: Authority| {
             authority.port_u16() > Some(0) && !authority.host().is_empty()
         })
+}
+
+/// Returns a warning if no broker is advertised at the host of the URL. The advertised names may then be valid only
+/// inside the cluster, as in Compose and Kubernetes.
+fn brokers_warning(brokers: &str, url: &DownloadUrl) -> Option<String> {
+    if brokers
+        .split(',')
+        .any(|broker| host_of(broker) == host_of(&url.host))
+    {
+        return None;
+    }
+    Some(format!(
+        "The agent will connect to the brokers at {brokers}. If the host does not reach them there, give their \
+         addresses under Brokers, or with --address."
+    ))
 }
 
 fn default_brokers(state: &SharedState, url: &DownloadUrl) -> Result<String, Problem> {
