@@ -22,6 +22,7 @@ readonly DOWNLOAD_DIR=$PROGRAM.new
 readonly DOWNLOAD=$DOWNLOAD_DIR/$NAME
 # Marks the container, so that one of the same name that somebody else has created is left alone.
 readonly LABEL=aklight.installed-by=$NAME-setup
+readonly LOGIN_FAILED="the agent cannot log in, for the reason above. If no broker responds, a firewall may block its port"
 
 print_unit() {
   cat <<'END_OF_UNIT'
@@ -76,7 +77,7 @@ check_requirements() {
       fail "this host already reports as $old_host: run \`$SCRIPT --uninstall\` first"
     fi
   elif [ -z "$token" ]; then
-    fail "this host has no agent that this script has installed: \"Add host\" in the web UI gives the command for that"
+    fail "the command has no token, and there is no agent to upgrade: copy the whole command of \"Add host\""
   elif [ -e "$SETTINGS" ] || [ -e "$UNIT" ] || [ -e "$STATE_DIR" ]; then
     fail "$SETTINGS, $UNIT or $STATE_DIR belongs to another installation, such as the package $NAME: remove that first"
   elif [ "$form" = docker ] && { docker container inspect $NAME || docker volume inspect $NAME; } >/dev/null 2>&1; then
@@ -150,7 +151,7 @@ prepare_service() {
   fi
   install -d -m 700 -o $NAME -g $NAME "$STATE_DIR"
 
-  check_service || fail "the agent cannot log in to the server, for the reason above"
+  check_service || fail "$LOGIN_FAILED"
 }
 
 start_service() {
@@ -191,7 +192,7 @@ prepare_docker() {
     fail "Docker cannot store the image, for the reason above"
 
   docker_agent run --rm --label aklight.enable=false $NAME:new --check ||
-    fail "the agent cannot log in to the server, for the reason above"
+    fail "$LOGIN_FAILED"
 }
 
 start_docker() {
@@ -232,10 +233,18 @@ remove_installation() {
   rm -f "$SETTINGS" "$SCRIPT"
 }
 
+# The command of "Add host" has downloaded this script to a file of mktemp.
+remove_temporary_script() {
+  case ${0##*/} in
+    tmp.*) rm -f "$0" ;;
+  esac
+}
+
 # Runs at every exit of an installation or an upgrade.
 clean_up() {
   status=$?
   set +e
+  remove_temporary_script
   rm -rf "$DOWNLOAD_DIR" "$SCRIPT.new" "$SETTINGS.new" "$UNIT.new"
   if [ "$form" = docker ]; then
     docker rm --force $NAME-new
@@ -283,13 +292,14 @@ main() {
   fi
   PATH=$PATH:/usr/sbin:/sbin
   umask 077
+  trap remove_temporary_script EXIT
 
   installed=$(installed_form)
   url='' token='' form=${installed:-service}
   if [ "$*" = --uninstall ]; then
     [ -n "$installed" ] || fail "this host has no agent that this script has installed"
     remove_installation
-    echo "The agent is removed. Remove the host in the web UI too, or it is reported as down."
+    echo "The agent is removed. In the web UI, remove the host, or it is reported as down, and delete its key."
     return
   fi
 

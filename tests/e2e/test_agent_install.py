@@ -127,6 +127,10 @@ def test_one_command_installs_a_service_and_others_upgrade_and_remove_it(server,
     exposure = re.search(r"exposure level.*: ([\d.]+)", host.run("systemd-analyze security aklight-agent"))
     assert float(exposure[1]) < 2.5
 
+    assert host.run("find /tmp -name 'tmp.*'") == ""
+    assert "already reporting" in server.broker.http("/auth/join-tokens", json={"host": "web2"}).json()["warning"]
+    assert server.broker.http("/auth/join-tokens", json={"host": "web3"}).json()["warning"] is None
+
     host.run("echo 'AKLIGHT_DISK_EXCLUDE=\"/srv/a b\"' >>/etc/default/aklight-agent")
     settings = host.run("cat /etc/default/aklight-agent")
     server.release_another_agent()

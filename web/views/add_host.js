@@ -6,7 +6,6 @@ import { badge, muted } from '../components/layout.js';
 import { actionButton } from '../components/status_message.js';
 import { get, isAuthRequired, send, sleep, urlOf } from '../lib/api.js';
 import { el, render } from '../lib/dom.js';
-import { formatDuration } from '../lib/format.js';
 import { entityLink, loadOverview } from '../lib/overview.js';
 import { may, pollServer } from '../lib/session.js';
 
@@ -51,13 +50,13 @@ function commandBoxes({ token, service_command: service, docker_command: docker 
 async function showCommands({ host, url, brokers }) {
   const { now } = await get('api/server');
   const response = await send('POST', 'auth/join-tokens', { host, url, brokers });
-  const validity = formatDuration(response.expires_in * 1000);
+  const hours = response.expires_in / 3600;
 
   infoDialog(
     `Install the agent on ${host}`,
     warningNotice(response.warning),
     commandBoxes(response),
-    muted(`Run it as root, or as a user with sudo. It works once, within ${validity}.`),
+    muted(`Run it as root, or as a user with sudo. It works once, within ${hours} hours.`),
     el('p', { id: 'host-connection', role: 'status' }),
   );
   showConnection(document.getElementById('host-connection'), host.trim(), now);

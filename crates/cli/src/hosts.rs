@@ -103,10 +103,7 @@ async fn add(args: &AddArgs) -> anyhow::Result<()> {
         command
     };
 
-    // The warning is about the URL, of which a token with its own addresses contains nothing.
-    if !args.token || args.address.is_none() {
-        print_warning(response.warning.as_deref());
-    }
+    print_warning(response.warning.as_deref());
     admin.output.print(&json!(response), &printable(text))
 }
 

@@ -1,9 +1,11 @@
 //! `POST /auth/join-tokens`: issues the token with which a new host gets a key for itself alone.
 
 use aklight_auth::{AuthError, JOIN_SECONDS};
+use aklight_common::Pattern;
 use aklight_net::host_of;
 use aklight_protocol::api::{FieldError, JoinToken, JoinTokenResponse};
-use aklight_store::StoreError;
+use aklight_protocol::monitoring::MonitoringTopic;
+use aklight_store::{StoreError, StoreHandle};
 use axum::Json;
 use axum::extract::State;
 use axum::http::uri::Authority;
@@ -13,6 +15,9 @@ use crate::agents::{Agents, DownloadUrl};
 use crate::body::JsonBody;
 use crate::problem::Problem;
 use crate::{AuthenticatedStore, SharedState};
+
+/// A host counts as reporting for this long after its last sample. It exceeds every usual interval.
+const REPORTING_WITHIN_MS: u64 = 5 * 60 * 1000;
 
 #[derive(Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
@@ -66,6 +71,13 @@ pub(crate) async fn create(
             }
             error => error.into(),
         })?;
+    if is_reporting(&store, &host).await {
+        let text = format!(
+            "A host {host} is already reporting. Choose another name, unless you want to replace its agent."
+        );
+        warning = Some(warning.map_or(text.clone(), |other| format!("{text} {other}")));
+    }
+
     let token = JoinToken {
         host,
         brokers,
@@ -82,6 +94,26 @@ pub(crate) async fn create(
         token,
         expires_in: JOIN_SECONDS,
     }))
+}
+
+/// Whether a host has recently sent a sample. If that cannot be read, as with a failed partition, the result is false,
+/// so that hosts can still be added.
+async fn is_reporting(store: &StoreHandle, host: &str) -> bool {
+    let topic = MonitoringTopic::HostSample {
+        host,
+        metric: "memory",
+    };
+    let Ok(pattern) = Pattern::new(&topic.to_string()) else {
+        return false;
+    };
+    let Ok(latest) = store.latest(&[pattern]).await else {
+        return false;
+    };
+
+    let since_ms = store.now_ms().saturating_sub(REPORTING_WITHIN_MS);
+    latest
+        .into_iter()
+        .any(|record| record.time_us / 1000 > since_ms)
 }
 
 /// Whether a text is `host:port`, and is safe to paste into a shell.
