@@ -410,14 +410,11 @@ fn sigterm_shuts_down_cleanly_while_clients_are_connected() {
 
     let mut producer = broker.connect();
     producer.acked("PRODUCE|t|k|v");
+    let pushed = subscriber.line().expect("pushed");
+    assert!(pushed.starts_with("MESSAGE|t|0|"));
+
     // This wait fails before the FETCH would end.
     assert_eq!(broker.terminate().code(), Some(0));
-    assert!(
-        subscriber
-            .line()
-            .expect("pushed")
-            .starts_with("MESSAGE|t|0|")
-    );
     assert_eq!(subscriber.line(), None);
 }
 
