@@ -110,7 +110,10 @@ def test_a_week_of_samples_gives_the_results_of_prometheus(processes, aklight, t
     start = end - 7 * DAY
     series = generate(start, end)
     assert len(series) >= 200
-    prometheus = start_prometheus(processes)
+    # While it moves samples from its head to blocks, Prometheus 2.42 can leave some of them out of a result.
+    prometheus = start_prometheus(
+        processes, extra_flags=["--storage.tsdb.min-block-duration=14d", "--storage.tsdb.max-block-duration=14d"]
+    )
     hours = split(series, lambda seconds: seconds // HOUR)
     for hour in sorted(hours):
         send(prometheus, hours[hour])

@@ -141,7 +141,7 @@ def scrape_config(job, port, **settings):
     return {"job_name": job, "honor_labels": True, "static_configs": [{"targets": [f"127.0.0.1:{port}"]}]} | settings
 
 
-def start_prometheus(processes, scrape_configs=(), remote_url=None, port=None):
+def start_prometheus(processes, scrape_configs=(), remote_url=None, port=None, extra_flags=()):
     """Starts a Prometheus that scrapes once a second and writes all samples to `remote_url`. Returns its URL."""
     address = f"127.0.0.1:{port or free_port()}"
     config_file = processes.directory / "prometheus.yml"
@@ -151,7 +151,7 @@ def start_prometheus(processes, scrape_configs=(), remote_url=None, port=None):
         config["remote_write"] = [{"url": f"{remote_url}/api/v1/write", "queue_config": queue}]
     config_file.write_text(json.dumps(config))
     flags = [f"--config.file={config_file}", f"--storage.tsdb.path={processes.directory}/prometheus"]
-    flags += [f"--web.listen-address={address}", "--web.enable-remote-write-receiver"]
+    flags += [f"--web.listen-address={address}", "--web.enable-remote-write-receiver", *extra_flags]
     processes.start("prometheus", "prometheus", *flags)
     wait_for(lambda: values(f"http://{address}", "1"), what="Prometheus is ready")
     return f"http://{address}"
