@@ -4,6 +4,7 @@
 // If the broker responds to any request with status 401, the page drops all its data and shows the
 // login form. The URL stays as it is, so the same view is shown after the login.
 
+import { sendAlertAction } from './components/alert_list.js';
 import { closeDialog } from './components/dialog.js';
 import { openFinder } from './components/finder.js';
 import { emptyState, heading, link } from './components/layout.js';
@@ -13,7 +14,10 @@ import { el, render } from './lib/dom.js';
 import { joinPresent } from './lib/format.js';
 import {
   activeConsumers,
+  channelErrors,
   isSilenced,
+  may,
+  mayChangeAlerts,
   pollAlerts,
   pollConsumers,
   pollServer,
@@ -22,6 +26,7 @@ import {
 import { currentPath, onRedraw, redraw } from './lib/view_state.js';
 import { accessView, needsFirstUser } from './views/access.js';
 import { alertsView } from './views/alerts.js';
+import { checksView } from './views/checks.js';
 import { clusterView } from './views/cluster.js';
 import { connectView } from './views/connect.js';
 import { consumersView } from './views/consumers.js';
@@ -58,6 +63,7 @@ const GROUPS = [
     entries: [
       { name: '', title: 'Overview', draw: overviewView },
       { name: 'alerts', title: 'Alerts', draw: alertsView },
+      { name: 'checks', title: 'Checks', draw: checksView },
       { name: 'explore', title: 'Explore', draw: exploreView },
     ],
   },
@@ -265,6 +271,25 @@ function alertingNotice() {
   );
 }
 
+function channelNotice() {
+  const errors = currentUser ? channelErrors() : [];
+  if (errors.length === 0) {
+    return null;
+  }
+  const retry = () =>
+    sendAlertAction(
+      { action: 'retry', rule: '+', match: '#' },
+      'What has not arrived is sent again.',
+    );
+  return notice(
+    'channel-warning',
+    'critical',
+    errors.map(({ channel, text }) => [el('b', {}, `The channel ${channel} fails:`), ` ${text}. `]),
+    may('admin') && [link('#/settings/channels', 'Channels'), ' '],
+    mayChangeAlerts() && actionButton('Retry now', retry),
+  );
+}
+
 function sessionNotices(server, selected) {
   return [
     insecureNotice(),
@@ -272,6 +297,7 @@ function sessionNotices(server, selected) {
     firstUserNotice(selected),
     connectionNotice(server),
     !server.error && alertingNotice(),
+    !server.error && channelNotice(),
   ];
 }
 

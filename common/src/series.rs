@@ -180,13 +180,18 @@ pub fn series_topic(labels: &Labels) -> String {
         .filter(|(name, _)| *name != NAME)
         .flat_map(<[_; 2]>::from);
     // Writing to a string cannot fail.
-    let _ = write!(topic, "/{:016x}", hash([name].into_iter().chain(others)));
+    let _ = write!(
+        topic,
+        "/{:016x}",
+        fnv_hash([name].into_iter().chain(others))
+    );
     topic
 }
 
 /// Returns the 64-bit FNV-1a hash of the texts. Each text is terminated with the byte 0xFF, which never occurs in
 /// UTF-8. The hash is part of the topics in rules and alerts, so the algorithm must never change.
-fn hash<'a>(texts: impl Iterator<Item = &'a str>) -> u64 {
+#[must_use]
+pub fn fnv_hash<'a>(texts: impl Iterator<Item = &'a str>) -> u64 {
     let step = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
     texts.fold(0xcbf2_9ce4_8422_2325, |hash, text| {
         step(text.bytes().fold(hash, step), 0xff)

@@ -58,7 +58,7 @@ pub struct ConsumerArgs {
     /// The files are read again on SIGHUP
     #[arg(long, env = "AKLIGHT_RULES", value_parser = parse_optional_path, value_name = "FILE")]
     pub rules: Option<PathBuf>,
-    /// The directory of NAME.offsets (offsets and alerts) and alerts.dead (messages that could not be delivered)
+    /// The directory of NAME.offsets, which holds the offsets and the alerts
     /// [default: offsets in /var/lib/aklight for root, in ~/.local/state/aklight for others]
     #[arg(long, env = "AKLIGHT_OFFSETS_DIR", default_value_os_t = state_dir().join("offsets"),
           hide_default_value = true, value_name = "DIR")]
@@ -84,18 +84,6 @@ pub struct ConsumerArgs {
     /// The key and the certificate authorities.
     #[command(flatten)]
     pub login: LoginArgs,
-    /// The channels for messages.
-    #[command(flatten)]
-    pub channels: ChannelArgs,
-}
-
-/// Sends messages again that could not be delivered.
-#[derive(Debug, Clone, clap::Args)]
-pub struct RetryArgs {
-    /// The consumer's directory, which holds alerts.dead [default: as for the consumer]
-    #[arg(long, env = "AKLIGHT_OFFSETS_DIR", default_value_os_t = state_dir().join("offsets"),
-          hide_default_value = true, value_name = "DIR")]
-    pub offsets_dir: PathBuf,
     /// The channels for messages.
     #[command(flatten)]
     pub channels: ChannelArgs,

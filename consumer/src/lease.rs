@@ -56,7 +56,7 @@ use serde_json::{Value, json};
 use tokio::sync::{oneshot, watch};
 use tracing::{debug, info, warn};
 
-use crate::status::INHERITED_FIELDS;
+use crate::status::INHERITED_FIELD;
 use crate::watchdog::{EvalProgress, FailureSource};
 
 /// How often the active consumer renews its lease.
@@ -410,12 +410,10 @@ impl Lease {
             if let Some(predecessor) = predecessor {
                 let inherited: Value =
                     aklight_common::json::from_slice(&predecessor.payload).unwrap_or_default();
-                for name in INHERITED_FIELDS {
-                    match inherited.get(name) {
-                        Some(value) => payload.insert(name.to_owned(), value.clone()),
-                        None => payload.remove(name),
-                    };
-                }
+                match inherited.get(INHERITED_FIELD) {
+                    Some(value) => payload.insert(INHERITED_FIELD.to_owned(), value.clone()),
+                    None => payload.remove(INHERITED_FIELD),
+                };
             }
         }
 

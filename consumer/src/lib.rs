@@ -30,8 +30,7 @@ mod takeover;
 mod user_files;
 pub mod watchdog;
 
-pub use args::{ConsumerArgs, RetryArgs};
-pub use manual_send::{RetryCounts, alerts_retry};
+pub use args::ConsumerArgs;
 pub use run::run;
 pub use stored_settings::{CHANNELS_SUFFIX, has_stored_channel};
 pub use user_files::{LoadError, check_rules, load_rules};

@@ -25,7 +25,7 @@ use std::time::Duration;
 use activity::{LoopActivity, send_heartbeats};
 use aklight_app::file_mode;
 use aklight_app::keep_alive::KeepAlive;
-use aklight_client::{BrokerInfo, Client, ClientConfig, Consumer, ConsumerEvent, PartitionInfo};
+use aklight_client::{Client, ClientConfig, Consumer, ConsumerEvent, PartitionInfo};
 use aklight_common::clock::SharedClock;
 use aklight_common::text::with_causes;
 use aklight_common::{Offset, PartitionId, Pattern, Topic};
@@ -34,8 +34,8 @@ use aklight_notify::console::Console;
 use aklight_notify::sender::DeliveryEvent;
 use aklight_protocol::monitoring::ConsumerStatus;
 use aklight_protocol::wire::{ErrorCode, WireError};
+use aklight_rules::RuleSet;
 use aklight_rules::query::RuleGroup;
-use aklight_rules::{Channel, Rule, RuleEvaluator};
 use anyhow::bail;
 use clock_jump::ClockJumpDetector;
 use lease_task::{LeaseTask, lease_changed};
@@ -50,14 +50,14 @@ use tracing::{debug, error, info, warn};
 use crate::ConsumerArgs;
 use crate::alert_events::publish_alert_events;
 use crate::alerts::state::ALERT_EVENTS_MAX;
-use crate::alerts::{AlertEvent, ConsumerState, DeadLetterFile, StateFile, state_file};
-use crate::engine::{Engine, EngineParts, LaggingPartition};
+use crate::alerts::{AlertEvent, ConsumerState, StateFile, state_file};
+use crate::engine::{Engine, EngineParts, LaggingPartition, NotifierHandle};
 use crate::lease::{Lease, LeaseStatus, run_lease_task};
-use crate::settings::{ConsumerSettings, warn_unconfigured_channels};
+use crate::settings::ConsumerSettings;
 use crate::user_files::load_rules;
 use crate::watchdog::EvalProgress;
 
-/// How often the consumer checks for missing samples and due reminders. It is the resolution of all durations in rules.
+/// How often the consumer checks for missing samples and due notifications. It is the resolution of all durations in rules.
 const TICK: Duration = Duration::from_millis(500);
 /// The number of ticks between two writes of the state file while there is nothing to send. Writes are infrequent
 /// because each one also sends an acknowledgement to the brokers. In return, up to five seconds of records are
@@ -95,7 +95,9 @@ impl ConsumerSettings {
             policy,
             clock,
         } = self;
-        let dead_letter_file = prepare_state_dir(&args)?;
+        file_mode::restrict(&args.offsets_dir, |name| {
+            state_file::is_consumer_file(&args.offsets_dir, name)
+        });
         let now_ms = clock.wall_ms();
         let (store, state) = open_state(&args, now_ms)?;
 
@@ -109,13 +111,12 @@ impl ConsumerSettings {
         let (replies_tx, replies) = mpsc::channel(1);
         let mut settings =
             EffectiveSettings::new(context, rules, notifiers, policy, events_tx, replies_tx);
-        let (rules, handles) = settings.apply();
-        let channels: Vec<_> = handles.iter().map(|handle| handle.channel).collect();
-        log_start(&args, &rules.list, &channels);
+        let (mut rules, handles) = settings.apply();
+        log_start(&args, &rules, &handles);
 
         let mut tasks = JoinSet::new();
         let publisher = start_event_publisher(&mut tasks, &config, &clock, &state);
-        let brokers = start_cluster_poll(&mut tasks, &args, &config, &clock, &progress);
+        let polled_states = start_cluster_poll(&mut tasks, &args, &config, &clock, &progress);
         let (updates_tx, settings_updates) = mpsc::channel(1);
         if args.persistent {
             tasks.spawn(settings.poller(updates_tx));
@@ -125,12 +126,11 @@ impl ConsumerSettings {
             tasks.spawn(sender);
         }
 
+        let groups = std::mem::take(&mut rules.groups);
         let parts = EngineParts {
-            evaluator: RuleEvaluator::new(rules.list),
-            quiet_hours: rules.quiet_hours,
+            rules,
             state,
             store,
-            dead_letter_file,
             console: open_console(&args),
             group_wait_ms: u64::try_from(args.group_wait.as_millis()).unwrap_or(u64::MAX),
             notifiers: handles,
@@ -158,14 +158,14 @@ impl ConsumerSettings {
             clock,
             engine,
             lease_task,
-            groups: rules.groups,
+            groups,
             group_runner: None,
             subscription: None,
             subscribed: Vec::new(),
             buffered: VecDeque::new(),
             progress,
             activity: LoopActivity::default(),
-            brokers,
+            polled_states,
             connected: false,
             is_evaluating: false,
             takeovers: 0,
@@ -188,14 +188,15 @@ fn open_console(args: &ConsumerArgs) -> Console {
     Console::new(Box::new(out), args.output, args.samples)
 }
 
-fn log_start(args: &ConsumerArgs, rules: &[Rule], channels: &[Channel]) {
-    warn_unconfigured_channels(rules, channels);
-
-    let channel_names: Vec<_> = channels.iter().map(|channel| channel.as_str()).collect();
+fn log_start(args: &ConsumerArgs, rules: &RuleSet, channels: &[NotifierHandle]) {
+    let channel_names: Vec<_> = channels
+        .iter()
+        .map(|channel| channel.route.name.as_str())
+        .collect();
     info!(
         id = args.id,
         brokers = args.brokers,
-        rules = rules.len(),
+        rules = rules.list.len(),
         channels = channel_names.join(","),
         "consumer started"
     );
@@ -246,27 +247,17 @@ fn start_cluster_poll(
     config: &ClientConfig,
     clock: &SharedClock,
     progress: &EvalProgress,
-) -> mpsc::Receiver<Vec<BrokerInfo>> {
-    let (brokers_tx, brokers) = mpsc::channel(1);
+) -> mpsc::Receiver<cluster::PolledState> {
+    // A poll gives one state of each kind.
+    let (states_tx, states) = mpsc::channel(2);
     let probe = probe::PartitionProbe::new(args, Arc::clone(clock));
     tasks.spawn(cluster::poll(
         config.clone(),
         probe,
         progress.clone(),
-        brokers_tx,
+        states_tx,
     ));
-    brokers
-}
-
-/// Checks the version of the dead-letter file and returns it. Restricts access to the files of the consumer.
-fn prepare_state_dir(args: &ConsumerArgs) -> anyhow::Result<DeadLetterFile> {
-    let dead_letter_file = DeadLetterFile::new(&args.offsets_dir);
-    dead_letter_file.check_version()?;
-
-    file_mode::restrict(&args.offsets_dir, |name| {
-        state_file::is_consumer_file(&args.offsets_dir, name)
-    });
-    Ok(dead_letter_file)
+    states
 }
 
 /// Returns the state with which the consumer starts, and its file if the consumer is persistent.
@@ -334,7 +325,7 @@ struct MainLoop {
     buffered: VecDeque<ConsumerEvent>,
     progress: EvalProgress,
     activity: LoopActivity,
-    brokers: mpsc::Receiver<Vec<BrokerInfo>>,
+    polled_states: mpsc::Receiver<cluster::PolledState>,
     connected: bool,
     /// How many times this consumer has taken over from another consumer with the same id.
     takeovers: u32,
@@ -376,7 +367,7 @@ impl MainLoop {
                 _ = tick.tick() => self.on_tick(),
                 Some(event) = self.events.recv() => self.on_delivery_event(event),
                 Some(sequence) = self.published.recv() => self.on_published(sequence),
-                Some(brokers) = self.brokers.recv() => self.on_brokers(&brokers),
+                Some(state) = self.polled_states.recv() => self.on_polled_state(&state),
                 Some(stored) = self.settings_updates.recv() => self.on_stored_settings(stored).await,
                 Some(request) = self.replies.recv() => self.on_reply(request),
                 Some(evaluation) = next_evaluation(&mut self.group_runner) => self.on_evaluation(&evaluation),
@@ -535,6 +526,9 @@ impl MainLoop {
         self.engine.tick_backlog();
         if self.can_evaluate() {
             self.engine.on_tick(now_ms);
+            if let Some(restarts) = self.progress.take_restarts() {
+                self.engine.on_restarts(&restarts, now_ms);
+            }
         }
         self.report_progress();
         self.report_status();

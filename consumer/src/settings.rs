@@ -6,9 +6,8 @@ use aklight_common::text::with_causes;
 use aklight_notify::heartbeat::HeartbeatClient;
 use aklight_notify::{Notifier, RetryPolicy};
 use aklight_protocol::wire::command::check_client_id;
-use aklight_rules::{Channel, Rule, RuleSet, defaults};
+use aklight_rules::{RuleSet, defaults};
 use anyhow::anyhow;
-use tracing::warn;
 
 use crate::ConsumerArgs;
 use crate::user_files::load_rules;
@@ -69,31 +68,6 @@ impl ConsumerSettings {
                 })
             }
             _ => Err(anyhow!(errors.join("\n"))),
-        }
-    }
-}
-
-/// Warns once about channels that rules use but that are not configured.
-pub(crate) fn warn_unconfigured_channels(rules: &[Rule], configured: &[Channel]) {
-    let hints = [
-        (Channel::WhatsApp, "set the TWILIO_ variables"),
-        (Channel::Webhook, "set AKLIGHT_WEBHOOK_URL"),
-        (Channel::Email, "set the AKLIGHT_SMTP_ variables"),
-    ];
-    for (channel, hint) in hints {
-        if configured.contains(&channel) {
-            continue;
-        }
-        let uses_channel = |rule: &&Rule| {
-            let notify = rule.notify.iter().flatten();
-            notify.chain(&rule.fallback).any(|used| *used == channel)
-        };
-        if let Some(rule) = rules.iter().find(uses_channel) {
-            let channel = channel.as_str();
-            warn!(
-                rule = rule.name,
-                channel, "rules name a channel that is not set up: {hint}"
-            );
         }
     }
 }

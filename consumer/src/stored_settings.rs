@@ -11,6 +11,7 @@ use aklight_app::encryption::{decrypt, encrypt};
 use aklight_common::clock::SharedClock;
 use aklight_notify::{Notifier, RetryPolicy};
 use aklight_protocol::api::{ChannelSetting, SettingKind, SettingView};
+use aklight_rules::routing::ChannelRoute;
 use serde::Deserialize as _;
 
 use crate::ConsumerArgs;
@@ -70,7 +71,7 @@ pub(crate) fn save(
 /// The client of a channel, from the consumer's own settings or from a stored one.
 #[derive(Clone)]
 pub(crate) struct ChannelClient {
-    pub(crate) name: String,
+    pub(crate) route: ChannelRoute,
     pub(crate) notifier: Notifier,
     /// The address of the web UI, for links.
     pub(crate) ui_url: Option<String>,
@@ -79,12 +80,8 @@ pub(crate) struct ChannelClient {
 impl ChannelClient {
     /// Names a channel of the consumer's own settings.
     pub(crate) fn own(args: &ConsumerArgs, notifier: Notifier) -> Self {
-        let name = match &notifier {
-            Notifier::Webhook(webhook) => webhook.name(),
-            other => other.channel().as_str(),
-        };
         Self {
-            name: name.to_owned(),
+            route: ChannelRoute::new(notifier.default_name(), notifier.channel()),
             notifier,
             ui_url: args.channels.ui_url(),
         }
@@ -104,13 +101,14 @@ impl ChannelClient {
         // The error of the parser may quote a secret.
         let setting = ChannelSetting::deserialize(&view.value)
             .map_err(|_| "this consumer does not know all fields of the channel: upgrade it")?;
-        let notifier = args
+        let (notifier, route) = args
             .channels
-            .resolve_stored(&view.name, &setting, policy, clock);
+            .resolve_stored(&view.name, &setting, policy, clock)
+            .map_err(|error| error.to_string())?;
         let ui_url = setting.link_url.or_else(|| args.channels.ui_url());
         Ok(Self {
-            name: view.name.clone(),
-            notifier: notifier.map_err(|error| error.to_string())?,
+            route,
+            notifier,
             ui_url,
         })
     }

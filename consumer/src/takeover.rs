@@ -90,8 +90,10 @@ pub(crate) async fn read_predecessor_state(
         .await?
         .pop();
 
-    // Fetches all records about users' actions and about notification deliveries. There are few such records, because
-    // each one is either written by a user or describes a notification.
+    let log = MonitoringTopic::NotificationLog { consumer, id: "+" };
+    let notification_log = client.last(&log.pattern()?).await?;
+
+    // There are few records of these kinds, because each is either written by a user or describes a notification.
     let actions = client.fetch_all(&Pattern::new(topics::ACTIONS)?).await?;
     let deliveries = MonitoringTopic::Delivery {
         consumer,
@@ -107,5 +109,6 @@ pub(crate) async fn read_predecessor_state(
         status,
         actions,
         deliveries,
+        notification_log,
     })
 }

@@ -33,6 +33,7 @@ use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::prctl;
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::signal::{SigHandler, SigSet, Signal, signal};
 use nix::unistd::{ForkResult, Pid, getpid, getppid, pipe2};
 use tracing::{error, info, warn};
@@ -74,7 +75,7 @@ pub enum CollectorKind {
     System,
     /// Watches the containers of Docker or Podman.
     Docker,
-    /// Scrapes exporters and receives StatsD.
+    /// Scrapes exporters, runs checks and receives StatsD.
     Apps,
 }
 
@@ -201,6 +202,14 @@ fn create_pipe(collector: CollectorKind) -> Result<PipeEnds, Errno> {
         read_end,
         write_end,
     })
+}
+
+/// Raises the limit on open files of this process to the hard limit. The usual limit is 1,024, and each container takes
+/// about a dozen files, and each check that hangs a socket.
+pub(crate) fn raise_open_file_limit() {
+    if let Ok((_, hard)) = getrlimit(Resource::RLIMIT_NOFILE) {
+        let _ = setrlimit(Resource::RLIMIT_NOFILE, hard, hard);
+    }
 }
 
 fn count_threads() -> io::Result<usize> {

@@ -402,16 +402,20 @@ def test_cpu_load_fires_an_alert_that_reaches_whatsapp_once_despite_429_500_and_
 
 
 @pytest.mark.usefixtures("stress")
-def test_a_permanently_rejected_notification_is_logged_and_dead_lettered(project, twilio, monkeypatch):
-    def dead_letters():
-        return project.exec("consumer1", "cat", "/app/offsets/alerts.dead")
+def test_a_permanently_rejected_notification_is_logged_and_kept(project, twilio, monkeypatch):
+    def has_kept_alert():
+        lines = project.exec("consumer1", "cat", "/app/offsets/consumer1.offsets").splitlines()
+        return any(
+            "metrics/docker/stress1/memory" in line and "63016" in line
+            for line in lines
+            if line.startswith("notified|")
+        )
 
     monkeypatch.setattr(twilio, "outcome", OUTSIDE_WINDOW)
     with stress_load(project, "memory", 600):
         wait_for(lambda: project.alerts(FIRING, "stress1: memory use"))
         wait_for(lambda: "63016" in project.logs("consumer1"))
-        wait_for(lambda: "metrics/docker/stress1/memory" in dead_letters())
-    assert "63016" in dead_letters()
+        wait_for(has_kept_alert)
     wait_for_samples(project, 0, 20)
 
 

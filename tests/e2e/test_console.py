@@ -46,6 +46,9 @@ VIEWS = {
     **{f"alerts-{part}": f"#/alerts/{part}" for part in ("active", "history", "silences", "deliveries", "rules")},
     "rule": "#/alerts/rules/edit/stock",
     "alert": "#/alerts/of/stock/metrics/stock",
+    "checks": "#/checks",
+    "check": "#/checks/console",
+    "heartbeat": "#/checks/nightly",
     "explore": "#/explore?expr=container_cpu_usage",
     "sql": "#/explore/sql",
     "messages": "#/topics/messages?match=sales/%23",
@@ -137,6 +140,8 @@ def examples(system):
     target = {"host": "web1", "url": f"http://127.0.0.1:{free_port()}/metrics"}
     broker.http("/settings/targets/database", method="PUT", json=target)
     broker.http("/settings/charts/usage", method="PUT", json={"title": "Usage", "expr": "container_cpu_usage"})
+    broker.http("/settings/checks/console", method="PUT", json={"hosts": ["web1"], "url": f"{broker.url}/livez"})
+    broker.http("/settings/checks/nightly", method="PUT", json={"type": "heartbeat", "schedule": "30 2 * * *"})
     add_channel(system, "chat")
     fire_alert(broker, "stock")
     add_lagging_group(system, "accounting", "sales/receipts")
@@ -216,17 +221,22 @@ def test_a_failed_container_comes_first_and_its_page_says_why(page):
 
 def test_a_channel_is_added_and_tested_and_its_secret_is_not_shown(page, system):
     open_view(page, "#/settings/channels")
-    use_dialog(page, "Add channel", "Save", {"Name": "phone", "URL": "ntfy.sh"})
-    expect(page.locator("dialog .error")).to_contain_text("URL: ")
-    expect(page.get_by_label("URL", exact=True)).to_be_focused()
+    use_dialog(page, "Add channel", "Save", {"Name": "phone", "URL of the topic": "ntfy.sh"})
+    expect(page.locator("dialog .error")).to_contain_text("URL of the topic: ")
+    expect(page.get_by_label("URL of the topic")).to_be_focused()
     assert not accessibility_violations(page)
-    submit(page, "Save", {"URL": f"{system.receiver.url}/s3cret", "Service": "ntfy"})
+    submit(page, "Send a test", {"URL of the topic": f"{system.receiver.url}/s3cret"})
+    expect_status(page, "The test notification is sent")
+    assert "not saved yet" in system.receiver.texts("/s3cret")[0]
+    assert "phone" not in system.broker.http("/settings/channels").text
+    submit(page, "Save", {"Gets": "Critical alerts"})
+    expect(row(page, "phone")).to_contain_text(re.compile("ntfy.*Critical alerts"))
     press(row(page, "phone"), "Test")
     expect_status(page, "Test notification through phone: delivered")
     press(row(page, "phone"), "Edit")
     assert "s3cret" not in page.content() + system.broker.http("/settings/channels").text
-    submit(page, "Save", {"Service": "json"})
-    expect(row(page, "phone")).to_contain_text("json")
+    submit(page, "Save", {"Service": "Webhook with JSON", "URL": f"{system.receiver.url}/s3cret"})
+    expect(row(page, "phone")).to_contain_text("JSON")
     press(row(page, "phone"), "Test")
     wait_for(lambda: any('"severity"' in text for text in system.receiver.texts("/s3cret")))
     expect_audit_entry(page, "channel phone")
@@ -278,9 +288,70 @@ def test_the_link_of_a_notification_changes_nothing_until_a_tap(phone, system):
     expect(phone.locator("h1")).to_have_text("Queues")
 
 
+def test_an_alert_is_set_up_at_a_chart_and_silenced_by_its_project(page, system):
+    add_channel(system, "memory")
+    open_view(page, f"#/c/web1/{WEB}")
+    chart = page.locator(".chart", has=page.get_by_role("heading", name="Memory", exact=True))
+    use_dialog(page, "Alert me", "Save", {"Above": "4KiB", "For at least": "1s"}, within=chart)
+    expect(chart).to_contain_text(f"{WEB}-memory")
+    wait_for(lambda: any(f"{WEB} on web1: used memory is" in text for text in system.receiver.texts("/memory")))
+
+    use_dialog(
+        page,
+        "Silence",
+        "Silence",
+        {"Scope": "A Compose project", "Project": PROJECT},
+        within=page.locator(".heading").first,
+    )
+    open_view(page, "#/")
+    expect(page.locator(".summary")).to_contain_text("2 alerts silenced.")
+    open_view(page, "#/alerts/silences")
+    press(row(page, f'project="{PROJECT}"'), "End silence")
+
+    use_dialog(page, "New silence", "Silence", {"Scope": "Everything"})
+    open_view(page, "#/")
+    expect(page.locator(".summary")).to_contain_text("All notifications are off until")
+    press(page.locator(".summary"), "End silence")
+    expect(page.locator(".summary")).to_have_count(0)
+    system.broker.http(f"/settings/rules/{WEB}-memory", method="DELETE")
+
+
+def test_a_new_rule_replaces_no_other_and_one_without_data_says_so(page, system):
+    open_view(page, "#/alerts/rules/new")
+    page.get_by_role("link", name="Memory of a container").click()
+    expect(page.get_by_label("Name")).to_have_value("container-memory-2")
+    submit(page, "Save", {"Name": "container-memory"})
+    expect(page.locator(".error")).to_contain_text("a rule of this name exists")
+
+    submit(page, "Save", {"Name": "misspelled", "Topics": "metrics/docker/+/cpuu"})
+    expect(row(page, "misspelled")).to_contain_text("no data")
+    system.broker.http("/settings/rules/misspelled", method="DELETE")
+
+
+def test_every_view_shows_a_channel_that_fails(page, system):
+    system.receiver.statuses["/revoked"] = 401
+    add_channel(system, "revoked")
+    open_view(page, "#/streams")
+    banner = page.locator("#channel-warning")
+    expect(banner).to_contain_text("The channel revoked fails: the webhook returned 401")
+    banner.get_by_role("link", name="Channels").click()
+    expect(row(page, "revoked")).to_contain_text("failing")
+    assert not accessibility_violations(page)
+
+    del system.receiver.statuses["/revoked"]
+    press(banner, "Retry now")
+    expect(banner).to_have_count(0)
+    assert any(REPORT in text for text in system.receiver.texts("/revoked"))
+
+
 def test_a_silence_and_a_change_of_a_built_in_rule_take_effect(page):
     open_view(page, "#/alerts/silences")
-    use_dialog(page, "New silence", "Silence", {"Rule": "disk-full", "Duration": "soon", "Reason": HOSTILE})
+    use_dialog(
+        page,
+        "New silence",
+        "Silence",
+        {"Scope": "Everything", "Rule": "disk-full", "Duration": "soon", "Reason": HOSTILE},
+    )
     expect(page.locator("dialog .error")).to_contain_text("Duration: write a duration")
     submit(page.locator("dialog"), "Silence", {"Duration": "2h"})
     expect(row(page, "disk-full")).to_contain_text(HOSTILE)
@@ -334,6 +405,36 @@ def test_a_target_shows_its_error_and_its_metric_is_pinned_and_gets_a_rule(page,
     open_view(page, "#/")
     expect(chart(page, HOSTILE).locator(".line, .point").first).to_be_attached()
     expect_audit_entry(page, "target node")
+
+
+def test_a_check_is_added_and_edited_without_losing_its_secret(page, system):
+    open_view(page, "#/checks")
+    url = f"{system.broker.url}/api/server"
+    use_dialog(page, "Add check", "Save", {"Name": "api", "URL": url, "Every": "soon"})
+    expect(page.locator("dialog .error")).to_contain_text("Every: write a duration")
+    submit(page.locator("dialog"), "Save", {"Every": "2s"})
+    expect(row(page, "web1")).to_contain_text("HTTP status 401")
+
+    use_dialog(page, "Edit", "Save", {"Options": "all", "Headers": f"Authorization: Bearer {system.cluster.key}"})
+    expect(row(page, "web1").locator(".badge")).to_have_text("up")
+    page.reload()
+    use_dialog(page, "Edit", "Save", {"Response must contain": "no such text"})
+    expect(row(page, "web1")).to_contain_text("does not match the regular expression")
+    expect(page.locator(".uptime b")).to_contain_text("%")
+    use_dialog(page, "Delete", "Delete")
+    expect(page.get_by_role("heading", name="Sites and services")).to_be_visible()
+    expect(page.get_by_role("link", name="api", exact=True)).to_have_count(0)
+
+
+def test_a_heartbeat_shows_the_command_for_its_job_and_then_its_failure(page):
+    open_view(page, "#/checks")
+    use_dialog(page, "Add heartbeat", "Save", {"Name": "dump", "The job runs": "schedule", "Cron expression": "@daily"})
+    command = page.locator(".copy-box code").filter(has_text="curl").inner_text()
+    run("sh", "-c", f"(exit 3); {command} --data '{HOSTILE}'")
+    expect(page.locator(".properties")).to_contain_text("it ended with exit code 3")
+    expect(page.locator(".alerts")).to_contain_text("job dump is down")
+    expect(page.locator(".output")).to_have_text(HOSTILE)
+    use_dialog(page, "Delete", "Delete")
 
 
 def test_the_retention_of_all_brokers_is_changed(cluster_page, cluster):

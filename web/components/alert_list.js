@@ -12,6 +12,7 @@ import {
   now,
   pollConsumers,
   severityOf,
+  silenceIdentity,
   silences,
 } from '../lib/session.js';
 import { decodeLevel, parseTopic } from '../lib/topics.js';
@@ -36,9 +37,9 @@ export async function sendAlertAction(action, confirmation) {
     : confirmation;
 }
 
-export function endSilenceButton({ rule, match }) {
+export function endSilenceButton(silence) {
   return actionButton('End silence', () =>
-    sendAlertAction({ action: 'unmute', rule, match }, 'The silence is ended.'),
+    sendAlertAction({ action: 'unmute', ...silenceIdentity(silence) }, 'The silence is ended.'),
   );
 }
 
@@ -52,6 +53,15 @@ export function subjectOf(topic = '') {
       .filter((level) => level !== '-')
       .map(decodeLevel)
       .join(' · ');
+  }
+
+  if (topic.startsWith('cluster/checks/')) {
+    const name = topic.split('/').at(-1);
+    return link(linkTo(['checks', name]), name);
+  }
+
+  if (/^cluster\/(channels|processes)\//.test(topic)) {
+    return topic.split('/').at(-1);
   }
 
   const { producer: host, container, metric } = parseTopic(topic);
@@ -106,7 +116,7 @@ function levelOf(alert) {
   if (alert.state === 'ok') {
     return 'ok';
   }
-  if (isSilenced(alert)) {
+  if (isSilenced(alert) || alert.severity === 'none') {
     return 'off';
   }
   return alert.state === 'pending' ? 'info' : severityOf(alert);
@@ -141,6 +151,12 @@ function notesOf(alert) {
   if (pollConsumers().value?.some(({ id, isActive }) => id === consumer && !isActive)) {
     notes.push(`may be stale: consumer ${consumer} has stopped`);
   }
+  if (alert.no_data) {
+    notes.push('no data');
+  }
+  if (alert.inhibited_by) {
+    notes.push(`not sent while ${alert.inhibited_by} fires`);
+  }
   if (alert.acknowledged_by) {
     notes.push(`acknowledged by ${alert.acknowledged_by}`);
   }
@@ -160,7 +176,9 @@ function alertItem(alert) {
     el('p', { class: 'alert-text' }, alert.text || describeValue(alert)),
     el('p', { class: 'note' }, notesOf(alert).join(' · ')),
   );
-  const hasActions = alert.state !== 'ok' && mayChangeAlerts();
+  // Silences and acknowledgements do not hold back the alert that a channel fails.
+  const hasActions =
+    alert.state !== 'ok' && mayChangeAlerts() && !topic.startsWith('cluster/channels/');
   return el(
     'li',
     { key: alert.key ?? `${rule} ${topic}`, 'data-level': level },

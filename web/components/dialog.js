@@ -39,11 +39,15 @@ export function infoDialog(title, ...children) {
 
 /**
  * Shows a form with the options of `form`. It closes when `submit` has succeeded, and shows the
- * text that that returns.
+ * text that that returns. It stays open if that returns an object with the text in `keepOpen`.
  */
 export function formDialog(title, options) {
   async function submit(values, pressed) {
     const text = await options.submit(values, pressed);
+    if (text?.keepOpen) {
+      showStatus(text.keepOpen);
+      return;
+    }
     // `submit` may have opened another dialog.
     if (root.isConnected) {
       closeDialog();

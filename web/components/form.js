@@ -21,6 +21,16 @@ let lastFormId = 0;
  */
 export const field = (name, label, options = {}) => ({ name, label, options, isField: true });
 
+/** A field whose stored value the broker never returns. */
+export function secretField(setting, name, label, options = {}) {
+  const attributes = { type: 'password', autocomplete: 'new-password', ...options };
+  if (!setting?.secrets.includes(name)) {
+    return field(name, label, attributes);
+  }
+  const help = 'Stored, and not shown. Leave it empty to keep it';
+  return field(name, label, { ...attributes, required: false, placeholder: '', help });
+}
+
 function nextFormId() {
   lastFormId += 1;
   return `form-${lastFormId}`;

@@ -181,7 +181,7 @@ export async function loadAlertHistory({ match, from, to, before = undefined }) 
     const key = `${topic} ${alert.since}`;
     const earlier = periods.get(key);
     // An alert that was only pending also returns to `ok`.
-    const hasFired = earlier || alert.firing_notified;
+    const hasFired = earlier || alert.has_fired;
     if (alert.state === 'firing') {
       periods.set(key, { since: time, ...alert, key });
     } else if (alert.state === 'ok' && hasFired) {

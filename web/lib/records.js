@@ -15,6 +15,11 @@ const STRING_FIELDS = new Set([
   'severity',
   'text',
   'acknowledged_by',
+  'inhibited_by',
+  'channel',
+  'selector',
+  'cron',
+  'duration',
   'consumer',
   'reference',
   'to',
@@ -47,6 +52,7 @@ const TIMESTAMP_FIELDS = new Set([
   'last_ts',
   'until',
   'muted_until',
+  'from',
 ]);
 const NUMBER_LIST_FIELDS = new Set(['last_cpu', 'last_memory', 'last_memory_bytes']);
 const STRING_LIST_FIELDS = new Set(['channels', 'rule_names']);
@@ -84,7 +90,10 @@ function isValidField(name, value) {
     return isList(value, (item) => typeof item === 'string');
   }
   if (name === 'mutes') {
-    return isList(value, (mute) => hasValidFields(mute, 'rule', 'match', 'by', 'until', 'reason'));
+    return isList(value, isValidMute);
+  }
+  if (name === 'channel_errors') {
+    return isList(value, (error) => hasValidFields(error, 'channel', 'reason', 'undelivered'));
   }
   if (name === 'top') {
     return isList(value, Array.isArray);
@@ -97,6 +106,15 @@ function isValidField(name, value) {
     return typeof value === 'string';
   }
   return isNumber(value) || typeof value === 'boolean';
+}
+
+function isValidMute(mute) {
+  if (!hasValidFields(mute, 'rule', 'match', 'by', 'reason')) {
+    return false;
+  }
+  const present = ['until', 'from', 'selector'].filter((name) => (mute[name] ?? null) !== null);
+  const isValidSchedule = !mute.schedule || hasValidFields(mute.schedule, 'cron', 'duration');
+  return hasValidFields(mute, ...present) && isValidSchedule;
 }
 
 /** Whether `object` has all of these fields, with valid values. */

@@ -2,6 +2,7 @@
 // the consumers.
 
 import { currentUser, get, loadCurrentUser } from './api.js';
+import { pluralize } from './format.js';
 import { parseRecords } from './records.js';
 import { decodeLevel, matchesTopic } from './topics.js';
 import { POLL_INTERVAL_MS, poll } from './view_state.js';
@@ -10,7 +11,7 @@ const USER_INTERVAL_MS = 30000;
 // A consumer reports every four seconds. See `STATUS_STALE_AFTER_MS` in crates/protocol.
 const CONSUMER_TIMEOUT_MS = 20000;
 const MAX_ALERTS = 1000;
-const SEVERITIES = ['critical', 'warning', 'info'];
+const SEVERITIES = ['critical', 'warning', 'info', 'none'];
 
 const ROLE_GRANTS = new Map([
   ['viewer', 'read #'],
@@ -96,18 +97,33 @@ export function activeConsumers() {
   return (pollConsumers().value ?? []).filter(({ isActive }) => isActive);
 }
 
+/** Returns the channels that fail, each with a `text` that says why. */
+export function channelErrors() {
+  const errors = activeConsumers().flatMap(({ channel_errors: errors = [] }) => errors);
+  return errors.map(({ channel, reason, undelivered }) => ({
+    channel,
+    text: undelivered > 0 ? `${reason}; ${pluralize(undelivered, 'alert')} not delivered` : reason,
+  }));
+}
+
+/** Returns what identifies a silence in the request that ends it. */
+export function silenceIdentity({ rule, match, selector, from, schedule }) {
+  return { rule, match, selector, from, schedule };
+}
+
 /** Returns the silences that have not ended. Those that end first come first. */
 export function silences() {
+  const endOf = ({ until }) => until ?? Number.MAX_SAFE_INTEGER;
   const all = activeConsumers()
     .flatMap(({ mutes = [] }) => mutes)
-    .filter(({ until }) => until > now());
-  const distinct = new Map(all.map((mute) => [`${mute.rule} ${mute.match}`, mute]));
-  return [...distinct.values()].sort((a, b) => a.until - b.until);
+    .filter((mute) => endOf(mute) > now());
+  const distinct = new Map(all.map((mute) => [JSON.stringify(silenceIdentity(mute)), mute]));
+  return [...distinct.values()].sort((a, b) => endOf(a) - endOf(b));
 }
 
 export const isSilenced = (alert) => alert.muted_until > now();
 
-/** Returns `critical`, `warning` or `info`. */
+/** Returns `critical`, `warning`, `info` or `none`. */
 export const severityOf = ({ severity }) => (SEVERITIES.includes(severity) ? severity : 'critical');
 
 /** Returns a number that is lower for a more urgent alert. */

@@ -7,8 +7,7 @@ import {
   sendAlertAction,
   subjectOf,
 } from '../components/alert_list.js';
-import { confirmButton, formButton } from '../components/dialog.js';
-import { field } from '../components/form.js';
+import { confirmButton } from '../components/dialog.js';
 import {
   badge,
   card,
@@ -24,6 +23,7 @@ import {
   tabs,
   whenLoaded,
 } from '../components/layout.js';
+import { silenceFormButton } from '../components/silence_form.js';
 import { actionButton } from '../components/status_message.js';
 import { showMore, table } from '../components/table.js';
 import {
@@ -33,18 +33,18 @@ import {
   selectedRange,
   timeRangePicker,
 } from '../components/time_range.js';
-import { fieldError, get, send } from '../lib/api.js';
+import { get, send } from '../lib/api.js';
 import { el } from '../lib/dom.js';
-import { DURATION, formatCount, formatTime, joinPresent, pluralize } from '../lib/format.js';
+import { formatCount, formatTime, joinPresent, pluralize } from '../lib/format.js';
 import { loadAlertHistory, loadLastRecord } from '../lib/history.js';
 import { parseRecords } from '../lib/records.js';
 import {
-  activeConsumers,
   may,
   mayChangeAlerts,
   now,
   pollAlerts,
   pollConsumers,
+  silenceIdentity,
   silences,
 } from '../lib/session.js';
 import { decodeLevel } from '../lib/topics.js';
@@ -172,45 +172,30 @@ function historyView() {
   );
 }
 
-function storeSilence({ duration, ...scope }) {
-  if (!duration) {
-    throw fieldError('duration', `write ${DURATION.example}`);
-  }
-  const action = { ...scope, action: 'mute', until: now() + duration };
-  return sendAlertAction(action, 'The silence is stored.');
+function silenceScope({ match, selector }) {
+  return joinPresent([match !== '#' && match, selector], ' ') || 'All';
 }
 
-function newSilenceButton() {
-  const rules = [...new Set(activeConsumers().flatMap(({ rule_names: names = [] }) => names))];
-  const fields = [
-    field('rule', 'Rule', { options: [['+', 'All rules'], ...rules.map((rule) => [rule, rule])] }),
-    field('match', 'Topics', {
-      required: true,
-      help: '# for everything, metrics/docker/HOST/# for a host, metrics/docker/+/NAME/# for a container',
-    }),
-    field('duration', 'Duration', { required: true, quantity: DURATION }),
-    field('reason', 'Reason'),
-  ];
-  const options = {
-    fields,
-    values: { match: '#', duration: 7200000 },
-    button: 'Silence',
-    submit: storeSilence,
-  };
-  return formButton('New silence', () => options, { class: 'primary' });
+function silenceTimes({ from, until, schedule }) {
+  const window =
+    schedule && `${schedule.duration} from ${schedule.cron} (${schedule.zone ?? 'UTC'})`;
+  return joinPresent(
+    [window, from && `from ${formatTime(from)}`, until && `until ${formatTime(until)}`],
+    ' ',
+  );
 }
 
 function silenceTable() {
   return table({
     name: 'silences',
     rows: silences(),
-    key: ({ rule, match }) => `${rule} ${match}`,
+    key: (silence) => JSON.stringify(silenceIdentity(silence)),
     empty:
       'Nothing is silenced. A silence suppresses notifications for some time, for example during maintenance.',
     columns: [
       { title: 'Rule', cell: ({ rule }) => (rule === '+' ? 'All rules' : rule) },
-      { title: 'Topics', cell: ({ match }) => match, className: 'text' },
-      { title: 'Until', cell: ({ until }) => formatTime(until), className: 'num' },
+      { title: 'Alerts', cell: silenceScope, className: 'text' },
+      { title: 'When', cell: silenceTimes, className: 'text' },
       { title: 'By', cell: ({ by }) => by },
       { title: 'Reason', cell: ({ reason }) => reason, className: 'text' },
       mayChangeAlerts() && { title: '', cell: endSilenceButton },
@@ -220,7 +205,7 @@ function silenceTable() {
 
 function silencesView() {
   return card(
-    ['Silences', mayChangeAlerts() && newSilenceButton()],
+    ['Silences', silenceFormButton('New silence', {}, { class: 'primary' })],
     whenLoaded(pollConsumers(), silenceTable),
   );
 }
@@ -237,9 +222,9 @@ async function loadDeliveries(range, before) {
   // Only the newest state of each notification is shown.
   const deliveries = new Map();
   for (const { topic, time, payload } of parseRecords(records).reverse()) {
-    const [, consumer = '', channel = ''] = topic.split('/');
-    const key = `${topic} ${payload.id ?? time} ${payload.recipient}`;
-    deliveries.set(key, { ts: time, ...payload, consumer, channel, key });
+    const [, consumer = '', type = ''] = topic.split('/');
+    const key = `${topic} ${payload.id ?? time}`;
+    deliveries.set(key, { ts: time, channel: type, ...payload, consumer, key });
   }
   return { rows: [...deliveries.values()].reverse(), next };
 }
@@ -250,7 +235,7 @@ function alertCell({ rule, state, topic, alerts }) {
 }
 
 function channelCell({ consumer, channel, to }) {
-  return [joinPresent([decodeLevel(channel), to], ' '), small(decodeLevel(consumer))];
+  return [joinPresent([channel, to !== channel && to], ' '), small(decodeLevel(consumer))];
 }
 
 function deliveryStatusCell({ status, reason }) {

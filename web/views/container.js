@@ -5,6 +5,8 @@ import { chart } from '../components/chart.js';
 import { uptimeOf } from '../components/container_table.js';
 import { describeEvent, eventList } from '../components/event_list.js';
 import { badge, card, heading, link, muted, properties, whenLoaded } from '../components/layout.js';
+import { silenceEntityButton } from '../components/silence_form.js';
+import { alertMeButton, withThresholds } from '../components/threshold_form.js';
 import { boundsOf, pollRange, selectedRange, timeRangePicker } from '../components/time_range.js';
 import { METRICS } from '../generated/metrics.js';
 import { get } from '../lib/api.js';
@@ -86,23 +88,25 @@ function containerCharts({ from, to, step, line }, entity, marks) {
   const shareOfLimit = (value) =>
     bytes > 0 ? ` · ${formatPercent((100 * value) / bytes)} of ${formatBytes(bytes)}` : '';
 
+  const cpu = {
+    title: 'CPU',
+    lines: [{ name: 'CPU', points: line('cpu') }],
+    format: formatPercent,
+    minScale: 2,
+    limits: [{ value: cpus * 100, name: `limit ${cpus} CPU` }],
+  };
+  const memory = {
+    title: 'Memory',
+    lines: [{ name: 'Memory', points: line('memory', 'bytes') }],
+    format: formatBytes,
+    minScale: 4096,
+    binary: true,
+    limits: [{ value: bytes, name: `limit ${formatBytes(bytes)}` }],
+    detail: shareOfLimit,
+  };
   const special = [
-    {
-      title: 'CPU',
-      lines: [{ name: 'CPU', points: line('cpu') }],
-      format: formatPercent,
-      minScale: 2,
-      limits: [{ value: cpus * 100, name: `limit ${cpus} CPU` }],
-    },
-    {
-      title: 'Memory',
-      lines: [{ name: 'Memory', points: line('memory', 'bytes') }],
-      format: formatBytes,
-      minScale: 4096,
-      binary: true,
-      limits: [{ value: bytes, name: `limit ${formatBytes(bytes)}` }],
-      detail: shareOfLimit,
-    },
+    withThresholds(cpu, entity, 'cpu'),
+    withThresholds(memory, entity, 'memory'),
     networkChart(line),
     diskChart(line),
     {
@@ -197,9 +201,10 @@ export function containerView(host = '', container = '') {
   const overview = poll('overview', null, () => loadOverview({ host, container }));
   const entity = overview.value?.containers.items[0];
   const state = entity ? stateBadge(entity) : badge('off', 'removed or unknown');
+  const actions = entity && [alertMeButton(entity, 'stopped'), silenceEntityButton(entity)];
 
   return [
-    heading(decodeLevel(container), overview.value && state, timeRangePicker(range)),
+    heading(decodeLevel(container), overview.value && state, actions, timeRangePicker(range)),
     whenLoaded(overview, ({ hosts }) => {
       const clockOffset = (entity ?? hosts.items[0])?.clockOffset ?? 0;
       return containerDetails(`${host}/${container}`, entity, range, clockOffset);

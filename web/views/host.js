@@ -19,7 +19,9 @@ import {
   usageLevel,
   whenLoaded,
 } from '../components/layout.js';
+import { silenceEntityButton } from '../components/silence_form.js';
 import { table } from '../components/table.js';
+import { withThresholds } from '../components/threshold_form.js';
 import { pollRange, selectedRange, timeRangePicker } from '../components/time_range.js';
 import { send } from '../lib/api.js';
 import { el } from '../lib/dom.js';
@@ -343,12 +345,12 @@ function hostCharts(host, range) {
   return whenLoaded(history, ({ from, to, step, series, line }) => {
     const marks = [...alerts, ...bootMarks(line('system', 'uptime_s'))];
     const chartOptions = [
-      cpuChart(host, line),
-      memoryChart(host, line),
-      diskSpaceChart(host, series),
+      withThresholds(cpuChart(host, line), host, 'cpu'),
+      withThresholds(memoryChart(host, line), host, 'memory'),
+      withThresholds(diskSpaceChart(host, series), host, 'disk'),
       diskChart(line),
       networkChart(line),
-      systemLoadChart(host, line),
+      withThresholds(systemLoadChart(host, line), host, 'load'),
       swapChart(host, line),
       temperatureChart,
     ];
@@ -425,7 +427,11 @@ export function hostView(name = '') {
     ];
   }
 
-  const state = host && [stateBadge(host), host.isStale && removeHostButton(host)];
+  const state = host && [
+    stateBadge(host),
+    host.isStale && removeHostButton(host),
+    silenceEntityButton(host),
+  ];
   return [
     heading(decodeLevel(name), state, timeRangePicker(range)),
     whenLoaded(overview, drawHost),

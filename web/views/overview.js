@@ -1,6 +1,6 @@
 // The default view: what needs attention, the hosts, the pinned charts, and the containers.
 
-import { alertList } from '../components/alert_list.js';
+import { alertList, endSilenceButton } from '../components/alert_list.js';
 import { pollQuery, queryChart } from '../components/chart.js';
 import {
   containerParameters,
@@ -35,6 +35,7 @@ import {
   formatCount,
   formatPercent,
   formatRate,
+  formatTime,
   pluralize,
 } from '../lib/format.js';
 import { entityLink, loadOverview } from '../lib/overview.js';
@@ -42,9 +43,12 @@ import {
   activeConsumers,
   isSilenced,
   may,
+  mayChangeAlerts,
   mayChangeRules,
+  now,
   pollAlerts,
   pollServer,
+  silences,
 } from '../lib/session.js';
 import { currentParameters, linkTo, poll } from '../lib/view_state.js';
 import { addHostButton, otherVersionNote } from './add_host.js';
@@ -79,6 +83,28 @@ function noAlertsSummary(consumers) {
   );
 }
 
+const silencesEverything = ({ rule, match, selector, from = 0, schedule }) =>
+  rule === '+' && match === '#' && !selector && !schedule && from <= now();
+
+/** Says that alerts are silenced, or that all would be. Returns false if neither is so. */
+function silenceSummary(count) {
+  const total = silences().filter(silencesEverything).at(-1);
+  if (count === 0 && !total) {
+    return false;
+  }
+  const sentences = [
+    count > 0 && `${pluralize(count, 'alert')} silenced.`,
+    total && `All notifications are off until ${formatTime(total.until)}.`,
+  ];
+  return el(
+    'p',
+    { class: 'summary', key: 'silenced' },
+    badge('warning', sentences.filter(Boolean).join(' ')),
+    ' ',
+    total && mayChangeAlerts() ? endSilenceButton(total) : link('#/alerts/silences', 'Silences'),
+  );
+}
+
 function alertsSummary() {
   const alerts = pollAlerts().value;
   const consumers = activeConsumers();
@@ -86,15 +112,20 @@ function alertsSummary() {
     return null;
   }
 
-  const firing = alerts.firing.filter((alert) => !isSilenced(alert));
+  const notifying = alerts.firing.filter(({ severity }) => severity !== 'none');
+  const firing = notifying.filter((alert) => !isSilenced(alert));
+  const silenced = silenceSummary(notifying.length - firing.length);
   if (firing.length === 0) {
-    return consumers.length > 0 && noAlertsSummary(consumers);
+    return silenced || (consumers.length > 0 && noAlertsSummary(consumers));
   }
   const showAll = firing.length > MAX_ALERTS && link('#/alerts', 'Show all');
-  return card(
-    [pluralize(firing.length, 'firing alert'), showAll],
-    alertList(firing.slice(0, MAX_ALERTS)),
-  );
+  return [
+    silenced,
+    card(
+      [pluralize(firing.length, 'firing alert'), showAll],
+      alertList(firing.slice(0, MAX_ALERTS)),
+    ),
+  ];
 }
 
 function nameCell(host) {

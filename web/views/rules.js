@@ -20,11 +20,12 @@ import {
 import { promqlEditor } from '../components/promql_editor.js';
 import { actionButton, showStatus } from '../components/status_message.js';
 import { table } from '../components/table.js';
-import { changeSetting, loadSettings, send } from '../lib/api.js';
+import { freeRuleName } from '../components/threshold_form.js';
+import { changeSetting, fieldError, loadSettings, send } from '../lib/api.js';
 import { el } from '../lib/dom.js';
 import { formatCount, formatDuration, formatTime, joinPresent, pluralize } from '../lib/format.js';
 import { timeTicks } from '../lib/scale.js';
-import { mayChangeRules, pollAlerts, severityOf } from '../lib/session.js';
+import { activeConsumers, mayChangeRules, pollAlerts, severityOf } from '../lib/session.js';
 import { currentParameters, linkTo, poll, redraw, retain } from '../lib/view_state.js';
 
 const RULES_INTERVAL_MS = 4000;
@@ -38,8 +39,11 @@ const BASIC_KEYS = [
   'field',
   'fire',
   'for',
+  'inhibit',
+  'while',
+  'equal',
 ];
-const LIST_KEYS = ['notify', 'fallback'];
+const LIST_KEYS = ['notify', 'fallback', 'labels', 'equal'];
 // The form's word for an empty list, because an empty field stands for the default.
 const NOBODY = 'nobody';
 // Starting points for a threshold rule.
@@ -106,7 +110,14 @@ function describeOperand({ field: name, increase, average }) {
 }
 
 function describeCondition(definition) {
-  const { expr, match, fire, absent, for: duration } = definition;
+  const { expr, match, fire, absent, inhibit, equal = [], for: duration } = definition;
+  if (inhibit) {
+    const sameLabels = equal.length > 0 ? ` with the same ${equal.join(' and ')}` : '';
+    return [
+      el('code', {}, inhibit),
+      small(`not sent while ${definition.while} fires${sameLabels}`),
+    ];
+  }
   const parts = [
     absent && `no sample for ${absent}`,
     fire && `${describeOperand(definition)} ${fire}`,
@@ -161,13 +172,27 @@ function nameCell(rule) {
   ];
 }
 
+/** Returns what a consumer reports about a rule that cannot work. Such a text begins with its name. */
+function warningOf({ name }) {
+  const warnings = activeConsumers().flatMap(({ rule_warnings: warnings = [] }) => warnings);
+  return warnings.find(({ text }) => text.startsWith(`rule ${name} `));
+}
+
 function statusCell(rule, firing) {
   if (!isEnabled(rule)) {
     return badge('off', 'disabled');
   }
   const alerts = firing.filter((alert) => alert.rule === rule.name);
   if (alerts.length > 0) {
-    return badge(severityOf(alerts[0]), `${formatCount(alerts.length)} firing`);
+    return badge(
+      alerts[0].severity === 'none' ? 'off' : severityOf(alerts[0]),
+      `${formatCount(alerts.length)} firing`,
+    );
+  }
+  const warning = warningOf(rule);
+  if (warning) {
+    const title = warning.text.includes(' cannot notify ') ? 'unknown channel' : 'no data';
+    return [badge(warning.is_error ? 'critical' : 'warning', title), small(warning.text)];
   }
   return settingStatus(rule);
 }
@@ -187,7 +212,10 @@ function ruleTable(rules, firing) {
     columns: [
       { title: 'Rule', cell: nameCell, className: 'name' },
       { title: 'Condition', cell: ({ value }) => describeCondition(value), className: 'text' },
-      { title: 'Severity', cell: ({ value }) => value.severity ?? 'warning' },
+      {
+        title: 'Severity',
+        cell: ({ value }) => (value.inhibit ? '' : (value.severity ?? 'warning')),
+      },
       { title: 'Status', cell: (rule) => statusCell(rule, firing), className: 'status' },
       mayChangeRules() && { title: '', cell: ruleButtons },
     ],
@@ -240,16 +268,30 @@ function editorFields(isNew, editor, values) {
     optional('absent', 'Or fires if silent for', 'Instead of a condition'),
   ];
 
-  return [
+  const identity = [
     field('name', 'Name', { required: true, readonly: !isNew, placeholder: 'orders-low' }),
     field('kind', 'Type', {
       options: [
         ['threshold', 'Threshold'],
         ['promql', 'PromQL'],
+        ['inhibition', 'Inhibition'],
       ],
     }),
+  ];
+  if (values.kind === 'inhibition') {
+    return [
+      identity,
+      field('inhibit', 'Do not send', { required: true, placeholder: '{severity="warning"}' }),
+      field('while', 'While this fires', { required: true, placeholder: '{severity="critical"}' }),
+      field('equal', 'With the same', { help: 'Labels, as in: host, container' }),
+    ];
+  }
+
+  const channels = new Set(activeConsumers().flatMap(({ channels: names = [] }) => names));
+  return [
+    identity,
     field('severity', 'Severity', {
-      options: ['warning', 'critical', 'info'].map((name) => [name, name]),
+      options: ['warning', 'critical', 'info', 'none'].map((name) => [name, name]),
     }),
     field('options', 'Options', {
       options: [
@@ -259,16 +301,21 @@ function editorFields(isNew, editor, values) {
     }),
     values.kind === 'promql' ? queryFields : thresholdFields,
     optional('clear_for', 'Keep firing for', 'After the condition has ended'),
-    optional('repeat', 'Remind every', 'As in 6h; by default never'),
-    optional('notify', 'Notify', `webhook, email, whatsapp, or ${NOBODY}; by default all`),
+    optional('repeat', 'Remind every', 'As in 6h; by default as the channel says'),
+    optional('labels', 'Labels', 'For channels and silences, as in: team=db'),
+    optional(
+      'notify',
+      'Notify',
+      `${[...channels, NOBODY].join(', ')}; by default those that select it`,
+    ),
     optional('fallback', 'Fallback', 'The channels to use if those fail'),
   ];
 }
 
-const parseChannels = (text) => text.split(/[\s,]+/).filter((word) => word && word !== NOBODY);
+const parseList = (text) => text.split(/\s*,\s*/).filter((word) => word && word !== NOBODY);
 
-/** `channels` is a list, or a text if it comes from the URL. */
-const formatChannels = (channels) => [channels].flat().join(', ') || NOBODY;
+/** `items` is a list, or a text if it comes from the URL. */
+const formatList = (items) => [items].flat().join(', ') || NOBODY;
 
 /** Returns the rule that the values of the form describe. */
 function toRule({ name: _name, kind: _kind, options: _options, ...values }) {
@@ -276,10 +323,17 @@ function toRule({ name: _name, kind: _kind, options: _options, ...values }) {
   for (const [key, value] of Object.entries(values)) {
     const text = value.trim();
     if (text) {
-      rule[key] = LIST_KEYS.includes(key) ? parseChannels(text) : text;
+      rule[key] = LIST_KEYS.includes(key) ? parseList(text) : text;
     }
   }
   return rule;
+}
+
+function kindOf({ expr, inhibit }) {
+  if (inhibit) {
+    return 'inhibition';
+  }
+  return expr ? 'promql' : 'threshold';
 }
 
 /** Returns the values of the form for the fields of a rule. */
@@ -287,12 +341,12 @@ function toFormValues(fields) {
   const isBasic = Object.keys(fields).every((key) => BASIC_KEYS.includes(key));
   const values = {
     ...fields,
-    kind: fields.expr ? 'promql' : 'threshold',
+    kind: kindOf(fields),
     options: isBasic ? 'basic' : 'all',
   };
   for (const key of LIST_KEYS) {
     if (fields[key]) {
-      values[key] = formatChannels(fields[key]);
+      values[key] = formatList(fields[key]);
     }
   }
   return values;
@@ -372,6 +426,11 @@ function createEditor(rule, initial) {
     }
 
     const setting = rule ?? { name: values.name.trim() };
+    // A stored rule replaces a built-in one of the same name.
+    const free = rule ? rule.name : freeRuleName(setting.name, await loadSettings('rules'));
+    if (free !== setting.name) {
+      throw fieldError('name', `a rule of this name exists: choose another, such as ${free}`);
+    }
     await changeSetting('rules', setting, { ...fields, enabled: rule?.value.enabled });
     location.hash = '#/alerts/rules';
     showStatus(`The rule ${values.name} is saved.`);
@@ -399,9 +458,13 @@ function createEditor(rule, initial) {
   return state;
 }
 
-function presetsCard() {
+function presetsCard(rules) {
   const items = PRESETS.map(({ title, ...fields }) => {
-    const href = linkTo(['alerts', 'rules', 'new'], { ...fields, for: '5m' });
+    const href = linkTo(['alerts', 'rules', 'new'], {
+      ...fields,
+      name: freeRuleName(fields.name, rules),
+      for: '5m',
+    });
     return el('li', {}, link(href, title));
   });
   return card('Begin with an example', el('ul', { class: 'presets' }, items));
@@ -415,7 +478,7 @@ function editorCards(name, rules) {
       muted('It may have been deleted, or come from the label of a container.'),
     );
   }
-  if (rule && !rule.value.match && !rule.value.expr) {
+  if (rule && !rule.value.match && !rule.value.expr && !rule.value.inhibit) {
     return emptyState('The definition is not known', muted('Enable the rule to edit it.'));
   }
   if (!mayChangeRules()) {
@@ -438,7 +501,7 @@ function editorCards(name, rules) {
       `The source of this rule is “${rule.source}”. What you save here replaces it, until you restore it.`,
     );
   return [
-    isBlank && presetsCard(),
+    isBlank && presetsCard(rules),
     card('Definition', note, root),
     preview && previewCard(preview),
   ];

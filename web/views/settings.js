@@ -1,7 +1,8 @@
 // The settings that the cluster stores: notification channels, scrape targets and retention.
 
+import { channelButton, describeRoute, serviceTitle } from '../components/channel_form.js';
 import { confirmButton, formButton } from '../components/dialog.js';
-import { field } from '../components/form.js';
+import { field, secretField } from '../components/form.js';
 import {
   badge,
   buttons,
@@ -27,7 +28,7 @@ import {
   SIZE,
 } from '../lib/format.js';
 import { loadOverview } from '../lib/overview.js';
-import { may, now } from '../lib/session.js';
+import { channelErrors, may, now } from '../lib/session.js';
 import { decodeLevel } from '../lib/topics.js';
 import { linkTo, poll } from '../lib/view_state.js';
 import { settingStatus } from './rules.js';
@@ -35,36 +36,10 @@ import { settingStatus } from './rules.js';
 // An instant query finds no scrape that is older than this.
 const LOOKBACK_MS = 300000;
 
-const CHANNEL_TYPES = new Map([
-  ['webhook', 'Webhook: ntfy, Telegram, Slack and others'],
-  ['email', 'E-mail'],
-  ['whatsapp', 'WhatsApp (Twilio)'],
-]);
-const SERVICES = [
-  'ntfy',
-  'telegram',
-  'slack',
-  'discord',
-  'teams',
-  'matrix',
-  'pushover',
-  'gotify',
-  'json',
-];
 const MAX_FAILED_TARGETS = 200;
 const TARGETS_INTERVAL_MS = 4000;
 
 const pollSettings = (kind) => poll(kind, null, () => loadSettings(kind));
-
-/** A field whose stored value the broker never returns. */
-function secretField(setting, name, label, options = {}) {
-  const attributes = { type: 'password', autocomplete: 'new-password', ...options };
-  if (!setting?.secrets.includes(name)) {
-    return field(name, label, attributes);
-  }
-  const help = 'Stored, and not shown. Leave it empty to keep it';
-  return field(name, label, { ...attributes, required: false, placeholder: '', help });
-}
 
 /** Trims the values of a form, except for a password. */
 function trimValues(values) {
@@ -102,64 +77,6 @@ function settingButton(kind, title, setting, options) {
     : formButton(title, formOptions, { class: 'primary' });
 }
 
-function webhookFields(setting) {
-  const services = [['', 'Detect from the URL'], ...SERVICES.map((name) => [name, name])];
-  return [
-    secretField(setting, 'url', 'URL', {
-      type: 'text',
-      autocomplete: 'off',
-      required: true,
-      placeholder: 'https://ntfy.sh/YOUR-SECRET-TOPIC',
-    }),
-    field('service', 'Service', { options: services }),
-  ];
-}
-
-function emailFields(setting) {
-  return [
-    field('server', 'Mail server', {
-      required: true,
-      placeholder: 'smtps://mail.example.org',
-      help: 'Or smtp://HOST:587 for STARTTLS',
-    }),
-    field('username', 'User'),
-    secretField(setting, 'password', 'Password'),
-    field('from', 'From', { required: true }),
-    field('to', 'To', { required: true, help: 'Separated by commas' }),
-  ];
-}
-
-function whatsappFields(setting) {
-  return [
-    field('account_sid', 'Account SID', { required: true }),
-    secretField(setting, 'auth_token', 'Auth token', { required: true }),
-    field('from', 'From', { required: true, placeholder: '+14155238886' }),
-    field('to', 'To', {
-      required: true,
-      help: 'Separated by commas. These numbers may reply ack, mute 2h and status',
-    }),
-    field('content_sid', 'Template SID', { help: 'For messages outside the 24-hour window' }),
-  ];
-}
-
-function channelButton(setting = undefined) {
-  const fields = ({ type }) => [
-    field('type', 'Type', { options: [...CHANNEL_TYPES] }),
-    type === 'webhook' && webhookFields(setting),
-    type === 'email' && emailFields(setting),
-    type === 'whatsapp' && whatsappFields(setting),
-    field('link_url', 'Address in links', { help: 'How a phone reaches this web UI' }),
-  ];
-
-  // A link to localhost is of no use on a phone, so the consumer's own setting then applies.
-  const isLoopback = /^(localhost|127\.|\[::1\])/.test(location.hostname);
-  const defaults = {
-    type: 'webhook',
-    link_url: isLoopback ? '' : location.origin + location.pathname,
-  };
-  return settingButton('channels', 'Add channel', setting, () => ({ fields, defaults }));
-}
-
 async function testChannel(channel) {
   showStatus(`Sending a test notification through ${channel} …`);
   const { is_success: isSuccess, deliveries } = await send('POST', 'api/alerts/test', { channel });
@@ -182,6 +99,11 @@ function channelButtons(setting) {
   return buttons(test, channelButton(setting), remove);
 }
 
+function channelStatus(setting) {
+  const error = channelErrors().find(({ channel }) => channel === setting.name);
+  return error ? [badge('critical', 'failing'), small(error.text)] : settingStatus(setting);
+}
+
 function channelTable(channels) {
   const nameCell = ({ name, source }) => [name, source !== 'stored' && small(`from the ${source}`)];
   return table({
@@ -192,9 +114,9 @@ function channelTable(channels) {
       'No channel yet. Alerts are shown here and in the consumer’s log, but nobody is notified.',
     columns: [
       { title: 'Channel', cell: nameCell, className: 'name' },
-      { title: 'Type', cell: ({ value }) => [value.type, small(value.service)] },
-      { title: 'To', cell: ({ value }) => value.to, className: 'text' },
-      { title: 'Status', cell: settingStatus },
+      { title: 'Service', cell: ({ value }) => [serviceTitle(value), small(value.to)] },
+      { title: 'Gets', cell: ({ value }) => describeRoute(value), className: 'text' },
+      { title: 'Status', cell: channelStatus },
       { title: '', cell: channelButtons },
     ],
   });

@@ -17,8 +17,10 @@ use crate::support::auth::{invalid_tokens, read_secrets, token_of};
 use crate::support::{BrokerProcess, file_contains, send_raw, start_broker, wait_until};
 
 // These lists repeat part of the table of routes on purpose: no route can become public unless this file changes too.
-const PUBLIC_ROUTES: [&str; 10] = [
+const PUBLIC_ROUTES: [&str; 12] = [
     AGENT_FILE,
+    "GET /ping/{*token}",
+    "POST /ping/{*token}",
     "GET /",
     "GET /page/{*name}",
     "GET /openapi.json",
@@ -320,7 +322,8 @@ fn assert_auth_required(routes: &[Route]) {
             .replace(['{', '*', '}'], "");
         if PUBLIC_ROUTES.contains(&action.as_str()) {
             assert_eq!(route.policy, RoutePolicy::Public);
-            let status = if action == AGENT_FILE { 404 } else { 200 };
+            let is_missing = action == AGENT_FILE || route.path.starts_with("/ping/");
+            let status = if is_missing { 404 } else { 200 };
             fixture.request(&request, "").expect_status(status);
             continue;
         }

@@ -17,7 +17,7 @@ use crate::support::cluster::Cluster;
 use crate::support::{BrokerProcess, LineClient, wait_until};
 
 /// A line for each command but `AUTH` and `QUIT`, and the reply to a key without any permission.
-const COMMANDS: [(&str, &str); 29] = [
+const COMMANDS: [(&str, &str); 30] = [
     ("REGISTER_PRODUCER|p", "ERR|forbidden"),
     ("REGISTER_CONSUMER|c|1", "ERR|forbidden"),
     ("FORGET_CONSUMER|c", "ERR|forbidden"),
@@ -46,6 +46,7 @@ const COMMANDS: [(&str, &str); 29] = [
     ("CLUSTER", "BROKER"),
     ("SETTINGS|channels", "ERR|forbidden"),
     ("TIMESTAMPS", "OK"),
+    ("CHECKS", "ERR|forbidden"),
     ("JOIN|x", "ERR|bad_command"),
 ];
 
@@ -80,6 +81,7 @@ fn command_index(command: &Command<'_>) -> Option<usize> {
         Command::Cluster => 25,
         Command::Settings { .. } => 26,
         Command::Timestamps => 27,
+        Command::Checks => 28,
         Command::Join { .. } => COMMANDS.len() - 1,
     })
 }

@@ -4,7 +4,7 @@
 //! In some lines, a JSON object takes the whole rest of the line.
 //!
 //! ```text
-//! AKLIGHT-CONSUMER|4
+//! AKLIGHT-CONSUMER|5
 //! # …what the lines mean, for humans…
 //! consumer|consumer1
 //! producer|consumer1.alerts.1795229527000|next sequence number|next notification id
@@ -14,9 +14,8 @@
 //! name|{JSON}           the last known name of a container
 //! state|{JSON}          the state of a topic under a rule
 //! mute|{JSON}           a mute that a user set
-//! acknowledged|{JSON}   an alert that a user acknowledged
-//! fallback|{JSON}       a fallback channel that reported an alert
-//! notification|{JSON}   a notification that is not delivered yet
+//! print|{JSON}          an alert that the console has yet to show
+//! notified|{JSON}       an alert, and what each recipient knows of it
 //! event|{JSON}          an alert event that the broker has not stored yet
 //! end|CRC-32C of all bytes before this line, in hexadecimal digits
 //! ```
@@ -24,7 +23,7 @@
 //! A user can find the line of a topic with `grep 'topic|NAME'`. The last line holds a checksum, because a changed
 //! digit in an offset would otherwise make the consumer silently skip or repeat records.
 //!
-//! The watchdog's file and the dead letters hold some of the same types, so they have the same format version.
+//! The watchdog's file holds some of the same types, so it has the same format version.
 
 use std::fmt::Write as _;
 
@@ -34,7 +33,7 @@ use serde_json::{Value, json};
 use super::ConsumerState;
 
 /// The format version of a consumer's files. Files of any other version are refused, and left unchanged.
-const VERSION: u32 = 4;
+const VERSION: u32 = 5;
 /// The first line of the state file, without the version.
 const HEADER: &str = "AKLIGHT-CONSUMER|";
 const COMMENT: &str = "\
@@ -84,9 +83,8 @@ pub(super) fn encode(state: &ConsumerState) -> Vec<u8> {
     write_json_lines(&mut text, "name", &state.names);
     write_json_lines(&mut text, "state", &state.alert_states);
     write_json_lines(&mut text, "mute", &state.mutes);
-    write_json_lines(&mut text, "acknowledged", &state.acknowledged);
-    write_json_lines(&mut text, "fallback", &state.fallbacks);
-    write_json_lines(&mut text, "notification", &state.notifications);
+    write_json_lines(&mut text, "print", &state.unprinted);
+    write_json_lines(&mut text, "notified", &state.notification_log);
     write_json_lines(&mut text, "event", &state.alert_events);
 
     let checksum = crc32c::crc32c(text.as_bytes());
@@ -163,10 +161,11 @@ fn parse_line(state: &mut ConsumerState, line: &str) -> Option<()> {
         "labels" => state.labels.push(serde_json::from_str(rest).ok()?),
         "name" => state.names.push(serde_json::from_str(rest).ok()?),
         "mute" => state.mutes.push(serde_json::from_str(rest).ok()?),
-        "acknowledged" => state.acknowledged.push(serde_json::from_str(rest).ok()?),
-        "fallback" => state.fallbacks.push_back(serde_json::from_str(rest).ok()?),
+        "print" => state.unprinted.push(serde_json::from_str(rest).ok()?),
         "state" => state.alert_states.push(serde_json::from_str(rest).ok()?),
-        "notification" => state.notifications.push(serde_json::from_str(rest).ok()?),
+        "notified" => state
+            .notification_log
+            .push(serde_json::from_str(rest).ok()?),
         "event" => state
             .alert_events
             .push_back(serde_json::from_str(rest).ok()?),
@@ -189,18 +188,17 @@ pub(crate) fn has_other_version(content: &[u8]) -> bool {
 
 #[cfg(test)]
 pub(super) mod tests {
-    use aklight_common::Pattern;
-    use aklight_notify::{Destination, PendingNotification};
+    use aklight_protocol::monitoring::MuteStatus;
     use aklight_rules::alert::{Alert, ValueKind};
     use aklight_rules::container_names::ContainerNames;
     use aklight_rules::evaluator::ContainerLabels;
     use aklight_rules::sample::Sample;
     use aklight_rules::state_machine::{AlertInstanceState, AlertPhase};
-    use aklight_rules::{ChangeKind, Channel, Container, CounterIncrease, WindowMean};
+    use aklight_rules::{ChangeKind, Container, CounterIncrease, WindowMean};
 
     use super::*;
-    use crate::alerts::actions::{AlertAcknowledgement, Mute};
-    use crate::alerts::state::{AlertEvent, AlertState, FallbackDelivery};
+    use crate::alerts::notification_log::{Delivery, LoggedAlert, PendingDelivery};
+    use crate::alerts::state::{AlertEvent, AlertState};
 
     fn example_increase() -> CounterIncrease {
         let mut increase = CounterIncrease::default();
@@ -231,11 +229,8 @@ pub(super) mod tests {
             rule: "cpu-high".to_owned(),
             topic: topic.to_string(),
             state: AlertInstanceState {
-                phase: AlertPhase::Firing {
-                    since_ms: 7,
-                    notified_ms: 9,
-                },
-                firing_notified: true,
+                phase: AlertPhase::Firing { since_ms: 7 },
+                late: true,
                 sample_ms: 8,
                 last_seen_ms: 9,
                 absent_ms: 10,
@@ -249,7 +244,6 @@ pub(super) mod tests {
                 ended_ms: 12,
                 recurrence_clear_ms: 13,
                 removed_ms: 14,
-                reminder_pending: true,
                 increase: example_increase(),
                 details: None,
                 mean: WindowMean::default(),
@@ -261,23 +255,23 @@ pub(super) mod tests {
             context: "exit code 137".to_owned(),
             ..alert(ChangeKind::Fired)
         };
-        state.add_notification(PendingNotification::new(
-            0,
-            Destination::Console,
-            alert.clone(),
-        ));
+        state.unprinted.push(alert.clone());
 
-        let anna = Destination::WhatsApp {
-            to: "whatsapp:+34600000089".to_owned(),
-        };
-        state.add_notification(PendingNotification {
-            other_alerts: vec![alert.clone()],
-            due_ms: 12,
-            fallback: vec![Channel::Email],
-            reference: "[consumer1-2 x]".to_owned(),
+        let mut delivery = Delivery::default();
+        delivery.mark_notified(ChangeKind::Fired, 11);
+        delivery.mark_failed("404", false, 12);
+        delivery.pending = Some(PendingDelivery {
+            id: 2,
+            reference: Some("[consumer1-2 x]".to_owned()),
+            kind: ChangeKind::Reminder,
             sid: Some("SM1".to_owned()),
-            ..PendingNotification::new(0, anna, alert)
         });
+        let mut logged = LoggedAlert::new(alert, 10);
+        logged.handling.acknowledged_by = Some("anna".to_owned());
+        logged
+            .deliveries
+            .insert("phone/ntfy.sh".to_owned(), delivery);
+        state.notification_log.push(logged);
 
         let web = Container::new("p", "web");
         state.labels.push(ContainerLabels {
@@ -291,24 +285,13 @@ pub(super) mod tests {
             &Sample::parse(br#"{"value":1,"id":"a"}"#).expect("a sample"),
         );
         state.names = names.iter().collect();
-        state.mutes.push(Mute {
+        let mute = MuteStatus {
             rule: "+".to_owned(),
-            pattern: Pattern::new("metrics/#").expect("a pattern"),
-            by: "anna".to_owned(),
-            until_ms: 13,
-            reason: String::new(),
-        });
-        state.acknowledged.push(AlertAcknowledgement {
-            rule: "cpu-high".to_owned(),
-            topic: topic.clone(),
-            by: "anna".to_owned(),
-        });
-        state.fallbacks.push_back(FallbackDelivery {
-            rule: "cpu-high".to_owned(),
-            topic: topic.to_string(),
-            channel: Channel::Email,
-            ended: true,
-        });
+            r#match: "metrics/#".to_owned(),
+            until: Some(13),
+            ..MuteStatus::default()
+        };
+        state.mutes.push(mute.try_into().expect("a mute"));
         state.alert_events.push_back(AlertEvent {
             sequence: 1,
             topic: "alerts/cpu-high/x".to_owned(),

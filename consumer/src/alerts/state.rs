@@ -7,15 +7,14 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use aklight_common::{Offset, PartitionId, Topic};
-use aklight_notify::PendingNotification;
-use aklight_rules::Channel;
 use aklight_rules::alert::Alert;
 use aklight_rules::container_names::NamedContainer;
 use aklight_rules::evaluator::ContainerLabels;
+use aklight_rules::silence::Silence;
 use aklight_rules::state_machine::AlertInstanceState;
 use serde::{Deserialize, Serialize};
 
-use super::actions::{AlertAcknowledgement, Mute};
+use super::notification_log::LoggedAlert;
 
 /// The maximum number of alert events that wait for a broker. At this limit, the consumer evaluates no samples until
 /// half of them are stored. They then take a few megabytes of the state file.
@@ -24,10 +23,6 @@ use super::actions::{AlertAcknowledgement, Mute};
 /// this limit, because the limit is checked only before a sample or a tick, which can add one event for each alert
 /// instance.
 pub(crate) const ALERT_EVENTS_MAX: usize = 4_096;
-
-/// The maximum number of fallback deliveries that are tracked. When the limit is exceeded, the oldest is removed.
-/// Without this limit, the entry of an alert that never fires again would stay forever.
-pub(crate) const FALLBACKS_MAX: usize = 1_000;
 
 /// The maximum number of topics whose offsets are listed in the state file. The list is meant for humans who read the
 /// file. Without a limit, short-lived topics would fill the file, which is written every few seconds. The topics that
@@ -54,25 +49,6 @@ pub(crate) struct AlertState {
     pub state: AlertInstanceState,
 }
 
-/// Records that a fallback channel reported an alert because the usual notification channel had failed.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct FallbackDelivery {
-    pub rule: String,
-    /// The topic of the samples that caused the alert.
-    pub topic: String,
-    /// The channel that notified users of the alert.
-    pub channel: Channel,
-    /// Whether the channel has also reported that the alert is resolved.
-    pub ended: bool,
-}
-
-impl FallbackDelivery {
-    /// Whether this entry belongs to `alert`, which means that both have the same rule and topic.
-    pub(crate) fn matches(&self, alert: &Alert) -> bool {
-        (&self.rule, &self.topic) == (&alert.rule, &alert.topic)
-    }
-}
-
 /// The complete state that a consumer keeps between runs.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ConsumerState {
@@ -94,12 +70,10 @@ pub struct ConsumerState {
     pub(crate) names: Vec<NamedContainer>,
     /// The state of each alert instance.
     pub(crate) alert_states: Vec<AlertState>,
-    pub(crate) mutes: Vec<Mute>,
-    pub(crate) acknowledged: Vec<AlertAcknowledgement>,
-    /// The channels that notified users of alerts because another channel had failed.
-    pub(crate) fallbacks: VecDeque<FallbackDelivery>,
-    /// The pending notifications.
-    pub(crate) notifications: Vec<PendingNotification>,
+    pub(crate) mutes: Vec<Silence>,
+    /// The alerts that the console has yet to show.
+    pub(crate) unprinted: Vec<Alert>,
+    pub(crate) notification_log: Vec<LoggedAlert>,
     /// The alert events that the broker has not stored yet.
     pub alert_events: VecDeque<AlertEvent>,
 }
@@ -123,9 +97,8 @@ impl ConsumerState {
             names: Vec::new(),
             alert_states: Vec::new(),
             mutes: Vec::new(),
-            acknowledged: Vec::new(),
-            fallbacks: VecDeque::new(),
-            notifications: Vec::new(),
+            unprinted: Vec::new(),
+            notification_log: Vec::new(),
             alert_events: VecDeque::new(),
         }
     }
@@ -173,15 +146,6 @@ impl ConsumerState {
             _ => self.next_offsets.insert(partition, offset),
         };
         self.processed.retain(|(_, other), _| *other != partition);
-    }
-
-    /// Adds a pending notification under a new id, and returns that id.
-    pub fn add_notification(&mut self, notification: PendingNotification) -> u64 {
-        let id = self.next_notification_id;
-        self.next_notification_id += 1;
-        self.notifications
-            .push(PendingNotification { id, ..notification });
-        id
     }
 }
 

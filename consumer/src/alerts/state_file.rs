@@ -44,18 +44,12 @@ pub enum StateFileError {
 }
 
 /// Whether the file `name` in `dir` was created by a consumer. A consumer creates a state file (which is renamed if it
-/// is found corrupt), a lock file, and a dead letter file. Other programs have files named `*.lock` too, so a lock file
+/// is found corrupt) and a lock file. Other programs have files named `*.lock` too, so a lock file
 /// is accepted only if the matching state file is in the directory.
 pub(crate) fn is_consumer_file(dir: &Path, name: &str) -> bool {
     let consumer = name.strip_suffix(".lock");
-    name.starts_with("alerts.dead")
-        || name.split('.').skip(1).any(|part| part == "offsets")
+    name.split('.').skip(1).any(|part| part == "offsets")
         || consumer.is_some_and(|consumer| path(dir, consumer).exists())
-}
-
-/// Reads the stored state of a consumer without locking its file; `None` if the file cannot be read.
-pub(crate) fn read_unlocked(dir: &Path, consumer: &str) -> Option<ConsumerState> {
-    decode(&std::fs::read(path(dir, consumer)).ok()?).ok()
 }
 
 fn path(dir: &Path, consumer: &str) -> PathBuf {

@@ -1,47 +1,48 @@
-//! Reports alert transitions: prints them on the console, sends notifications, and stores alert events at the broker.
+//! Notifies users of alerts, prints them on the console, and stores alert events at the broker.
+//!
+//! Delivery follows state, not events. A transition only updates the alert in the notification log. `reconcile` then
+//! compares what each recipient should know with what it has received, and `grouping` puts the difference into
+//! notifications, which `delivery` passes to the sender tasks. So a new or repaired channel, the end of a silence, a
+//! restart and a takeover need no code of their own.
+//!
+//! Invariant: each firing alert that is not silenced, inhibited or acknowledged has reached each channel that selects
+//! it, or is on its way, or [`Dispatcher::channel_errors`] says why not.
 //!
 //! Each notification and alert event is written to the state file before it is sent: see module `alerts`.
-//!
-//! A transition becomes part of a notification (`grouping`), unless it is suppressed (`suppressions`) or belongs to a
-//! flood (`floods`). Notifications that are due go to the sender tasks (`delivery`). If one is not delivered, another
-//! channel reports its alerts (`fallback`). Every change is recorded (`publish`, `event_queue`), so that a consumer
-//! that takes over can continue (`restore`).
 
 mod delivery;
 mod event_queue;
-mod fallback;
-mod floods;
 mod grouping;
-mod publish;
-mod restore;
-mod suppressions;
+mod reconcile;
+mod records;
+mod silences;
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::{BTreeMap, HashMap};
 use std::io;
 
 use aklight_common::Topic;
+use aklight_notify::Destination;
 use aklight_notify::console::Console;
-use aklight_notify::{Destination, PendingNotification};
-use aklight_protocol::monitoring::{DeliveryStatus, NotificationIds};
 use aklight_rules::alert::Alert;
-use aklight_rules::{AlertTransition, ChangeKind, Channel, Container, NotifyScope, QuietHours};
+use aklight_rules::inhibition::InhibitRule;
+use aklight_rules::routing::ChannelRoute;
+use aklight_rules::{AlertTransition, ChangeKind, Container};
+use delivery::OutgoingNotification;
 use event_queue::AlertEventQueue;
-use suppressions::Suppressions;
+pub(super) use silences::Silences;
 use tokio::sync::mpsc;
-use tracing::{info, warn};
+use tracing::warn;
 
-use self::publish::DeliveryDetails;
 use super::NotifierHandle;
 use super::evaluator::AlertEvaluator;
-use crate::alerts::state::FallbackDelivery;
-use crate::alerts::{AlertEvent, ConsumerState, DeadLetterFile};
+use crate::alerts::notification_log::{AlertKey, LoggedAlert};
+use crate::alerts::{AlertEvent, ConsumerState};
 
 /// Where the dispatcher sends notifications and alert events. [`EngineParts`](super::EngineParts) describes the fields.
 pub(super) struct DispatcherOutputs {
     pub(super) console: Console,
     pub(super) notifiers: Vec<NotifierHandle>,
     pub(super) alert_events: mpsc::Sender<AlertEvent>,
-    pub(super) dead_letter_file: DeadLetterFile,
 }
 
 /// Whether the dispatcher's state has changed since the last checkpoint.
@@ -54,26 +55,59 @@ enum DirtyState {
     Urgent,
 }
 
-/// The notifications and alert events that are not delivered yet, and what decides when they are sent.
+/// A phone number, a mail address or a webhook of a channel.
+struct Recipient {
+    /// Its name in the notification log. Viewers can read that, so a phone number is masked.
+    id: String,
+    /// The index of its channel in [`Dispatcher::notifiers`].
+    channel: usize,
+    destination: Destination,
+}
+
+fn recipients_of(notifiers: &[NotifierHandle]) -> Vec<Recipient> {
+    let mut recipients: Vec<Recipient> = Vec::new();
+    for (channel, notifier) in notifiers.iter().enumerate() {
+        for destination in &notifier.destinations {
+            let mut id = format!("{}/{}", notifier.route.name, destination.display_name());
+            // Two numbers may look the same when they are masked.
+            while recipients.iter().any(|other| other.id == id) {
+                id.push('+');
+            }
+            recipients.push(Recipient {
+                id,
+                channel,
+                destination: destination.clone(),
+            });
+        }
+    }
+    recipients
+}
+
+/// The notification log, and the notifications and alert events that are on their way.
 pub(super) struct Dispatcher {
-    pub(super) suppressions: Suppressions,
+    pub(super) silences: Silences,
+    pub(super) inhibit_rules: Vec<InhibitRule>,
     pub(super) events: AlertEventQueue,
     /// The id of the consumer.
     consumer: String,
     console: Console,
     logged_console_error: bool,
+    /// The alerts that the console shows after the next checkpoint.
+    unprinted: Vec<Alert>,
     notifiers: Vec<NotifierHandle>,
-    dead_letter_file: DeadLetterFile,
+    recipients: Vec<Recipient>,
     group_wait_ms: u64,
-    notifications: Vec<PendingNotification>,
-    floods: floods::Floods,
+    log: BTreeMap<AlertKey, LoggedAlert>,
+    /// By their ids.
+    outgoing: BTreeMap<u64, OutgoingNotification>,
     next_notification_id: u64,
-    /// The ids of the notifications that were passed to a sender task and are neither delivered nor abandoned yet.
-    in_flight: HashSet<u64>,
-    /// The ids of the notifications that an earlier run, or another consumer with the same id, may already have sent.
-    in_doubt: HashSet<u64>,
-    /// The fallback channels that have reported alerts.
-    fallbacks: VecDeque<FallbackDelivery>,
+    floods: grouping::Floods,
+    /// The error of each recipient whose last notification has not arrived, by the recipient's id.
+    last_errors: HashMap<String, String>,
+    /// The alerts that each recipient lacks because of a failure, as of the last reconciliation.
+    undelivered: HashMap<String, reconcile::UndeliveredAlerts>,
+    /// When time alone next makes something due, in Unix milliseconds.
+    next_due_ms: u64,
     /// False while another consumer with the same id may be active. Nothing is sent then.
     is_active: bool,
     dirty: DirtyState,
@@ -83,61 +117,58 @@ impl Dispatcher {
     /// Creates an inactive dispatcher, and takes its part of the state of the last run.
     pub(super) fn new(
         outputs: DispatcherOutputs,
-        quiet_hours: Option<QuietHours>,
         group_wait_ms: u64,
         state: &mut ConsumerState,
     ) -> Self {
-        let DispatcherOutputs {
-            console,
-            notifiers,
-            alert_events,
-            dead_letter_file,
-        } = outputs;
-        let notifications = std::mem::take(&mut state.notifications);
-        Self {
-            suppressions: Suppressions::new(quiet_hours, state),
-            events: AlertEventQueue::new(alert_events, state),
+        let log = std::mem::take(&mut state.notification_log)
+            .into_iter()
+            .map(|logged| (AlertKey::of(&logged.alert), logged))
+            .collect();
+        let mut dispatcher = Self {
+            silences: Silences::new(std::mem::take(&mut state.mutes)),
+            inhibit_rules: Vec::new(),
+            events: AlertEventQueue::new(outputs.alert_events, state),
             consumer: state.consumer.clone(),
-            console,
+            console: outputs.console,
             logged_console_error: false,
-            notifiers,
-            dead_letter_file,
+            unprinted: std::mem::take(&mut state.unprinted),
+            recipients: recipients_of(&outputs.notifiers),
+            notifiers: outputs.notifiers,
             group_wait_ms,
-            floods: floods::Floods::new(),
-            in_flight: HashSet::new(),
-            in_doubt: notifications
-                .iter()
-                .filter(|notification| !notification.unsent)
-                .map(|notification| notification.id)
-                .collect(),
-            notifications,
+            log,
+            outgoing: BTreeMap::new(),
             next_notification_id: state.next_notification_id,
-            fallbacks: std::mem::take(&mut state.fallbacks),
+            floods: grouping::Floods::new(),
+            last_errors: HashMap::new(),
+            undelivered: HashMap::new(),
+            next_due_ms: 0,
             is_active: false,
             dirty: DirtyState::Clean,
-        }
+        };
+        dispatcher.restore_errors();
+        dispatcher
     }
 
     /// Copies the dispatcher's part of the state into `state`.
     pub(super) fn save(&self, state: &mut ConsumerState) {
-        self.suppressions.save(state);
         self.events.save(state);
-        state.notifications.clone_from(&self.notifications);
+        state.mutes = self.silences.mutes().to_vec();
+        state.unprinted.clone_from(&self.unprinted);
+        state.notification_log = self.log.values().cloned().collect();
         state.next_notification_id = self.next_notification_id;
-        state.fallbacks.clone_from(&self.fallbacks);
     }
 
     /// Allows sending. Returns false if it was allowed already.
-    pub(super) fn activate(&mut self) -> bool {
-        let was_active = std::mem::replace(&mut self.is_active, true);
-        let notifications = self.notifications.len();
-        if !was_active && notifications > 0 {
-            info!(
-                notifications,
-                "sending the pending notifications of the previous run"
-            );
-        }
-        !was_active
+    pub(super) const fn activate(&mut self) -> bool {
+        !std::mem::replace(&mut self.is_active, true)
+    }
+
+    pub(super) const fn deactivate(&mut self) {
+        self.is_active = false;
+    }
+
+    pub(super) const fn is_active(&self) -> bool {
+        self.is_active
     }
 
     pub(super) fn consumer(&self) -> &str {
@@ -145,60 +176,24 @@ impl Dispatcher {
     }
 
     /// Returns the channels that are configured.
-    pub(super) fn channels(&self) -> Vec<Channel> {
-        let notifiers = self.notifiers.iter().map(|notifier| notifier.channel);
-        std::iter::once(Channel::Console).chain(notifiers).collect()
-    }
-
-    /// Replaces the channels. The notifications that an ended sender task had are dispatched again.
-    pub(super) fn replace_notifiers(&mut self, notifiers: Vec<NotifierHandle>) {
-        let is_running = |old: &NotifierHandle| {
-            notifiers
-                .iter()
-                .any(|notifier| notifier.requests.same_channel(&old.requests))
-        };
-        let interrupted: Vec<_> = self
-            .notifications
+    pub(super) fn routes(&self) -> Vec<&ChannelRoute> {
+        self.notifiers
             .iter()
-            .filter(|notification| {
-                self.in_flight.contains(&notification.id)
-                    && !self
-                        .notifier(&notification.destination)
-                        .is_some_and(is_running)
-            })
-            .map(|notification| notification.id)
-            .collect();
-        for id in interrupted {
-            self.in_flight.remove(&id);
-            self.in_doubt.insert(id);
-        }
-        self.notifiers = notifiers;
+            .map(|notifier| &notifier.route)
+            .collect()
     }
 
     pub(super) fn pending_count(&self) -> usize {
-        self.notifications.len()
+        self.outgoing.len()
     }
 
-    pub(super) fn notification_ids(&self) -> NotificationIds {
-        let pending = self
-            .notifications
-            .iter()
-            .map(|notification| notification.id)
-            .collect();
-        NotificationIds {
-            next: self.next_notification_id,
-            pending,
-        }
-    }
-
-    pub(super) fn has_due(&self, now_ms: u64) -> bool {
-        self.notifications.iter().any(|notification| {
-            notification.due_ms <= now_ms && !self.in_flight.contains(&notification.id)
-        })
+    pub(super) const fn has_due(&self, now_ms: u64) -> bool {
+        self.is_active && self.next_due_ms <= now_ms
     }
 
     pub(super) fn is_busy(&self) -> bool {
-        self.is_active && !(self.in_flight.is_empty() && self.events.is_empty())
+        let is_sending = self.outgoing.values().any(|outgoing| outgoing.is_in_flight);
+        self.is_active && (is_sending || !self.events.is_empty())
     }
 
     pub(super) fn is_urgent(&self) -> bool {
@@ -216,6 +211,14 @@ impl Dispatcher {
 
     fn mark_dirty(&mut self, dirty: DirtyState) {
         self.dirty = self.dirty.max(dirty);
+        if dirty == DirtyState::Urgent {
+            self.next_due_ms = 0;
+        }
+    }
+
+    /// Makes the next commit happen at once, because something has changed that decides who is notified.
+    pub(super) fn mark_urgent(&mut self) {
+        self.mark_dirty(DirtyState::Urgent);
     }
 
     /// Writes to the console. A failure is logged once, and the other channels continue to work.
@@ -227,170 +230,145 @@ impl Dispatcher {
         }
     }
 
-    /// Queues the notifications and the alert event that a transition causes.
+    /// Updates the notification log, and queues the alert event and the console's line for a transition.
     pub(super) fn on_transition(
         &mut self,
-        evaluator: &mut AlertEvaluator,
+        evaluator: &AlertEvaluator,
         transition: &AlertTransition,
         now_ms: u64,
     ) {
-        let AlertTransition {
-            rule,
-            topic,
-            change,
-        } = transition;
-        let alert = evaluator.build_alert(transition, now_ms);
-
-        // Once an alert is acknowledged, users get no reminders of it. They also get no `Fired` notification that was
-        // delayed by a mute or by quiet hours. Such a notification has the scope `AllButConsole`.
-        let is_repeat = alert.kind == ChangeKind::Reminder
-            || (alert.kind == ChangeKind::Fired && change.scope == NotifyScope::AllButConsole);
-        if is_repeat && self.suppressions.acknowledged_by(&alert).is_some() {
-            if alert.kind == ChangeKind::Fired {
-                evaluator.mark_suppressed(&alert);
-            }
-            return;
-        }
-
-        let is_notifiable = alert.kind.is_notifiable();
-        let mut should_send = is_notifiable && change.scope != NotifyScope::ConsoleOnly;
-        let mut not_before_ms = now_ms;
-        if should_send && let Some(until_ms) = self.suppressions.until_ms(&alert, now_ms) {
-            if change.reason.is_some() {
-                // The alert ended because its rule was removed or its samples stopped. No later sample will trigger the
-                // notification again, so it is delayed instead of dropped.
-                not_before_ms = until_ms;
-            } else {
-                should_send = false;
-                evaluator.mark_suppressed(&alert);
-            }
-        }
-
-        let should_print = is_notifiable && change.scope != NotifyScope::AllButConsole;
-        if should_print && rule.notifies(Channel::Console) {
-            self.add_immediate(Destination::Console, &alert);
-        }
-        if alert.kind == ChangeKind::Fired && !is_repeat {
-            // A fallback channel that has not reported the previous resolution yet is kept.
-            self.fallbacks
-                .retain(|fallback| !fallback.matches(&alert) || !fallback.ended);
-        }
-
-        if should_send {
-            self.notify_channels(evaluator, rule, &alert, not_before_ms, now_ms);
-            if alert.kind == ChangeKind::Resolved {
-                self.resolve_via_fallbacks(evaluator, rule, &alert, not_before_ms, now_ms);
-            }
-        }
-
-        let is_cancelled = alert.kind == ChangeKind::Cancelled && change.reason.is_some();
-        if is_cancelled {
-            self.withdraw(&alert, now_ms);
-        }
-
-        // For a delayed notification (`NotifyScope::AllButConsole`), the alert is already stored at the broker. It is
-        // stored again only if users are notified now, so that a consumer that takes over knows that they were.
-        if (change.scope != NotifyScope::AllButConsole || should_send)
-            && alert.kind != ChangeKind::Reminder
+        let mut alert = evaluator.build_alert(transition, now_ms);
+        let key = AlertKey::of(&alert);
+        // The description of a removed container is gone, and a resolution is silenced and forwarded by its labels.
+        if let Some(logged) = self.log.get(&key)
+            && alert.kind == ChangeKind::Resolved
         {
-            self.publish_alert(evaluator, &alert, now_ms);
+            alert.labels = logged.alert.labels.clone();
         }
 
-        if is_cancelled || alert.kind == ChangeKind::Resolved {
-            self.suppressions.remove_acknowledgement(&rule.name, topic);
+        let mut handling = self
+            .log
+            .get(&key)
+            .map(|logged| logged.handling.clone())
+            .unwrap_or_default();
+        handling.muted_until_ms = self.silences.active(now_ms).until_ms(&alert);
+        handling.has_no_data = false;
+        self.record_alert(evaluator, &alert, &handling);
+        self.mark_dirty(DirtyState::Dirty);
+
+        if alert.kind.is_notifiable() {
+            if transition.rule.prints() {
+                self.unprinted.push(alert.clone());
+            }
+            let mut logged = LoggedAlert::new(alert, now_ms);
+            if logged.is_firing() {
+                logged.handling = handling;
+            }
+            if let Some(previous) = self.log.remove(&key) {
+                logged.is_unrecorded = previous.is_unrecorded || !previous.deliveries.is_empty();
+                logged.deliveries = previous.deliveries;
+            }
+            self.log.insert(key, logged);
+            self.mark_dirty(DirtyState::Urgent);
         }
-        self.mark_dirty(if should_print || should_send {
-            DirtyState::Urgent
-        } else {
-            DirtyState::Dirty
-        });
     }
 
-    /// Sends a test notification by every channel, or by the one called `name`. Its status is recorded like that of any
-    /// other notification. It is not grouped with alerts, because a user is waiting for it.
-    pub(super) fn test_channels(&mut self, by: &str, name: Option<&str>, now_ms: u64) {
-        let alert = Alert::test(&self.consumer, by, now_ms);
-        self.add_immediate(Destination::Console, &alert);
+    pub(super) fn firing(&self) -> impl Iterator<Item = &Alert> {
+        let firing = self.log.values().filter(|logged| logged.is_firing());
+        firing.map(|logged| &logged.alert)
+    }
 
-        let is_named = |to: &Destination| {
-            self.notifiers
-                .iter()
-                .filter(|notifier| name.is_none_or(|name| notifier.name == name))
-                .any(|notifier| notifier.destinations.contains(to))
-        };
-        let mut destinations = self.destinations(|_| true);
-        destinations.retain(is_named);
-        for destination in destinations {
-            let id = self.add_immediate(destination, &alert);
-            let details = DeliveryDetails {
-                tested: name.map(str::to_owned),
-                ..DeliveryDetails::default()
+    /// Ends the reminders of a firing alert.
+    pub(super) fn acknowledge(
+        &mut self,
+        evaluator: &AlertEvaluator,
+        key: &AlertKey,
+        by: &str,
+        now_ms: u64,
+    ) {
+        if let Some(mut logged) = self.log.remove(key) {
+            logged.handling.acknowledged_by = Some(by.to_owned());
+            self.record_alert(
+                evaluator,
+                &evaluator.describe_now(&logged.alert, now_ms),
+                &logged.handling,
+            );
+            self.log.insert(key.clone(), logged);
+            self.mark_urgent();
+        }
+    }
+
+    /// Moves a container's alerts to its new name. Recipients that know them are not notified again.
+    pub(super) fn rename(
+        &mut self,
+        evaluator: &AlertEvaluator,
+        from: &Container,
+        to: &Container,
+        now_ms: u64,
+    ) {
+        self.silences.rename(from, to);
+        for key in self.keys_below(&from.topic_of("")) {
+            let renamed = Topic::new(&key.topic)
+                .ok()
+                .and_then(|topic| from.renamed(&topic, to));
+            let Some(topic) = renamed else { continue };
+            let Some(mut logged) = self.remove_from_log(&key) else {
+                continue;
             };
-            self.publish_delivery(id, DeliveryStatus::Queued, details, now_ms);
+
+            logged.alert.topic = topic.to_string();
+            logged.is_unrecorded = true;
+            if logged.is_firing() {
+                logged.alert = evaluator.describe_now(&logged.alert, now_ms);
+                self.record_alert(evaluator, &logged.alert, &logged.handling);
+            }
+            // The resolution of an old name must not hide that the container which had the new one still fires.
+            let new_key = AlertKey::of(&logged.alert);
+            if logged.is_firing() || !self.log.contains_key(&new_key) {
+                self.log.insert(new_key, logged);
+            }
         }
-        self.mark_dirty(DirtyState::Urgent);
+        self.mark_dirty(DirtyState::Dirty);
     }
 
-    /// Moves the state of a container's alerts to the container's new name.
-    pub(super) fn rename(&mut self, from: &Container, to: &Container) {
-        self.suppressions.rename(from, to);
-        for fallback in &mut self.fallbacks {
-            if let Ok(topic) = Topic::new(&fallback.topic)
-                && let Some(topic) = from.renamed(&topic, to)
-            {
-                fallback.topic = topic.to_string();
+    /// Computes the labels and the severities of the firing alerts below a prefix again, because their rules or the
+    /// description of their container may have changed.
+    pub(super) fn relabel(&mut self, evaluator: &AlertEvaluator, prefix: &str, now_ms: u64) {
+        for key in self.keys_below(prefix) {
+            let Some(logged) = self.log.get_mut(&key).filter(|logged| logged.is_firing()) else {
+                continue;
+            };
+            let current = evaluator.describe_now(&logged.alert, now_ms);
+            if current.labels != logged.alert.labels {
+                logged.alert.labels = current.labels.clone();
+                logged.alert.severity = current.severity;
+                let handling = logged.handling.clone();
+                self.record_alert(evaluator, &current, &handling);
+                self.mark_urgent();
             }
         }
     }
 
-    /// Returns the recipients of the selected channels.
-    fn destinations(&self, is_selected: impl Fn(Channel) -> bool) -> Vec<Destination> {
-        let notifiers = self
-            .notifiers
-            .iter()
-            .filter(|notifier| is_selected(notifier.channel));
-        let mut destinations = Vec::new();
-        for destination in notifiers.flat_map(|notifier| &notifier.destinations) {
-            // Two channels may have the same recipient.
-            if !destinations.contains(destination) {
-                destinations.push(destination.clone());
-            }
+    fn keys_below(&self, prefix: &str) -> Vec<AlertKey> {
+        let start = AlertKey {
+            topic: prefix.to_owned(),
+            rule: String::new(),
+        };
+        let keys = self.log.range(start..).map(|(key, _)| key);
+        keys.take_while(|key| key.topic.starts_with(prefix))
+            .cloned()
+            .collect()
+    }
+
+    /// Moves all stored times by `by_ms`.
+    pub(super) fn on_clock_jump(&mut self, by_ms: i64) {
+        for logged in self.log.values_mut() {
+            logged.on_clock_jump(by_ms);
         }
-        destinations
-    }
-
-    fn notification(&self, id: u64) -> Option<&PendingNotification> {
-        self.notifications
-            .iter()
-            .find(|notification| notification.id == id)
-    }
-
-    /// Returns the notifications that may still be changed, because no delivery service can have them.
-    fn mutable_notifications(&self) -> impl Iterator<Item = &PendingNotification> {
-        self.notifications.iter().filter(|notification| {
-            notification.destination != Destination::Console
-                && !self.in_flight.contains(&notification.id)
-                && !self.in_doubt.contains(&notification.id)
-        })
-    }
-
-    /// Adds a notification under a new id, and returns that id.
-    fn add(&mut self, notification: PendingNotification) -> u64 {
-        let id = self.next_notification_id;
-        self.next_notification_id += 1;
-        self.notifications
-            .push(PendingNotification { id, ..notification });
-        id
-    }
-
-    /// Adds a notification that is sent with the next dispatch, and returns its id.
-    fn add_immediate(&mut self, destination: Destination, alert: &Alert) -> u64 {
-        self.add(PendingNotification::new(0, destination, alert.clone()))
-    }
-
-    fn remove(&mut self, id: u64) {
-        self.in_flight.remove(&id);
-        self.notifications
-            .retain(|notification| notification.id != id);
+        for outgoing in self.outgoing.values_mut() {
+            outgoing.due_ms = outgoing.due_ms.saturating_add_signed(by_ms);
+        }
+        self.floods.clear();
+        self.next_due_ms = 0;
     }
 }

@@ -6,8 +6,9 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::mem::take;
 
+use aklight_app::format::format_duration;
 use aklight_common::{Pattern, Topic};
-use aklight_protocol::monitoring::{ALL_RULES, RULE_ACTION_MESSAGE, RuleWarning, topics};
+use aklight_protocol::monitoring::{RULE_ACTION_MESSAGE, RuleWarning, topics};
 use aklight_rules::alert::Alert;
 use aklight_rules::alert_context::AlertContext;
 use aklight_rules::container::{host_of, with_prefix};
@@ -15,15 +16,17 @@ use aklight_rules::container_names::ContainerNames;
 use aklight_rules::evaluator::warnings::WARNINGS_MAX;
 use aklight_rules::evaluator::{AlertInstance, CONTAINERS_MAX, ContainerLabels, EvalResult};
 use aklight_rules::query::RuleEvaluation;
+use aklight_rules::routing::ChannelRoute;
 use aklight_rules::sample::{Sample, SampleError};
 use aklight_rules::series::{SeriesExpander, source_patterns};
 use aklight_rules::state_machine::AlertInstanceState;
 use aklight_rules::{
-    AlertTransition, ChangeKind, Channel, Container, DUPLICATES_FIELD, NotifyScope, Rule,
-    RuleEvaluator, StateChange, TopicSubject,
+    AlertTransition, ChangeKind, Channel, Container, DUPLICATES_FIELD, Rule, RuleEvaluator,
+    StateChange, TopicSubject,
 };
 use tracing::{info, warn};
 
+use super::checks::CheckPollFailures;
 use crate::alerts::ConsumerState;
 use crate::alerts::state::AlertState;
 
@@ -48,6 +51,7 @@ pub(super) struct AlertEvaluator {
     forbidden: Vec<Pattern>,
     /// Whether an action has tried to add or remove a rule since the rules were loaded.
     pub(super) has_refused_rule_action: bool,
+    pub(super) check_failures: CheckPollFailures,
     /// Why a result of a PromQL rule was not applied, if that has happened since the rules were loaded.
     overflow: Option<String>,
     /// The hosts that users have removed from monitoring and that have sent no samples since.
@@ -77,6 +81,7 @@ impl AlertEvaluator {
             receiving_since_ms: None,
             forbidden: Vec::new(),
             has_refused_rule_action: false,
+            check_failures: CheckPollFailures::default(),
             overflow: None,
             removed_hosts: HashSet::new(),
             units: BTreeMap::new(),
@@ -217,8 +222,22 @@ impl AlertEvaluator {
 
     /// Creates the alert for a transition, with the details of its container.
     pub(super) fn build_alert(&self, transition: &AlertTransition, now_ms: u64) -> Alert {
-        let unit = self.units.get(&transition.topic).map_or("", String::as_str);
+        self.build_alert_with_unit(transition, "", now_ms)
+    }
+
+    /// `last_unit` is used if the topic has had no sample since the start.
+    fn build_alert_with_unit(
+        &self,
+        transition: &AlertTransition,
+        last_unit: &str,
+        now_ms: u64,
+    ) -> Alert {
+        let unit = self
+            .units
+            .get(&transition.topic)
+            .map_or(last_unit, String::as_str);
         let mut alert = Alert::new(transition, unit);
+        alert.labels = self.names.with_compose_labels(&alert.labels);
         self.context.enrich(&mut alert, now_ms);
         if transition.rule.field() == Some(DUPLICATES_FIELD) && alert.kind != ChangeKind::Resolved {
             DUPLICATE_ID_HINT.clone_into(&mut alert.reason);
@@ -226,55 +245,53 @@ impl AlertEvaluator {
         alert
     }
 
-    /// Returns the firing alerts of one rule, or of all rules, whose topics match the pattern.
-    pub(super) fn firing<'a>(
-        &'a self,
-        rule: &'a str,
-        pattern: &'a Pattern,
-    ) -> impl Iterator<Item = AlertInstance<'a>> {
-        let firing = self.rules.firing(pattern);
-        firing.filter(move |alert| rule == ALL_RULES || alert.rule.name == rule)
+    /// Describes a firing alert as it is now. It is returned unchanged if it has ended.
+    pub(super) fn describe_now(&self, alert: &Alert, now_ms: u64) -> Alert {
+        let instance = self
+            .instance_of(alert)
+            .filter(|instance| instance.state.is_firing());
+        let Some(AlertInstance { rule, topic, state }) = instance else {
+            return alert.clone();
+        };
+
+        let change = StateChange {
+            value: state.reported_value(rule, now_ms),
+            ..StateChange::new(ChangeKind::Fired, state, now_ms)
+        };
+        let mut current = self.build_alert_with_unit(
+            &AlertTransition::new(rule, topic, change),
+            &alert.unit,
+            now_ms,
+        );
+        if state.has_no_data(rule) {
+            let idle = format_duration(state.absent_ms - state.absent_ms % 1000);
+            current.context =
+                format!("no data for {idle}, so it is not known whether this still holds");
+        }
+        current
     }
 
-    /// Describes the current state of the alerts that [`Self::firing`] returns.
-    pub(super) fn firing_alerts(&self, rule: &str, pattern: &Pattern, now_ms: u64) -> Vec<Alert> {
-        let alerts = self.firing(rule, pattern).map(|alert| {
-            let AlertInstance { rule, topic, state } = alert;
-            let change = StateChange {
-                kind: ChangeKind::Reminder,
-                scope: NotifyScope::ConsoleOnly,
-                value: state.reported_value(rule, now_ms),
-                since_ms: state.since_ms(now_ms),
-                at_ms: now_ms,
-                late: false,
-                reason: None,
-                details: state.details.clone(),
-            };
-            self.build_alert(&AlertTransition::new(rule, topic, change), now_ms)
-        });
-        alerts.collect()
+    fn instance_of(&self, alert: &Alert) -> Option<AlertInstance<'_>> {
+        self.rules.instance(&alert.rule, &alert.topic)
     }
 
     /// Returns the rule of an alert, as it applies to the alert's topic.
     pub(super) fn rule_of(&self, alert: &Alert) -> Option<&Rule> {
-        self.rules
-            .rule(&alert.rule, &Topic::new(&alert.topic).ok()?)
+        Some(self.instance_of(alert)?.rule)
     }
 
     pub(super) fn state_of(&self, alert: &Alert) -> Option<&AlertInstanceState> {
-        self.rules
-            .state(&alert.rule, &Topic::new(&alert.topic).ok()?)
+        Some(self.instance_of(alert)?.state)
     }
 
-    /// Marks this change of an alert as not notified, so that its rule reports the change again.
-    pub(super) fn mark_suppressed(&mut self, alert: &Alert) {
-        let Ok(topic) = Topic::new(&alert.topic) else {
-            return;
-        };
-        match alert.kind {
-            ChangeKind::Reminder => self.rules.defer_reminder(&alert.rule, &topic),
-            _ => self.rules.mark_suppressed(&alert.rule, &topic),
-        }
+    /// Whether the newest sample of an alert was late.
+    pub(super) fn is_late(&self, alert: &Alert) -> bool {
+        self.state_of(alert).is_some_and(|state| state.late)
+    }
+
+    pub(super) fn has_no_data(&self, alert: &Alert) -> bool {
+        self.instance_of(alert)
+            .is_some_and(|instance| instance.state.has_no_data(instance.rule))
     }
 
     /// Applies the rules in the labels of a container. `info` is the record that describes the container.
@@ -329,6 +346,20 @@ impl AlertEvaluator {
         self.rules.remove_host(producer, now_ms)
     }
 
+    /// Ends the alerts of the checks that are gone, and forgets their topics.
+    pub(super) fn remove_checks(
+        &mut self,
+        existing: &HashSet<Topic>,
+        now_ms: u64,
+    ) -> Vec<AlertTransition> {
+        let removed = self.rules.removed_checks(existing, now_ms);
+        for topic in &removed {
+            self.units.remove(topic);
+            self.context.record_error(topic, None);
+        }
+        self.rules.remove_checks(&removed, now_ms)
+    }
+
     /// Removes the units of some topics that begin with a prefix, and returns them.
     pub(super) fn remove_units(
         &mut self,
@@ -360,7 +391,7 @@ impl AlertEvaluator {
 
     /// Returns the warnings about rules that cannot fire, errors first. `channels` are the channels that are
     /// configured.
-    pub(super) fn rule_warnings(&self, channels: &[Channel]) -> Vec<RuleWarning> {
+    pub(super) fn rule_warnings(&self, channels: &[&ChannelRoute]) -> Vec<RuleWarning> {
         let forbidden = self.rules.rules().iter().filter_map(|rule| {
             let name = &rule.name;
             let pattern = stored_patterns(rule)
@@ -370,23 +401,23 @@ impl AlertEvaluator {
                 "rule {name} cannot fire: the consumer's key may not read {pattern}. Remove the rule, or grant the key that permission and restart the consumer"
             ))
         });
-        let without_channel = self
-            .rules
-            .rules()
-            .iter()
-            .filter(|rule| !channels.iter().any(|channel| rule.notifies(*channel)))
-            .map(|rule| {
-                format!(
-                    "rule {} notifies nobody: set up a channel of its 'notify'",
-                    rule.name
-                )
-            });
+        let is_unknown = |name: &&String| {
+            *name != Channel::Console.as_str() && !channels.iter().any(|route| route.has_name(name))
+        };
+        let without_channel = self.rules.rules().iter().filter_map(|rule| {
+            let channel = rule.notify.iter().flatten().chain(&rule.fallback).find(is_unknown)?;
+            Some(format!(
+                "rule {} cannot notify {channel}, because there is no such channel: add it, or correct the rule",
+                rule.name
+            ))
+        });
         let refusal = self
             .has_refused_rule_action
             .then(|| RULE_ACTION_MESSAGE.to_owned());
         let errors = forbidden
             .chain(without_channel)
             .chain(refusal)
+            .chain(self.check_failures.warning())
             .chain(self.overflow.clone())
             .map(|text| RuleWarning::error(&text));
         errors

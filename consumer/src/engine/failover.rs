@@ -9,35 +9,31 @@
 //! takeover. State that is not in the records is lost: the increase of counters within a window, and the CPU and memory
 //! use of containers in the last minute.
 //!
-//! **The predecessor's notifications.** The newest record of an alert lists the references of its notifications in the
-//! JSON field "messages". The records of each notification give its status. If it never got beyond `queued` or
-//! `delayed`, it is created again with its old id and reference, and describes the current state of the alert. The
-//! reference is used to look it up at the delivery service, and lets a receiver detect a duplicate. If several
-//! notifications about one alert wait for the same recipient, only the last is sent. The record of an alert may outlive
-//! those of its notifications, so the status also says which notifications are finished.
-//!
-//! **This consumer's own notifications**, from when it was last active, are sent only if the log shows them as pending.
-//! The predecessor did not know of a notification that is not in the log, but evaluated the same samples again and sent
-//! its own notification if one was needed.
+//! **Notifications.** The records of the notification log say what each recipient knows. This consumer's own log, from
+//! when it was last active, is discarded: the predecessor has evaluated the same samples again.
 
-use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
 use aklight_client::Message;
 use aklight_common::Topic;
+use aklight_common::labels::Labels;
 use aklight_protocol::monitoring::{
-    AlertRecord, AlertState, DeliveryRecord, DeliveryStatus, NotificationIds, Payload as _, topics,
+    AlertRecord, AlertState, ConsumerStatus, DeliveryRecord, DeliveryStatus, MonitoringTopic,
+    Payload as _,
 };
-use aklight_rules::alert::{Alert, ValueKind};
+use aklight_rules::alert::{Alert, AlertHandlingState};
+use aklight_rules::alert_labels;
 use aklight_rules::query::AlertDetails;
 use aklight_rules::removed_hosts::RemovedHosts;
 use aklight_rules::sample::{SERIES_INTERVAL_MS_DEFAULT, Sample};
+use aklight_rules::silence::Silence;
 use aklight_rules::state_machine::{AlertInstanceState, AlertPhase};
 use aklight_rules::subject::describe_subject;
-use aklight_rules::{ChangeKind, Channel, Container, Severity, TopicSubject};
+use aklight_rules::{ChangeKind, Container, Severity, TopicSubject};
 
 use crate::alerts::AlertEvent;
-use crate::status::InheritedStatus;
+use crate::alerts::notification_log::LogRecord;
 
 /// The stored records from which the state of an earlier consumer is restored.
 #[derive(Debug, Default)]
@@ -56,14 +52,41 @@ pub struct PredecessorState {
     pub actions: Vec<Message>,
     /// The records that say whether the earlier consumer's notifications were delivered.
     pub deliveries: Vec<Message>,
+    /// The newest record of each topic below `consumers/{id}/notified/`.
+    pub notification_log: Vec<Message>,
 }
 
 impl PredecessorState {
-    pub(super) fn inherited_status(&self) -> InheritedStatus {
-        self.status
+    /// Returns the valid mutes of the newest status.
+    pub(super) fn mutes(&self) -> impl Iterator<Item = Silence> {
+        let status = self
+            .status
             .as_ref()
-            .and_then(|message| serde_json::from_slice(&message.payload).ok())
+            .and_then(|message| ConsumerStatus::from_json(&message.payload));
+        status
             .unwrap_or_default()
+            .mutes
+            .into_iter()
+            .flat_map(Silence::try_from)
+    }
+
+    pub(super) fn log_records(&self) -> impl Iterator<Item = LogRecord> {
+        self.notification_log
+            .iter()
+            .flat_map(|message| serde_json::from_slice(&message.payload))
+    }
+
+    /// Returns the ids of the notifications of `consumer` that have records.
+    pub(super) fn notification_ids(&self, consumer: &str) -> impl Iterator<Item = u64> {
+        self.deliveries.iter().filter_map(move |message| {
+            let record = DeliveryRecord::from_json(&message.payload)?;
+            record
+                .id
+                .strip_prefix(consumer)?
+                .strip_prefix('-')?
+                .parse()
+                .ok()
+        })
     }
 
     /// Returns the newest description of each container.
@@ -121,6 +144,7 @@ impl PredecessorState {
             .alerts
             .iter()
             .chain(&self.deliveries)
+            .chain(&self.notification_log)
             .filter_map(|message| {
                 let payload = std::str::from_utf8(&message.payload).ok()?;
                 Some((record_key(message.topic.as_str(), payload)?, payload))
@@ -138,36 +162,37 @@ impl PredecessorState {
     }
 }
 
-/// Returns a key for the alert or the notification that a record is about. The key of an alert is the record's topic.
-/// The key of a notification is its reference, from the payload's field `reference`.
+/// Returns a key for what a record is about: the reference of a notification, and otherwise the record's topic.
 fn record_key(topic: &str, payload: &str) -> Option<String> {
-    if topic.starts_with(topics::ALERTS_PREFIX) {
+    let Some(MonitoringTopic::Delivery { .. }) = MonitoringTopic::parse(topic) else {
         return Some(topic.to_owned());
-    }
+    };
     let reference = DeliveryRecord::from_json(payload.as_bytes())?.reference;
     (!reference.is_empty()).then_some(reference)
 }
 
-/// Returns a new payload for an unsent record about an alert or a notification. The new payload reports the alert as
-/// resolved (`ok`), or the waiting notification as `failed`. Used when the broker's log has no record of that alert or
-/// notification.
-fn cancelled_payload(alert_event: &AlertEvent) -> String {
-    let payload = alert_event.payload.as_bytes();
-    if alert_event.topic.starts_with(topics::ALERTS_PREFIX) {
-        if let Some(mut alert) = AlertRecord::from_json(payload) {
+/// Returns a new payload for an unsent record about something of which the predecessor has no record. It ends the
+/// alert, the notification or the entry of the notification log.
+fn cancelled_payload(event: &AlertEvent) -> String {
+    let payload = event.payload.as_bytes();
+    let cancelled = match MonitoringTopic::parse(&event.topic) {
+        Some(MonitoringTopic::Alert { .. }) => AlertRecord::from_json(payload).map(|mut alert| {
             alert.state = Some(AlertState::Ok);
-            alert.firing_notified = false;
-            alert.messages = Some(Vec::new());
-            return alert.to_json();
-        }
-    } else if let Some(mut delivery) = DeliveryRecord::from_json(payload)
-        && delivery.status.is_some_and(DeliveryStatus::is_pending)
-    {
-        delivery.status = Some(DeliveryStatus::Failed);
-        delivery.reason = Some("another consumer of this name took over".to_owned());
-        return delivery.to_json();
-    }
-    alert_event.payload.clone()
+            alert.has_fired = false;
+            alert.to_json()
+        }),
+        Some(MonitoringTopic::Delivery { .. }) => DeliveryRecord::from_json(payload)
+            .filter(|delivery| delivery.status.is_some_and(DeliveryStatus::is_pending))
+            .map(|mut delivery| {
+                delivery.status = Some(DeliveryStatus::Withdrawn);
+                delivery.reason = Some("another consumer of this name took over".to_owned());
+                delivery.to_json()
+            }),
+        _ => serde_json::from_slice::<LogRecord>(payload)
+            .ok()
+            .map(|record| LogRecord::cleared(record.key).to_json()),
+    };
+    cancelled.unwrap_or_else(|| event.payload.clone())
 }
 
 /// An alert of the predecessor, from an [`AlertRecord`] that has a time and a state.
@@ -181,30 +206,26 @@ pub(super) struct RestoredAlert {
     unit: String,
     limit: String,
     text: String,
-    pub(super) messages: Vec<String>,
+    labels: Labels,
     since: Option<u64>,
     /// The time of the newest sample, by the clock of the host that measured it. Missing if there was no sample.
     sample_ts: Option<u64>,
     late: bool,
-    /// Whether users were last notified that the alert is firing.
-    firing_notified: bool,
     consumer: String,
-    pub(super) acknowledged_by: Option<String>,
-    /// The fallback channels that have reported the alert.
-    pub(super) notified_via: Vec<Channel>,
+    handling: AlertHandlingState,
     details: Option<Arc<AlertDetails>>,
 }
 
 impl RestoredAlert {
     fn from_record(record: AlertRecord) -> Option<Self> {
-        let details = match (record.labels, record.annotations) {
-            (Some(labels), Some(annotations)) => Some(Arc::new(AlertDetails {
-                labels,
+        let labels = record.labels.unwrap_or_default();
+        let details = record.annotations.map(|annotations| {
+            Arc::new(AlertDetails {
+                labels: labels.clone(),
                 annotations,
                 non_finite_value: record.non_finite_value,
-            })),
-            _ => None,
-        };
+            })
+        });
         Some(Self {
             ts: record.ts?,
             state: record.state?,
@@ -215,18 +236,17 @@ impl RestoredAlert {
             unit: record.unit,
             limit: record.limit,
             text: record.text,
-            messages: record.messages.unwrap_or_default(),
+            labels: details.as_deref().map_or(labels, alert_labels::of_series),
             since: record.since,
             sample_ts: record.sample_ts,
             late: record.late,
-            firing_notified: record.firing_notified,
             consumer: record.consumer,
-            acknowledged_by: record.acknowledged_by,
-            notified_via: record
-                .notified_via
-                .iter()
-                .filter_map(|name| channel_named(name))
-                .collect(),
+            handling: AlertHandlingState {
+                acknowledged_by: record.acknowledged_by,
+                muted_until_ms: record.muted_until,
+                inhibited_by: record.inhibited_by,
+                has_no_data: record.no_data,
+            },
             details,
         })
     }
@@ -235,9 +255,8 @@ impl RestoredAlert {
         self.state == AlertState::Firing
     }
 
-    /// Returns whether users may still have to be notified of the alert.
-    pub(super) fn is_unconfirmed(&self) -> bool {
-        !self.messages.is_empty() && (!self.is_firing() || self.acknowledged_by.is_none())
+    pub(super) fn handling(&self) -> AlertHandlingState {
+        self.handling.clone()
     }
 
     /// Returns the state with which the alert's rule continues. `interval_ms` is the interval of the topic's samples.
@@ -247,10 +266,7 @@ impl RestoredAlert {
         let since_ms = self.since.unwrap_or(at_ms).min(at_ms);
         let sample_ms = self.sample_ts.unwrap_or(at_ms);
         let phase = match self.state {
-            AlertState::Firing => AlertPhase::Firing {
-                since_ms,
-                notified_ms: at_ms,
-            },
+            AlertState::Firing => AlertPhase::Firing { since_ms },
             // Convert `since_ms` from the consumer's clock to the measured host's clock, which `AlertPhase::Pending`
             // uses. `at_ms` and `sample_ms` are about the same time on these two clocks.
             AlertState::Pending => AlertPhase::Pending {
@@ -261,7 +277,6 @@ impl RestoredAlert {
 
         AlertInstanceState {
             phase,
-            firing_notified: self.firing_notified,
             // Samples up to `sample_ms` were already checked against the rule, so they are ignored if the broker sends
             // them again. It does so if the previous consumer did not acknowledge them.
             sample_ms: sample_ms.saturating_add(1),
@@ -285,151 +300,25 @@ impl RestoredAlert {
         // next alert has not fired yet, so users are notified only that the previous one has resolved. The notification
         // omits the record's value and times, because they describe the next alert.
         let is_pending_again = self.state == AlertState::Pending;
+        let text = if is_pending_again {
+            format!(
+                "{}: the previous alert is over",
+                describe_subject(&self.topic)
+            )
+        } else {
+            self.text.clone()
+        };
+        let severity = self.severity.unwrap_or(Severity::Warning);
         Alert {
             kind,
-            rule: self.rule.clone(),
-            topic: self.topic.clone(),
-            severity: self.severity.unwrap_or(Severity::Warning),
+            labels: self.labels.clone(),
             value: self.value,
             unit: self.unit.clone(),
-            measure: String::new(),
             limit: self.limit.clone(),
-            is_absence_rule: false,
             since_ms: if is_pending_again { None } else { self.since },
-            at_ms: self.ts,
             late: self.late && !is_pending_again,
-            value_kind: ValueKind::Value,
-            reason: String::new(),
-            context: String::new(),
             details: self.details.clone(),
-            custom_text: if is_pending_again {
-                format!(
-                    "{}: the previous alert is over",
-                    describe_subject(&self.topic)
-                )
-            } else {
-                self.text.clone()
-            },
+            ..Alert::custom(&self.rule, &self.topic, severity, text, self.ts)
         }
-    }
-}
-
-fn channel_named(name: &str) -> Option<Channel> {
-    let (_, channel) = Channel::BY_NAME
-        .into_iter()
-        .find(|(known, _)| *known == name)?;
-    Some(channel)
-}
-
-/// The delivery state of a notification, rebuilt from the delivery records that are stored at the broker.
-pub(super) struct DeliveryState {
-    pub(super) id: u64,
-    pub(super) channel: Channel,
-    pub(super) recipient: usize,
-    pub(super) has_ended: bool,
-    /// Whether this notification's alerts were reported by a fallback channel or on the console instead.
-    pub(super) fell_back: bool,
-    /// The references of the notifications that fallback channels sent instead of this one.
-    fallback_references: Vec<String>,
-}
-
-/// The delivery state of another consumer's notifications. The key is the notification's reference.
-pub(super) struct DeliveryLog {
-    by_reference: BTreeMap<String, DeliveryState>,
-    ids: NotificationIds,
-    pub(super) highest_id: u64,
-}
-
-impl DeliveryLog {
-    /// Reads the records about the delivery of a consumer's notifications (`deliveries/{consumer}/…`), in any order.
-    /// `ids` comes from the consumer's newest status.
-    pub(super) fn from_records(consumer: &str, records: &[Message], ids: NotificationIds) -> Self {
-        let highest_id = ids.next.saturating_sub(1);
-        let mut log = Self {
-            by_reference: BTreeMap::new(),
-            ids,
-            highest_id,
-        };
-        for Message { topic, payload, .. } in records {
-            let Some(record) = DeliveryRecord::from_json(payload) else {
-                continue;
-            };
-            let Some(status) = record.status else {
-                continue;
-            };
-            let id_text = record
-                .id
-                .strip_prefix(consumer)
-                .and_then(|rest| rest.strip_prefix('-'));
-            let Some(id) = id_text.and_then(|text| text.parse().ok()) else {
-                continue;
-            };
-
-            log.highest_id = log.highest_id.max(id);
-            let last = topic.as_str().rsplit('/').next().unwrap_or_default();
-            let Some(channel) = channel_named(last) else {
-                continue;
-            };
-            let delivery =
-                log.by_reference
-                    .entry(record.reference)
-                    .or_insert_with(|| DeliveryState {
-                        id,
-                        channel,
-                        recipient: record.recipient,
-                        has_ended: false,
-                        fell_back: false,
-                        fallback_references: Vec::new(),
-                    });
-
-            if !status.is_pending() {
-                delivery.has_ended = true;
-            }
-            if status == DeliveryStatus::Delayed {
-                delivery.fell_back = true;
-            }
-            delivery
-                .fallback_references
-                .extend(record.fallback_references);
-        }
-        log
-    }
-
-    /// Returns whether a notification is in the log, and neither sent nor failed.
-    pub(super) fn is_pending(&self, reference: &str) -> bool {
-        self.by_reference
-            .get(reference)
-            .is_some_and(|delivery| !delivery.has_ended)
-    }
-
-    /// Returns whether the consumer's status shows that a notification was sent, has failed or was withdrawn.
-    pub(super) fn is_finished(&self, reference: &str) -> bool {
-        // A reference has the form `[{consumer}-{id} {time}]`, and the consumer's id may contain `-` and spaces.
-        let name = reference.rsplit_once(' ').map_or("", |(name, _)| name);
-        let id = name
-            .rsplit_once('-')
-            .and_then(|(_, id)| id.parse::<u64>().ok());
-        id.is_some_and(|id| id < self.ids.next && !self.ids.pending.contains(&id))
-    }
-
-    /// Takes the references of the notifications about one alert, and returns the last one to each recipient. Returns
-    /// `None` if nothing is known about the delivery of any of them.
-    pub(super) fn latest_per_recipient(
-        &self,
-        references: &[String],
-    ) -> Option<impl Iterator<Item = (&str, &DeliveryState)>> {
-        let mut last = BTreeMap::new();
-        let mut queue = VecDeque::from(references.to_vec());
-        while let Some(reference) = queue.pop_front() {
-            let Some((reference, delivery)) = self.by_reference.get_key_value(&reference) else {
-                continue;
-            };
-            last.insert(
-                (delivery.channel, delivery.recipient),
-                (reference.as_str(), delivery),
-            );
-            queue.extend(delivery.fallback_references.iter().cloned());
-        }
-        (!last.is_empty()).then(|| last.into_values())
     }
 }

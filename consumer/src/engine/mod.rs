@@ -4,7 +4,7 @@
 //! [`Engine`] coordinates three components, each with its own state:
 //!
 //! - The `AlertEvaluator` has the rules and the states of alerts. It turns samples into alert transitions.
-//! - The `Dispatcher` turns transitions into notifications and alert events, and tracks them until they are delivered.
+//! - The `Dispatcher` records transitions as alert events, and tells each recipient what it does not know yet.
 //! - The `Checkpointer` writes the state file, and decides which records may be acknowledged to the broker.
 //!
 //! The engine has one owner and no lock. It waits only for the disk and the console. The queues to the tasks that send
@@ -14,9 +14,11 @@
 
 mod catch_up;
 mod checkpointer;
+mod checks;
 mod dispatcher;
 mod evaluator;
 pub mod failover;
+mod own_samples;
 mod removals;
 pub(crate) mod replies;
 
@@ -31,51 +33,49 @@ use aklight_notify::Destination;
 use aklight_notify::console::Console;
 use aklight_notify::sender::{DeliveryEvent, SendRequest};
 use aklight_protocol::monitoring::topics::{ACTIONS, EVENTS_PREFIX, INFO_PREFIX, SAMPLES_PREFIX};
-use aklight_protocol::monitoring::{ALL_RULES, ConsumerStatus, LeaseState};
+use aklight_protocol::monitoring::{ConsumerStatus, LeaseState};
 use aklight_rules::container::{BROKERS, belongs_to_host};
 use aklight_rules::container_names::ContainerUpdate;
 use aklight_rules::query::RuleEvaluation;
+use aklight_rules::routing::ChannelRoute;
 use aklight_rules::sample::Sample;
 use aklight_rules::{
-    AlertTransition, Channel, Container, QuietHours, Rule, RuleEvaluator, RuleSet, TopicSubject,
+    AlertTransition, Channel, Container, Rule, RuleEvaluator, RuleSet, TopicSubject,
 };
 use catch_up::CatchUpTracker;
 use checkpointer::Checkpointer;
 use dispatcher::Dispatcher;
 use evaluator::AlertEvaluator;
-use failover::{DeliveryLog, PredecessorState};
+use failover::PredecessorState;
 use removals::RecentRemovals;
 use serde_json::json;
 use tokio::sync::mpsc;
 use tracing::{info, warn};
 
 use crate::alerts::actions::ActionError;
-use crate::alerts::{AlertAction, AlertEvent, ConsumerState, DeadLetterFile, StateFile};
-use crate::status::{InheritedStatus, NAMES_MAX, inherited_mute, mute_statuses};
+use crate::alerts::notification_log::AlertKey;
+use crate::alerts::{AlertAction, AlertEvent, ConsumerState, StateFile};
+use crate::status::{NAMES_MAX, mute_statuses};
 
 /// The smallest jump of the system clock, in milliseconds, that is treated as a step. Normal drift and its correction
 /// stay below one second between two checks. Smaller jumps can be ignored, because hardly any rule uses such a short
 /// duration.
 pub(crate) const CLOCK_JUMP_MS_MIN: u64 = 1_000;
 
-/// How often the states of the brokers are sampled. This is also the progress of a consumer without a lease, so it is
+/// How often the states of brokers and checks are sampled. This is also the progress of a consumer without a lease, so it is
 /// as frequent as a renewal.
 pub(crate) const BROKER_POLL_INTERVAL: Duration = Duration::from_secs(4);
 
 /// The state, the settings and the outputs of the rule engine.
 pub struct EngineParts {
-    /// The rules, and the alert state of each topic under each rule.
-    pub evaluator: RuleEvaluator,
+    /// The rules, the inhibition rules and the quiet hours.
+    pub rules: RuleSet,
     /// The state that the consumer keeps between runs.
     pub state: ConsumerState,
     /// The file that the state is written to; `None` if the consumer keeps no state.
     pub store: Option<StateFile>,
-    /// The dead letter file.
-    pub dead_letter_file: DeadLetterFile,
     /// The console output.
     pub console: Console,
-    /// The quiet hours, if any are configured. Notifications wait during these hours.
-    pub quiet_hours: Option<QuietHours>,
     /// How long an alert waits to be grouped with other alerts for the same destination, in milliseconds.
     pub group_wait_ms: u64,
     /// The channels that are configured.
@@ -87,10 +87,10 @@ pub struct EngineParts {
 /// A handle to the sender task of a notification channel, with its recipients.
 #[derive(Debug, Clone)]
 pub struct NotifierHandle {
-    /// The name by which users know the channel.
-    pub name: String,
-    /// The kind of notification channel, such as e-mail.
-    pub channel: Channel,
+    /// The channel's name and type, and the alerts that it selects.
+    pub route: ChannelRoute,
+    /// Whether it is an Alertmanager, which gets each firing alert every minute.
+    pub is_forwarding: bool,
     /// The recipients. Each gets a notification of its own.
     pub destinations: Vec<Destination>,
     /// The queue to the sender task. It has capacity for `NOTIFICATIONS_MAX` notifications.
@@ -134,7 +134,7 @@ impl Engine {
     pub fn new(parts: EngineParts, now_ms: u64) -> Self {
         let EngineParts {
             mut state,
-            quiet_hours,
+            rules,
             group_wait_ms,
             ..
         } = parts;
@@ -142,15 +142,17 @@ impl Engine {
             console: parts.console,
             notifiers: parts.notifiers,
             alert_events: parts.alert_events,
-            dead_letter_file: parts.dead_letter_file,
         };
         let mut engine = Self {
-            evaluator: AlertEvaluator::new(parts.evaluator, &mut state, now_ms),
-            dispatcher: Dispatcher::new(outputs, quiet_hours, group_wait_ms, &mut state),
+            evaluator: AlertEvaluator::new(RuleEvaluator::new(rules.list), &mut state, now_ms),
+            dispatcher: Dispatcher::new(outputs, group_wait_ms, &mut state),
             checkpointer: Checkpointer::new(parts.store, state),
             catch_up: CatchUpTracker::default(),
             removals: RecentRemovals::default(),
         };
+
+        engine.dispatcher.silences.quiet_hours = rules.quiet_hours;
+        engine.dispatcher.inhibit_rules = rules.inhibitions;
 
         // If a stored time is in the future, it was written while the clock was ahead. All stored times are moved back,
         // so that the newest of them is the current time.
@@ -161,34 +163,34 @@ impl Engine {
         engine
     }
 
-    /// Starts to send notifications. Call it when no other consumer with the same id is active. Notifications left over
-    /// from this consumer's previous run are sent first. Further calls do nothing.
+    /// Starts to send notifications. Call it when no other consumer with the same id is active. Further calls do nothing.
     pub fn activate(&mut self, now_ms: u64) {
         if self.dispatcher.activate() {
-            self.dispatcher.dispatch(&self.evaluator, now_ms);
-            self.checkpoint(now_ms);
+            // The rules may have changed since the last run.
+            self.dispatcher.relabel(&self.evaluator, "", now_ms);
+            self.dispatcher.mark_urgent();
         }
+    }
+
+    /// Stops sending notifications, because another consumer with the same id is active.
+    pub(crate) const fn deactivate(&mut self) {
+        self.dispatcher.deactivate();
     }
 
     /// Takes over from another consumer with the same id: see module [`failover`].
     pub fn take_over(&mut self, predecessor: &PredecessorState, now_ms: u64) {
-        let InheritedStatus {
-            mutes,
-            notifications,
-        } = predecessor.inherited_status();
-        let consumer = self.dispatcher.consumer();
-        let deliveries =
-            DeliveryLog::from_records(consumer, &predecessor.deliveries, notifications);
         self.evaluator.rules.clear_states();
-        self.dispatcher.drop_outdated(predecessor, &deliveries);
+        self.dispatcher.drop_outdated(predecessor);
         self.checkpointer.clear_offsets();
 
         // Mutes are applied before the descriptions of containers, so that a rename extends them to the new name.
-        for mute in mutes.into_iter().filter_map(inherited_mute) {
-            self.dispatcher.suppressions.mute(mute, now_ms);
+        for mute in predecessor.mutes() {
+            self.dispatcher.silences.mute(mute, now_ms);
         }
         for message in &predecessor.actions {
-            if let Ok(action) = AlertAction::parse(&message.payload, None) {
+            if let Ok(action @ (AlertAction::Mute(_) | AlertAction::Unmute(_))) =
+                AlertAction::parse(&message.payload, None)
+            {
                 self.apply_action(action, now_ms);
             }
         }
@@ -212,13 +214,9 @@ impl Engine {
             .iter()
             .filter(|(_, record)| record.is_firing())
             .count();
-        let unconfirmed = self
-            .dispatcher
-            .restore(&self.evaluator, &records, &deliveries, now_ms);
-        info!(
-            firing,
-            unconfirmed, "took over from another consumer with this id"
-        );
+        self.dispatcher.restore(predecessor, &records, now_ms);
+        self.dispatcher.relabel(&self.evaluator, "", now_ms);
+        info!(firing, "took over from another consumer with this id");
         // From now on, the lease records no longer repeat the predecessor's status.
         self.checkpoint(now_ms);
     }
@@ -324,14 +322,19 @@ impl Engine {
                 members.push(topic);
             }
         }
-        let transitions = self.evaluator.rules.retain_brokers(&members, now_ms);
+        let transitions = self.evaluator.rules.retain_topics(
+            BROKERS,
+            &members,
+            "it was removed from the cluster",
+            now_ms,
+        );
         self.on_transitions(&transitions, now_ms);
     }
 
     /// Called every half second. Removes expired mutes. While a broker is connected, also checks the conditions that
     /// become true just as time passes, such as a host that has stopped sending samples.
     pub fn on_tick(&mut self, now_ms: u64) {
-        if self.dispatcher.suppressions.expire_mutes(now_ms) {
+        if self.dispatcher.silences.expire_mutes(now_ms) {
             self.checkpointer.mark_dirty();
         }
         let transitions = self.evaluator.tick(now_ms);
@@ -345,6 +348,7 @@ impl Engine {
             "the system clock jumped: durations and timeouts are unaffected"
         );
         self.evaluator.on_clock_jump(by_ms);
+        self.dispatcher.on_clock_jump(by_ms);
         self.checkpointer.mark_dirty();
     }
 
@@ -361,17 +365,18 @@ impl Engine {
         self.checkpointer.mark_dirty();
     }
 
-    /// Writes the state file if the state has changed. Then sends the due notifications, and the alert events to the
-    /// broker. Returns the processed records that may now be acknowledged to the broker.
+    /// Finds out who must be notified, and writes the state file if the state has changed. Then sends the due
+    /// notifications, and the alert events to the broker. Returns the processed records that may now be acknowledged to the broker.
     pub fn commit(&mut self, now_ms: u64) -> Vec<ProcessedRecord> {
-        self.dispatcher.reschedule(now_ms);
-        self.dispatcher.suppress_due(&mut self.evaluator, now_ms);
-        if self.catch_up.is_caught_up() {
-            self.dispatcher.mark_due_as_sending(now_ms);
+        if self.dispatcher.is_active() && self.catch_up.is_caught_up() {
+            self.dispatcher.reconcile(&self.evaluator, now_ms);
+            if self.evaluate_channels(now_ms) {
+                self.dispatcher.reconcile(&self.evaluator, now_ms);
+            }
         }
 
         self.checkpoint(now_ms);
-        self.dispatcher.dispatch(&self.evaluator, now_ms);
+        self.dispatcher.dispatch(now_ms);
         // Notifications that were just printed on the console must no longer be listed as unsent.
         if self.is_urgent() {
             self.checkpoint(now_ms);
@@ -469,11 +474,13 @@ impl Engine {
         self.evaluator.mark_forbidden(pattern);
     }
 
-    /// Replaces the rules and the quiet hours that came from the rules file.
-    pub fn replace_rules(&mut self, rules: RuleSet) {
-        self.dispatcher.suppressions.quiet_hours = rules.quiet_hours;
+    /// Replaces the rules, the inhibition rules and the quiet hours.
+    pub fn replace_rules(&mut self, rules: RuleSet, now_ms: u64) {
+        self.dispatcher.silences.quiet_hours = rules.quiet_hours;
+        self.dispatcher.inhibit_rules = rules.inhibitions;
         self.evaluator.replace_rules(rules.list);
-        self.checkpointer.mark_dirty();
+        self.dispatcher.relabel(&self.evaluator, "", now_ms);
+        self.dispatcher.mark_urgent();
     }
 
     /// Replaces the channels. The sender task of a channel that is no longer among them must have ended.
@@ -485,7 +492,8 @@ impl Engine {
     #[must_use]
     pub fn status(&self) -> ConsumerStatus {
         let monitored = self.evaluator.rules.monitored_counts();
-        let channels = self.dispatcher.channels();
+        let routes = self.dispatcher.routes();
+        let names = routes.iter().map(|route| route.name.as_str());
         ConsumerStatus {
             hosts: monitored.hosts,
             containers: monitored.containers,
@@ -496,16 +504,23 @@ impl Engine {
                 .take(NAMES_MAX)
                 .map(|rule| rule.name.clone())
                 .collect(),
-            rule_warnings: self.evaluator.rule_warnings(&channels),
-            channels: channels
-                .iter()
-                .map(|channel| channel.as_str().to_owned())
+            rule_warnings: self.evaluator.rule_warnings(&routes),
+            channels: [Channel::Console.as_str()]
+                .into_iter()
+                .chain(names)
+                .map(str::to_owned)
                 .collect(),
-            mutes: mute_statuses(self.dispatcher.suppressions.mutes()),
-            notifications: self.dispatcher.notification_ids(),
+            channel_errors: self.dispatcher.channel_errors(),
+            mutes: mute_statuses(self.dispatcher.silences.mutes()),
             rules_version: 0,
             takeovers: 0,
         }
+    }
+
+    /// Returns whether there are channels, and all of them fail.
+    #[must_use]
+    pub fn is_undeliverable(&self) -> bool {
+        self.dispatcher.is_undeliverable()
     }
 
     /// Returns whether there is a change that users must be notified of without delay.
@@ -557,7 +572,7 @@ impl Engine {
     fn on_transitions(&mut self, transitions: &[AlertTransition], now_ms: u64) {
         for transition in transitions {
             self.dispatcher
-                .on_transition(&mut self.evaluator, transition, now_ms);
+                .on_transition(&self.evaluator, transition, now_ms);
         }
     }
 
@@ -573,39 +588,34 @@ impl Engine {
             }
             // The user is no longer waiting for the test notification.
             Ok(AlertAction::Test { .. }) if delayed => {}
-            Ok(AlertAction::Test { by, channel }) => {
-                self.dispatcher
-                    .test_channels(&by, channel.as_deref(), now_ms)
-            }
-            Ok(AlertAction::Acknowledge { rule, pattern, by }) => {
-                for alert in self.evaluator.firing(&rule, &pattern) {
-                    self.dispatcher
-                        .suppressions
-                        .acknowledge(&alert.rule.name, alert.topic, &by);
-                }
-                self.dispatcher
-                    .republish(&self.evaluator, &rule, &pattern, now_ms);
-            }
-            Ok(action) => {
-                if let Some((rule, pattern)) = self.apply_action(action, now_ms) {
-                    self.dispatcher
-                        .republish(&self.evaluator, &rule, &pattern, now_ms);
-                }
-            }
+            Ok(action) => self.apply_action(action, now_ms),
         }
     }
 
-    /// Applies an action that changes the mutes. Returns the rule name and the topic pattern of the alerts whose mutes
-    /// have changed.
-    fn apply_action(&mut self, action: AlertAction, now_ms: u64) -> Option<(String, Pattern)> {
+    fn apply_action(&mut self, action: AlertAction, now_ms: u64) {
         match action {
-            AlertAction::Mute(mute) => self.dispatcher.suppressions.mute(mute, now_ms),
-            AlertAction::Unmute { rule, pattern } => {
-                self.dispatcher.suppressions.unmute(&rule, &pattern);
-                Some((rule, pattern))
+            AlertAction::Mute(mute) => {
+                self.dispatcher.silences.mute(mute, now_ms);
             }
-            AlertAction::Acknowledge { .. } | AlertAction::Test { .. } => None,
+            AlertAction::Unmute(mute) => self.dispatcher.silences.unmute(&mute),
+            AlertAction::Acknowledge { selection, by } => {
+                let selected = self
+                    .dispatcher
+                    .firing()
+                    .filter(|alert| selection.covers(alert));
+                let keys: Vec<_> = selected.map(AlertKey::of).collect();
+                for key in &keys {
+                    self.dispatcher
+                        .acknowledge(&self.evaluator, key, &by, now_ms);
+                }
+            }
+            AlertAction::Retry => self.dispatcher.retry_now(|_| true),
+            AlertAction::Test { by, channel } => {
+                self.dispatcher
+                    .test_channels(&by, channel.as_deref(), now_ms)
+            }
         }
+        self.dispatcher.mark_urgent();
     }
 
     /// Evaluates the rules for each series of a record of the topic `source`.
@@ -660,18 +670,16 @@ impl Engine {
             }
             ContainerUpdate::Renamed(from, to) => {
                 let transitions = self.evaluator.rename(&from, &to, now_ms);
-                self.dispatcher.rename(&from, &to);
+                self.dispatcher.rename(&self.evaluator, &from, &to, now_ms);
                 self.on_transitions(&transitions, now_ms);
-                if let Ok(pattern) = Pattern::new(&to.topic_of("#")) {
-                    self.dispatcher
-                        .republish(&self.evaluator, ALL_RULES, &pattern, now_ms);
-                }
             }
             ContainerUpdate::Present => {}
         }
         if info.value != 0.0 {
+            let prefix = container.topic_of("");
             let transitions = self.evaluator.set_labels(container, info, now_ms);
             self.on_transitions(&transitions, now_ms);
+            self.dispatcher.relabel(&self.evaluator, &prefix, now_ms);
         }
     }
 

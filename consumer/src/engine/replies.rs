@@ -3,15 +3,15 @@
 use std::time::Duration;
 
 use aklight_app::format::format_duration;
-use aklight_common::{Pattern, Topic};
 use aklight_notify::render::whatsapp_list;
-use aklight_protocol::monitoring::ALL_RULES;
-use aklight_rules::Channel;
+use aklight_protocol::monitoring::MuteStatus;
 use aklight_rules::alert::Alert;
+use aklight_rules::routing::select_channels;
+use aklight_rules::silence::Silence;
+use aklight_rules::{ChangeKind, Channel};
 
 use super::Engine;
-use crate::alerts::AlertAction;
-use crate::alerts::actions::Mute;
+use crate::alerts::notification_log::AlertKey;
 
 const USAGE: &str = "Reply with: ack, mute 2h (at most 30d), or status.";
 
@@ -54,14 +54,16 @@ impl ReplyCommand {
 impl Engine {
     /// Executes a reply of the user `by`, and returns the text that confirms it.
     pub(crate) fn on_reply(&mut self, command: ReplyCommand, by: &str, now_ms: u64) -> String {
-        let mut alerts = self
-            .evaluator
-            .firing_alerts(ALL_RULES, &Pattern::all(), now_ms);
-        alerts.retain(|alert| {
-            self.evaluator
-                .rule_of(alert)
-                .is_some_and(|rule| rule.notifies(Channel::WhatsApp))
-        });
+        let firing = self
+            .dispatcher
+            .firing()
+            .filter(|alert| self.is_sent_by_whatsapp(alert));
+        let mut alerts: Vec<_> = firing
+            .map(|alert| Alert {
+                kind: ChangeKind::Reminder,
+                ..self.evaluator.describe_now(alert, now_ms)
+            })
+            .collect();
         if alerts.is_empty() {
             return "No alert is firing.".to_owned();
         }
@@ -69,37 +71,40 @@ impl Engine {
         let heading = match command {
             ReplyCommand::Status => "Firing".to_owned(),
             ReplyCommand::Acknowledge => {
-                for Alert { rule, topic, .. } in &alerts {
-                    if let Ok(topic) = Topic::new(topic) {
-                        self.dispatcher.suppressions.acknowledge(rule, &topic, by);
-                    }
+                for alert in &alerts {
+                    self.dispatcher
+                        .acknowledge(&self.evaluator, &AlertKey::of(alert), by, now_ms);
                 }
                 "Acknowledged".to_owned()
             }
             ReplyCommand::Mute(duration) => {
                 let ms = u64::try_from(duration.as_millis()).unwrap_or_default();
-                alerts.retain(|Alert { rule, topic, .. }| {
-                    let Ok(pattern) = Pattern::new(topic) else {
-                        return false;
-                    };
-                    let mute = Mute {
-                        rule: rule.clone(),
-                        pattern,
+                alerts.retain(|alert| {
+                    let mute = Silence::try_from(MuteStatus {
+                        rule: alert.rule.clone(),
+                        r#match: alert.topic.clone(),
                         by: by.to_owned(),
-                        until_ms: now_ms + ms,
+                        until: Some(now_ms + ms),
                         reason: "reply on WhatsApp".to_owned(),
-                    };
-                    self.apply_action(AlertAction::Mute(mute), now_ms).is_some()
+                        ..MuteStatus::default()
+                    });
+                    mute.is_ok_and(|mute| self.dispatcher.silences.mute(mute, now_ms))
                 });
+                self.dispatcher.mark_urgent();
                 format!("Muted for {}", format_duration(ms))
             }
         };
 
-        if command != ReplyCommand::Status {
-            self.dispatcher
-                .republish(&self.evaluator, ALL_RULES, &Pattern::all(), now_ms);
-        }
         whatsapp_list(&heading, alerts)
+    }
+
+    fn is_sent_by_whatsapp(&self, alert: &Alert) -> bool {
+        let routes = self.dispatcher.routes();
+        let rule = self.evaluator.rule_of(alert);
+        let selected =
+            select_channels(&routes, rule.and_then(|rule| rule.notify.as_deref()), alert);
+        let mut channels = routes.iter().zip(selected);
+        channels.any(|(route, is_selected)| is_selected && route.channel == Channel::WhatsApp)
     }
 }
 

@@ -95,6 +95,8 @@ impl MainLoop {
     /// Reports what has happened since the last tick.
     pub(super) fn report_progress(&mut self) {
         self.progress.mark_tick();
+        self.progress
+            .set_undeliverable(self.engine.is_undeliverable());
         if self.uptime() < WARM_UP {
             return;
         }
@@ -123,7 +125,7 @@ impl MainLoop {
 }
 
 /// Requests the heartbeat URL at its interval. Each request waits for progress that is newer than the time at which the
-/// request became due.
+/// request became due, and for a channel that works.
 pub(super) async fn send_heartbeats(
     heartbeat: HeartbeatClient,
     progress: EvalProgress,
@@ -132,7 +134,7 @@ pub(super) async fn send_heartbeats(
     let mut is_failing = false;
     loop {
         let due_ms = clock.monotonic_ms();
-        while progress.evaluated_ms() < Some(due_ms) {
+        while progress.evaluated_ms() < Some(due_ms) || progress.is_undeliverable() {
             tokio::time::sleep(TICK).await;
         }
         let sent = heartbeat.send().await;

@@ -1,4 +1,4 @@
-//! Polls the brokers for the state of the cluster.
+//! Polls the brokers for the state of the cluster, and for the states of checks.
 //!
 //! The states of the brokers become samples for the rule `broker-down`. Only a broker that has contact with a leader is
 //! trusted, because one that is partitioned reports all others as dead. If no broker has such contact and at least half
@@ -7,7 +7,8 @@
 use std::time::Duration;
 
 use aklight_client::{BrokerInfo, Client, ClientConfig, ClientError, ClusterInfo};
-use aklight_rules::container::BROKERS;
+use aklight_protocol::api::CheckStatus;
+use aklight_rules::container::{BROKERS, CHECKS};
 use tokio::sync::mpsc;
 
 use super::MainLoop;
@@ -19,9 +20,15 @@ use crate::watchdog::{EvalProgress, FailureSource};
 /// more.
 const LOGIN_BACKOFF: Duration = Duration::from_secs(30);
 
+/// What a broker has reported.
+pub(super) enum PolledState {
+    Brokers(Vec<BrokerInfo>),
+    Checks(Result<Vec<CheckStatus>, String>),
+}
+
 impl MainLoop {
-    /// Evaluates the rules for the states of the brokers.
-    pub(super) fn on_brokers(&mut self, brokers: &[BrokerInfo]) {
+    /// Evaluates the rules for the states of the brokers or of the checks.
+    pub(super) fn on_polled_state(&mut self, state: &PolledState) {
         if !self.can_evaluate() {
             return;
         }
@@ -31,26 +38,37 @@ impl MainLoop {
             self.activity.has_evaluated = true;
         }
 
-        // Consumers that share the work by patterns must not all report the same broker.
-        let is_subscribed = || {
-            self.args
+        let now_ms = self.now_ms();
+        match state {
+            PolledState::Brokers(brokers) if self.evaluates(&format!("{BROKERS}1")) => {
+                self.engine.on_brokers(brokers, now_ms);
+            }
+            PolledState::Checks(checks) if self.evaluates(&format!("{CHECKS}probe/name")) => {
+                self.engine
+                    .on_checks(checks.as_deref().map_err(String::as_str), now_ms);
+            }
+            _ => {}
+        }
+    }
+
+    /// Whether this consumer evaluates topics like `example`. Consumers that share the work by patterns must not all
+    /// report the same broker or check.
+    fn evaluates(&self, example: &str) -> bool {
+        !self.args.has_custom_patterns()
+            || self
+                .args
                 .patterns
                 .iter()
-                .any(|pattern| pattern.matches(&format!("{BROKERS}1")))
-        };
-        if !self.args.has_custom_patterns() || is_subscribed() {
-            let now_ms = self.now_ms();
-            self.engine.on_brokers(brokers, now_ms);
-        }
+                .any(|pattern| pattern.matches(example))
     }
 }
 
-/// Sends the list of brokers to `states` every few seconds, and checks the partitions, while the cluster has a leader.
+/// Sends the states to `states` every few seconds, and probes the partitions, while the cluster has a leader.
 pub(super) async fn poll(
     mut config: ClientConfig,
     mut probe: PartitionProbe,
     progress: EvalProgress,
-    states: mpsc::Sender<Vec<BrokerInfo>>,
+    states: mpsc::Sender<PolledState>,
 ) {
     let mut client = None;
     loop {
@@ -66,7 +84,7 @@ pub(super) async fn poll(
                         .any(|partition| partition.leader.is_some()) =>
                 {
                     // If the main loop has not taken the previous list yet, it gets the next one.
-                    let _ = states.try_send(cluster.brokers);
+                    let _ = states.try_send(PolledState::Brokers(cluster.brokers));
                     error = None;
                     is_refused = false;
                     if let Some(connection) = &mut client {
@@ -79,6 +97,9 @@ pub(super) async fn poll(
                         }
                         progress.set_error(FailureSource::Partition, failure);
                     }
+
+                    let checks = request_checks(&config, &mut client).await;
+                    let _ = states.try_send(PolledState::Checks(checks));
                     break;
                 }
                 Ok(cluster) => {
@@ -100,13 +121,13 @@ pub(super) async fn poll(
     }
 }
 
-/// Sends `CLUSTER` to the first broker of `config`, over the open connection if there is one.
-async fn request_cluster(
+/// Returns the open connection, or connects to the first broker of `config`.
+async fn connection<'a>(
     config: &ClientConfig,
-    client: &mut Option<Client>,
-) -> Result<ClusterInfo, ClientError> {
+    client: &'a mut Option<Client>,
+) -> Result<&'a mut Client, ClientError> {
     if let Some(client) = client {
-        return client.cluster().await;
+        return Ok(client);
     }
     let brokers = config.brokers.iter().take(1).cloned().collect();
     let connected = Client::connect(ClientConfig {
@@ -114,7 +135,29 @@ async fn request_cluster(
         ..config.clone()
     })
     .await?;
-    client.insert(connected).cluster().await
+    Ok(client.insert(connected))
+}
+
+async fn request_cluster(
+    config: &ClientConfig,
+    client: &mut Option<Client>,
+) -> Result<ClusterInfo, ClientError> {
+    connection(config, client).await?.cluster().await
+}
+
+async fn request_checks(
+    config: &ClientConfig,
+    client: &mut Option<Client>,
+) -> Result<Vec<CheckStatus>, String> {
+    let result = async { connection(config, client).await?.checks().await }.await;
+    match result {
+        Ok(checks) => Ok(checks),
+        Err(ClientError::Rejected(error)) => Err(error.text),
+        Err(error) => {
+            *client = None;
+            Err(error.to_string())
+        }
+    }
 }
 
 /// Describes the loss of the majority, or returns `None` if most brokers are alive.

@@ -6,7 +6,7 @@ use aklight_client::{Client, ClientError, Consumer, ConsumerMode, FetchRequest};
 use aklight_common::{Offset, Pattern, series};
 use aklight_protocol::monitoring::{ConsumerStatus, MonitoringTopic};
 use aklight_protocol::wire::ErrorCode;
-use aklight_rules::container::BROKERS;
+use aklight_rules::container::is_own_state;
 use aklight_rules::evaluator::warnings::WARNINGS_MAX;
 use aklight_rules::series::source_patterns;
 use anyhow::bail;
@@ -65,7 +65,7 @@ impl MainLoop {
     }
 
     /// Updates the consumer's status, and logs a summary. The status is sent to the topic `consumers/{id}` at regular
-    /// intervals, and at once if the mutes have changed.
+    /// intervals, and at once if the mutes or the errors of channels have changed.
     pub(super) fn report_status(&mut self) {
         let mut status = ConsumerStatus {
             takeovers: self.takeovers,
@@ -96,7 +96,9 @@ impl MainLoop {
 
         let Some(task) = &self.lease_task else { return };
         task.status_tx.send_if_modified(|before| {
-            let has_changed = before.mutes != status.mutes || before.takeovers != status.takeovers;
+            let has_changed = before.mutes != status.mutes
+                || before.channel_errors != status.channel_errors
+                || before.takeovers != status.takeovers;
             *before = status;
             has_changed
         });
@@ -112,10 +114,9 @@ impl MainLoop {
     pub(super) fn subscription_patterns(&self) -> Vec<Pattern> {
         let mut patterns = self.args.patterns.clone();
         let rule_patterns = self.engine.readable_patterns();
-        // The samples of brokers are not stored, and a key need not have permission to read their topics.
-        let rule_patterns = rule_patterns.filter(|pattern| {
-            !self.args.has_custom_patterns() && !pattern.as_str().starts_with(BROKERS)
-        });
+        // The samples that the consumer makes itself are not stored, and a key need not have permission to read their topics.
+        let rule_patterns = rule_patterns
+            .filter(|pattern| !self.args.has_custom_patterns() && !is_own_state(pattern.as_str()));
         let lease = if self.args.persistent {
             MonitoringTopic::ConsumerStatus {
                 consumer: &self.args.id,
@@ -223,12 +224,15 @@ impl MainLoop {
                 let now_ms = self.now_ms();
                 self.engine.activate(now_ms);
             }
-            LeaseStatus::Standby if !std::mem::replace(&mut self.logged_standby, true) => {
-                let id = &self.args.id;
-                info!(
-                    id,
-                    "another consumer with this id is active: waiting as standby"
-                );
+            LeaseStatus::Standby => {
+                self.engine.deactivate();
+                if !std::mem::replace(&mut self.logged_standby, true) {
+                    let id = &self.args.id;
+                    info!(
+                        id,
+                        "another consumer with this id is active: waiting as standby"
+                    );
+                }
             }
             LeaseStatus::Active { takeovers, .. } if !is_subscribed => {
                 // The alerts of a rule can be restored only if the rule is known.

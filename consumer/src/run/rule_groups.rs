@@ -6,7 +6,7 @@
 //! Invariant: an alerting rule has a result only if its query has succeeded, and so have the recording rules that it
 //! reads. Otherwise its alerts keep their state.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,12 +17,13 @@ use aklight_common::labels::{AMBIGUOUS_MATCH_PHRASE, DUPLICATE_SERIES_PHRASE};
 use aklight_common::sample::STALE;
 use aklight_common::series::{self, RecordHeader, RecordWriter};
 use aklight_protocol::monitoring::{MonitoringTopic, RuleWarning};
-use aklight_protocol::rule_groups::GroupStatus;
+use aklight_protocol::rule_groups::{GroupStatus, rule_name};
 use aklight_rules::query::{
     QueryRule, RULE_BYTES_MAX, RuleEvaluation, RuleGroup, RulePosition, limit_alerts,
     recording_dependencies,
 };
 use parking_lot::Mutex;
+use serde_json::json;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -56,6 +57,9 @@ const REPUBLISH_MS: u64 = 600_000;
 /// A rule that fails this often in a row is reported as an error. Single failures are normal during an election.
 const ERROR_AFTER_FAILURES: u32 = 3;
 
+/// How often it is checked that the metrics of a rule without alerts still exist, in milliseconds.
+const DATA_CHECK_INTERVAL_MS: u64 = 300_000;
+
 /// The tasks that evaluate the groups. They end when this is dropped.
 pub(super) struct GroupRunner {
     shared: Arc<RunnerState>,
@@ -76,6 +80,9 @@ struct RunnerState {
     evaluations: mpsc::Sender<RuleEvaluation>,
     /// For each rule of each group.
     health: Mutex<Vec<Vec<RuleHealth>>>,
+    /// The time of the last evaluation of each alerting rule that has found data, or `None` if the last check has
+    /// found none. The key is the id of the rule.
+    data_seen_ms: Mutex<HashMap<String, Option<u64>>>,
 }
 
 #[derive(Clone, Default)]
@@ -106,6 +113,7 @@ impl MainLoop {
                         .map(|group| vec![RuleHealth::default(); group.rules.len()])
                         .collect(),
                 ),
+                data_seen_ms: Mutex::default(),
                 version: crc32c::crc32c(format!("{groups:?}").as_bytes()),
                 groups,
                 consumer: self.args.id.clone(),
@@ -142,8 +150,15 @@ impl GroupRunner {
         self.shared.version
     }
 
-    /// Returns a warning for each rule whose last evaluation has failed.
+    /// Returns a warning for each rule whose last evaluation has failed, or that has no data.
     pub(super) fn warnings(&self) -> Vec<RuleWarning> {
+        let data_seen_ms = self.shared.data_seen_ms.lock();
+        let data_warning = |rule: &QueryRule| {
+            let lacks_data = data_seen_ms
+                .get(rule.definition.alert_id.as_ref()?)?
+                .is_none();
+            lacks_data.then(|| no_data_warning(rule))
+        };
         let health = self.shared.health.lock();
         let rules = self
             .shared
@@ -152,9 +167,19 @@ impl GroupRunner {
             .flat_map(|group| &group.rules)
             .zip(health.iter().flatten());
         rules
-            .filter_map(|(rule, health)| failure_warning(rule, health))
+            .filter_map(|(rule, health)| {
+                failure_warning(rule, health).or_else(|| data_warning(rule))
+            })
             .collect()
     }
+}
+
+fn no_data_warning(rule: &QueryRule) -> RuleWarning {
+    let names = Vec::from_iter(rule.metric_names.iter().map(String::as_str)).join(" or ");
+    RuleWarning::note(&format!(
+        "rule {} has no data: no current series is called {names}",
+        rule_name(&rule.definition.name)
+    ))
 }
 
 /// Returns a warning if the last evaluation of a rule has failed.
@@ -319,8 +344,8 @@ impl RunnerState {
         let _cancel = budget.cancel_on_drop();
         let has_alerts = !result.is_empty();
         let groups = self.groups.clone();
-        let rule = rule.clone();
-        let evaluate = move || rule.evaluate(&groups[group_index], at_ms, &result, &budget);
+        let own_rule = rule.clone();
+        let evaluate = move || own_rule.evaluate(&groups[group_index], at_ms, &result, &budget);
 
         // An idle consumer needs no further thread.
         let evaluation = if has_alerts {
@@ -333,7 +358,33 @@ impl RunnerState {
 
         // The receiver is closed only together with this task.
         let _ = self.evaluations.send(evaluation).await;
+        if !self.groups[group_index].is_built_in() {
+            self.check_data(rule, has_alerts, at_ms).await;
+        }
         completeness
+    }
+
+    /// Finds out whether any metric of an alerting rule has a series. An empty result may also mean a misspelled name.
+    async fn check_data(&self, rule: &QueryRule, has_alerts: bool, at_ms: u64) {
+        let id = rule.definition.alert_id.clone().unwrap_or_default();
+        let seen_ms = self.data_seen_ms.lock().get(&id).copied().flatten();
+        let is_recent = seen_ms.is_some_and(|ms| ms.abs_diff(at_ms) < DATA_CHECK_INTERVAL_MS);
+        if is_recent || rule.metric_names.is_empty() {
+            return;
+        }
+
+        let counts = rule
+            .metric_names
+            .iter()
+            .map(|name| format!("count({{__name__={}}})", json!(name)));
+        let query = Vec::from_iter(counts).join(" or ");
+        let has_data = has_alerts || {
+            let result = self.pool.query(&query, at_ms..=at_ms, 1).await;
+            !result.is_ok_and(|samples| samples.is_empty())
+        };
+        self.data_seen_ms
+            .lock()
+            .insert(id, has_data.then_some(at_ms));
     }
 
     /// Evaluates a recording rule, and stores its samples before the next rule runs. `previous` holds the series of its

@@ -129,7 +129,7 @@ impl EffectiveSettings {
         let mut take_running = |name: &str, revision| {
             previous
                 .extract_if(.., |running| {
-                    running.handle.name == name && running.revision == revision
+                    running.handle.route.name == name && running.revision == revision
                 })
                 .next()
         };
@@ -137,11 +137,13 @@ impl EffectiveSettings {
             self.stored
                 .channels
                 .iter()
-                .any(|view| view.name == own.name)
+                .any(|view| view.name == own.route.name)
         };
         let mut channels = Vec::new();
         for own in self.own_channels.iter().filter(|own| !is_replaced(own)) {
-            channels.push(take_running(&own.name, 0).unwrap_or_else(|| self.start(own.clone(), 0)));
+            channels.push(
+                take_running(&own.route.name, 0).unwrap_or_else(|| self.start(own.clone(), 0)),
+            );
         }
 
         for view in &self.stored.channels {
@@ -171,7 +173,7 @@ impl EffectiveSettings {
 
     fn start(&self, client: ChannelClient, revision: u64) -> RunningChannel {
         let ChannelClient {
-            name,
+            route,
             notifier,
             ui_url,
         } = client;
@@ -179,8 +181,8 @@ impl EffectiveSettings {
         let (requests, queue) = mpsc::channel(NOTIFICATIONS_MAX);
         let mut tasks = JoinSet::new();
         let handle = NotifierHandle {
-            name,
-            channel: notifier.channel(),
+            route,
+            is_forwarding: notifier.is_forwarding(),
             destinations: notifier.destinations(),
             requests,
         };
@@ -219,21 +221,22 @@ impl EffectiveSettings {
             value,
             ..SettingView::default()
         };
-        let channels = self
-            .own_channels
-            .iter()
-            .map(|ChannelClient { name, notifier, .. }| {
+        let channels = self.own_channels.iter().map(
+            |ChannelClient {
+                 route, notifier, ..
+             }| {
                 let to: Vec<_> = notifier
                     .destinations()
                     .iter()
                     .filter_map(|destination| destination.recipient())
                     .collect();
                 own(
-                    name,
+                    &route.name,
                     "environment",
                     json!({ "type": notifier.channel(), "to": to.join(", ") }),
                 )
-            });
+            },
+        );
 
         let mut definitions = self.own_rules.definitions.clone();
         for group in &self.own_rules.groups {
@@ -449,7 +452,8 @@ impl MainLoop {
             self.groups = std::mem::take(&mut rules.groups);
             self.group_runner = None;
         }
-        self.engine.replace_rules(rules);
+        let now_ms = self.now_ms();
+        self.engine.replace_rules(rules, now_ms);
         self.engine.replace_notifiers(notifiers);
         self.resubscribe().await;
     }

@@ -7,7 +7,7 @@
 //!
 //! The watchdog does not know the ways in which alerting can fail. It only measures the time since the last evaluation
 //! (`EvalProgress`), and adds the cause if one was reported. It must work when nothing else does, so it has its own
-//! thread, runtime and HTTP clients, uses no broker, and leaves the disk and the console to other threads. Its
+//! thread, runtime and HTTP clients, needs no broker, and leaves the disk and the console to other threads. Its
 //! notifications bypass the engine, so mutes, quiet hours and the routing of rules do not apply to them.
 //!
 //! An open incident is saved in a file if the disk allows it. A consumer that is restarted, which is how many incidents
@@ -19,6 +19,7 @@
 mod detector;
 mod outbox;
 mod progress;
+mod restarts;
 mod supervised;
 
 use std::collections::HashSet;
@@ -27,6 +28,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_app::format::format_duration;
+use aklight_client::{ClientConfig, ConnectionPool, parse_brokers};
 use aklight_common::clock::SharedClock;
 use aklight_notify::console::Console;
 use aklight_notify::sender::{DeliveryEvent, NotificationSender, SendRequest};
@@ -34,11 +36,12 @@ use aklight_notify::{Destination, NOTIFICATIONS_MAX, Notifier, RetryPolicy};
 use aklight_protocol::api::{SettingKind, SettingView};
 use aklight_protocol::monitoring::MonitoringTopic;
 use aklight_protocol::wire::command::check_client_id;
-use aklight_rules::alert::Alert;
+use aklight_rules::alert::{Alert, AlertHandlingState};
 use aklight_rules::{ChangeKind, Severity};
 use detector::{OutageDetector, OutageTransition};
 use outbox::WatchdogOutbox;
 pub(crate) use progress::{EvalProgress, FailureSource};
+pub use restarts::ProcessRestarts;
 pub use supervised::SupervisorWatchdog;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinSet, spawn_blocking};
@@ -48,6 +51,9 @@ use crate::ConsumerArgs;
 use crate::alerts::encoding::{has_other_version, to_versioned_json};
 use crate::alerts::state_file;
 use crate::stored_settings::{self, ChannelClient};
+
+/// The words of a notification that precede the cause of the outage.
+const CAUSE_PREFIX: &str = "so no alerts are sent: ";
 
 /// How often the watchdog checks the progress.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -223,7 +229,11 @@ impl Watchdog {
             .own_notifiers
             .iter()
             .map(|notifier| ChannelClient::own(args, notifier.clone()))
-            .filter(|own| stored_channels.iter().all(|view| view.name != own.name));
+            .filter(|own| {
+                stored_channels
+                    .iter()
+                    .all(|view| view.name != own.route.name)
+            });
         let stored = stored_channels
             .iter()
             .flat_map(|view| ChannelClient::stored(args, view, policy, clock));
@@ -283,6 +293,7 @@ impl Watchdog {
         let at_ms = self.clock.wall_ms();
         let OutageTransition::Down { for_ms } = transition else {
             let firing = self.outbox.firing()?.clone();
+            self.record_outage(&firing, at_ms);
             let text = format!("{id} is evaluating rules again, and alerts are sent");
             return Some(Alert {
                 kind: ChangeKind::Resolved,
@@ -299,37 +310,65 @@ impl Watchdog {
             "alerting-down"
         };
         let elapsed = format_duration(for_ms - for_ms % 1000);
+        let topic = MonitoringTopic::ConsumerStatus { consumer: id }.to_string();
+        let text = format!("{id} has not evaluated rules for {elapsed}, {CAUSE_PREFIX}{cause}");
         Some(Alert {
-            rule: rule.to_owned(),
-            topic: MonitoringTopic::ConsumerStatus { consumer: id }.to_string(),
-            severity: Severity::Critical,
             value: (for_ms / 1000) as f64,
             unit: "s".to_owned(),
-            measure: String::new(),
             limit: humantime::format_duration(self.args.watchdog_timeout).to_string(),
             is_absence_rule: true,
             since_ms: Some(at_ms.saturating_sub(for_ms)),
-            at_ms,
-            custom_text: format!(
-                "{id} has not evaluated rules for {elapsed}, so no alerts are sent: {cause}"
-            ),
-            ..Alert::example()
+            ..Alert::custom(rule, &topic, Severity::Critical, text, at_ms)
         })
     }
 
-    /// Passes the oldest notification of each recipient to its sender task. The next one must wait, because a sender
-    /// task that has both the firing and the resolved notification sends neither.
+    /// Stores an outage that has ended as a resolved alert, to which its notifications link. No broker may have been able
+    /// to store it earlier.
+    fn record_outage(&self, firing: &Alert, ended_ms: u64) {
+        let elapsed_ms = ended_ms.saturating_sub(firing.since_ms.unwrap_or(firing.at_ms));
+        let elapsed = format_duration(elapsed_ms - elapsed_ms % 1000);
+        let cause = firing
+            .custom_text
+            .split_once(CAUSE_PREFIX)
+            .unwrap_or_default()
+            .1;
+        let outage = Alert {
+            kind: ChangeKind::Resolved,
+            at_ms: ended_ms,
+            custom_text: format!(
+                "{} did not evaluate rules for {elapsed}: {cause}",
+                self.args.id
+            ),
+            ..firing.clone()
+        };
+
+        let (Ok(brokers), Ok(topic)) = (parse_brokers(&self.args.brokers), outage.record_topic())
+        else {
+            return;
+        };
+        let config = ClientConfig {
+            login: self.args.login.login(),
+            ..ClientConfig::new(brokers, &self.args.id)
+        };
+        let payload = outage.record_payload(&self.args.id, &AlertHandlingState::default(), None);
+        tokio::spawn(async move {
+            let pool = ConnectionPool::new(config);
+            let key = topic.as_str().as_bytes();
+            if let Err(error) = pool.produce(topic.as_str(), key, payload.as_bytes()).await {
+                error!(%error, "the outage cannot be added to the history of alerts");
+            }
+        });
+    }
+
+    /// Passes the oldest notification of each recipient to its sender task. The next one must wait, because it
+    /// could overtake that one.
     fn dispatch(&mut self) {
         for (destination, requests) in &self.senders {
             let Some(notification) = self.outbox.next(destination) else {
                 continue;
             };
             if !self.in_flight.contains(&notification.id) {
-                let maybe_sent = !notification.unsent;
-                let request = SendRequest {
-                    notification: notification.clone(),
-                    maybe_sent,
-                };
+                let request = SendRequest::new(notification.clone(), !notification.unsent);
                 if requests.try_send(request).is_ok() {
                     self.in_flight.insert(notification.id);
                 }
@@ -340,12 +379,12 @@ impl Watchdog {
     fn on_delivery_event(&mut self, event: DeliveryEvent) {
         let id = match event {
             DeliveryEvent::Delayed { .. } => return,
-            DeliveryEvent::Failed { id, reason } => {
+            DeliveryEvent::Failed { id, reason, .. } => {
                 error!(reason, "a notification of the watchdog cannot be delivered");
                 id
             }
             DeliveryEvent::Accepted { id, .. }
-            | DeliveryEvent::Changed { id, .. }
+            | DeliveryEvent::Withdrawn { id }
             | DeliveryEvent::Delivered { id, .. } => id,
         };
         self.in_flight.remove(&id);

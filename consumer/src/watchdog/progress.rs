@@ -18,6 +18,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use aklight_common::clock::SharedClock;
 use serde::{Deserialize, Serialize};
 
+use super::ProcessRestarts;
+
 /// The main loop counts as blocked if it has not run for this long. It normally runs twice a second.
 const BLOCKED_AFTER_MS: u64 = 5_000;
 
@@ -54,6 +56,9 @@ struct ProgressState {
     evaluated_ms: Option<u64>,
     ready_ms: Option<u64>,
     tick_ms: u64,
+    is_undeliverable: bool,
+    /// What the supervisor has last reported, until the main loop takes it.
+    restarts: Option<Vec<ProcessRestarts>>,
     /// When the main loop last continued after it was blocked.
     unblocked_ms: Option<u64>,
     errors: BTreeMap<FailureSource, String>,
@@ -114,6 +119,24 @@ impl EvalProgress {
         let errors = &mut self.state().errors;
         errors.retain(|source, _| *source <= FailureSource::Dependency);
         errors.insert(source, error);
+    }
+
+    pub(super) fn set_restarts(&self, restarts: Vec<ProcessRestarts>) {
+        self.state().restarts = Some(restarts);
+    }
+
+    /// Returns the supervisor's newest report of restarts, if there is one since the last call.
+    pub(crate) fn take_restarts(&self) -> Option<Vec<ProcessRestarts>> {
+        self.state().restarts.take()
+    }
+
+    /// Records whether every channel fails.
+    pub(crate) fn set_undeliverable(&self, is_undeliverable: bool) {
+        self.state().is_undeliverable = is_undeliverable;
+    }
+
+    pub(crate) fn is_undeliverable(&self) -> bool {
+        self.state().is_undeliverable
     }
 
     pub(crate) fn evaluated_ms(&self) -> Option<u64> {

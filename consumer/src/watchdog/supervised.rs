@@ -2,16 +2,20 @@
 //! in a crash loop.
 //!
 //! The consumer's standard input is then a datagram socket. The consumer has no watchdog of its own, and sends a
-//! [`ProgressReport`] of its [`EvalProgress`] to that socket twice a second.
+//! [`ProgressReport`] of its [`EvalProgress`] to that socket twice a second. The supervisor responds to each with the
+//! recent restarts of its processes, for which the consumer has a rule.
 
 use std::io;
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::unix::net::UnixDatagram;
 use std::sync::Arc;
+use std::time::Duration;
 
 use aklight_common::clock::{SharedClock, SystemClock};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+use super::restarts::RestartHistory;
 use super::{CHECK_INTERVAL, EvalProgress, FailureSource};
 use crate::ConsumerArgs;
 
@@ -38,6 +42,8 @@ struct ProgressReport {
 pub struct SupervisorWatchdog {
     progress: EvalProgress,
     consumer_socket: UnixDatagram,
+    clock: SharedClock,
+    restarts: Arc<Mutex<RestartHistory>>,
 }
 
 impl SupervisorWatchdog {
@@ -52,10 +58,23 @@ impl SupervisorWatchdog {
         super::start_thread(args, &progress, &clock)?;
         let shared_progress = progress.clone();
         let thread = std::thread::Builder::new().name("progress".to_owned());
-        thread.spawn(move || receive_reports(&socket, &shared_progress))?;
+        let restarts = Arc::<Mutex<RestartHistory>>::default();
+        let recent_restarts = {
+            let restarts = Arc::clone(&restarts);
+            let clock = Arc::clone(&clock);
+            move || {
+                serde_json::to_vec(&restarts.lock().recent(clock.monotonic_ms()))
+                    .unwrap_or_default()
+            }
+        };
+        // A consumer that does not read its responses must not delay its reports.
+        socket.set_write_timeout(Some(Duration::from_millis(10)))?;
+        thread.spawn(move || receive_reports(&socket, &shared_progress, recent_restarts))?;
         Ok(Self {
             progress,
             consumer_socket,
+            clock,
+            restarts,
         })
     }
 
@@ -65,6 +84,13 @@ impl SupervisorWatchdog {
     /// If no file descriptor is free.
     pub fn consumer_stdin(&self) -> io::Result<OwnedFd> {
         self.consumer_socket.try_clone().map(OwnedFd::from)
+    }
+
+    /// Records that a process has ended and is started again. `reason` continues a sentence that begins with `name`.
+    pub fn record_restart(&self, name: &str, reason: String) {
+        self.restarts
+            .lock()
+            .record(name, reason, self.clock.monotonic_ms());
     }
 
     /// Records why the consumer's process does not run. The text becomes the cause in a notification.
@@ -80,7 +106,7 @@ impl SupervisorWatchdog {
     }
 }
 
-fn receive_reports(socket: &UnixDatagram, progress: &EvalProgress) {
+fn receive_reports(socket: &UnixDatagram, progress: &EvalProgress, response: impl Fn() -> Vec<u8>) {
     let mut buffer = vec![0; REPORT_BYTES_MAX];
     loop {
         let received = socket.recv(&mut buffer).ok();
@@ -103,6 +129,8 @@ fn receive_reports(socket: &UnixDatagram, progress: &EvalProgress) {
         if has_evaluated {
             progress.mark_evaluated();
         }
+        // The next report gets the same response.
+        let _ = socket.send(&response());
     }
 }
 
@@ -111,10 +139,18 @@ pub(super) fn start_reporting(progress: EvalProgress, clock: SharedClock) -> io:
     let socket = UnixDatagram::from(io::stdin().as_fd().try_clone_to_owned()?);
     // Fails unless standard input is a Unix socket. Without that socket, no supervisor would receive the reports.
     socket.peer_addr()?;
+    socket.set_read_timeout(Some(Duration::from_millis(1)))?;
     let mut reported_ms = None;
+    let mut buffer = vec![0; REPORT_BYTES_MAX];
     let report = move || {
         loop {
             std::thread::sleep(CHECK_INTERVAL);
+            while let Ok(bytes @ 1..) = socket.recv(&mut buffer) {
+                if let Ok(restarts) = serde_json::from_slice(&buffer[..bytes]) {
+                    progress.set_restarts(restarts);
+                }
+            }
+
             let evaluated_ms = progress.evaluated_ms();
             let has_evaluated = std::mem::replace(&mut reported_ms, evaluated_ms) != evaluated_ms;
             let (source, cause) = progress.cause();

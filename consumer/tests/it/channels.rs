@@ -3,12 +3,8 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use aklight_common::clock::SystemClock;
-use aklight_consumer::alerts::DeadLetterFile;
-use aklight_consumer::manual_send::resend;
-use aklight_notify::sender::DeliveryEvent;
+use aklight_notify::sender::{DeliveryEvent, SendRequest};
 use aklight_notify::{ChannelArgs, Destination, Notifier, PendingNotification, RetryPolicy};
-use aklight_rules::ChangeKind;
 use aklight_rules::alert::Alert;
 use serde_json::Value;
 use wiremock::matchers::method;
@@ -16,8 +12,8 @@ use wiremock::{Mock, MockServer, Request, ResponseTemplate};
 
 use crate::support::mail::{MailServer, MailServerConfig};
 use crate::support::sender::{
-    LONG_TIMEOUT, build_notifiers, dead_letter, failure_reason, fast_policy, respond_first,
-    send_all, timeout_policy,
+    LONG_TIMEOUT, build_notifiers, failure_reason, fast_policy, respond_first, send_all,
+    send_requests, timeout_policy,
 };
 
 const DELIVERED: DeliveryEvent = DeliveryEvent::Delivered {
@@ -173,35 +169,6 @@ async fn each_webhook_gets_the_format_of_its_service() {
 }
 
 #[tokio::test]
-async fn a_dead_letter_is_resent_to_its_own_webhook() {
-    let server = webhook_server(vec![]).await;
-    let dir = tempfile::tempdir().expect("a directory");
-    let notifiers = webhooks(&format!("{0}/first {0}/second", server.uri()), None);
-
-    // The last webhook is no longer configured, so the first one is used instead.
-    let dead_letters = ["127.0.0.1 2", "127.0.0.1", "removed.example"].map(|to| {
-        dead_letter(new_notification(
-            7,
-            Destination::Webhook { to: to.to_owned() },
-        ))
-    });
-    let dead_letter_file = DeadLetterFile::new(dir.path());
-    let failed = resend(
-        &dead_letters,
-        &notifiers,
-        fast_policy(),
-        &dead_letter_file,
-        SystemClock::shared(),
-    )
-    .await;
-    assert_eq!(failed.expect("sent"), 0);
-
-    let requests = received_requests(&server).await;
-    let paths: Vec<_> = requests.iter().map(|request| request.url.path()).collect();
-    assert_eq!(paths, ["/second", "/first", "/first"]);
-}
-
-#[tokio::test]
 async fn a_notification_is_one_post_with_its_alerts_and_an_idempotency_key() {
     let server = webhook_server(vec![]).await;
     let events = send_webhook(&server).await;
@@ -335,6 +302,7 @@ async fn notifications_behind_an_open_breaker_are_reported_as_delayed_and_expire
     };
     let reason = "abandoned after 400ms: the webhook returned 503";
     let failed = |id| DeliveryEvent::Failed {
+        maybe_sent: false,
         id,
         reason: reason.to_owned(),
     };
@@ -346,37 +314,6 @@ async fn notifications_behind_an_open_breaker_are_reported_as_delayed_and_expire
     assert_eq!(received_requests(&server).await.len(), 1);
 }
 
-/// A "firing" notification may have arrived even though the webhook did not confirm it. So the "resolved" notification
-/// must still be sent, and only after the "firing" notification.
-#[tokio::test]
-async fn resolved_is_not_sent_before_firing() {
-    let server = webhook_server(vec![ResponseTemplate::new(503)]).await;
-    let policy = RetryPolicy {
-        backoff_initial: Duration::from_millis(300),
-        ..fast_policy()
-    };
-    let fired = new_notification(7, webhook_destination());
-    let resolved = Alert {
-        kind: ChangeKind::Resolved,
-        ..fired.other_alerts[0].clone()
-    };
-    let third = Alert {
-        rule: "third".to_owned(),
-        ..fired.alert.clone()
-    };
-    let notifications = vec![
-        fired,
-        PendingNotification::new(8, webhook_destination(), resolved),
-        PendingNotification::new(9, webhook_destination(), third),
-    ];
-    send_all(webhook(&server.uri(), None), policy, notifications, true).await;
-    assert_eq!(
-        notification_ids(&server).await,
-        ["c1-7", "c1-9", "c1-7", "c1-8"],
-        "the third one does not wait"
-    );
-}
-
 async fn notification_ids(server: &MockServer) -> Vec<String> {
     let requests = received_requests(server).await;
     let keys = requests
@@ -385,77 +322,18 @@ async fn notification_ids(server: &MockServer) -> Vec<String> {
     keys.map(|key| key.expect("text")[..4].to_owned()).collect()
 }
 
-/// While the webhook is down, the alerts change: one of two firing alerts resolves, a third fires and resolves, and a
-/// fourth alert fires. The notifications that are sent afterwards contain only what is still true.
 #[tokio::test]
-async fn a_delayed_notification_has_the_current_state() {
-    let server = webhook_server(vec![ResponseTemplate::new(503)]).await;
-    let policy = RetryPolicy {
-        backoff_initial: Duration::from_millis(200),
-        ..fast_policy()
-    };
-    let first = new_notification(7, webhook_destination());
-    let fired = first.other_alerts[0].clone();
-    let remaining_rule = first.alert.rule.clone();
-    let resolved = Alert {
-        kind: ChangeKind::Resolved,
-        ..fired.clone()
-    };
-    let third = Alert {
-        rule: "third".to_owned(),
-        ..fired.clone()
-    };
-    let third_resolved = Alert {
-        kind: ChangeKind::Resolved,
-        ..third.clone()
-    };
-    let fourth = Alert {
-        rule: "fourth".to_owned(),
-        ..fired
-    };
-    let new = |id, alert| PendingNotification::new(id, webhook_destination(), alert);
-    let notifications = vec![
-        first,
-        new(8, third),
-        PendingNotification {
-            other_alerts: vec![fourth.clone()],
-            ..new(9, resolved)
-        },
-        new(10, third_resolved),
-    ];
-
-    let events = send_all(webhook(&server.uri(), None), policy, notifications, false).await;
-    let sent = received_requests(&server).await.into_iter().map(|request| {
-        let body: Value = serde_json::from_slice(&request.body).expect("JSON");
-        let alerts = body["alerts"].as_array().expect("a list").iter();
-        alerts
-            .map(|alert| alert["rule"].as_str().expect("text").to_owned())
-            .collect::<Vec<_>>()
+async fn a_withdrawn_notification_is_sent_only_if_it_may_have_been_sent_before() {
+    let server = webhook_server(vec![]).await;
+    let requests = [(7, false), (8, true)].map(|(id, maybe_sent)| {
+        let request = SendRequest::new(new_notification(id, webhook_destination()), maybe_sent);
+        request.withdrawal.cancel();
+        request
     });
-    let sent: Vec<_> = sent.collect();
-    assert!(
-        sent[1..]
-            .iter()
-            .all(|rules| *rules == [remaining_rule.clone()] || *rules == ["fourth"]),
-        "{sent:?}"
-    );
 
-    let changed: Vec<_> = events
-        .iter()
-        .filter_map(|event| match event {
-            DeliveryEvent::Changed { id, alerts } => Some((*id, alerts.len())),
-            _ => None,
-        })
-        .collect();
-    assert_eq!(changed, [(7, 1), (9, 1), (8, 0), (10, 0)]);
-
-    let done = |id| {
-        events.contains(&DeliveryEvent::Delivered {
-            id,
-            confirmed: true,
-        })
-    };
-    assert!(done(7) && done(9) && !done(8) && !done(10), "{events:?}");
+    let events = send_requests(webhook(&server.uri(), None), fast_policy(), requests.into()).await;
+    assert_eq!(events[0], DeliveryEvent::Withdrawn { id: 7 });
+    assert_eq!(notification_ids(&server).await, ["c1-8"]);
 }
 
 #[tokio::test]
@@ -541,7 +419,7 @@ async fn a_rejected_recipient_does_not_affect_the_others() {
             id: 7,
             confirmed: false,
         },
-        DeliveryEvent::Failed { id: 8, reason },
+        DeliveryEvent::Failed { id: 8, reason, .. },
     ] = &events[..]
     else {
         panic!("{events:?}")

@@ -165,7 +165,7 @@ async fn random_kills_lose_and_duplicate_no_notification_or_record() {
     })
     .await;
     until("no message waits", || {
-        !state_file(dir.path()).contains("\nnotification|")
+        !state_file(dir.path()).contains("\nnotified|")
     })
     .await;
     lines.extend(last.kill());
@@ -492,15 +492,9 @@ async fn pending_notifications_are_sent_after_a_restart_without_a_broker() {
         broker: FakeBroker::unreachable(),
         ..fixture
     };
-    let restarted = offline.start(&offline.first_dir);
+    let _restarted = offline.start(&offline.first_dir);
     until("it is sent", || {
-        restarted
-            .log()
-            .contains("pending notifications of the previous run")
-    })
-    .await;
-    until("no message waits", || {
-        !state_file(offline.first_dir.path()).contains("\nnotification|")
+        state_file(offline.first_dir.path()).contains(r#""notified":{"firing":"#)
     })
     .await;
 }

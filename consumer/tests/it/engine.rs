@@ -4,16 +4,14 @@ mod containers;
 mod failover;
 mod fallback;
 mod harness;
+mod invariant;
+mod routing;
 mod suppression;
 
-use std::collections::HashSet;
-
 use aklight_common::{Offset, PartitionId, Topic};
-use aklight_consumer::alerts::{AlertEvent, DeadLetterFile};
 use aklight_consumer::engine::failover::PredecessorState;
 use aklight_consumer::engine::{LaggingPartition, ProcessedRecord};
 use aklight_notify::sender::{DeliveryEvent, SendRequest};
-use aklight_notify::{Destination, PendingNotification};
 use aklight_rules::alert::describe;
 use aklight_rules::{ChangeKind, Channel};
 use harness::{
@@ -104,7 +102,7 @@ fn nothing_is_sent_or_acknowledged_before_the_checkpoint() {
         "acknowledged before the alert is recorded"
     );
     assert_eq!(harness.count_printed(FIRED), 1);
-    harness.assert_sent(2, "one message by WhatsApp and one by e-mail");
+    assert_eq!(harness.take_ids().len(), 2, "by WhatsApp and by e-mail");
     assert_eq!(harness.take_statuses("alerts/"), ["firing"]);
 
     harness.engine.on_published(2);
@@ -114,7 +112,7 @@ fn nothing_is_sent_or_acknowledged_before_the_checkpoint() {
         "acknowledged before all is recorded"
     );
 
-    harness.engine.on_published(3);
+    harness.acknowledge_events();
     let acknowledged = harness.engine.commit(NOW_MS);
     assert_eq!(
         acknowledged,
@@ -139,32 +137,27 @@ fn nothing_is_sent_or_acknowledged_before_the_checkpoint() {
 fn pending_notifications_are_sent_after_a_restart() {
     let mut first = TestEngine::new(RULES);
     first.feed(CPU, 90.0);
-    let notification = first.take_requests().remove(0).notification;
-    let event = AlertEvent {
-        sequence: 1,
-        ..first.alert_events.try_recv().expect("one")
-    };
+    let sent = first.take_unconfirmed();
+    let sequences = first.take_sequences();
 
-    // Builds the content that the state file would have had when the consumer was killed.
-    let setup = EngineSetup::new(RULES).with_state(|state| {
-        let alert = notification.alert.clone();
-        state.add_notification(PendingNotification::new(0, Destination::Console, alert));
-        state.add_notification(notification);
-        state.alert_events.push_back(event);
-        state.next_sequence = 2;
-    });
-    let mut second = setup.start(NOW_MS);
-    assert_eq!(second.count_printed(FIRED), 1);
-
+    let mut second = first.restart();
     let requests = second.take_requests();
+    let references = |requests: &[SendRequest]| {
+        Vec::from_iter(
+            requests
+                .iter()
+                .map(|request| request.notification.reference("c1")),
+        )
+    };
+    assert_eq!(references(&requests), references(&sent));
     assert!(
-        requests.len() == 1 && requests[0].maybe_sent,
-        "it is looked up first: {requests:?}"
+        requests.iter().all(|request| request.maybe_sent),
+        "they are looked up first"
     );
-    assert_eq!(second.take_sequences(), [1], "with its old sequence");
+    assert_eq!(second.take_sequences(), sequences);
 
-    second.confirm(requests[0].notification.id, NOW_MS);
-    second.engine.on_published(2);
+    second.engine.commit(NOW_MS);
+    second.acknowledge_events();
     second.engine.commit(NOW_MS);
     let mut third = second.restart();
     assert_eq!(
@@ -189,7 +182,7 @@ fn a_failed_checkpoint_still_notifies_and_acknowledges_nothing() {
     assert_eq!(harness.count_printed(FIRED), 1);
 
     std::fs::remove_dir(&obstacle).expect("removed");
-    harness.engine.on_published(3);
+    harness.acknowledge_events();
     assert_eq!(
         harness.engine.commit(NOW_MS).len(),
         1,
@@ -208,17 +201,7 @@ fn a_late_sample_is_printed_and_only_a_timely_one_notifies() {
     assert!(harness.take_requests().is_empty());
 
     harness.feed(CPU, 91.0);
-    assert_eq!(harness.take_requests().len(), 2);
-    let notified: Vec<_> = harness
-        .take_events("alerts/")
-        .iter()
-        .map(|r| r["firing_notified"].as_bool())
-        .collect();
-    assert_eq!(
-        notified,
-        [Some(false), Some(true)],
-        "recorded again when users are notified"
-    );
+    assert_eq!(harness.take_alerts(|alert| alert.value), [91.0; 2]);
     harness.assert_line_count(1);
 }
 
@@ -287,16 +270,17 @@ fn a_reload_keeps_the_state_of_rules_with_the_same_name() {
     let mut harness = TestEngine::new(RULES);
     harness.sample(CPU, 90.0);
     harness.feed("metrics/docker/web/memory", 90.0);
+    harness.assert_sent(2, "one for each channel");
     let only_hot = RULES
         .split("[[rule]]")
         .take(2)
         .collect::<Vec<_>>()
         .join("[[rule]]");
-    harness.engine.replace_rules(parse_rules(&only_hot));
+    harness.engine.replace_rules(parse_rules(&only_hot), NOW_MS);
     harness.sample(CPU, 50.0);
     harness.feed("metrics/docker/web/memory", 50.0);
     assert_eq!(harness.count_printed(RESOLVED), 1, "{}", harness.printed());
-    harness.assert_sent(5, "two alerts and one end; rule `hot` has two channels");
+    harness.assert_sent(2, "only the alert of the remaining rule resolves");
 }
 
 #[test]
@@ -430,7 +414,7 @@ fn simultaneous_alerts_are_grouped_and_printed_at_once() {
     harness.assert_line_count(60);
     harness.assert_sent(0, "the messages wait for further alerts");
 
-    harness.engine.commit(NOW_MS + 4_999);
+    harness.engine.commit(NOW_MS + 3_999);
     assert!(harness.take_requests().is_empty());
     // The consumer is killed during the group wait. The notifications are not lost, and are sent when they are due.
     let mut harness = harness.restart();
@@ -445,7 +429,7 @@ fn simultaneous_alerts_are_grouped_and_printed_at_once() {
 
     // A notification holds at most 50 alerts, so the 60 alerts need two notifications. Both are sent by WhatsApp and by
     // e-mail.
-    assert_eq!(counts, [50, 50, 10, 10]);
+    assert_eq!(counts, [50, 10, 50, 10]);
     assert_eq!(
         harness.take_statuses("deliveries/c1/email"),
         ["queued", "queued"],
@@ -585,7 +569,7 @@ fn a_new_absence_rule_counts_from_the_last_sample() {
             .collect::<Vec<_>>()
     };
     let rules = format!("{general}{ABSENCE_RULE}");
-    harness.engine.replace_rules(parse_rules(&rules));
+    harness.engine.replace_rules(parse_rules(&rules), NOW_MS);
     assert_eq!(
         firing(&mut harness, NOW_MS + 500),
         [0.0; 0],
@@ -635,7 +619,7 @@ fn the_alert_of_a_removed_rule_ends_without_a_notification() {
             .start(NOW_MS);
             harness.take_requests();
         } else {
-            harness.engine.replace_rules(parse_rules(&renamed));
+            harness.engine.replace_rules(parse_rules(&renamed), NOW_MS);
         }
 
         harness.engine.set_receiving_since(Some(NOW_MS));
@@ -722,7 +706,6 @@ fn a_reminder_is_merged_into_a_pending_notification() {
     }
     assert_eq!(take_kinds(&mut harness), [ChangeKind::Fired]);
 
-    harness.engine.on_tick(NOW_MS + 6_000);
     harness.sample_at(CPU, NOW_MS + 7_000, 10.0);
     harness.engine.commit(NOW_MS + 12_000);
     assert_eq!(take_kinds(&mut harness), [ChangeKind::Resolved]);
@@ -771,12 +754,9 @@ fn an_unsent_notification_is_updated_after_a_restart() {
     harness.assert_sent(0, "the message waits for further alerts");
 
     let later_ms = NOW_MS + 20_000;
-    let mut harness = EngineSetup {
-        group_wait_ms: 0,
-        ..harness.stop()
-    }
-    .start(later_ms);
+    let mut harness = harness.stop().standby(later_ms);
     harness.engine.await_backlog();
+    harness.engine.activate(later_ms);
     harness.engine.commit(later_ms);
     harness.assert_sent(0, "the backlog is read first");
 
@@ -790,22 +770,15 @@ fn an_unsent_notification_is_updated_after_a_restart() {
 
     let expect = (
         "hot".to_owned(),
-        "db: CPU use is 95.0 %, limit > 80".to_owned(),
+        "db: CPU use is 95.0 %, limit > 80, for 20s".to_owned(),
     );
     assert_eq!(emailed_texts(&requests), [expect]);
 
-    // After this restart, the consumer does not know whether its notifications were sent. So they are resent unchanged,
-    // and later changes get notifications of their own.
-    let mut harness = harness.stop().start(later_ms);
-    assert!(
-        harness
-            .take_requests()
-            .iter()
-            .all(|request| request.maybe_sent)
-    );
-
+    // After this restart, it is not known whether the notifications were sent. So the resolution is sent in any case.
+    let mut harness = harness.stop().standby(later_ms);
+    harness.engine.activate(later_ms);
     harness.feed_at(DB, later_ms, 5.0);
-    harness.engine.set_backlog(&[]);
+    harness.engine.commit(later_ms + 5_000);
     let expect = (
         "hot".to_owned(),
         "db: CPU use is back at 5.0 %, limit > 80, after 20s".to_owned(),

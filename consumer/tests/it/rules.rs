@@ -10,8 +10,7 @@ use aklight_rules::backtest::Backtest;
 use aklight_rules::sample::Sample;
 use aklight_rules::state_machine::{AlertInstanceState, AlertPhase, RuleInput, on_sample, on_tick};
 use aklight_rules::{
-    ChangeKind, Condition, DEFAULTS, NotifyScope, Rule, RuleSet, StateChange, defaults, file,
-    prometheus_file,
+    ChangeKind, Condition, DEFAULTS, Rule, RuleSet, StateChange, defaults, file, prometheus_file,
 };
 use proptest::prelude::*;
 
@@ -110,13 +109,8 @@ fn describe(change: Option<StateChange>) -> String {
     let Some(change) = change else {
         return String::new();
     };
-    let kind = format!("{:?}", change.kind).to_lowercase();
-    let scope = match change.scope {
-        NotifyScope::AllChannels => "all",
-        NotifyScope::ConsoleOnly => "console",
-        NotifyScope::AllButConsole => "remote",
-    };
-    format!("{kind}, {scope}")
+    let late = if change.late { ", late" } else { "" };
+    format!("{:?}{late}", change.kind).to_lowercase()
 }
 
 const CPU: &str = "fire = \"> 80\"\nclear = \"< 70\"\nfor = \"5s\"";
@@ -126,13 +120,13 @@ fn a_rule_fires_after_for_and_resolves_at_the_clear_threshold() {
     run_script(
         CPU,
         "0s | 50 |
-         1s | 81 | pending, console
+         1s | 81 | pending
          3s | 85 |
          5s | 99 |
-         6s | 82 | fired, all
+         6s | 82 | fired
          7s | 99 |
          8s | 75 |
-         9s | 69 | resolved, all
+         9s | 69 | resolved
         10s | 69 |",
     );
 }
@@ -141,20 +135,17 @@ fn a_rule_fires_after_for_and_resolves_at_the_clear_threshold() {
 fn a_short_peak_is_cancelled_and_the_next_one_restarts_for() {
     run_script(
         CPU,
-        "0s | 81 | pending, console
-         4s | 80 | cancelled, console
-         5s | 81 | pending, console
+        "0s | 81 | pending
+         4s | 80 | cancelled
+         5s | 81 | pending
          9s | 81 |
-        10s | 81 | fired, all",
+        10s | 81 | fired",
     );
 }
 
 #[test]
 fn without_for_and_clear_a_rule_fires_and_resolves_at_once() {
-    run_script(
-        "fire = \">= 80\"",
-        "0s | 80 | fired, all\n1s | 79.9 | resolved, all",
-    );
+    run_script("fire = \">= 80\"", "0s | 80 | fired\n1s | 79.9 | resolved");
 }
 
 #[test]
@@ -169,8 +160,8 @@ fn an_average_fires_despite_dips() {
             100
         };
         let expected = match second {
-            60 => "fired, all",
-            130 => "resolved, all",
+            60 => "fired",
+            130 => "resolved",
             _ => "",
         };
         script += &format!("{second}s | {value} | {expected}\n");
@@ -216,64 +207,20 @@ fn an_hourly_failure_does_not_notify_every_hour() {
 fn a_gap_between_samples_restarts_for() {
     run_script(
         CPU,
-        "0s     | 81 | pending, console
+        "0s     | 81 | pending
          1m 1s  | 81 |
          1m 5s  | 81 |
-         1m 6s  | 81 | fired, all",
+         1m 6s  | 81 | fired",
     );
 }
 
 #[test]
-fn reminders_repeat_while_samples_are_fresh() {
-    run_script(
-        "fire = \"> 80\"\nrepeat = \"1m\"",
-        "0s     | 81   | fired, all
-         59s    | 82   |
-         59s    | tick |
-         1m     | tick | reminder, all
-         1m 1s  | tick |
-         2m     | tick | reminder, all
-         3m     | tick |
-         3m 1s  | 83   |
-         3m 2s  | tick | reminder, all
-         3m 3s  | 10   | resolved, all
-         9m     | tick |",
-    );
-}
-
-#[test]
-fn a_late_sample_changes_the_state_without_a_notification() {
+fn a_late_sample_changes_the_state_and_is_marked() {
     run_script(
         "fire = \"> 80\"",
-        "0s    | late 81 @3m    | fired, console
+        "0s    | late 81 @3m    | fired, late
          1s    | late 82 @5s    |
-         2s    | late 10 @2s    | resolved, console",
-    );
-}
-
-#[test]
-fn the_first_timely_sample_sends_the_missed_notification() {
-    run_script(
-        "fire = \"> 80\"",
-        "0s     | late 81 @3m | fired, console
-         1s     | 82          | fired, remote
-         2s     | 82          |
-         10m    | late 10 @5s | resolved, console
-         10m 1s | 10          | resolved, remote
-         10m 2s | 10          |",
-    );
-}
-
-/// An alert ends and fires again before users are notified of its resolution. They get no second "firing" notification,
-/// because the last notification that they got already indicates that the alert fires.
-#[test]
-fn firing_again_before_the_resolution_is_sent_does_not_notify() {
-    run_script(
-        "fire = \"> 80\"",
-        "0s | 81          | fired, all
-         1s | late 10 @0s | resolved, console
-         2s | 81          | fired, console
-         3s | 10          | resolved, all",
+         2s    | late 10 @2s    | resolved, late",
     );
 }
 
@@ -284,7 +231,7 @@ fn an_out_of_order_sample_is_ignored() {
         "10s | 50          |
          11s | 90 @3s      |
          12s | late 90 @1h |
-         13s | 90          | fired, all",
+         13s | 90          | fired",
     );
 }
 
@@ -294,10 +241,10 @@ fn source_clock_skew_does_not_delay_an_alert() {
     for skew in ["3m", "1day", "2years", "-3m", "-1day", "-2years"] {
         let script = format!(
             "0s  | 50 @{skew} |
-             1s  | 90 @{skew} | pending, console
+             1s  | 90 @{skew} | pending
              5s  | 90 @{skew} |
-             6s  | 90 @{skew} | fired, all
-             7s  | 50 @{skew} | resolved, all"
+             6s  | 90 @{skew} | fired
+             7s  | 50 @{skew} | resolved"
         );
         run_script(CPU, &script);
     }
@@ -305,9 +252,9 @@ fn source_clock_skew_does_not_delay_an_alert() {
 
 #[test]
 fn a_frozen_source_clock_does_not_delay_an_alert() {
-    let script = "1s | 90 @0s  | pending, console
+    let script = "1s | 90 @0s  | pending
                   5s | 90 @4s  |
-                  6s | 90 @5s  | fired, all";
+                  6s | 90 @5s  | fired";
     run_script(CPU, script);
 }
 
@@ -323,21 +270,21 @@ fn source_clock_jumps_do_not_affect_durations() {
     ] {
         let script = format!(
             "0s  | 50 @{one}   |
-             1s  | 90 @{one}   | pending, console
+             1s  | 90 @{one}   | pending
              4s  | 90 @{one}   |
              5s  | 90 @{other} |
-             6s  | 90 @{other} | fired, all
+             6s  | 90 @{other} | fired
              7s  | 90 @{other} |
-             8s  | 50 @{one}   | resolved, all"
+             8s  | 50 @{one}   | resolved"
         );
         run_script(CPU, &script);
 
         let script = format!(
             "0s     | 0 @{one}   |
-             1m     | 3 @{one}   | fired, all
+             1m     | 3 @{one}   | fired
              2m     | 3 @{other} |
              10m59s | 3 @{other} |
-             11m    | 3 @{other} | resolved, all"
+             11m    | 3 @{other} | resolved"
         );
         run_script("fire = \"> 2\"\nincrease = \"10m\"", &script);
     }
@@ -352,17 +299,17 @@ fn jitter_of_infrequent_samples_is_not_a_gap() {
         60_000,
         CPU,
         "0s        | 50 |
-         1m        | 90 | pending, console
-         2m 5ms    | 90 | fired, all
+         1m        | 90 | pending
+         2m 5ms    | 90 | fired
          3m 3ms    | 90 |
-         4m 9ms    | 50 | resolved, all",
+         4m 9ms    | 50 | resolved",
     );
     run_script_with_interval(
         300_000,
         "fire = \"> 80\"\nclear_for = \"1m\"",
-        "0s     | 90 | fired, all
+        "0s     | 90 | fired
          5m 1ms | 50 |
-         10m    | 50 | resolved, all",
+         10m    | 50 | resolved",
     );
 }
 
@@ -377,7 +324,7 @@ fn absence_is_counted_in_intervals_of_the_source() {
         let script = format!(
             "0s | 1 |
              {}ms | tick |
-             {fires_after} | tick | fired, all",
+             {fires_after} | tick | fired",
             ms(fires_after) - 1
         );
         run_script_with_interval(interval_ms, &format!("absent = \"{absent}\""), &script);
@@ -389,13 +336,13 @@ fn a_text_rule_fires_and_resolves_only_after_clear_for() {
     run_script(
         "field = \"health\"\nfire = \"== unhealthy\"\nfor = \"10s\"\nclear_for = \"1m\"",
         "0s    | starting  |
-         1s    | unhealthy | pending, console
-         11s   | unhealthy | fired, all
+         1s    | unhealthy | pending
+         11s   | unhealthy | fired
          20s   | healthy   |
          40s   | unhealthy |
          60s   | healthy   |
          1m55s | healthy   |
-         2m    | healthy   | resolved, all",
+         2m    | healthy   | resolved",
     );
 }
 
@@ -449,11 +396,11 @@ fn a_flapping_container_fires_once() {
 fn a_gap_between_samples_restarts_clear_for() {
     run_script(
         "fire = \"> 80\"\nclear_for = \"1m\"",
-        "0s    | 81 | fired, all
+        "0s    | 81 | fired
          10s   | 10 |
          3m    | 10 |
          3m59s | 10 |
-         4m    | 10 | resolved, all",
+         4m    | 10 | resolved",
     );
 }
 
@@ -465,67 +412,28 @@ fn an_increase_fires_and_a_counter_reset_is_a_new_baseline() {
          1m     | 8 |
          2m     | 9 |
          3m     | 0 |
-         4m     | 1 | fired, all
+         4m     | 1 | fired
          5m     | 1 |
          10m59s | 1 |
-         11m    | 1 | resolved, all
-         11m1s  | 2 | fired, all",
+         11m    | 1 | resolved
+         11m1s  | 2 | fired",
     );
-}
-
-/// An alert fires while it is muted. Users get no reminder, because they were never notified of the alert. Instead,
-/// they get the first notification about the alert when the mute ends.
-#[test]
-fn no_reminder_is_sent_before_the_firing_notification() {
-    let rule = rule("fire = \"> 80\"\nrepeat = \"1m\"");
-    let mut state = AlertInstanceState::default();
-    evaluate_number(&rule, &mut state, 90.0, START_MS);
-    state.firing_notified = false;
-    let now_ms = START_MS + 60_000;
-    assert_eq!(
-        describe(tick(&rule, &mut state, now_ms)),
-        "reminder, console"
-    );
-    assert_eq!(
-        describe(evaluate_number(&rule, &mut state, 90.0, now_ms)),
-        "fired, remote"
-    );
-}
-
-#[test]
-fn a_suppressed_absence_alert_is_sent_when_allowed() {
-    let rule = rule("absent = \"30s\"");
-    let mut state = AlertInstanceState {
-        last_seen_ms: START_MS,
-        ..AlertInstanceState::default()
-    };
-    assert_eq!(
-        describe(tick(&rule, &mut state, START_MS + 30_000)),
-        "fired, all"
-    );
-
-    state.firing_notified = false;
-    assert_eq!(
-        describe(tick(&rule, &mut state, START_MS + 31_000)),
-        "fired, remote"
-    );
-    assert_eq!(tick(&rule, &mut state, START_MS + 32_000), None);
 }
 
 #[test]
 fn absence_fires_by_the_consumer_clock_and_the_next_sample_resolves_it() {
     run_script(
-        "absent = \"30s\"\nrepeat = \"1m\"",
+        "absent = \"30s\"",
         "0s     | 1    |
          29s    | tick |
          29s    | 1    |
          58s    | tick |
-         59s    | tick | fired, all
+         59s    | tick | fired
          1m 30s | tick |
-         1m 59s | tick | reminder, all
-         2m     | 1    | resolved, all
+         1m 59s | tick | 
+         2m     | 1    | resolved
          2m 29s | tick |
-         2m 30s | tick | fired, all",
+         2m 30s | tick | fired",
     );
 }
 
@@ -589,10 +497,10 @@ proptest! {
         }
     }
 
-    /// Users are never notified twice in a row that an alert fires, or twice in a row that it is resolved. This holds
+    /// An alert never fires twice in a row, or resolves twice in a row. This holds
     /// even if samples are late or if the source host's clock is changed repeatedly.
     #[test]
-    fn firing_and_resolved_notifications_alternate(
+    fn firing_and_resolving_alternate(
         samples in prop::collection::vec(
             (0.0..160.0_f64, 0..2000_u64, 0..240_000_u64, any::<bool>()),
             1..200,
@@ -606,8 +514,7 @@ proptest! {
             now_ms += step;
             let fields = format!("\"value\":{value},\"late\":{late}");
             let change = evaluate(&rule, &mut state, now_ms - age, &fields, now_ms);
-            if let Some(StateChange { kind, scope: NotifyScope::AllChannels | NotifyScope::AllButConsole, late, .. }) = change {
-                prop_assert!(!late);
+            if let Some(StateChange { kind, .. }) = change {
                 prop_assert!(kind != last_kind);
                 last_kind = kind;
             }

@@ -97,7 +97,11 @@ async fn an_untrusted_mail_server_gets_no_mail_and_the_error_has_a_hint() {
         consumer
             .until_line("the mail server presents an untrusted certificate")
             .await;
-        assert_eq!(consumer.count("SSL_CERT_FILE"), 1, "{:?}", consumer.lines());
+        assert!(
+            consumer.count("SSL_CERT_FILE") > 0,
+            "{:?}",
+            consumer.lines()
+        );
 
         // An alert that no channel can deliver is printed on the console.
         consumer.until_line(FIRED).await;
@@ -135,14 +139,14 @@ async fn a_password_is_sent_only_after_starttls_unless_the_user_allows_otherwise
         );
         let (_dir, _broker, consumer) = start_with_alert(&certificate.pem, &smtp_env(&url)).await;
         until(&url, || {
-            !server.mails().is_empty() || consumer.count("alerts.dead") > 0
+            !server.mails().is_empty() || consumer.count("keeps trying") > 0
         })
         .await;
         match error {
             None => assert!(server.mails().concat().starts_with("AUTH PLAIN"), "{url}"),
             Some(advice) => {
                 assert!(server.mails().is_empty(), "{url}");
-                assert_eq!(consumer.count(advice), 1, "{:?}", consumer.lines());
+                assert!(consumer.count(advice) > 0, "{:?}", consumer.lines());
             }
         }
         assert!(consumer.count("s3cret") == 0 && !consumer.log().contains("s3cret"));

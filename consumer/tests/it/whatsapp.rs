@@ -2,9 +2,6 @@
 
 use std::time::{Duration, Instant};
 
-use aklight_common::clock::SystemClock;
-use aklight_consumer::alerts::DeadLetterFile;
-use aklight_consumer::manual_send::resend;
 use aklight_notify::sender::DeliveryEvent;
 use aklight_notify::{ChannelArgs, Destination, PendingNotification, RetryPolicy};
 use aklight_rules::alert::Alert;
@@ -13,8 +10,8 @@ use wiremock::matchers::{method, path, path_regex, query_param};
 use wiremock::{Mock, MockServer, Request, ResponseTemplate};
 
 use crate::support::sender::{
-    LONG_TIMEOUT, build_notifiers, dead_letter, failure_reason, fast_policy, respond_first,
-    send_all, timeout_policy,
+    LONG_TIMEOUT, build_notifiers, failure_reason, fast_policy, respond_first, send_all,
+    timeout_policy,
 };
 use crate::support::twilio::{MESSAGES, form};
 
@@ -487,55 +484,4 @@ async fn the_rate_limit_delays_messages_after_the_burst() {
         "{:?}",
         started.elapsed()
     );
-}
-
-#[tokio::test]
-async fn dead_letters_are_resent_and_kept_if_they_fail_again() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let dead_letter_file = DeadLetterFile::new(dir.path());
-    for id in [1, 2] {
-        dead_letter_file
-            .append(&dead_letter(new_notification(id)))
-            .expect("kept");
-    }
-
-    let server = twilio(vec![accepted(), refused(400, 21211)]).await;
-    let dead_letters = dead_letter_file.take().expect("taken");
-    let clock = SystemClock::shared();
-    let notifiers = build_notifiers(&settings(&server.uri(), None), &test_policy());
-    let failed = resend(
-        &dead_letters,
-        &notifiers,
-        test_policy(),
-        &dead_letter_file,
-        clock.clone(),
-    )
-    .await;
-    assert_eq!(failed.expect("kept"), 1);
-
-    dead_letter_file.remove_taken().expect("removed");
-    // Twilio refused the second message again, so that message was kept as a dead letter with the
-    // new reason. This time Twilio accepts it.
-    let dead_letters = dead_letter_file.take().expect("taken");
-    assert_eq!(dead_letters.len(), 1);
-    assert_eq!(dead_letters[0].notification.id, 2);
-    assert!(
-        dead_letters[0].reason.contains("21211"),
-        "{}",
-        dead_letters[0].reason
-    );
-
-    let failed = resend(
-        &dead_letters,
-        &notifiers,
-        test_policy(),
-        &dead_letter_file,
-        clock,
-    )
-    .await;
-    assert_eq!(failed.expect("sent"), 0);
-
-    dead_letter_file.remove_taken().expect("removed");
-    assert_eq!(dead_letter_file.take().expect("taken"), []);
-    assert_eq!(posts(&server).await.len(), 3);
 }

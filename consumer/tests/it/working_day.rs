@@ -168,9 +168,8 @@ fn a_working_day_notifies_only_of_actionable_problems() {
             "01:30 fired container-failed crashing/state",
             "14:46 fired container-memory leaky/memory",
             "15:00 fired container-failed leaky/state",
+            "15:00 resolved container-memory leaky/memory",
             "15:12 resolved container-failed leaky/state",
-            // The resolution of this alert was inhibited while the container counted as failed.
-            "15:12 resolved container-memory leaky/memory",
             "15:28 fired disk-full disk/fs/%2Fdata",
             "18:00 resolved disk-full disk/fs/%2Fdata",
             "19:38 fired container-memory leaky/memory",

@@ -37,6 +37,10 @@ pub const LOGINS_PER_MINUTE: NonZeroU32 = NonZeroU32::new(10).expect("not zero")
 /// The limit on password attempts from one address is this many times that for one name. Users may share an address.
 const USERS_PER_ADDRESS: NonZeroU32 = NonZeroU32::new(3).expect("not zero");
 
+/// The limit on the pings of one kind for one heartbeat. They are kept among the alerts, whose history they would
+/// otherwise displace.
+const PINGS_PER_MINUTE: NonZeroU32 = NonZeroU32::new(20).expect("not zero");
+
 /// The settings of an [`Authenticator`].
 #[derive(Debug, Clone)]
 pub struct AuthConfig {
@@ -131,6 +135,7 @@ pub struct Authenticator {
     allows_anonymous: bool,
     logins_per_name: KeyedRateLimiter<String>,
     logins_per_address: KeyedRateLimiter<IpAddr>,
+    pings: KeyedRateLimiter<String>,
 }
 
 impl Authenticator {
@@ -155,6 +160,7 @@ impl Authenticator {
             settings_secret_file,
             logins_per_name: KeyedRateLimiter::new(Quota::per_minute(logins_per_minute), &clock),
             logins_per_address: KeyedRateLimiter::new(Quota::per_minute(per_address), &clock),
+            pings: KeyedRateLimiter::new(Quota::per_minute(PINGS_PER_MINUTE), &clock),
             state: Arc::new(AuthState {
                 snapshot,
                 has_secret,
@@ -298,6 +304,21 @@ impl Authenticator {
             identity: Some(Arc::new(identity)),
             ..self.broker_principal()
         }))
+    }
+
+    /// Counts a ping with a valid token. `key` names the heartbeat and the kind of the ping.
+    ///
+    /// # Errors
+    /// `RateLimited` if there are too many.
+    pub fn admit_ping(&self, key: &String) -> Result<(), AuthError> {
+        self.pings
+            .try_acquire(key)
+            .map_err(|retry_after| AuthError::RateLimited {
+                text: format!(
+                    "a heartbeat accepts {PINGS_PER_MINUTE} such pings a minute: send fewer"
+                ),
+                retry_after,
+            })
     }
 
     /// Returns a principal with all permissions, with which the broker collects its own metrics. It must never act for
@@ -596,7 +617,8 @@ fn check_session_secret(
 }
 
 /// Compares two secrets in constant time.
-fn is_same_secret(one: &str, other: &str) -> bool {
+#[must_use]
+pub fn is_same_secret(one: &str, other: &str) -> bool {
     verify_slices_are_equal(one.as_bytes(), other.as_bytes()).is_ok()
 }
 

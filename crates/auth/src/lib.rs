@@ -48,7 +48,7 @@ pub use admin::{AccountEdit, NewSession};
 pub use audit::{AUDIT_TOPIC, AuditEntry};
 pub use authenticator::{
     AuthConfig, AuthRequest, Authenticator, Credential, LOGINS_PER_MINUTE, RedeemedJoinToken,
-    RedeemedLoginLink,
+    RedeemedLoginLink, is_same_secret,
 };
 pub use built_in_keys::BUILT_IN_KEYS;
 pub use ca::IssuedCertificate;
@@ -60,7 +60,7 @@ pub use principal::Principal;
 pub use quota::SharedResource;
 pub use rate_limit::{ConnectionGuard, network};
 pub use restored_access::RestoredAccess;
-pub use secret::{ClusterSecrets, SECRET_FILE, SHORT_SECRET_CHARS, SecretError};
+pub use secret::{ClusterSecrets, SECRET_FILE, SHORT_SECRET_CHARS, SecretError, random_id};
 pub use sigv4::{RequestSignature, SIGV4_SCHEME, SignedRequest};
 pub use token::{ACCESS_SECONDS, LINK_SECONDS, SESSION_SECONDS};
 pub use topic_writers::TopicWriters;

@@ -243,7 +243,8 @@ pub(crate) fn random_bytes<const N: usize>() -> [u8; N] {
 }
 
 /// Returns an unguessable, unique id.
-pub(crate) fn random_id() -> String {
+#[must_use]
+pub fn random_id() -> String {
     URL_SAFE_NO_PAD.encode(random_bytes::<15>())
 }
 

@@ -120,6 +120,18 @@ impl ConsumerInfo {
         self.status.channels.iter().map(String::as_str)
     }
 
+    /// Returns a line for each channel that fails, if the consumer is active.
+    pub fn channel_errors(&self) -> impl Iterator<Item = String> {
+        let errors: &[_] = if self.is_active {
+            &self.status.channel_errors
+        } else {
+            &[]
+        };
+        errors
+            .iter()
+            .map(|error| printable(format!("The channel {} fails: {error}", error.channel)))
+    }
+
     /// Returns the consumer's mutes (silences, in Alertmanager). Each has a rule, topics, an end time, a user and a
     /// reason.
     pub fn mutes(&self) -> impl Iterator<Item = &MuteStatus> {
@@ -127,17 +139,34 @@ impl ConsumerInfo {
     }
 }
 
-/// Formats a mute as one line: its end, the user, the rule, the topics and the reason.
+/// Says when a mute is in effect, as in `until 2027-01-01T00:00:00.000Z`.
+pub fn format_mute_times(mute: &MuteStatus) -> String {
+    let schedule = mute.scope.schedule.as_ref().map(|schedule| {
+        let zone = schedule.zone.as_deref().unwrap_or("UTC");
+        format!("for {} at '{}' ({zone})", schedule.duration, schedule.cron)
+    });
+    let from = mute
+        .scope
+        .from
+        .map(|ms| format!("from {}", format_time(ms)));
+    let until = mute.until.map(|ms| format!("until {}", format_time(ms)));
+    Vec::from_iter([schedule, from, until].into_iter().flatten()).join(" ")
+}
+
+/// Formats a mute as one line: its times, the user, the rule, the topics and the reason.
 pub fn format_mute(mute: &MuteStatus) -> String {
     let rule = if mute.rule == ALL_RULES {
         "every rule"
     } else {
         &mute.rule
     };
-    let until = mute.until.map(format_time).unwrap_or_default();
-    let mut text = format!(
-        "Muted until {until} by {}: {rule} for {}",
-        mute.by, mute.r#match
+    let times = format_mute_times(mute);
+    let mut text = format!("Muted {times} by {}: {rule} for {}", mute.by, mute.r#match);
+    text.extend(
+        mute.scope
+            .selector
+            .iter()
+            .map(|selector| format!(" with {selector}")),
     );
     if !mute.reason.is_empty() {
         text += &format!(" ({})", mute.reason);

@@ -10,7 +10,7 @@ mod test_notification;
 use std::collections::BTreeSet;
 use std::process::ExitCode;
 
-use actions::{ActionArgs, MuteArgs};
+use actions::{ActionArgs, MuteArgs, RetryArgs, UnmuteArgs};
 use aklight_app::format::{format_time, format_value};
 use aklight_cli_support::connect::{BrokerListArgs, block_on};
 use aklight_cli_support::consumer_status::{ConsumerInfo, fetch_consumers, format_mute};
@@ -18,7 +18,6 @@ use aklight_cli_support::output::{Format, Output, OutputArgs, printable};
 use aklight_client::Message;
 use aklight_common::clock::{Clock as _, SystemClock};
 use aklight_common::{Pattern, Topic};
-use aklight_consumer::RetryArgs;
 use aklight_protocol::api::Severity;
 use aklight_protocol::monitoring::{
     AlertRecord, AlertState, DeliveryRecord, DeliveryStatus, MonitoringTopic, NO_CONSUMER_MESSAGE,
@@ -26,7 +25,7 @@ use aklight_protocol::monitoring::{
 };
 use aklight_rules::removed_hosts::RemovedHosts;
 use clap::{Args, Subcommand};
-use serde_json::{Value, json};
+use serde_json::Value;
 use test_notification::SendTestArgs;
 
 #[derive(Debug, Args)]
@@ -46,16 +45,11 @@ enum AlertsCommand {
     /// Suppress notifications for a while; alerts that are still firing at the end are sent then
     Mute(MuteArgs),
     /// End a mute
-    Unmute(ActionArgs),
+    Unmute(UnmuteArgs),
     /// Show whether notifications were delivered
     Deliveries(DeliveriesArgs),
-    /// Resend notifications that could not be delivered
-    Retry {
-        #[command(flatten)]
-        retry: Box<RetryArgs>,
-        #[command(flatten)]
-        output: OutputArgs,
-    },
+    /// Send what has not arrived now, without waiting for the next attempt
+    Retry(RetryArgs),
 }
 
 #[derive(Debug, Args)]
@@ -88,20 +82,7 @@ pub fn run(args: &AlertsArgs) -> anyhow::Result<ExitCode> {
         AlertsCommand::Unmute(args) => actions::unmute(args)?,
         AlertsCommand::Test(args) => return test_notification::run(args),
         AlertsCommand::Deliveries(args) => block_on(list_deliveries(args))?,
-        AlertsCommand::Retry { retry, output } => {
-            let aklight_consumer::RetryCounts { sent, kept } =
-                aklight_consumer::alerts_retry(retry)?;
-            let text = match sent + kept {
-                0 => format!("no dead letters to send in {}", retry.offsets_dir.display()),
-                _ => format!("{sent} sent, {kept} kept"),
-            };
-            output.print(&json!({ "sent": sent, "kept": kept }), &text)?;
-            return Ok(if kept == 0 {
-                ExitCode::SUCCESS
-            } else {
-                ExitCode::FAILURE
-            });
-        }
+        AlertsCommand::Retry(args) => block_on(actions::retry(args))?,
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -169,6 +150,9 @@ fn show_consumers(output: &mut Output, consumers: &[ConsumerInfo]) -> anyhow::Re
     }
     for consumer in consumers {
         output.line(&consumer.describe())?;
+        for error in consumer.channel_errors() {
+            output.line(&error)?;
+        }
     }
 
     let mutes: BTreeSet<_> = consumers
@@ -193,6 +177,12 @@ fn handling_status(alert: &AlertRecord, consumers: &[ConsumerInfo], now_ms: u64)
         && until > now_ms
     {
         notes.push(format!("muted until {}", format_time(until)));
+    }
+    if let Some(rule) = &alert.inhibited_by {
+        notes.push(format!("inhibited by {rule}"));
+    }
+    if alert.no_data {
+        notes.push("no data".to_owned());
     }
     if consumers
         .iter()
@@ -230,14 +220,11 @@ async fn list_deliveries(args: &DeliveriesArgs) -> anyhow::Result<()> {
 }
 
 fn delivery_row(Stored { topic, record, .. }: &Stored<DeliveryRecord>) -> Vec<String> {
-    let (consumer, channel) = match MonitoringTopic::parse(topic.as_str()) {
-        Some(MonitoringTopic::Delivery { consumer, channel }) => (consumer, channel),
-        _ => ("", ""),
-    };
+    let consumer = MonitoringTopic::parse(topic.as_str()).and_then(MonitoringTopic::source);
     vec![
         record.ts.map(format_time).unwrap_or_default(),
-        consumer.to_owned(),
-        channel.to_owned(),
+        consumer.unwrap_or_default().to_owned(),
+        printable(&record.channel),
         printable(record.to.as_deref().unwrap_or_default()),
         printable(&record.id),
         record.status.map_or("", DeliveryStatus::as_str).to_owned(),

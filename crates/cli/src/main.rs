@@ -101,6 +101,9 @@ enum Command {
     /// List and add the Prometheus exporters that are scraped
     #[command(alias = "target")]
     Targets(settings::targets::TargetsArgs),
+    /// List and add checks of URLs, ports and certificates, and heartbeats of jobs
+    #[command(alias = "check")]
+    Checks(settings::checks::ChecksArgs),
     /// Remove a decommissioned host or consumer from all views, and end its alerts
     Forget(forget::ForgetArgs),
     /// List, describe, create and delete topics
@@ -266,6 +269,7 @@ fn run(command: Command, log: &LogArgs) -> anyhow::Result<ExitCode> {
         Command::Query(args) => block_on(query::run(&args))?,
         Command::Channels(args) => block_on(settings::channels::run(args))?,
         Command::Targets(args) => block_on(settings::targets::run(args))?,
+        Command::Checks(args) => block_on(settings::checks::run(args))?,
         Command::Retention(args) => block_on(settings::retention::run(&args))?,
         Command::Context(args) => context::run(&args)?,
         Command::Fetch(args) => fetch::run(&args)?,

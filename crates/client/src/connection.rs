@@ -14,7 +14,7 @@ use aklight_common::limits::FETCH_RECORDS_MAX;
 use aklight_common::record::RecordAttributesBuf;
 use aklight_common::topic::check_topic;
 use aklight_common::{Offset, PartitionId, Pattern, Topic, boxed};
-use aklight_protocol::api::SettingView;
+use aklight_protocol::api::{CheckStatus, SettingView};
 use aklight_protocol::wire::{
     Command, ErrorCode, Line, LineDecoder, ProduceOptions, Reply, WireError,
 };
@@ -159,17 +159,29 @@ impl Client {
     }
 
     /// Returns the stored settings that a consumer or a producer applies, with their secrets. `scope` is `channels`,
-    /// `rules`, or `targets/HOST`.
+    /// `rules`, `targets/HOST` or `checks/HOST`.
     #[doc(hidden)]
     pub async fn settings(&mut self, scope: &str) -> Result<Vec<SettingView>, ClientError> {
-        let mut settings = Vec::new();
+        self.request_json_rows(&Command::Settings { scope }).await
+    }
+
+    /// Returns the states of all checks.
+    #[doc(hidden)]
+    pub async fn checks(&mut self) -> Result<Vec<CheckStatus>, ClientError> {
+        self.request_json_rows(&Command::Checks).await
+    }
+
+    async fn request_json_rows<T: serde::de::DeserializeOwned + Send>(
+        &mut self,
+        command: &Command<'_>,
+    ) -> Result<Vec<T>, ClientError> {
+        let mut rows = Vec::new();
         let mut visit = |_: &str, _, payload: &[u8]| {
-            settings.push(serde_json::from_slice(payload).ok()?);
+            rows.push(serde_json::from_slice(payload).ok()?);
             Some(())
         };
-        self.request_rows(&Command::Settings { scope }, &mut visit)
-            .await?;
-        Ok(settings)
+        self.request_rows(command, &mut visit).await?;
+        Ok(rows)
     }
 
     async fn handshake(&mut self, auth: Vec<u8>) -> Result<(), ClientError> {

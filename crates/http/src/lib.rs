@@ -29,6 +29,7 @@ mod assets;
 mod auth;
 mod auth_layer;
 mod body;
+mod checks;
 mod cluster;
 mod config;
 mod credential;

@@ -33,8 +33,8 @@ use super::problem::Problem;
 use super::prometheus::{labels, query, rules};
 use super::settings::{channel_test, preview};
 use super::{
-    SharedState, agents, assets, auth, cluster, diagnostics, health, jobs, metrics, settings, sqs,
-    streams,
+    SharedState, agents, assets, auth, checks, cluster, diagnostics, health, jobs, metrics,
+    settings, sqs, streams,
 };
 
 /// One route of the HTTP interface.
@@ -93,7 +93,7 @@ pub fn routes() -> Vec<Route> {
 /// Returns the routes of stored settings. The store checks the permissions for each kind.
 fn settings_routes() -> Vec<Route> {
     use RequestClass::{Interactive, Promql};
-    use RoutePolicy::{AllTopics, AnyPermission, AnyTopic};
+    use RoutePolicy::{AllTopics, AnyPermission, AnyTopic, Public};
 
     let editor = AnyPermission(&[Admin, Write]);
     vec![
@@ -112,6 +112,10 @@ fn settings_routes() -> Vec<Route> {
         )
         .with_class(Interactive),
         post!("/api/alerts/preview", AnyTopic(Read), preview::handler).with_class(Promql),
+        get!("/api/checks", AllTopics(Read, "#"), checks::list).with_class(Interactive),
+        // The token in the path is the credential, and the handler checks it.
+        get!("/ping/{*token}", Public, checks::ping),
+        post!("/ping/{*token}", Public, checks::ping_with_body),
     ]
 }
 

@@ -492,6 +492,19 @@ impl CommandHandler {
                 ))
                 .await?;
             }
+            Command::Checks => {
+                let checks = self.store.checks().await?;
+                let ms = self.store.now_ms();
+                for check in &checks {
+                    let name = check.name.as_bytes().into();
+                    let payload = serde_json::to_vec(check).unwrap_or_default().into();
+                    self.out.push(&Reply::Row { name, ms, payload });
+                }
+                self.out.push(&Reply::End {
+                    count: checks.len() as u64,
+                    next: None,
+                });
+            }
             Command::Settings { scope } => {
                 let settings = self.store.settings().list_to_apply(scope).await?;
                 for setting in &settings {

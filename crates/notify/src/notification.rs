@@ -1,13 +1,12 @@
-//! A notification that waits for its delivery, and its destination. The consumer's state file holds these types.
+//! A notification that waits for its delivery, and its destination. The watchdog's file holds these types.
 
 use aklight_app::format::format_time;
 use aklight_rules::Channel;
 use aklight_rules::alert::Alert;
 use serde::{Deserialize, Serialize};
 
-/// The maximum number of pending notifications of one channel. Further ones become dead letters, because nobody would
-/// read that many. Each channel is counted separately, so that an unreachable channel cannot use up the capacity of the
-/// others.
+/// The maximum number of pending notifications of one channel. Further alerts wait in the notification log. Each
+/// channel is counted separately, so that an unreachable channel cannot use up the capacity of the others.
 pub const NOTIFICATIONS_MAX: usize = 256;
 
 /// The maximum number of alerts in one notification. The limit keeps a notification short enough to read on a phone.
@@ -78,23 +77,12 @@ pub struct PendingNotification {
     /// The other alerts in the same notification.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub other_alerts: Vec<Alert>,
-    /// The earliest time at which the notification is sent, in Unix milliseconds. Until then more alerts may be added.
-    pub due_ms: u64,
-    /// Whether the notification is certainly unsent, so that its content may still change. It is true until the
-    /// notification is passed to a delivery service.
+    /// Whether the notification is certainly unsent. Otherwise an earlier run may have sent it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unsent: bool,
-    /// The channels to try, in this order, if the notification cannot be delivered.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub fallback: Vec<Channel>,
-    /// Whether the alerts were already reported through a fallback channel or on the console. They are reported there
-    /// when this notification cannot be delivered for a while.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub fell_back: bool,
     /// The idempotency key of the notification, which must never change. Normally this field is empty, and
-    /// [`Self::reference`] computes the key from the id and the time of the first alert. That time may change when
-    /// another consumer takes over, or when the alerts are updated before sending. In these cases, the key is saved
-    /// here first.
+    /// [`Self::reference`] computes the key from the id and the time of the first alert. That time may change at a
+    /// restart or a takeover, so a notification that is sent again has its key here.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub reference: String,
     /// The id that Twilio gave the notification when it accepted it.
@@ -103,7 +91,7 @@ pub struct PendingNotification {
 }
 
 impl PendingNotification {
-    /// Creates a notification about one alert to one destination. It is due at once.
+    /// Creates a notification about one alert to one destination.
     #[must_use]
     pub fn new(id: u64, destination: Destination, alert: Alert) -> Self {
         Self {
@@ -111,10 +99,7 @@ impl PendingNotification {
             destination,
             alert,
             other_alerts: Vec::new(),
-            due_ms: 0,
             unsent: false,
-            fallback: Vec::new(),
-            fell_back: false,
             reference: String::new(),
             sid: None,
         }
@@ -133,43 +118,6 @@ impl PendingNotification {
     /// Returns all alerts of the notification.
     pub fn alerts(&self) -> impl Iterator<Item = &Alert> {
         std::iter::once(&self.alert).chain(&self.other_alerts)
-    }
-
-    /// Whether the notification has an alert with the same rule and topic as `alert`.
-    pub fn contains(&self, alert: &Alert) -> bool {
-        self.alerts().any(|other| other.has_same_identity(alert))
-    }
-
-    /// Returns a copy of the notification's alerts, updated with `later`, which is a newer state of one of them.
-    /// Returns `None` if the notification does not contain that alert.
-    #[must_use]
-    pub fn merged_alerts(&self, later: &Alert) -> Option<Vec<Alert>> {
-        if !self.contains(later) {
-            return None;
-        }
-        let merged = self.alerts().filter_map(|alert| {
-            if alert.has_same_identity(later) {
-                alert.merge(later)
-            } else {
-                Some(alert.clone())
-            }
-        });
-        Some(merged.collect())
-    }
-
-    /// Returns this notification with `alerts` instead of its own alerts; `None` if `alerts` is empty. The reference
-    /// stays the same. `consumer` is the id of the consumer that sends it.
-    #[must_use]
-    pub fn with_alerts(&self, alerts: Vec<Alert>, consumer: &str) -> Option<Self> {
-        let mut alerts = alerts.into_iter();
-        let alert = alerts.next()?;
-        let other_alerts = alerts.collect();
-        Some(Self {
-            alert,
-            other_alerts,
-            reference: self.reference(consumer),
-            ..self.clone()
-        })
     }
 }
 

@@ -6,7 +6,9 @@
 //! same idempotency key (`Idempotency-Key`, `Message-ID`).
 
 use aklight_app::format::format_time;
-use aklight_rules::Channel;
+use aklight_protocol::monitoring::topics;
+use aklight_rules::alert::Alert;
+use aklight_rules::{Channel, Severity};
 
 use crate::delivery::{DeliveryError, DeliveryReceipt, OutgoingMessage};
 use crate::email::EmailClient;
@@ -34,6 +36,15 @@ impl Notifier {
             Self::Twilio(_) => Channel::WhatsApp,
             Self::Webhook(_) => Channel::Webhook,
             Self::Email(_) => Channel::Email,
+        }
+    }
+
+    /// Returns the name of the channel if it is not a stored one: the host of a webhook, or else the type.
+    #[must_use]
+    pub fn default_name(&self) -> &str {
+        match self {
+            Self::Webhook(webhook) => webhook.name(),
+            other => other.channel().as_str(),
         }
     }
 
@@ -68,6 +79,12 @@ impl Notifier {
                 .map(|to| Destination::Email { to: to.to_string() })
                 .collect(),
         }
+    }
+
+    /// Whether the service is an Alertmanager, which needs every firing alert again and again.
+    #[must_use]
+    pub fn is_forwarding(&self) -> bool {
+        matches!(self, Self::Webhook(webhook) if webhook.is_forwarding())
     }
 
     /// Returns the maximum number of notifications per minute.
@@ -117,6 +134,34 @@ impl Notifier {
             Self::Webhook(webhook) => webhook.send(outgoing).await,
             Self::Email(email) => email.send(outgoing).await,
         }
+    }
+
+    /// Makes one attempt to send a test notification to each recipient.
+    ///
+    /// # Errors
+    /// The first attempt that the delivery service has not accepted.
+    pub async fn send_test(&self, now_ms: u64) -> Result<(), String> {
+        let text = "Test notification from AKLight, for a channel that is not saved yet";
+        let alert = Alert::custom(
+            "test",
+            topics::ACTIONS,
+            Severity::Info,
+            text.to_owned(),
+            now_ms,
+        );
+        for (id, destination) in (1..).zip(self.destinations()) {
+            let notification = PendingNotification::new(id, destination, alert.clone());
+            let outgoing = OutgoingMessage {
+                notification: &notification,
+                consumer: "test",
+                reference: &notification.reference("test"),
+                link: None,
+            };
+            self.send(outgoing, false)
+                .await
+                .map_err(|error| error.to_string())?;
+        }
+        Ok(())
     }
 
     /// Looks up whether the delivery service has already accepted a notification. The outer error means that this

@@ -25,7 +25,7 @@ pub struct RetryPolicy {
     /// How long a notification may stay undelivered before the consumer uses the rule's fallback channel. The consumer
     /// also keeps trying the original channel.
     pub fallback_after: Duration,
-    /// How long transient failures are retried before the notification becomes a dead letter. A restart resets this
+    /// How long transient failures are retried before the notification is abandoned. A restart resets this
     /// time.
     pub age_max: Duration,
 }

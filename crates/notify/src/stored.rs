@@ -5,6 +5,7 @@
 use aklight_common::clock::SharedClock;
 use aklight_common::text::with_causes;
 use aklight_protocol::api::{ChannelSetting, FieldError};
+use aklight_rules::routing::ChannelRoute;
 
 use crate::email::{EmailArgs, EmailError, SMTP_FROM_VARIABLE};
 use crate::http::parse_url;
@@ -64,7 +65,7 @@ fn required<'a>(field: &str, value: &'a Option<String>) -> Result<&'a str, Field
 }
 
 impl ChannelArgs {
-    /// Returns the client of a stored channel. Of these arguments, it uses Twilio's address and rate.
+    /// Returns the client and the route of a stored channel. Of these arguments, it uses Twilio's address and rate.
     ///
     /// # Errors
     /// The first field that is missing or not valid.
@@ -74,7 +75,7 @@ impl ChannelArgs {
         setting: &ChannelSetting,
         policy: &RetryPolicy,
         clock: &SharedClock,
-    ) -> Result<Notifier, FieldError> {
+    ) -> Result<(Notifier, ChannelRoute), FieldError> {
         let channel_type = ChannelType::parse(&setting.r#type)
             .ok_or_else(|| FieldError::new("type", "write webhook, email or whatsapp"))?;
         if let Some(field) = channel_type.unexpected_field(setting) {
@@ -93,7 +94,7 @@ impl ChannelArgs {
             ));
         }
 
-        match channel_type {
+        let notifier = match channel_type {
             ChannelType::Webhook => {
                 let url = required("url", &setting.url)?;
                 let service = setting.service.as_deref();
@@ -102,7 +103,9 @@ impl ChannelArgs {
             }
             ChannelType::Email => build_email_notifier(setting, policy),
             ChannelType::WhatsApp => build_whatsapp_notifier(&self.twilio, setting, policy, clock),
-        }
+        }?;
+        let route = ChannelRoute::from_setting(name, notifier.channel(), setting)?;
+        Ok((notifier, route))
     }
 }
 

@@ -15,7 +15,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 /// The certificates of the operating system, or those in `SSL_CERT_FILE` and `SSL_CERT_DIR` if either is set.
-static SYSTEM_VERIFIER: LazyLock<Arc<CertificateVerifier>> = LazyLock::new(|| {
+pub(crate) static SYSTEM_VERIFIER: LazyLock<Arc<CertificateVerifier>> = LazyLock::new(|| {
     Arc::new(CertificateVerifier::new(
         rustls_native_certs::load_native_certs().certs,
     ))
@@ -66,23 +66,32 @@ impl<'a> TlsFailure<'a> {
     /// Searches an error and its causes.
     #[must_use]
     pub fn find(error: &'a (dyn Error + 'static)) -> Option<Self> {
-        let tls_error = std::iter::successors(Some(error), |&error| direct_cause(error))
-            .find_map(|error| error.downcast_ref::<rustls::Error>())?;
+        let tls_error =
+            crate::causes(error).find_map(|error| error.downcast_ref::<rustls::Error>())?;
         match tls_error {
             rustls::Error::InvalidCertificate(reason) => Some(Self::UntrustedCertificate(reason)),
             rustls::Error::InvalidMessage(_) => Some(Self::InvalidMessage),
             _ => None,
         }
     }
-}
 
-/// Returns the cause of an error. The `source` of an [`io::Error`] would skip the error that it wraps.
-fn direct_cause<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a (dyn Error + 'static)> {
-    let Some(io_error) = error.downcast_ref::<io::Error>() else {
-        return error.source();
-    };
-    let wrapped: &(dyn Error + 'static) = io_error.get_ref()?;
-    Some(wrapped)
+    /// Says in a user's words why a certificate is not trusted.
+    #[must_use]
+    pub fn describe_certificate(reason: &CertificateError) -> String {
+        use CertificateError as Reason;
+        let text = match reason {
+            Reason::Expired | Reason::ExpiredContext { .. } => "has expired",
+            Reason::NotValidYet | Reason::NotValidYetContext { .. } => "is not valid yet",
+            Reason::NotValidForName | Reason::NotValidForNameContext { .. } => {
+                "is for another name"
+            }
+            Reason::UnknownIssuer => {
+                "has an unknown issuer, or the server does not send its whole chain"
+            }
+            other => return format!("the certificate is not trusted: {other}"),
+        };
+        format!("the certificate {text}")
+    }
 }
 
 /// Checks that the system has trusted certificates, so that their lack is reported at startup.
@@ -103,12 +112,25 @@ pub fn check_system_roots() -> Result<(), TlsError> {
 /// When the connection fails, or the server is not trusted for `host`.
 #[boxed]
 pub async fn start_tls(stream: TcpStream, host: &str) -> io::Result<TlsStream<TcpStream>> {
-    let name =
-        ServerName::try_from(host.trim_matches(['[', ']']).to_owned()).map_err(io::Error::other)?;
     let config = SYSTEM_VERIFIER
         .clone()
         .client_config()
         .with_no_client_auth();
+    start_tls_with(config, stream, host).await
+}
+
+/// Like [`start_tls`], but `config` decides which servers are trusted.
+///
+/// # Errors
+/// Those of [`start_tls`].
+#[boxed]
+pub async fn start_tls_with(
+    config: ClientConfig,
+    stream: TcpStream,
+    host: &str,
+) -> io::Result<TlsStream<TcpStream>> {
+    let name =
+        ServerName::try_from(host.trim_matches(['[', ']']).to_owned()).map_err(io::Error::other)?;
     TlsConnector::from(Arc::new(config))
         .connect(name, stream)
         .await

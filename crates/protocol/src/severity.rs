@@ -7,6 +7,8 @@ use serde::{Deserialize, Serialize};
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
+    /// Is recorded, and notifies nobody.
+    None,
     /// For information only.
     Info,
     /// Needs attention.
@@ -17,7 +19,8 @@ pub enum Severity {
 
 impl Severity {
     /// All severities with their names.
-    pub const BY_NAME: [(&'static str, Self); 3] = [
+    pub const BY_NAME: [(&'static str, Self); 4] = [
+        ("none", Self::None),
         ("info", Self::Info),
         ("warning", Self::Warning),
         ("critical", Self::Critical),
@@ -27,6 +30,7 @@ impl Severity {
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
+            Self::None => "none",
             Self::Info => "info",
             Self::Warning => "warning",
             Self::Critical => "critical",

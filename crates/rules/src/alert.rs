@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use aklight_app::format::{format_duration, format_duration_in_words, format_value};
+use aklight_common::labels::Labels;
 use aklight_common::metrics::Metric;
 use aklight_common::text::{one_line, shorten};
 use aklight_common::{Topic, TopicError};
@@ -11,13 +12,14 @@ use aklight_protocol::monitoring::{
 };
 use serde::{Deserialize, Serialize};
 
+use crate::alert_labels::labels_of;
 use crate::fields::{describe_condition, describe_equality, describe_field};
 use crate::query::AlertDetails;
 use crate::sample::VALUE;
 use crate::state_machine::AlertInstanceState;
 use crate::subject::{self, describe_subject};
 use crate::{
-    AlertTransition, ChangeKind, Channel, Comparison, Condition, Predicate, Severity, Threshold,
+    AlertTransition, ChangeKind, Comparison, Condition, Predicate, Severity, Threshold,
     ValueCondition, WindowFunction,
 };
 
@@ -48,6 +50,8 @@ pub struct Alert {
     pub topic: String,
     /// The severity.
     pub severity: Severity,
+    /// The [labels](crate::alert_labels).
+    pub labels: Labels,
     /// The value that caused the alert to change its state.
     pub value: f64,
     /// The unit of `value`; may be empty.
@@ -105,6 +109,7 @@ impl Alert {
                 .details
                 .as_ref()
                 .map_or(rule.severity, |details| details.severity()),
+            labels: labels_of(rule, topic.as_str(), change.details.as_deref()),
             value: change.value,
             unit,
             measure,
@@ -136,13 +141,23 @@ impl Alert {
     pub fn test(consumer: &str, by: &str, now_ms: u64) -> Self {
         let custom_text =
             format!("Test notification from AKLight (consumer {consumer}, requested by {by})");
+        Self::custom("test", topics::ACTIONS, Severity::Info, custom_text, now_ms)
+    }
+
+    /// Creates a firing alert that comes from no rule, and has only a text.
+    pub fn custom(name: &str, topic: &str, severity: Severity, text: String, now_ms: u64) -> Self {
         Self {
-            rule: "test".to_owned(),
-            topic: topics::ACTIONS.to_owned(),
-            severity: Severity::Info,
-            at_ms: now_ms,
+            rule: name.to_owned(),
+            topic: topic.to_owned(),
+            severity,
+            labels: Labels::new([("alertname", name), ("severity", severity.as_str())]),
+            value: 0.0,
+            unit: String::new(),
+            measure: String::new(),
+            limit: String::new(),
             since_ms: None,
-            custom_text,
+            at_ms: now_ms,
+            custom_text: text,
             ..Self::example()
         }
     }
@@ -151,26 +166,6 @@ impl Alert {
     /// applies.
     pub fn is_test(&self) -> bool {
         self.topic == topics::ACTIONS
-    }
-
-    /// Whether both alerts have the same rule and the same topic.
-    pub fn has_same_identity(&self, other: &Self) -> bool {
-        self.rule == other.rule && self.topic == other.topic
-    }
-
-    /// Coalesces this change with a later change of the same alert. Call it only if users were not notified of either
-    /// change. Returns the change to notify users of, or `None` if the later change cancels this one.
-    #[must_use]
-    pub fn merge(&self, later: &Self) -> Option<Self> {
-        match (self.kind, later.kind) {
-            (ChangeKind::Fired, ChangeKind::Resolved)
-            | (ChangeKind::Resolved, ChangeKind::Fired) => None,
-            (ChangeKind::Fired, ChangeKind::Reminder) => Some(Self {
-                kind: ChangeKind::Fired,
-                ..later.clone()
-            }),
-            _ => Some(later.clone()),
-        }
     }
 
     /// Returns the topic under which this change is recorded: `alerts/{rule}/{topic of the sample}`.
@@ -196,14 +191,12 @@ impl Alert {
     }
 
     /// Returns the payload of the record that reports this change of the alert. It is a flat JSON object. `state` is
-    /// the state that the rule keeps for the topic. `references` holds the references of the unsent notifications about
-    /// the alert.
+    /// the state that the rule keeps for the topic.
     pub fn record_payload(
         &self,
         consumer: &str,
-        actions: &AlertHandlingState,
+        handling: &AlertHandlingState,
         state: Option<&AlertInstanceState>,
-        references: &[String],
     ) -> String {
         let details = self.details.as_ref();
         let record = AlertRecord {
@@ -217,21 +210,21 @@ impl Alert {
             limit: self.limit.clone(),
             since: self.since_ms,
             late: self.late,
-            firing_notified: state.is_some_and(|state| state.firing_notified),
+            has_fired: self.kind.is_notifiable(),
             consumer: consumer.to_owned(),
             text: describe(self),
             sample_ts: state.map(|state| state.sample_ms).filter(|ms| *ms > 0),
-            labels: details.map(|details| details.labels.clone()),
+            labels: Some(
+                details
+                    .map_or(&self.labels, |details| &details.labels)
+                    .clone(),
+            ),
             annotations: details.map(|details| details.annotations.clone()),
             non_finite_value: details.and_then(|details| details.non_finite_value.clone()),
-            acknowledged_by: actions.acknowledged_by.clone(),
-            muted_until: actions.muted_until_ms,
-            notified_via: actions
-                .notified_via
-                .iter()
-                .map(|channel| channel.as_str().to_owned())
-                .collect(),
-            messages: (!references.is_empty()).then(|| references.to_vec()),
+            acknowledged_by: handling.acknowledged_by.clone(),
+            muted_until: handling.muted_until_ms,
+            inhibited_by: handling.inhibited_by.clone(),
+            no_data: handling.has_no_data,
         };
         record.to_json()
     }
@@ -244,6 +237,7 @@ impl Alert {
             rule: "container-memory".to_owned(),
             topic: "metrics/docker/producer1/web/memory".to_owned(),
             severity: Severity::Critical,
+            labels: Labels::new([("alertname", "container-memory"), ("severity", "critical")]),
             value: 93.1,
             unit: "percent".to_owned(),
             measure: "memory use".to_owned(),
@@ -370,15 +364,17 @@ fn format_threshold(threshold: &Threshold, unit: &str) -> String {
     }
 }
 
-/// The acknowledgement, the mute and the fallback channels of an alert.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+/// What holds the notifications of a firing alert back, and whether it has data.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct AlertHandlingState {
     /// The user who acknowledged the alert.
     pub acknowledged_by: Option<String>,
     /// The time until which the alert is muted, in Unix milliseconds.
     pub muted_until_ms: Option<u64>,
-    /// The fallback channels that have notified users about this alert, but not yet of its resolution.
-    pub notified_via: Vec<Channel>,
+    /// The rule of the alert that inhibits it.
+    pub inhibited_by: Option<String>,
+    /// Whether its samples have stopped.
+    pub has_no_data: bool,
 }
 
 /// Describes what happened, as in `web on nas: memory use is 93.1 %, limit > 80, for 5s`, followed by what is known
@@ -436,11 +432,7 @@ pub fn summarize(alert: &Alert) -> String {
         && reason.is_empty()
     {
         return match annotation_texts(details).next() {
-            // Many summaries are the same for all series, and the description then names the series.
-            Some(summary) if is_resolved && !summary.contains(details.labels.get("instance")) => {
-                format!("{summary} {}", details.identity())
-            }
-            Some(summary) => summary,
+            Some(summary) => with_missing_labels(summary, details),
             None if is_resolved => {
                 format!(
                     "{}{} is no longer in the result",
@@ -482,6 +474,18 @@ pub fn summarize(alert: &Alert) -> String {
         (false, ValueKind::Equality) if is_resolved => format!("{name}: no longer {limit}"),
         (false, ValueKind::Equality) => format!("{name}: {limit}"),
     }
+}
+
+/// Adds the labels whose values a summary does not mention, because many summaries are the same for all series.
+fn with_missing_labels(summary: String, details: &AlertDetails) -> String {
+    let missing = details.labels.filter(|name| {
+        !["alertname", "severity", "job"].contains(&name)
+            && !summary.contains(details.labels.get(name))
+    });
+    if missing.iter().next().is_none() {
+        return summary;
+    }
+    format!("{summary} {missing}")
 }
 
 /// Returns the texts of the annotations that rule files customarily use for notifications, the shortest kind first.

@@ -4,7 +4,8 @@
 //! each record arrived. Between records the clock advances in steps, so that missing samples are detected at the time
 //! at which a running consumer would have detected them. This module does no I/O.
 //!
-//! The replay ignores grouping, mutes and acknowledgements, because they affect notifications and not rules.
+//! The replay ignores grouping, reminders, mutes, inhibition and acknowledgements, because they affect notifications
+//! and not rules.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +21,8 @@ use crate::evaluator::{ContainerLabels, EvalResult};
 use crate::query::{QueryRule, RULE_BYTES_MAX, RuleGroup};
 use crate::sample::{Sample, SampleError};
 use crate::series::SeriesExpander;
-use crate::{AlertTransition, NotifyScope, QuietHours, RuleEvaluator, RuleSet, TopicSubject};
+use crate::silence::Silence;
+use crate::{AlertTransition, RuleEvaluator, RuleSet, Severity, TopicSubject};
 
 /// Between two records, the simulated clock advances in steps of this many milliseconds. The steps are larger if the
 /// records are far apart.
@@ -36,7 +38,7 @@ pub struct BacktestAlert {
     /// The alert.
     pub alert: Alert,
     /// Whether notifications about the alert would have been sent. If false, the alert would only have been printed on
-    /// the console. That happens in quiet hours, and for late samples.
+    /// the console. That happens in quiet hours, for late samples, and for the severity `none`.
     pub is_sent: bool,
 }
 
@@ -44,7 +46,7 @@ pub struct BacktestAlert {
 #[derive(Debug)]
 pub struct Backtest {
     evaluator: RuleEvaluator,
-    quiet_hours: Option<QuietHours>,
+    quiet_hours: Option<Silence>,
     context: AlertContext,
     names: ContainerNames,
     series: SeriesExpander,
@@ -194,7 +196,7 @@ impl Backtest {
         &self.label_errors
     }
 
-    /// Advances the simulated clock to `at_ms`. Returns the alerts that fire, repeat or resolve meanwhile.
+    /// Advances the simulated clock to `at_ms`. Returns the alerts that fire or resolve meanwhile.
     pub(crate) fn advance_to(&mut self, at_ms: u64) -> Vec<BacktestAlert> {
         if self.now_ms == 0 {
             self.now_ms = at_ms;
@@ -218,11 +220,10 @@ impl Backtest {
 
             let mut alert = Alert::new(transition, unit);
             self.context.enrich(&mut alert, self.now_ms);
-            let is_quiet = self
-                .quiet_hours
-                .as_ref()
-                .is_some_and(|hours| hours.suppresses(alert.severity, self.now_ms));
-            let is_sent = transition.change.scope != NotifyScope::ConsoleOnly && !is_quiet;
+            let is_quiet = self.quiet_hours.as_ref().is_some_and(|hours| {
+                hours.covers(&alert) && hours.active_until_ms(self.now_ms).is_some()
+            });
+            let is_sent = !is_quiet && !alert.late && alert.severity != Severity::None;
             alerts.push(BacktestAlert { alert, is_sent });
         }
         alerts
@@ -284,8 +285,8 @@ mod tests {
                 (ChangeKind::Fired, "producer-silent", 184),
                 // The alert about memory ends when samples are missing, because it is then unknown whether the memory
                 // use is still high.
-                (ChangeKind::Resolved, "label-memory", 184),
                 (ChangeKind::Resolved, "producer-silent", 305),
+                (ChangeKind::Resolved, "label-memory", 305),
             ]
         );
         assert!(fired.iter().all(|fired| fired.is_sent));

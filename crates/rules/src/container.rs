@@ -19,6 +19,23 @@ use serde::{Deserialize, Serialize};
 /// The prefix of the topics of the brokers' states. The consumer creates their samples itself.
 pub const BROKERS: &str = "cluster/brokers/";
 
+/// The same for the states of checks. A kind (`probe`, `heartbeat` or `certificate`) and the check's name follow.
+pub const CHECKS: &str = "cluster/checks/";
+
+/// The same for the states of channels. The id of the consumer and the channel's name follow.
+pub const CHANNELS: &str = "cluster/channels/";
+
+/// The same for the restarts of supervised processes. The id of the consumer and the process's name follow.
+pub const PROCESSES: &str = "cluster/processes/";
+
+/// Whether a topic, or each topic of a pattern, is one whose samples the consumer creates itself.
+#[must_use]
+pub fn is_own_state(topic: &str) -> bool {
+    [BROKERS, CHANNELS, CHECKS, PROCESSES]
+        .iter()
+        .any(|prefix| topic.starts_with(prefix))
+}
+
 /// A container on a producer's host. Each of the two names forms one level of a topic, so neither contains a slash.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Container {

@@ -11,6 +11,7 @@
 
 use std::collections::{HashMap, HashSet};
 
+use aklight_common::labels::Labels;
 use aklight_protocol::monitoring::ContainerDescription;
 use serde::{Deserialize, Serialize};
 
@@ -35,6 +36,8 @@ pub enum ContainerUpdate {
 pub struct NamedContainer {
     id: String,
     container: Container,
+    /// Its Compose project and service.
+    compose_labels: Labels,
 }
 
 /// Tracks the names of containers by their ids, to recognize a renamed container.
@@ -45,19 +48,40 @@ pub struct ContainerNames {
     /// The old names of renamed containers. A name is removed from this set when a producer reports that a container
     /// has this name again.
     former_names: HashSet<Container>,
+    /// The labels `project` and `service` of the containers that Compose has created.
+    compose_labels: HashMap<Container, Labels>,
 }
 
 impl ContainerNames {
     /// Restores the names from the state file.
     pub fn from_saved(names: Vec<NamedContainer>) -> Self {
-        let by_id = names
-            .into_iter()
-            .map(|NamedContainer { id, container }| ((container.producer.clone(), id), container))
-            .collect();
-        Self {
-            by_id,
-            former_names: HashSet::new(),
+        let mut restored = Self::default();
+        for NamedContainer {
+            id,
+            container,
+            compose_labels,
+        } in names
+        {
+            restored
+                .compose_labels
+                .insert(container.clone(), compose_labels);
+            restored
+                .by_id
+                .insert((container.producer.clone(), id), container);
         }
+        restored
+    }
+
+    /// Adds `project` and `service` to the labels of an alert about a container, unless it has labels of these names.
+    #[must_use]
+    pub fn with_compose_labels(&self, labels: &Labels) -> Labels {
+        let container = Container::new(labels.get("host"), labels.get("container"));
+        let compose_labels = self
+            .compose_labels
+            .get(&container)
+            .into_iter()
+            .flat_map(Labels::iter);
+        Labels::new(compose_labels.chain(labels.iter()))
     }
 
     /// Returns all known names, in no particular order.
@@ -67,6 +91,11 @@ impl ContainerNames {
             .map(|((_, id), container)| NamedContainer {
                 id: id.clone(),
                 container: container.clone(),
+                compose_labels: self
+                    .compose_labels
+                    .get(container)
+                    .cloned()
+                    .unwrap_or_default(),
             })
     }
 
@@ -82,6 +111,7 @@ impl ContainerNames {
         let is_tracked =
             !id.is_empty() && (self.by_id.len() < CONTAINERS_MAX || self.by_id.contains_key(&key));
         self.former_names.remove(container);
+        self.compose_labels.remove(container);
 
         if info.value == 0.0 {
             let Some(name) = description.renamed.as_deref().filter(|name| is_name(name)) else {
@@ -100,6 +130,17 @@ impl ContainerNames {
 
         if !is_tracked {
             return ContainerUpdate::Present;
+        }
+        if self.compose_labels.len() < CONTAINERS_MAX {
+            let labels = [
+                ("project", &description.project),
+                ("service", &description.service),
+            ];
+            let labels = labels.into_iter().filter_map(|(name, value)| {
+                Some((name, value.as_deref().filter(|value| is_name(value))?))
+            });
+            self.compose_labels
+                .insert(container.clone(), Labels::new(labels));
         }
         match self.by_id.insert(key, container.clone()) {
             Some(before) if description.formerly.as_ref() == Some(&before.name) => {

@@ -10,14 +10,13 @@
 //! At most `TOPICS_MAX` topics are evaluated, and labels are kept for at most [`CONTAINERS_MAX`] containers. Each
 //! source has a [`quota`] of both.
 
-mod inhibition;
 mod queries;
 pub mod quota;
 mod removed_containers;
 mod staleness;
 pub mod warnings;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 use aklight_common::{Pattern, Topic};
@@ -27,15 +26,15 @@ use aklight_protocol::monitoring::topics::{
 use serde::{Deserialize, Serialize};
 
 use self::quota::SampleSource;
-use crate::container::{BROKERS, container_of, host_of, with_prefix};
+use crate::container::{CHECKS, container_of, host_of, is_own_state, with_prefix};
 use crate::duplicate_ids::DuplicateIdDetector;
 use crate::labels::{self, LabelRules};
 use crate::sample::Sample;
 use crate::state_machine::{
-    AlertInstanceState, AlertPhase, ChangeKind, NotifyScope, RuleInput, StateChange, end_alert,
-    on_sample, on_tick,
+    AlertInstanceState, AlertPhase, ChangeKind, RuleInput, StateChange, end_alert, on_sample,
+    on_tick,
 };
-use crate::{Condition, Container, Rule, Severity, TopicSubject};
+use crate::{Condition, Container, Rule, TopicSubject};
 
 /// The maximum number of topics for which rules are evaluated. It limits the memory use to some tens of megabytes, at a
 /// few hundred bytes per topic and rule. A typical installation has only thousands of topics.
@@ -66,7 +65,7 @@ pub struct AlertTransition {
     pub rule: Arc<Rule>,
     /// The topic of the alert instance.
     pub topic: Topic,
-    /// What changed, and which channels are notified of it.
+    /// What changed.
     pub change: StateChange,
 }
 
@@ -224,7 +223,9 @@ impl RuleEvaluator {
         for (rule, state) in self.topics.get_mut(topic).into_iter().flatten() {
             state.skipped = state.skipped.saturating_add(1);
             state.removed_ms = 0;
-            if sample.repeated && rule.is_absence() && state.last_seen_ms > 0 {
+            let is_stopped = rule.name == labels::ABSENT_RULE
+                && sample.text("state").is_some_and(|state| state != "running");
+            if (sample.repeated || is_stopped) && rule.is_absence() && state.last_seen_ms > 0 {
                 continue;
             }
             let Some(input) = RuleInput::new(rule, sample, now_ms) else {
@@ -237,7 +238,6 @@ impl RuleEvaluator {
             }
         }
 
-        self.inhibit(&mut transitions);
         EvalResult::Changed(transitions)
     }
 
@@ -273,7 +273,6 @@ impl RuleEvaluator {
             true
         });
 
-        self.resolve_absent_sources(now_ms, receiving_since_ms, &mut transitions);
         self.resolve_stale_series(now_ms, receiving_since_ms, &mut transitions);
         transitions
     }
@@ -414,14 +413,40 @@ impl RuleEvaluator {
         transitions
     }
 
-    /// Removes the states of all brokers whose topics are not in `members`. Returns the alerts that end.
-    pub fn retain_brokers(&mut self, members: &[Topic], now_ms: u64) -> Vec<AlertTransition> {
-        let removed: Vec<_> = with_prefix(&self.topics, BROKERS)
+    /// Removes the states of the topics below `prefix` that are not in `members`. Returns the alerts that end.
+    pub fn retain_topics(
+        &mut self,
+        prefix: &str,
+        members: &[Topic],
+        reason: &'static str,
+        now_ms: u64,
+    ) -> Vec<AlertTransition> {
+        let removed: Vec<_> = with_prefix(&self.topics, prefix)
             .map(|(topic, _)| topic)
             .filter(|topic| !members.contains(topic))
             .cloned()
             .collect();
-        self.end_all(&removed, "it was removed from the cluster", now_ms)
+        self.end_all(&removed, reason, now_ms)
+    }
+
+    /// Returns the topics of checks that are not among the `existing` ones, and have had no sample for a while. The
+    /// check of a container is missing while the container is recreated, and its alert continues after that.
+    pub fn removed_checks(&self, existing: &HashSet<Topic>, now_ms: u64) -> Vec<Topic> {
+        const MISSING_MS_MIN: u64 = 30_000;
+
+        with_prefix(&self.topics, CHECKS)
+            .filter(|(topic, states)| {
+                let mut last_seen = states.iter().map(|(_, state)| state.last_seen_ms);
+                !existing.contains(*topic)
+                    && last_seen.all(|ms| now_ms.abs_diff(ms) >= MISSING_MS_MIN)
+            })
+            .map(|(topic, _)| topic.clone())
+            .collect()
+    }
+
+    /// Removes the states of checks. Returns the alerts that end because of that.
+    pub fn remove_checks(&mut self, topics: &[Topic], now_ms: u64) -> Vec<AlertTransition> {
+        self.end_all(topics, "it is no longer checked", now_ms)
     }
 
     /// Removes a host from monitoring, with its containers and all their states. Returns the alerts that end because of
@@ -485,22 +510,6 @@ impl RuleEvaluator {
         transitions
     }
 
-    /// Records that an alert has changed but the notification about it was suppressed, for example by a mute. The
-    /// notification is sent as soon as notifications are allowed again, unless the alert has changed back by then.
-    pub fn mark_suppressed(&mut self, rule: &str, topic: &Topic) {
-        if let Some(state) = self.state_mut(rule, topic) {
-            state.firing_notified = !state.is_firing();
-        }
-    }
-
-    /// Records that a reminder of an alert was suppressed, for example because the alert is muted. The reminder is sent
-    /// as soon as notifications are allowed again.
-    pub fn defer_reminder(&mut self, rule: &str, topic: &Topic) {
-        if let Some(state) = self.state_mut(rule, topic) {
-            state.reminder_pending = true;
-        }
-    }
-
     /// Adjusts the timestamps in the states of all topics after the consumer's clock has jumped by `by_ms`: see
     /// [`AlertInstanceState::on_clock_jump`].
     pub fn on_clock_jump(&mut self, by_ms: i64) {
@@ -516,27 +525,21 @@ impl RuleEvaluator {
     /// the consumer's clock count.
     pub fn newest_ms(&self) -> u64 {
         self.states()
-            .map(|alert| alert.state.latest_ms())
+            .map(|alert| alert.state.last_seen_ms)
             .max()
             .unwrap_or_default()
     }
 
     /// Returns the alert state that the rule called `rule` has for `topic`.
     pub fn state(&self, rule: &str, topic: &Topic) -> Option<&AlertInstanceState> {
-        self.topics
-            .get(topic)?
-            .iter()
-            .find(|(candidate, _)| candidate.name == rule)
-            .map(|(_, state)| state)
+        Some(self.instance(rule, topic.as_str())?.state)
     }
 
-    /// Returns the rule called `name`, if it applies to `topic`.
-    pub fn rule(&self, name: &str, topic: &Topic) -> Option<&Rule> {
-        self.topics
-            .get(topic)?
-            .iter()
-            .find(|(rule, _)| rule.name == name)
-            .map(|(rule, _)| &**rule)
+    /// Returns the rule called `name` with its state, if it applies to `topic`.
+    pub fn instance(&self, name: &str, topic: &str) -> Option<AlertInstance<'_>> {
+        let (topic, states) = self.topics.get_key_value(topic)?;
+        let (rule, state) = states.iter().find(|(rule, _)| rule.name == name)?;
+        Some(AlertInstance { rule, topic, state })
     }
 
     /// Replaces the rules. A rule that keeps its name keeps its states. Alerts of rules that were removed end with the
@@ -568,25 +571,6 @@ impl RuleEvaluator {
     pub fn clear_states(&mut self) {
         self.topics.clear();
         self.orphaned.clear();
-    }
-
-    /// Returns the firing alerts of a pattern's topics. It visits only the topics that begin like the pattern.
-    pub fn firing<'a>(&'a self, pattern: &'a Pattern) -> impl Iterator<Item = AlertInstance<'a>> {
-        // `a/#` also matches `a`.
-        let text = pattern
-            .as_str()
-            .strip_suffix("/#")
-            .unwrap_or(pattern.as_str());
-        let prefix = text.split(['+', '#']).next().unwrap_or_default();
-        let orphaned = self.orphaned.iter().map(OrphanedAlert::as_instance);
-        let current = with_prefix(&self.topics, prefix).flat_map(|(topic, states)| {
-            states
-                .iter()
-                .map(move |(rule, state)| AlertInstance { rule, topic, state })
-        });
-        orphaned
-            .chain(current)
-            .filter(|alert| alert.state.is_firing() && pattern.matches(alert.topic.as_str()))
     }
 
     /// Restores the saved alert state of a rule for a topic. If the rule was removed or no longer matches the topic,
@@ -640,7 +624,6 @@ impl RuleEvaluator {
                 .map(move |(rule, state)| AlertInstance { rule, topic, state })
                 .filter(|AlertInstance { rule, state, .. }| {
                     state.phase != AlertPhase::Ok
-                        || state.firing_notified
                         || state.ended_ms > 0
                         || !state.increase.is_empty()
                         || (rule.is_absence() && state.last_seen_ms > 0)
@@ -702,7 +685,10 @@ impl RuleEvaluator {
                 labels::aspect(rule, topic)
                     .is_some_and(|aspect| entry.settings.overridden.contains(aspect))
             });
-            if is_overridden || !rule.pattern.matches(topic.as_str()) {
+            // A rule for `#` is about the samples of users, and not about AKLight's channels.
+            let is_unrelated =
+                is_own_state(topic.as_str()) && !rule.pattern.as_str().starts_with("cluster/");
+            if is_overridden || is_unrelated || !rule.pattern.matches(topic.as_str()) {
                 continue;
             }
             let rule = match entry {
@@ -735,22 +721,18 @@ fn cancel_alert(
     let change = end_alert(state, reason, now_ms)?;
     Some(StateChange {
         kind: ChangeKind::Cancelled,
-        scope: NotifyScope::ConsoleOnly,
         ..change
     })
 }
 
 /// Returns a placeholder for a removed rule of which only the name is known, so that its alert can still be ended.
 fn placeholder_rule(name: &str, topic: &Topic) -> Option<Rule> {
-    Some(Rule {
-        name: name.to_owned(),
-        pattern: Pattern::new(topic.as_str()).ok()?,
-        condition: Condition::Absent { after_ms: 0 },
-        repeat_ms: None,
-        severity: Severity::Warning,
-        notify: None,
-        fallback: Vec::new(),
-    })
+    let pattern = Pattern::new(topic.as_str()).ok()?;
+    Some(Rule::new(
+        name.to_owned(),
+        pattern,
+        Condition::Absent { after_ms: 0 },
+    ))
 }
 
 /// When a topic last received a sample, and the interval of its samples. Values are ordered by time first.

@@ -78,6 +78,7 @@ pub fn describe_equality(field: &str, is_equal: bool, expected: &str) -> String 
     };
     match (field, flag) {
         ("failed", Some(holds)) => format!("{}failed", not(holds)),
+        ("ended", Some(holds)) => format!("{}ended", not(holds)),
         ("oom_killed", Some(holds)) => format!("{}OOM-killed", not(holds)),
         ("fs_read_only", Some(holds)) => format!("{}read-only", not(holds)),
         ("health" | "state", _) => format!("{}{expected}", not(is_equal)),
@@ -101,7 +102,11 @@ pub fn describe_condition(field: &str, description: &str, is_resolved: bool) -> 
     };
     match (field, description) {
         ("failed", FAILED) => Some(or_resolved(FAILED)),
+        ("ended", "ended") => Some(or_resolved("has ended, although nobody stopped it")),
         ("oom_killed", "OOM-killed") => Some(or_resolved("was OOM-killed")),
+        ("state", "down") if is_resolved => Some("is up again".to_owned()),
+        ("state", "unknown") if is_resolved => Some("has a result again".to_owned()),
+        ("state", "unknown") => Some("has no result".to_owned()),
         ("health" | "state" | "fs_read_only", description) => Some(format!(
             "is {}{description}",
             if is_resolved { "no longer " } else { "" }

@@ -10,21 +10,26 @@ use std::ops::Range;
 use std::path::Path;
 
 use aklight_app::settings::nearest;
+use aklight_checks::schedule::Schedule;
 use aklight_common::Pattern;
+use aklight_common::labels::Labels;
 use aklight_protocol::rule_groups::NAME_BYTES_MAX;
 use aklight_protocol::wire::command::check_client_id;
 use toml::de::{DeTable, DeValue};
 
 use crate::condition::{Condition, ValueCondition, WindowFunction};
 use crate::error::{ErrorCollector, suggest};
+use crate::inhibition::InhibitRule;
 use crate::query::{INTERVAL_MS_MIN, QueryRule, QueryRuleKind, RuleGroup};
-use crate::quiet_hours::{self, QuietHours};
 use crate::sample::VALUE;
-use crate::values::{by_name, overlap_error, parse_duration_ms, parse_predicate};
-use crate::{Channel, Rule, RuleErrors, RuleSet, Severity};
+use crate::silence::{self, Silence};
+use crate::values::{
+    by_name, overlap_error, parse_channel_name, parse_duration_ms, parse_predicate,
+};
+use crate::{Rule, RuleErrors, RuleSet, Severity};
 
 /// The keys that a rule may have in a rules file.
-pub const KEYS: [&str; 18] = [
+pub const KEYS: [&str; 22] = [
     "name",
     "enabled",
     "match",
@@ -43,7 +48,17 @@ pub const KEYS: [&str; 18] = [
     "severity",
     "notify",
     "fallback",
+    "labels",
+    "inhibit",
+    "while",
+    "equal",
 ];
+
+/// The keys of an inhibition rule.
+const INHIBIT_KEYS: [&str; 5] = ["name", "enabled", "inhibit", "while", "equal"];
+
+/// The maximum size of the labels of a threshold rule, in bytes. Each record of its alerts has them.
+const LABELS_BYTES_MAX: usize = 1_000;
 
 /// The keys of `[quiet]`.
 pub const QUIET_KEYS: [&str; 4] = ["from", "to", "zone", "except"];
@@ -100,8 +115,13 @@ impl RuleSet {
             mut definitions,
             disabled,
             quiet_hours,
+            mut inhibitions,
         } = self;
         let mut built_in = defaults();
+        built_in
+            .inhibitions
+            .retain(|rule| !definitions.contains_key(&rule.name));
+        inhibitions.append(&mut built_in.inhibitions);
         built_in.definitions.retain(|name, _| {
             !definitions.contains_key(name) && list.iter().all(|rule| rule.name != *name)
         });
@@ -135,6 +155,7 @@ impl RuleSet {
             definitions,
             disabled,
             quiet_hours,
+            inhibitions,
         }
     }
 
@@ -172,6 +193,7 @@ impl RuleSet {
             };
         }
 
+        self.inhibitions.extend(other.inhibitions);
         self.definitions.extend(other.definitions);
         self.disabled.extend(other.disabled);
         self.quiet_hours = self.quiet_hours.take().or(other.quiet_hours);
@@ -201,6 +223,7 @@ pub fn parse(file: &Path, text: &str) -> Result<RuleSet, RuleErrors> {
     let mut groups = Vec::new();
     let mut disabled = BTreeSet::new();
     let mut quiet = None;
+    let mut inhibitions = Vec::new();
     for (key, value) in table.get_ref() {
         match (key.get_ref().as_ref(), value.get_ref()) {
             ("rule", DeValue::Array(tables)) => {
@@ -212,6 +235,8 @@ pub fn parse(file: &Path, text: &str) -> Result<RuleSet, RuleErrors> {
                     let mut parser = TableParser::new(table, entry.span(), &mut errors);
                     if parser.is_disabled() {
                         disabled.extend(parser.disabled_name());
+                    } else if parser.is_inhibition() {
+                        inhibitions.extend(parser.parse_inhibition());
                     } else if let Some((rule, group)) = parser.parse_rule() {
                         rules.push((rule, entry.span().start));
                         if let Some(group) = group {
@@ -253,6 +278,7 @@ pub fn parse(file: &Path, text: &str) -> Result<RuleSet, RuleErrors> {
         definitions,
         disabled,
         quiet_hours: quiet,
+        inhibitions,
     };
     errors.finish(file, rule_set)
 }
@@ -329,10 +355,13 @@ impl<'a, 'i, 'm> TableParser<'a, 'i, 'm> {
         if self.table.contains_key("match") || self.table.contains_key("expr") {
             return self.parse_rule().map(|(rule, _)| rule.name);
         }
+        if self.is_inhibition() {
+            return self.parse_inhibition().map(|rule| rule.name);
+        }
         self.check_keys(&KEYS, suggest_key);
         self.required("a rule", "name", "name = \"cpu-high\"", |name| {
-            let built_in = defaults().list;
-            let names: Vec<_> = built_in.iter().map(|rule| rule.name.as_str()).collect();
+            let built_in = defaults().definitions;
+            let names: Vec<_> = built_in.keys().map(String::as_str).collect();
             if names.contains(&name) {
                 Ok(name.to_owned())
             } else {
@@ -344,6 +373,62 @@ impl<'a, 'i, 'm> TableParser<'a, 'i, 'm> {
         })
     }
 
+    fn is_inhibition(&self) -> bool {
+        ["inhibit", "while", "equal"]
+            .into_iter()
+            .any(|key| self.table.contains_key(key))
+    }
+
+    fn parse_inhibition(&mut self) -> Option<InhibitRule> {
+        const WHAT: &str = "an inhibition rule";
+
+        self.check_keys(&KEYS, suggest_key);
+        let other_keys: Vec<_> = KEYS
+            .into_iter()
+            .filter(|key| !INHIBIT_KEYS.contains(key))
+            .collect();
+        self.refuse_keys(&other_keys, "does not apply to an inhibition rule");
+
+        let name = self.required(WHAT, "name", "name = \"critical-first\"", check_name);
+        let target = self.required(
+            WHAT,
+            "inhibit",
+            "inhibit = '{severity=\"warning\"}'",
+            str::parse,
+        );
+        let source = self.required(
+            WHAT,
+            "while",
+            "while = '{severity=\"critical\"}'",
+            str::parse,
+        );
+        let equal = self.parse_list("equal", "[\"host\"]", "label", parse_label_name);
+        Some(InhibitRule {
+            name: name?,
+            target: target?,
+            source: source?,
+            equal: equal.unwrap_or_default(),
+        })
+    }
+
+    fn parse_labels(&mut self) -> Labels {
+        let pairs = self
+            .parse_list("labels", "[\"team=db\"]", "label", parse_label)
+            .unwrap_or_default();
+        let labels = Labels::new(
+            pairs
+                .iter()
+                .map(|(name, value)| (name.as_str(), value.as_str())),
+        );
+        if labels.encoded().len() > LABELS_BYTES_MAX {
+            self.error_at(
+                "labels",
+                format!("the labels must have at most {LABELS_BYTES_MAX} bytes"),
+            );
+        }
+        labels
+    }
+
     /// Returns the rule, and its group if it is a PromQL rule.
     fn parse_rule(&mut self) -> Option<(Rule, Option<RuleGroup>)> {
         self.check_keys(&KEYS, suggest_key);
@@ -352,10 +437,13 @@ impl<'a, 'i, 'm> TableParser<'a, 'i, 'm> {
             by_name(&Severity::BY_NAME, "severity", text)
         });
         let severity = severity.unwrap_or(Severity::Warning);
+        let labels = self.parse_labels();
 
         let (pattern, condition, group) = if self.table.contains_key("expr") {
             let mut rules = RuleSet::default();
-            if let Some(group) = self.parse_query(name.as_deref().unwrap_or_default(), severity) {
+            if let Some(group) =
+                self.parse_query(name.as_deref().unwrap_or_default(), severity, &labels)
+            {
                 rules.add_group(group);
             }
             let (pattern, condition) = rules
@@ -382,9 +470,13 @@ impl<'a, 'i, 'm> TableParser<'a, 'i, 'm> {
         };
 
         let repeat_ms = self.optional("repeat", parse_duration_ms);
-        let channels = "[\"console\", \"whatsapp\"]";
-        let notify = self.parse_names("notify", channels, "channel", &Channel::BY_NAME);
-        let fallback = self.parse_names("fallback", "[\"email\"]", "channel", &Channel::BY_NAME);
+        let notify = self.parse_list(
+            "notify",
+            "[\"console\", \"phone\"]",
+            "channel",
+            parse_channel_name,
+        );
+        let fallback = self.parse_list("fallback", "[\"email\"]", "channel", parse_channel_name);
 
         let rule = Rule {
             name: name?,
@@ -392,6 +484,7 @@ impl<'a, 'i, 'm> TableParser<'a, 'i, 'm> {
             condition: condition?,
             repeat_ms,
             severity,
+            labels,
             notify,
             fallback: fallback.unwrap_or_default(),
         };
@@ -399,7 +492,12 @@ impl<'a, 'i, 'm> TableParser<'a, 'i, 'm> {
     }
 
     /// Reads the keys of a PromQL rule, which is the only rule of its group.
-    fn parse_query(&mut self, name: &str, severity: Severity) -> Option<RuleGroup> {
+    fn parse_query(
+        &mut self,
+        name: &str,
+        severity: Severity,
+        labels: &Labels,
+    ) -> Option<RuleGroup> {
         let threshold_keys = [
             "match", "field", "fire", "clear", "increase", "average", "absent",
         ];
@@ -417,6 +515,11 @@ impl<'a, 'i, 'm> TableParser<'a, 'i, 'm> {
         rule.definition.for_ms = for_ms;
         rule.definition.keep_firing_for_ms = clear_for_ms;
         rule.set_label("severity", severity.as_str()).ok()?;
+        for (name, value) in labels.iter() {
+            if let Err(error) = rule.set_label(name, value) {
+                self.error_at("labels", error);
+            }
+        }
         self.optional("summary", |text| rule.set_annotation("summary", text));
 
         let interval_ms = interval_ms.unwrap_or(INTERVAL_MS_DEFAULT);
@@ -435,24 +538,21 @@ impl<'a, 'i, 'm> TableParser<'a, 'i, 'm> {
         }
     }
 
-    fn parse_quiet_hours(&mut self) -> Option<QuietHours> {
+    fn parse_quiet_hours(&mut self) -> Option<Silence> {
         self.check_keys(&QUIET_KEYS, |name| suggest(name, &QUIET_KEYS));
-        let from = self.required(
-            "[quiet]",
-            "from",
-            "from = \"22:00\"",
-            quiet_hours::parse_time,
-        );
-        let to = self.required("[quiet]", "to", "to = \"07:00\"", quiet_hours::parse_time);
-        let zone = self.required("[quiet]", "zone", "zone = \"UTC\"", quiet_hours::parse_zone);
-        let except = self.parse_names("except", "[\"critical\"]", "severity", &Severity::BY_NAME);
-        let except = except.unwrap_or_default();
-        Some(QuietHours {
-            from: from?,
-            to: to?,
-            zone: zone?,
-            except,
-        })
+        let from = self.required("[quiet]", "from", "from = \"22:00\"", silence::parse_time);
+        let to = self.required("[quiet]", "to", "to = \"07:00\"", silence::parse_time);
+        let zone = self.required("[quiet]", "zone", "zone = \"UTC\"", |zone| {
+            Schedule::parse("0 0 * * *", Some(zone)).map_err(|error| error.reason)?;
+            Ok(zone.to_owned())
+        });
+        let except = self.parse_list("except", "[\"critical\"]", "severity", |name| {
+            by_name(&Severity::BY_NAME, "severity", name)
+        });
+
+        Silence::quiet_hours(from?, to?, &zone?, &except.unwrap_or_default())
+            .map_err(|error| self.error_at(&error.field, error.reason))
+            .ok()
     }
 
     fn check_keys(&mut self, valid: &[&str], suggest: impl Fn(&str) -> String) {
@@ -549,12 +649,12 @@ impl<'a, 'i, 'm> TableParser<'a, 'i, 'm> {
     }
 
     /// Reads a key whose value is a list of names, such as `notify`.
-    fn parse_names<T: Copy>(
+    fn parse_list<T>(
         &mut self,
         key: &str,
         example: &str,
         what: &str,
-        valid: &[(&str, T)],
+        parse: impl Fn(&str) -> Result<T, String>,
     ) -> Option<Vec<T>> {
         let value = self.table.get(key)?;
         let Some(entries) = value.get_ref().as_array() else {
@@ -569,7 +669,7 @@ impl<'a, 'i, 'm> TableParser<'a, 'i, 'm> {
         let mut names = Vec::new();
         for entry in entries.iter() {
             let name = match entry.get_ref().as_str() {
-                Some(name) => by_name(valid, what, name),
+                Some(name) => parse(name),
                 None => Err(format!(
                     "a {what} must be quoted text, not {}",
                     describe_type(entry.get_ref())
@@ -652,6 +752,33 @@ fn check_name(name: &str) -> Result<String, String> {
     check_client_id(name.as_bytes()).map(str::to_owned).map_err(|_| {
         format!("'{name}' is not a valid name for a rule: the name is one level of the topic alerts/{{rule}}/…, so it has no '/', '+', '#' or '|'")
     })
+}
+
+fn parse_label_name(name: &str) -> Result<String, String> {
+    let is_valid = name.starts_with(|c: char| c.is_ascii_alphabetic())
+        && name
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
+    if !is_valid {
+        return Err(format!(
+            "'{name}' is not the name of a label: use letters, digits and _"
+        ));
+    }
+    Ok(name.to_owned())
+}
+
+/// Parses `name=value`.
+fn parse_label(text: &str) -> Result<(String, String), String> {
+    let Some((name, value)) = text.split_once('=').filter(|(_, value)| !value.is_empty()) else {
+        return Err(format!(
+            "'{text}' is not a label: write a name and a value, as in team=db"
+        ));
+    };
+    match name {
+        "alertname" => Err("the label alertname is the name of the rule: leave it out".to_owned()),
+        "severity" => Err("set the label severity with the key 'severity'".to_owned()),
+        _ => Ok((parse_label_name(name)?, value.to_owned())),
+    }
 }
 
 fn describe_type(value: &DeValue<'_>) -> String {

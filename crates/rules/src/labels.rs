@@ -11,7 +11,7 @@
 //! aklight.alert.restarts            "> 3 in 10m"
 //! aklight.alert.absent              "30s"
 //! aklight.alert.severity            "critical"           (of all alerts of this container)
-//! aklight.alert.notify              "webhook,email"      (of all alerts of this container)
+//! aklight.alert.notify              "phone,email"        (of all alerts of this container)
 //! ```
 //!
 //! General rules are the rules that are not defined in labels. For its container, a label's rule replaces all general
@@ -34,8 +34,8 @@ use crate::error::suggest;
 use crate::inline_rule::InlineRule;
 use crate::sample::VALUE;
 use crate::threshold::{Comparison, Threshold};
-use crate::values::by_name;
-use crate::{Channel, Rule, Severity};
+use crate::values::{by_name, parse_channel_name};
+use crate::{Rule, Severity};
 
 /// The prefix of the labels that define rules.
 pub const PREFIX: &str = "aklight.alert.";
@@ -54,6 +54,9 @@ const STATE: &str = "state";
 const HEALTH: &str = "health";
 const RESTARTS: &str = "restarts";
 const ABSENT: &str = "absent";
+
+/// The name of the rule of the label `absent`. For it, only the samples of a running container count.
+pub const ABSENT_RULE: &str = "label-absent";
 
 /// The valid words of a `state` label: `failed`, or a state of the container engine.
 const STATES: [&str; 7] = [
@@ -79,7 +82,7 @@ pub struct LabelRules {
     /// The severity of all alerts of this container, which overrides that of the rules.
     pub severity: Option<Severity>,
     /// The channels for all alerts of this container, which override those of the rules.
-    pub notify: Option<Vec<Channel>>,
+    pub notify: Option<Vec<String>>,
     /// An error message for each invalid label.
     pub errors: Vec<String>,
 }
@@ -175,10 +178,8 @@ fn fields_of(aspect: &str) -> Option<&'static [&'static str]> {
     Some(metric.descriptor().fields)
 }
 
-fn parse_channels(text: &str) -> Result<Vec<Channel>, String> {
-    text.split(',')
-        .map(|name| by_name(&Channel::BY_NAME, "channel", name.trim()))
-        .collect()
+fn parse_channels(text: &str) -> Result<Vec<String>, String> {
+    text.split(',').map(parse_channel_name).collect()
 }
 
 /// Returns the rule that a label defines, or `None` if the label only disables other rules.
@@ -254,14 +255,11 @@ fn parse_rule(container: &Container, label: &str, text: &str) -> Result<Option<R
         "memory" | STATE => Severity::Critical,
         _ => Severity::Warning,
     };
+    let name = format!("label-{}", label.replace('.', "-"));
     Ok(Some(Rule {
-        name: format!("label-{}", label.replace('.', "-")),
-        pattern,
-        condition,
         repeat_ms,
         severity,
-        notify: None,
-        fallback: Vec::new(),
+        ..Rule::new(name, pattern, condition)
     }))
 }
 
@@ -439,8 +437,8 @@ mod tests {
             ),
             (
                 "notify",
-                "sms",
-                "unknown channel 'sms': write one of console, whatsapp, webhook, email",
+                "phone,",
+                "write the name of a channel, or console, webhook, email or whatsapp",
             ),
             (
                 "health",
@@ -533,7 +531,7 @@ mod tests {
         assert_eq!(parsed.rules[0].severity, Severity::Info);
         assert_eq!(
             parsed.rules[0].notify,
-            Some(vec![Channel::Webhook, Channel::Email])
+            Some(vec!["webhook".to_owned(), "email".to_owned()])
         );
     }
 }

@@ -4,7 +4,10 @@
 //! samples arrive. [`file`](mod@file) parses a TOML text into rules and reports all errors at once. `labels` does the
 //! same with a container's labels. The rules of `defaults` are built in. [`state_machine`] is the state machine of one
 //! alert instance (a rule and a topic). `evaluator` keeps the state of every instance and passes samples to the state
-//! machines. `quiet_hours` defines the quiet hours.
+//! machines.
+//!
+//! Every alert has [labels](alert_labels). A [`selector`] on them decides which channels get it ([`routing`]), and
+//! whether a [`silence`] or another alert ([`inhibition`]) holds its notifications back.
 //!
 //! A PromQL rule ([`query`]) is evaluated by a broker, and its results go to the same state machines. Such rules may
 //! also come from a [rule file of Prometheus](prometheus_file).
@@ -20,6 +23,7 @@
 
 pub mod alert;
 pub mod alert_context;
+pub mod alert_labels;
 pub mod backtest;
 mod condition;
 pub mod container;
@@ -29,15 +33,18 @@ mod error;
 pub mod evaluator;
 mod fields;
 pub mod file;
+pub mod inhibition;
 mod inline_rule;
 mod labels;
 pub mod preview;
 pub mod prometheus_file;
 pub mod query;
-mod quiet_hours;
 pub mod removed_hosts;
+pub mod routing;
 pub mod sample;
+pub mod selector;
 pub mod series;
+pub mod silence;
 mod sparkline;
 pub mod state_machine;
 pub mod stored;
@@ -49,6 +56,7 @@ mod values;
 use std::collections::{BTreeMap, BTreeSet};
 
 use aklight_common::Pattern;
+use aklight_common::labels::Labels;
 pub use aklight_protocol::api::Severity;
 pub use condition::{Condition, CounterIncrease, WindowMean};
 pub(crate) use condition::{Predicate, ValueCondition, WindowFunction};
@@ -57,9 +65,8 @@ pub use duplicate_ids::DUPLICATES_FIELD;
 pub use error::RuleErrors;
 pub use evaluator::{AlertTransition, RuleEvaluator};
 pub use file::{DEFAULTS, defaults};
-pub use quiet_hours::QuietHours;
 use serde::{Deserialize, Serialize};
-pub use state_machine::{ChangeKind, NotifyScope, StateChange};
+pub use state_machine::{ChangeKind, StateChange};
 pub(crate) use threshold::{Comparison, Threshold};
 
 /// The contents of a rules file.
@@ -74,10 +81,12 @@ pub struct RuleSet {
     /// The names of rules that are disabled.
     pub disabled: BTreeSet<String>,
     /// The quiet hours: the time of day during which notifications about alerts are suppressed.
-    pub quiet_hours: Option<QuietHours>,
+    pub quiet_hours: Option<silence::Silence>,
+    /// The inhibition rules.
+    pub inhibitions: Vec<inhibition::InhibitRule>,
 }
 
-/// A channel through which users are notified.
+/// The type of a channel through which users are notified.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Channel {
@@ -92,15 +101,7 @@ pub enum Channel {
 }
 
 impl Channel {
-    /// All channels, with their names.
-    pub const BY_NAME: [(&'static str, Self); 4] = [
-        ("console", Self::Console),
-        ("whatsapp", Self::WhatsApp),
-        ("webhook", Self::Webhook),
-        ("email", Self::Email),
-    ];
-
-    /// Returns the name of the channel.
+    /// Returns the name of the type.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -125,15 +126,30 @@ pub struct Rule {
     pub repeat_ms: Option<u64>,
     /// The severity of the rule's alerts.
     pub severity: Severity,
-    /// The channels that are notified. `None` means the default: the console and all channels that are configured.
-    pub notify: Option<Vec<Channel>>,
-    /// The channels to use when a regular channel (`notify`) fails to deliver a notification, temporarily or
-    /// permanently. The consumer uses the first configured channel of this list that is not in `notify`. Without such a
-    /// channel, it uses the console.
-    pub fallback: Vec<Channel>,
+    /// Further labels of the rule's alerts. Those of a PromQL rule are in its definition.
+    pub labels: Labels,
+    /// The names or types of the channels that are notified. With `None`, the console is, and the channels' selectors
+    /// decide.
+    pub notify: Option<Vec<String>>,
+    /// The names or types of the channels to use while a notified one fails, in the order in which they are tried.
+    pub fallback: Vec<String>,
 }
 
 impl Rule {
+    /// Returns a rule with the severity `warning`, and the defaults of all other keys.
+    pub(crate) fn new(name: String, pattern: Pattern, condition: Condition) -> Self {
+        Self {
+            name,
+            pattern,
+            condition,
+            repeat_ms: None,
+            severity: Severity::Warning,
+            labels: Labels::default(),
+            notify: None,
+            fallback: Vec::new(),
+        }
+    }
+
     /// Whether the rule fires when samples are missing.
     pub fn is_absence(&self) -> bool {
         matches!(self.condition, Condition::Absent { .. })
@@ -152,10 +168,11 @@ impl Rule {
         }
     }
 
-    /// Whether the rule's alerts are sent to `channel`.
-    pub fn notifies(&self, channel: Channel) -> bool {
+    /// Whether the console shows the rule's alerts.
+    pub fn prints(&self) -> bool {
+        let is_console = |name: &String| name == Channel::Console.as_str();
         self.notify
             .as_ref()
-            .is_none_or(|channels| channels.contains(&channel))
+            .is_none_or(|names| names.iter().any(is_console))
     }
 }

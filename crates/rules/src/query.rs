@@ -101,7 +101,8 @@ impl AlertDetails {
 fn severity_of(label: &str) -> Severity {
     match &*label.to_ascii_lowercase() {
         "critical" | "page" | "error" | "emergency" | "fatal" | "high" => Severity::Critical,
-        "info" | "none" | "notice" | "low" => Severity::Info,
+        "info" | "notice" | "low" => Severity::Info,
+        "none" => Severity::None,
         _ => Severity::Warning,
     }
 }
@@ -286,21 +287,19 @@ impl QueryRule {
             limit: 1.0,
         });
         let clear = fire.negate();
+        let pattern =
+            Pattern::new(&format!("{ALERT_TOPIC_PREFIX}{}/#", alert_id.as_ref()?)).ok()?;
+        let condition = Condition::Query(ValueCondition {
+            field: String::new(),
+            fire,
+            clear,
+            for_ms: *for_ms,
+            clear_for_ms: *keep_firing_for_ms,
+            window: None,
+        });
         Some(Rule {
-            name: rule_name(name),
-            pattern: Pattern::new(&format!("{ALERT_TOPIC_PREFIX}{}/#", alert_id.as_ref()?)).ok()?,
-            condition: Condition::Query(ValueCondition {
-                field: String::new(),
-                fire,
-                clear,
-                for_ms: *for_ms,
-                clear_for_ms: *keep_firing_for_ms,
-                window: None,
-            }),
-            repeat_ms: None,
             severity: severity_of(labels.get("severity")),
-            notify: None,
-            fallback: Vec::new(),
+            ..Rule::new(rule_name(name), pattern, condition)
         })
     }
 }

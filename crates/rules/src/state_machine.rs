@@ -25,9 +25,7 @@
 //! samples had arrived in real time. Absence, and all times in notifications, are measured by the consumer's clock.
 //!
 //! A source marks a sample as late if it could not send the sample when it was measured. A late sample changes the
-//! state, but causes no notification, only a line on the console. [`AlertInstanceState::firing_notified`] stores
-//! whether the last notification reported the rule as firing. If late samples have made that notification wrong, the
-//! next sample that arrives on time causes a new one.
+//! state, and sets [`AlertInstanceState::late`]: the samples after it may change the state back at once.
 //!
 //! # Sampling intervals
 //!
@@ -60,8 +58,7 @@ const REORDER_MS_MAX: u64 = 5_000;
 /// of the same problem.
 const RECURRENCE_WINDOW_MS: u64 = 12 * 3_600_000;
 
-/// If the topic of a firing alert receives no more samples, reminders continue for this long. During this time, the
-/// consumer assumes that the value is still beyond its limit.
+/// If the topic of a firing alert receives no sample for this long, the alert has no data.
 const STALENESS_MS: u64 = 120_000;
 
 /// The number of sampling intervals that must pass without a sample before a rule can report missing
@@ -94,8 +91,6 @@ pub enum AlertPhase {
     Firing {
         /// When the problem began, by the consumer's clock.
         since_ms: u64,
-        /// When the last alert or reminder was issued, by the consumer's clock.
-        notified_ms: u64,
     },
 }
 
@@ -105,8 +100,9 @@ pub struct AlertInstanceState {
     /// Whether the rule fires for the topic.
     #[serde(flatten)]
     pub phase: AlertPhase,
-    /// Whether the last notification reported the rule as firing.
-    pub firing_notified: bool,
+    /// Whether the newest sample was late.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub late: bool,
     /// The time of the newest sample, by the clock of the host that measured it.
     pub sample_ms: u64,
     /// When the last sample arrived, by the consumer's clock.
@@ -149,9 +145,6 @@ pub struct AlertInstanceState {
     /// When the topic's container was removed, by the consumer's clock, or 0 if it exists.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub removed_ms: u64,
-    /// Whether a reminder was suppressed, for example by a mute, and must be sent later.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub reminder_pending: bool,
     /// The increase of the counter, for rules that compare increase.
     #[serde(default, skip_serializing_if = "CounterIncrease::is_empty")]
     pub increase: CounterIncrease,
@@ -164,14 +157,6 @@ pub struct AlertInstanceState {
 }
 
 impl AlertInstanceState {
-    /// Returns the latest of this state's timestamps that come from the consumer's own clock.
-    pub(crate) fn latest_ms(&self) -> u64 {
-        match self.phase {
-            AlertPhase::Firing { notified_ms, .. } => self.last_seen_ms.max(notified_ms),
-            _ => self.last_seen_ms,
-        }
-    }
-
     /// Shifts the timestamps that were taken from the consumer's clock, after that clock has jumped by `by_ms`.
     pub fn on_clock_jump(&mut self, by_ms: i64) {
         self.last_seen_ms = self.last_seen_ms.saturating_add_signed(by_ms);
@@ -180,13 +165,8 @@ impl AlertInstanceState {
             self.removed_ms = self.removed_ms.saturating_add_signed(by_ms).max(1);
         }
 
-        if let AlertPhase::Firing {
-            since_ms,
-            notified_ms,
-        } = &mut self.phase
-        {
+        if let AlertPhase::Firing { since_ms } = &mut self.phase {
             *since_ms = since_ms.saturating_add_signed(by_ms);
-            *notified_ms = notified_ms.saturating_add_signed(by_ms);
         }
     }
 
@@ -255,7 +235,7 @@ impl AlertInstanceState {
             AlertPhase::Pending { since_ms } => {
                 Some(now_ms.saturating_sub(self.sample_ms.saturating_sub(since_ms)))
             }
-            AlertPhase::Firing { since_ms, .. } => Some(since_ms),
+            AlertPhase::Firing { since_ms } => Some(since_ms),
         }
     }
 
@@ -290,6 +270,13 @@ impl AlertInstanceState {
     /// `MISSED_INTERVALS_MIN` sampling intervals.
     pub(crate) fn is_absent(&self, after_ms: u64, now_ms: u64, receiving_since_ms: u64) -> bool {
         self.absent_ms(now_ms, receiving_since_ms) >= self.absence_threshold_ms(after_ms)
+    }
+
+    /// Whether the samples that a rule compares have stopped, so that it is not known whether its condition holds.
+    pub fn has_no_data(&self, rule: &Rule) -> bool {
+        !rule.is_absence()
+            && !self.irregular
+            && self.absent_ms >= self.absence_threshold_ms(STALENESS_MS)
     }
 
     /// Returns how long a topic must be without samples before a rule reports missing samples. This is the rule's own
@@ -331,24 +318,11 @@ impl ChangeKind {
     }
 }
 
-/// The channels that are notified of a change.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum NotifyScope {
-    /// Every channel of the rule.
-    AllChannels,
-    /// Only the console. No notification is sent to users.
-    ConsoleOnly,
-    /// Every channel of the rule except the console, which has already shown the change.
-    AllButConsole,
-}
-
-/// A change of an alert's state, or a reminder that the alert is still firing.
+/// A change of an alert's state.
 #[derive(Debug, Clone, PartialEq)]
 pub struct StateChange {
     /// The kind of the change.
     pub kind: ChangeKind,
-    /// The channels that are notified of the change.
-    pub scope: NotifyScope,
     /// The number that caused the change: the sample's value, or the seconds without a sample.
     pub value: f64,
     /// When the problem began, by the consumer's clock, if that is known.
@@ -362,6 +336,21 @@ pub struct StateChange {
     pub reason: Option<&'static str>,
     /// The labels and annotations, if the rule is a PromQL rule.
     pub details: Option<Arc<AlertDetails>>,
+}
+
+impl StateChange {
+    /// Returns a change at the time `at_ms`, with the value and the details of a state.
+    pub fn new(kind: ChangeKind, state: &AlertInstanceState, at_ms: u64) -> Self {
+        Self {
+            kind,
+            value: state.value,
+            since_ms: state.since_ms(state.last_seen_ms),
+            at_ms,
+            late: false,
+            reason: None,
+            details: state.details.clone(),
+        }
+    }
 }
 
 /// The data of one sample that is needed to evaluate one rule.
@@ -380,6 +369,8 @@ pub struct RuleInput<'a> {
     pub irregular: bool,
     /// Whether the sample belongs to a series of type counter, which decreases only at a reset.
     pub is_counter: bool,
+    /// Whether an increase up to this sample is no problem, as with the restarts of a periodic job.
+    pub is_baseline: bool,
     /// The sample's value, as it appears in notifications.
     pub value: f64,
     /// The value that the rule compares, or `None` for a rule that fires when samples are missing.
@@ -416,6 +407,7 @@ impl<'a> RuleInput<'a> {
             interval_ms,
             irregular,
             is_counter,
+            is_baseline: sample.text("cause") == Some("completed"),
             value,
             field_value,
         })
@@ -438,6 +430,7 @@ pub fn on_sample(
         interval_ms,
         irregular,
         is_counter,
+        is_baseline,
         value,
         field_value,
     } = input;
@@ -445,6 +438,7 @@ pub fn on_sample(
     let elapsed_ms = now_ms.saturating_sub(before.last_seen_ms);
     let mut after = AlertInstanceState {
         last_seen_ms: now_ms,
+        late,
         interval_ms,
         irregular,
         missed: 0,
@@ -474,6 +468,9 @@ pub fn on_sample(
             {
                 after.value = match window {
                     WindowFunction::Increase(window_ms) => {
+                        if is_baseline {
+                            after.increase = CounterIncrease::default();
+                        }
                         if is_counter {
                             after.increase.detect_reset(number);
                         }
@@ -495,7 +492,6 @@ pub fn on_sample(
             let started_ms = after.since_ms(event_ms);
             let step = EvalStep {
                 at_ms,
-                now_ms,
                 event_ms,
                 value_condition,
                 gap_ms,
@@ -512,17 +508,12 @@ pub fn on_sample(
         }
     };
 
-    if !after.is_firing() {
-        after.reminder_pending = false;
-    }
     let since_ms = after.since_ms(event_ms).or(started_ms);
-    let outcome = StepOutcome {
-        kind,
+    let change = kind.map(|kind| StateChange {
         since_ms,
-        at_ms: event_ms,
         late,
-    };
-    let change = state_change(before, &mut after, outcome);
+        ..StateChange::new(kind, &after, event_ms)
+    });
     (after, change)
 }
 
@@ -545,6 +536,7 @@ pub(crate) fn on_query_result(
         interval_ms: evaluation.interval_ms,
         irregular: false,
         is_counter: false,
+        is_baseline: false,
         value: active.map_or(before.value, |(value, _)| *value),
         field_value: Some(FieldValue::Number(if active.is_some() { 1.0 } else { 0.0 })),
     };
@@ -565,31 +557,20 @@ pub(crate) fn on_query_result(
 }
 
 /// Returns the final change when a rule stops applying to a topic, because the rule was removed or the samples have
-/// stopped. The change is `Resolved` if an alert is firing, or if users have not yet been notified that it ended.
-/// Otherwise it is `Cancelled` if an alert was pending.
+/// stopped. The change is `Resolved` if an alert is firing, and `Cancelled` if one is pending.
 pub(crate) fn end_alert(
     state: &AlertInstanceState,
     reason: &'static str,
     now_ms: u64,
 ) -> Option<StateChange> {
-    let (kind, scope) = match (state.phase, state.firing_notified) {
-        (AlertPhase::Ok, false) => return None,
-        (AlertPhase::Pending { .. }, false) => (ChangeKind::Cancelled, NotifyScope::ConsoleOnly),
-        (AlertPhase::Ok | AlertPhase::Pending { .. }, true) => {
-            (ChangeKind::Resolved, NotifyScope::AllButConsole)
-        }
-        (AlertPhase::Firing { .. }, false) => (ChangeKind::Resolved, NotifyScope::ConsoleOnly),
-        (AlertPhase::Firing { .. }, true) => (ChangeKind::Resolved, NotifyScope::AllChannels),
+    let kind = match state.phase {
+        AlertPhase::Ok => return None,
+        AlertPhase::Pending { .. } => ChangeKind::Cancelled,
+        AlertPhase::Firing { .. } => ChangeKind::Resolved,
     };
     Some(StateChange {
-        kind,
-        scope,
-        value: state.value,
-        since_ms: state.since_ms(state.last_seen_ms),
-        at_ms: now_ms,
-        late: false,
         reason: Some(reason),
-        details: state.details.clone(),
+        ..StateChange::new(kind, state, now_ms)
     })
 }
 
@@ -606,88 +587,21 @@ pub fn on_tick(
         return changed;
     }
 
-    let idle_ms = now_ms.saturating_sub(before.last_seen_ms);
-    let unchanged = || (before.clone(), None);
-    let (kind, scope, since_ms) = match (&rule.condition, before.phase) {
-        (Condition::Absent { after_ms }, AlertPhase::Ok | AlertPhase::Pending { .. }) => {
-            if !before.is_absent(*after_ms, now_ms, receiving_since_ms) {
-                return unchanged();
-            }
-            // Samples are missing, so the rule fires. If the last notification already reported it as firing, no new
-            // one is sent.
-            let scope = if before.firing_notified {
-                NotifyScope::ConsoleOnly
-            } else {
-                NotifyScope::AllChannels
-            };
-            (ChangeKind::Fired, scope, before.last_seen_ms)
-        }
-        // No notification was sent about this alert, for example because it was muted. Normally the next sample would
-        // trigger it. But this topic receives no samples, so it is triggered here.
-        (Condition::Absent { .. }, AlertPhase::Firing { since_ms, .. })
-            if !before.firing_notified =>
-        {
-            (ChangeKind::Fired, NotifyScope::AllButConsole, since_ms)
-        }
-        (
-            condition,
-            AlertPhase::Firing {
-                since_ms,
-                notified_ms,
-            },
-        ) => {
-            // If a topic receives no samples, it is unknown whether its value is still beyond the limit, so no reminder
-            // is sent.
-            let is_fresh = matches!(condition, Condition::Absent { .. })
-                || before.irregular
-                || idle_ms <= before.absence_threshold_ms(STALENESS_MS);
-            let is_repeat_due = rule
-                .repeat_ms
-                .is_some_and(|repeat| now_ms.saturating_sub(notified_ms) >= repeat);
-            let scope = match (is_fresh, is_repeat_due) {
-                // The reminder goes only to the console, because the firing notification has not been sent yet. The
-                // next sample that is not delayed triggers that notification.
-                (true, true) if !before.firing_notified => NotifyScope::ConsoleOnly,
-                (true, true) => NotifyScope::AllChannels,
-                (true, false) if before.reminder_pending => NotifyScope::AllButConsole,
-                _ => return unchanged(),
-            };
-            (ChangeKind::Reminder, scope, since_ms)
-        }
-        (Condition::Value(_) | Condition::Query(_), _) => return unchanged(),
+    let mut after = before.clone();
+    let Condition::Absent { after_ms } = rule.condition else {
+        return (after, None);
     };
-
-    let mut after = AlertInstanceState {
-        reminder_pending: false,
-        ..before.clone()
-    };
-    let notified_ms = match (kind, scope, before.phase) {
-        // `NotifyScope::AllButConsole` here means that the reminder is sent late, for example after a mute. It must not
-        // postpone the next reminder, which is timed from `notified_ms`.
-        (
-            ChangeKind::Reminder,
-            NotifyScope::AllButConsole,
-            AlertPhase::Firing { notified_ms, .. },
-        ) => notified_ms,
-        _ => now_ms,
-    };
-    after.phase = AlertPhase::Firing {
-        since_ms,
-        notified_ms,
-    };
-    if kind == ChangeKind::Fired {
-        after.firing_notified = true;
+    if before.is_firing() || !before.is_absent(after_ms, now_ms, receiving_since_ms) {
+        return (after, None);
     }
 
+    after.phase = AlertPhase::Firing {
+        since_ms: before.last_seen_ms,
+    };
+    after.late = false;
     let change = StateChange {
-        kind,
-        scope,
         value: before.reported_value(rule, now_ms),
-        since_ms: Some(since_ms),
-        at_ms: now_ms,
-        late: false,
-        reason: None,
-        details: before.details.clone(),
+        ..StateChange::new(ChangeKind::Fired, &after, now_ms)
     };
     (after, Some(change))
 }
@@ -703,7 +617,7 @@ fn evaluate_last_value(
         return None;
     };
     let is_increase = matches!(value_condition.window, Some(WindowFunction::Increase(_)));
-    let is_idle = before.phase == AlertPhase::Ok && !before.firing_notified && !is_increase;
+    let is_idle = before.phase == AlertPhase::Ok && !is_increase;
     if !before.irregular || is_idle {
         return None;
     }
@@ -713,7 +627,6 @@ fn evaluate_last_value(
     let at_ms = before.sample_ms.saturating_add(held_ms);
     let step = EvalStep {
         at_ms,
-        now_ms,
         event_ms: now_ms,
         value_condition,
         gap_ms: 0,
@@ -733,19 +646,13 @@ fn evaluate_last_value(
         _ => None,
     };
 
-    if !after.is_firing() {
-        after.reminder_pending = false;
-    }
     let since_ms = after
         .since_ms(before.last_seen_ms)
         .or(before.since_ms(before.last_seen_ms));
-    let outcome = StepOutcome {
-        kind,
+    let change = kind.map(|kind| StateChange {
         since_ms,
-        at_ms: now_ms,
-        late: false,
-    };
-    let change = state_change(before, &mut after, outcome);
+        ..StateChange::new(kind, &after, now_ms)
+    });
     // The start of `clear_for` is a change of the state even though nobody is notified.
     (change.is_some() || after.clear_since_ms != before.clear_since_ms).then_some((after, change))
 }
@@ -753,7 +660,6 @@ fn evaluate_last_value(
 /// The inputs for one step of the state machine: the rule's condition, and the times of the sample being checked.
 struct EvalStep<'a> {
     at_ms: u64,
-    now_ms: u64,
     event_ms: u64,
     value_condition: &'a ValueCondition,
     gap_ms: u64,
@@ -800,10 +706,7 @@ impl EvalStep<'_> {
             let since_ms = self
                 .event_ms
                 .saturating_sub(self.at_ms.saturating_sub(first_ms));
-            AlertPhase::Firing {
-                since_ms,
-                notified_ms: self.now_ms,
-            }
+            AlertPhase::Firing { since_ms }
         };
         let before = state.phase;
         let (phase, kind) = match before {
@@ -858,80 +761,6 @@ impl EvalStep<'_> {
             state.clear_since_ms = self.at_ms;
         }
         self.at_ms.saturating_sub(state.clear_since_ms) >= clear_for_ms
-    }
-}
-
-/// What a step of the state machine has determined, before it is decided who is notified.
-#[derive(Clone, Copy)]
-struct StepOutcome {
-    kind: Option<ChangeKind>,
-    since_ms: Option<u64>,
-    at_ms: u64,
-    /// Whether a late sample caused the step.
-    late: bool,
-}
-
-/// Returns the change to report after a step of the state machine, if there is one.
-fn state_change(
-    before: &AlertInstanceState,
-    after: &mut AlertInstanceState,
-    outcome: StepOutcome,
-) -> Option<StateChange> {
-    let StepOutcome {
-        kind,
-        since_ms,
-        at_ms,
-        late,
-    } = outcome;
-    let (kind, scope) = route_change(before, after, kind, late)?;
-    Some(StateChange {
-        kind,
-        scope,
-        value: after.value,
-        since_ms,
-        at_ms,
-        late,
-        reason: None,
-        details: after.details.clone(),
-    })
-}
-
-/// Decides which channels are notified of the change that a sample caused. Also updates
-/// [`AlertInstanceState::firing_notified`].
-fn route_change(
-    before: &AlertInstanceState,
-    after: &mut AlertInstanceState,
-    kind: Option<ChangeKind>,
-    late: bool,
-) -> Option<(ChangeKind, NotifyScope)> {
-    let firing = after.is_firing();
-    match kind {
-        Some(kind @ (ChangeKind::Pending | ChangeKind::Cancelled)) => {
-            Some((kind, NotifyScope::ConsoleOnly))
-        }
-        Some(kind) if late => Some((kind, NotifyScope::ConsoleOnly)),
-        // Users are not notified, because they already assume the new state. Either the alert ends and they were never
-        // notified that it fired, or it fires again and they were never notified that it had ended.
-        Some(kind) if firing == before.firing_notified => Some((kind, NotifyScope::ConsoleOnly)),
-        Some(kind) => {
-            after.firing_notified = firing;
-            Some((kind, NotifyScope::AllChannels))
-        }
-        None if late
-            || firing == before.firing_notified
-            || matches!(after.phase, AlertPhase::Pending { .. }) =>
-        {
-            None
-        }
-        None => {
-            after.firing_notified = firing;
-            let kind = if firing {
-                ChangeKind::Fired
-            } else {
-                ChangeKind::Resolved
-            };
-            Some((kind, NotifyScope::AllButConsole))
-        }
     }
 }
 

@@ -97,6 +97,8 @@ impl RuleSet {
             });
         }
         self.groups.retain(|group| !group.rules.is_empty());
+        self.inhibitions.retain(|rule| rule.name != name);
+        self.inhibitions.extend(stored.inhibitions);
         self.list.extend(stored.list);
         self.groups.extend(stored.groups);
     }

@@ -8,7 +8,7 @@ use aklight_common::{Topic, series};
 use aklight_protocol::rule_groups::ALERT_TOPIC_PREFIX;
 
 use crate::TopicSubject;
-use crate::container::{BROKERS, host_of};
+use crate::container::{BROKERS, CHANNELS, CHECKS, PROCESSES, host_of};
 
 /// Names the container, file system, host, consumer or series that a topic is about, for example `web on host1`. Any
 /// other topic is returned unchanged.
@@ -17,6 +17,29 @@ pub fn describe_subject(topic: &str) -> String {
     let text = |level: &str| String::from_utf8_lossy(&unescape(level)).into_owned();
     if let Some(id) = topic.strip_prefix(BROKERS) {
         return format!("broker {}", text(id));
+    }
+    if let Some(levels) = topic.strip_prefix(CHANNELS) {
+        return format!(
+            "channel {}",
+            text(levels.rsplit('/').next().unwrap_or_default())
+        );
+    }
+    if let Some(levels) = topic.strip_prefix(PROCESSES) {
+        return format!(
+            "AKLight's {}",
+            text(levels.rsplit('/').next().unwrap_or_default())
+        );
+    }
+    if let Some((kind, name)) = topic
+        .strip_prefix(CHECKS)
+        .and_then(|rest| rest.split_once('/'))
+    {
+        let name = name.replace('@', " on ");
+        return match kind {
+            "heartbeat" => format!("job {name}"),
+            "certificate" => format!("the certificate of {name}"),
+            _ => format!("check {name}"),
+        };
     }
     if let Some(id) = topic
         .strip_prefix("brokers/")
@@ -62,6 +85,9 @@ pub fn describe_subject(topic: &str) -> String {
 /// Returns a few words that describe the value of this topic's samples, such as "used disk space". The text is empty
 /// for an unknown topic.
 pub(crate) fn value_description(topic: &str) -> &'static str {
+    if topic.starts_with(PROCESSES) {
+        return "number of restarts in 10 minutes";
+    }
     if host_of(topic).is_none() {
         return "";
     }

@@ -52,3 +52,15 @@ pub(super) fn overlap_error(fire: &Predicate, clear: &Predicate) -> Option<Strin
         fire.negate()
     ))
 }
+
+/// Parses the name or the type of a channel. Whether there is such a channel is known only to a running consumer.
+pub(crate) fn parse_channel_name(text: &str) -> Result<String, String> {
+    const BYTES_MAX: usize = 253;
+    let name = text.trim();
+    if name.is_empty() || name.len() > BYTES_MAX || name.contains(char::is_control) {
+        return Err(
+            "write the name of a channel, or console, webhook, email or whatsapp".to_owned(),
+        );
+    }
+    Ok(name.to_owned())
+}

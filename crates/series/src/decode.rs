@@ -15,6 +15,7 @@ use aklight_protocol::monitoring::topics::{
     ALERTS_PREFIX, INFO_PREFIX, METRICS_PREFIX, SAMPLES_PREFIX,
 };
 use aklight_protocol::monitoring::{ContainerDescription, Payload as _};
+use aklight_protocol::rule_groups::ALERT_TOPIC_PREFIX;
 use aklight_tsdb::{Appender, DAY_MS, SampleValue, Samples};
 use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
@@ -187,7 +188,6 @@ pub(crate) struct AlertSample {
     pub rule: String,
     pub severity: String,
     pub topic: String,
-    /// The labels of an alert of a PromQL rule.
     pub labels: Labels,
 }
 
@@ -202,14 +202,15 @@ impl AlertSample {
             }
         }
 
-        match self.labels.get("alertname") {
-            "" => Labels::new([
-                ("alertname", short(&self.rule)),
-                ("severity", short(&self.severity)),
-                ("topic", short(&self.topic)),
-            ]),
-            _ => self.labels.clone(),
+        if self.topic.starts_with(ALERT_TOPIC_PREFIX) && !self.labels.get("alertname").is_empty() {
+            return self.labels.clone();
         }
+        // The other labels of a threshold alert may change while it fires.
+        Labels::new([
+            ("alertname", short(&self.rule)),
+            ("severity", short(&self.severity)),
+            ("topic", short(&self.topic)),
+        ])
     }
 }
 

@@ -53,11 +53,11 @@ pub use config::{PlacementConfig, StoreConfig, TieringConfig};
 pub use control::{AlertingCheck, ClusterChange, CoordinatorEpoch, ReadinessFailure};
 pub use handle::{
     AccountsHandle, ChangeMode, ClientStateHandle, ClientStateWatch, ClientStatesHandle,
-    ClusterHandle, ConsumersHandle, CreateTimeRange, HistoryPolicy, OffsetRange, OutgoingMessage,
-    PartitionView, PartitionsHandle, QueueHandle, RegisteredConsumer, SeriesHandle, SettingsHandle,
-    StartPosition, StateOwnerGuard, StoreHandle, StreamsHandle, TRANSACTION_TIMEOUT_MS_MAX,
-    TimeRangeReader, TopicLayout, TopicsHandle, TransactionError, TransactionHandle,
-    TransactionsHandle,
+    ClusterHandle, ConsumersHandle, CreateTimeRange, HeartbeatHandle, HistoryPolicy, OffsetRange,
+    OutgoingMessage, PartitionView, PartitionsHandle, QueueHandle, RegisteredConsumer,
+    SeriesHandle, SettingsHandle, StartPosition, StateOwnerGuard, StoreHandle, StreamsHandle,
+    TRANSACTION_TIMEOUT_MS_MAX, TimeRangeReader, TopicLayout, TopicsHandle, TransactionError,
+    TransactionHandle, TransactionsHandle,
 };
 pub use node::{AdvertisedAddresses, Node, NodeEnvironment, NodeError, OpenLogFn};
 pub use store::{PERMIT_BYTES, ShutdownReason, Store, permits};

@@ -1,17 +1,16 @@
 //! The HTTP request of a scrape.
 #![expect(clippy::disallowed_methods, reason = "reads the files with secrets")]
 
-use std::error::Error;
 use std::fmt;
-use std::io::{self, Read};
+use std::io::Read;
 use std::path::PathBuf;
 
-use aklight_outbound::{http_client, root_cause};
+use aklight_outbound::{http_client, is_unexpected_eof, root_cause};
 use flate2::read::MultiGzDecoder;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use reqwest::header::{ACCEPT, AUTHORIZATION, CONTENT_ENCODING, HOST, TRANSFER_ENCODING};
 use reqwest::redirect::Policy;
-use reqwest::{Client, Url, Version};
+use reqwest::{Client, Response, Url, Version};
 
 use super::ScrapeTarget;
 
@@ -20,11 +19,11 @@ use super::ScrapeTarget;
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
 /// The maximum number of redirects in a scrape, as in Prometheus.
-const REDIRECTS_MAX: usize = 10;
+pub(super) const REDIRECTS_MAX: usize = 10;
 
 /// The hint that is appended to the error of a container that does not respond. Docker drops the packets between two of
 /// its networks, so a missing common network shows as a timeout.
-const NETWORK_HINT: &str = ". If AKLight runs in a container, the two must share a network: in this container's \
+pub(super) const NETWORK_HINT: &str = ". If AKLight runs in a container, the two must share a network: in this container's \
     Compose file, add AKLight's network (`aklight` with deploy/single.yml) as an external network";
 
 #[derive(Debug, Clone)]
@@ -157,16 +156,13 @@ impl ScrapeClient {
             .headers()
             .get(CONTENT_ENCODING)
             .is_some_and(|encoding| encoding == "gzip");
-        let ends_at_close = response.version() < Version::HTTP_2
-            && response.content_length().is_none()
-            && !response.headers().contains_key(TRANSFER_ENCODING);
+        let ends_at_close = ends_at_close(&response);
 
         let mut body = Vec::new();
         while body.len() <= RESPONSE_BYTES_MAX {
             match response.chunk().await {
                 Ok(Some(chunk)) => body.extend_from_slice(&chunk),
                 Ok(None) => break,
-                // Many servers close a connection without ending its TLS session. Prometheus and curl accept that.
                 Err(error) if ends_at_close && is_unexpected_eof(&error) => break,
                 Err(error) => return Err(describe_error(error, target)),
             }
@@ -190,10 +186,11 @@ impl ScrapeClient {
     }
 }
 
-fn is_unexpected_eof(error: &reqwest::Error) -> bool {
-    std::iter::successors(error.source(), |&cause| cause.source())
-        .filter_map(|cause| cause.downcast_ref::<io::Error>())
-        .any(|cause| cause.kind() == io::ErrorKind::UnexpectedEof)
+/// Whether only the end of the connection shows the end of the body.
+pub(super) fn ends_at_close(response: &Response) -> bool {
+    response.version() < Version::HTTP_2
+        && response.content_length().is_none()
+        && !response.headers().contains_key(TRANSFER_ENCODING)
 }
 
 /// Returns the reason why a request to a target has failed.

@@ -1,18 +1,20 @@
-//! Collects the metrics of applications: it scrapes Prometheus exporters (`scrape`, `exposition`) and receives StatsD
-//! (`statsd`). Each scrape becomes a record (`aklight_common::series`).
+//! Collects the metrics of applications: it scrapes Prometheus exporters (`scrape`, `exposition`), runs `checks` and
+//! receives StatsD (`statsd`). Each scrape and each probe becomes a record (`aklight_common::series`).
 //!
 //! ```text
 //!  a task for each target ──┐
+//!  a task for each check ───┤
 //!  the task for StatsD ─────┴──lines──► AppCollector ──► pipe ──► parent
 //! ```
 //!
-//! The process `app_collector` handles `--scrape`, `--scrape-config`, `--statsd` and the stored targets. Containers
-//! with the label `aklight.scrape` are scraped by the container collector, because only that process knows the
-//! containers. That collector has its own instance of `AppCollector`.
+//! The process `app_collector` handles `--scrape`, `--scrape-config`, `--statsd` and the stored targets and checks.
+//! Containers with the label `aklight.scrape` or `aklight.check` are handled by the container collector, because only
+//! that process knows the containers. That collector has its own instance of `AppCollector`.
 //!
 //! Invariant: lines reach the parent process at a limited rate. A burst would overflow the pipe, or its samples would
 //! have to wait for the broker and be marked as late.
 
+mod checks;
 mod client;
 pub(crate) mod config_file;
 mod exposition;
@@ -20,7 +22,7 @@ mod relabel;
 mod scrape;
 mod series_table;
 mod statsd;
-mod stored_targets;
+mod stored_settings;
 mod target;
 
 use std::collections::HashMap;
@@ -40,8 +42,12 @@ use tokio::time::sleep;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::warn;
 
+pub(crate) use self::checks::CheckTarget;
+use self::checks::CheckTasks;
+use self::stored_settings::StoredSettings;
 pub use self::target::ScrapeArg;
 pub(crate) use self::target::{SCRAPE_LABEL, ScrapeTarget};
+use crate::collector::raise_open_file_limit;
 use crate::pipe::PipeBuffer;
 use crate::record::Record;
 
@@ -69,6 +75,7 @@ pub(crate) struct AppCollector {
     records: mpsc::Receiver<Record>,
     /// A guard for the scraping task of each target. Dropping the guard ends the task.
     scrapes: HashMap<target::TargetKey, DropGuard>,
+    checks: CheckTasks,
 }
 
 /// The rate-limited channel through which a task sends its samples to [`AppCollector`].
@@ -111,6 +118,7 @@ impl AppCollector {
             sink,
             records,
             scrapes: HashMap::new(),
+            checks: CheckTasks::default(),
         }
     }
 
@@ -126,6 +134,11 @@ impl AppCollector {
             });
             self.scrapes.insert(key, guard);
         }
+    }
+
+    /// Replaces the set of checks. The series of a removed check get staleness markers.
+    pub(crate) fn set_checks(&mut self, checks: Vec<CheckTarget>) {
+        self.checks.replace(checks, &self.sink);
     }
 
     /// Waits for samples, and adds them to `lines`. This method is cancel safe.
@@ -146,6 +159,7 @@ pub(crate) fn run(
     pipe: &OwnedFd,
     mut keep_alive: KeepAlive,
 ) -> io::Result<Infallible> {
+    raise_open_file_limit();
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
@@ -161,14 +175,18 @@ pub(crate) fn run(
             ));
         }
 
-        let (targets_tx, mut targets) = watch::channel(Vec::new());
-        tokio::spawn(stored_targets::poll(config.clone(), targets_tx));
+        let (stored_tx, mut stored) = watch::channel(StoredSettings::default());
+        tokio::spawn(stored_settings::poll(config.clone(), stored_tx));
         loop {
             keep_alive.send_if_due();
             tokio::select! {
                 () = sleep(Duration::from_millis(keep_alive.interval_ms())) => {}
                 () = apps.collect(&mut lines) => {}
-                Ok(()) = targets.changed() => apps.set_targets(targets.borrow_and_update().clone()),
+                Ok(()) = stored.changed() => {
+                    let stored = stored.borrow_and_update();
+                    apps.set_targets(stored.scrape_targets(config));
+                    apps.set_checks(stored.check_targets(config));
+                }
             }
 
             let dropped_before = lines.dropped();

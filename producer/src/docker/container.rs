@@ -84,6 +84,8 @@ pub struct Container {
     slow_interval_us: u64,
     /// The number of restarts that was last written as a sample.
     restarts_measured: Option<u64>,
+    /// Whether the last exit has completed a job, so that the restart after it is no problem.
+    has_completed_job: bool,
     /// When the producer last inferred missed events from the container's state. If the container engine later delivers
     /// an event from before this time, the event counts as already reported.
     reconciled_at: Option<ClockReading>,
@@ -150,6 +152,7 @@ impl Container {
             exited_by_oom: false,
             slow_interval_us,
             restarts_measured: None,
+            has_completed_job: false,
             stop_requests: StopRequests::default(),
             reconciled_at: None,
             exit_event_deadline_us: None,
@@ -270,6 +273,7 @@ impl Container {
     fn report_exit(&mut self, code: Option<i64>, ts_ms: u64, out: &mut PipeBuffer) {
         self.exit_event_deadline_us = None;
         let exited = self.exit_details(code, ts_ms);
+        self.has_completed_job = exited.is_completed_job(ts_ms);
         self.write_event(ReportedEvent::Die, ts_ms, &exited, out);
         // Write an extra state sample, so that the exit is visible even if the container restarts at once. Its
         // timestamp must come after the previous sample's (`state_ms`), or readers would skip it as outdated. The time
@@ -605,8 +609,11 @@ impl Container {
         let restarts = self.details.restarts;
         let is_new = self.restarts_measured.replace(restarts) != Some(restarts);
         if is_new || tick.is_slow_tick {
-            let restarts =
+            let mut restarts =
                 Sample::new(ts_ms, restarts, "count").with_interval(self.slow_interval_us);
+            if self.has_completed_job {
+                restarts = restarts.with("cause", "completed");
+            }
             out.push_sample(&self.topics.metric(Metric::Restarts), &restarts);
         }
     }

@@ -21,9 +21,11 @@
 //! containers.
 
 use std::collections::{BTreeMap, HashSet};
+use std::net::IpAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
+use aklight_checks::probe::CHECK_LABEL;
 use bollard::models::ContainerStatsResponse;
 use tracing::warn;
 
@@ -39,7 +41,7 @@ use super::networks::resolve_networks;
 use super::reading::ContainerReading;
 use super::state_file::{SavedContainer, StateFile};
 use super::topics::ContainerTopics;
-use crate::apps::{SCRAPE_LABEL, ScrapeTarget};
+use crate::apps::{CheckTarget, SCRAPE_LABEL, ScrapeTarget};
 use crate::host::cpu::HostCpuTimes;
 use crate::host::{ClockReading, memory};
 use crate::pipe::PipeBuffer;
@@ -187,10 +189,7 @@ impl ContainerRegistry {
                     return None;
                 }
                 let label = details.labels.get(SCRAPE_LABEL)?;
-                let owner = details
-                    .joined_network()
-                    .and_then(|id| self.containers.get(id));
-                let address = owner.map_or(details.address, |owner| owner.details.address)?;
+                let address = self.address_of(details)?;
                 let job = details
                     .labels
                     .get("com.docker.compose.service")
@@ -204,6 +203,31 @@ impl ContainerRegistry {
                     interval,
                 )
             })
+    }
+
+    /// Returns the checks of the running containers that have the label `aklight.check`.
+    pub(crate) fn check_targets(&self) -> impl Iterator<Item = CheckTarget> {
+        self.containers
+            .values()
+            .filter(|container| container.details.is_running())
+            .filter_map(|Container { details, .. }| {
+                let label = details.labels.get(CHECK_LABEL)?;
+                let address = self.address_of(details);
+                Some(CheckTarget::from_container(
+                    label,
+                    address,
+                    &details.name,
+                    &self.producer,
+                ))
+            })
+    }
+
+    /// Returns the address of a container, or that of the container whose network it has joined.
+    fn address_of(&self, details: &ContainerDetails) -> Option<IpAddr> {
+        let owner = details
+            .joined_network()
+            .and_then(|id| self.containers.get(id));
+        owner.map_or(details.address, |owner| owner.details.address)
     }
 
     /// Processes a message from the engine at the address `engine`.

@@ -29,6 +29,14 @@ const HEALTH_OUTPUT_CHARS_MAX: usize = 200;
 /// The exit codes of normal exits: success, SIGINT (Ctrl-C) and SIGTERM (`docker stop`).
 const NORMAL_EXIT_CODES: [i64; 3] = [0, 130, 143];
 
+/// A container that has ports counts as a service after it has run for this long, in milliseconds. A migration or a
+/// script often uses the image of a service.
+const SERVICE_RUN_MS_MIN: u64 = 60_000;
+
+/// A container that is restarted after it has run for this long is not in a crash loop, in milliseconds. Source: Docker
+/// resets the delay of its restart policies after the same time.
+const JOB_RUN_MS_MIN: u64 = 10_000;
+
 pub(crate) const RUNNING: &str = "running";
 
 /// Podman's name for the state of a container that is being stopped.
@@ -45,6 +53,9 @@ const LABEL_BYTES_MAX: usize = 2_400;
 /// The labels with which Docker Compose names a container's project and its service.
 const PROJECT_LABEL: &str = "com.docker.compose.project";
 const SERVICE_LABEL: &str = "com.docker.compose.service";
+
+/// It is `True` for a container of `docker compose run`.
+const ONE_OFF_LABEL: &str = "com.docker.compose.oneoff";
 
 /// The kernel's default period for CPU quotas (sched-bwc.rst).
 const CPU_PERIOD_US: i64 = 100_000;
@@ -105,6 +116,8 @@ pub struct ContainerDetails {
     pub stop_requested: Option<bool>,
     /// Whether the container was started with an interactive terminal (`docker run -it`).
     pub is_interactive: bool,
+    /// Whether the container has ports, and was started in the background.
+    pub is_server: bool,
     /// The number of the signal that stops the container.
     pub stop_signal: i64,
     /// How often the container engine has restarted the container.
@@ -162,6 +175,14 @@ impl ContainerDetails {
             String::new()
         };
 
+        let labels: BTreeMap<_, _> = config.labels.into_iter().flatten().collect();
+        // Compose attaches to all containers.
+        let is_detached = match labels.get(ONE_OFF_LABEL) {
+            Some(is_one_off) => is_one_off != "True",
+            None => config.attach_stdout != Some(true),
+        };
+        let has_ports = config.exposed_ports.is_some_and(|ports| !ports.is_empty());
+
         let is_stopping = status == STOPPING;
         Self {
             id: inspected.id.unwrap_or_default(),
@@ -171,7 +192,8 @@ impl ContainerDetails {
                 .trim_start_matches('/')
                 .to_owned(),
             image: config.image.unwrap_or_default(),
-            labels: config.labels.into_iter().flatten().collect(),
+            labels,
+            is_server: has_ports && is_detached,
             created_ms: unix_ms(inspected.created).unwrap_or(0),
             started_ms: unix_ms(state.started_at),
             finished_ms: unix_ms(state.finished_at),
@@ -244,9 +266,33 @@ impl ContainerDetails {
     pub(crate) fn is_failed(&self) -> bool {
         match self.state.as_str() {
             "dead" => true,
-            "restarting" => self.stop_requested != Some(true),
+            "restarting" => {
+                self.stop_requested != Some(true) && (self.exit_code != 0 || self.oom_killed)
+            }
             _ => self.exited_abnormally() && !self.stop_requested.unwrap_or(!self.oom_killed),
         }
+    }
+
+    /// Whether the container is a service that has exited normally, although no stop was requested.
+    fn has_ended(&self) -> bool {
+        let is_service = self.is_server
+            && self.run_ms(self.finished_ms.unwrap_or_default()) >= SERVICE_RUN_MS_MIN;
+        is_service
+            && self.state == "exited"
+            && self.stop_requested == Some(false)
+            && !self.exited_abnormally()
+    }
+
+    /// Whether an exit at this time has completed a job, which a restart policy may then repeat.
+    pub(crate) fn is_completed_job(&self, exit_ms: u64) -> bool {
+        // The container may have started again before its exit is known. Then the length of the run is not.
+        let is_short = self.started_ms <= Some(exit_ms) && self.run_ms(exit_ms) < JOB_RUN_MS_MIN;
+        !self.is_server && self.exit_code == 0 && !self.oom_killed && !is_short
+    }
+
+    fn run_ms(&self, end_ms: u64) -> u64 {
+        self.started_ms
+            .map_or(0, |started_ms| end_ms.saturating_sub(started_ms))
     }
 
     /// Returns the details of this container as they were right after it exited, even if its state has changed since.
@@ -272,6 +318,7 @@ impl ContainerDetails {
             exit_code: self.known_exit_code(),
             oom_killed: self.oom_killed,
             failed: self.is_failed(),
+            ended: self.has_ended(),
         })
     }
 
@@ -505,9 +552,38 @@ pub(super) mod tests {
         }
 
         details.is_interactive = false;
+        "restarting".clone_into(&mut details.state);
+        assert!(!details.is_failed(), "a periodic job");
+        details.exit_code = 1;
         for (state, expect) in [("created", false), ("paused", false), ("restarting", true)] {
             state.clone_into(&mut details.state);
             assert_eq!(details.is_failed(), expect, "{state}");
+        }
+    }
+
+    #[test]
+    fn only_a_server_that_has_run_for_a_while_and_was_not_stopped_has_ended() {
+        for (is_server, run_ms, code, stop_requested, has_ended) in [
+            (true, 60_000, 0, Some(false), true),
+            (true, 60_000, 143, Some(false), true),
+            (false, 60_000, 0, Some(false), false),
+            (true, 59_000, 0, Some(false), false),
+            (true, 60_000, 1, Some(false), false),
+            (true, 60_000, 0, Some(true), false),
+            (true, 60_000, 0, None, false),
+        ] {
+            let details = ContainerDetails {
+                is_server,
+                started_ms: Some(1),
+                finished_ms: Some(1 + run_ms),
+                ..running("ab", "web")
+            };
+            let exited = details.as_exited(ContainerExit {
+                code,
+                oom_killed: false,
+                stop_requested,
+            });
+            assert_eq!(exited.has_ended(), has_ended, "{exited:?}");
         }
     }
 

@@ -51,7 +51,6 @@ use aklight_common::clock::SharedClock;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use nix::errno::Errno;
-use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 use tracing::info;
@@ -62,6 +61,7 @@ use self::engine::EngineAddress;
 use self::filter::ContainerFilter;
 use self::watcher::{EngineWatcher, StatsTargets};
 use crate::apps::AppCollector;
+use crate::collector::raise_open_file_limit;
 use crate::host::{ClockReading, FsRoot};
 use crate::pipe::PipeBuffer;
 use crate::record::{CollectorStats, stats_line};
@@ -120,14 +120,6 @@ pub(crate) fn run(
 /// The error of a collector that has found no engine.
 pub(crate) const NO_ENGINE: &str = "no Docker or Podman socket was found";
 
-/// Raises the limit on open files of this process to the hard limit. About a dozen files are kept open for each
-/// container, and the usual limit is 1,024. The raised limit is usually enough for any number of containers.
-fn raise_open_file_limit() {
-    if let Ok((_, hard)) = getrlimit(Resource::RLIMIT_NOFILE) {
-        let _ = setrlimit(Resource::RLIMIT_NOFILE, hard, hard);
-    }
-}
-
 /// Watches and measures containers until the parent dies. The pipe then has no reader, and the function
 /// returns the resulting error.
 async fn collect(
@@ -183,6 +175,7 @@ async fn collect(
                 containers.apply(&engine, update, ClockReading::now(clock), &mut lines);
                 if is_change {
                     apps.set_targets(containers.scrape_targets(config.scrape_interval).collect());
+                    apps.set_checks(containers.check_targets().collect());
                 }
                 *stats_targets.borrow_mut() = containers.stats_targets().collect();
             }

@@ -21,6 +21,9 @@ class Receiver(ThreadingHTTPServer):
     def __init__(self, address):
         super().__init__((address, 0), ReceiverHandler)
         self.requests = []
+        # The status for some paths. Their requests are in `refused`.
+        self.statuses = {}
+        self.refused = []
         self.url = f"http://{address}:{self.server_address[1]}"
         threading.Thread(target=self.serve_forever, daemon=True).start()
 
@@ -36,8 +39,10 @@ class Receiver(ThreadingHTTPServer):
 class ReceiverHandler(BaseHTTPRequestHandler):
     def do_POST(self):
         body = self.rfile.read(int(self.headers.get("Content-Length", 0))).decode()
-        self.server.requests.append(Request(time.time(), self.path, f"{self.headers.get('Title', '')} {body}".strip()))
-        self.send_response(200)
+        request = Request(time.time(), self.path, f"{self.headers.get('Title', '')} {body}".strip())
+        status = self.server.statuses.get(self.path, 200)
+        (self.server.requests if status == 200 else self.server.refused).append(request)
+        self.send_response(status)
         self.send_header("Content-Length", "0")
         self.end_headers()
 

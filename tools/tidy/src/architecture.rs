@@ -172,7 +172,7 @@ fn only_the_authenticator_of_the_broker_creates_principals() {
 /// and checks its permissions.
 #[test]
 fn client_operations_require_a_principal() {
-    let allowed = "under_replicated_partitions authenticate authenticator handle log_in redeem_join_token redeem_login_link addresses client_addresses blocking_executor cluster_name \
+    let allowed = "under_replicated_partitions authenticate authenticate_heartbeat authenticator handle log_in redeem_join_token redeem_login_link addresses client_addresses blocking_executor cluster_name \
                    claim_coordinator coordinator coordinator_epoch \
                    default_partitions events fault is_removed metadata_term open_partitions readiness_failures set_partitions_max \
                    shutdown_reason stats status stopping write_own_metrics write_paths";

@@ -1,83 +1,228 @@
-//! Passes the due notifications to the sender tasks, and processes what these tasks report.
+//! Passes the due notifications to the sender tasks, and notes in the notification log what these tasks report.
 
-use aklight_app::format::format_time;
+use std::collections::BTreeSet;
+
+use aklight_notify::PendingNotification;
 use aklight_notify::sender::{DeliveryEvent, SendRequest};
-use aklight_notify::{Destination, PendingNotification};
-use aklight_protocol::monitoring::DeliveryStatus;
-use aklight_rules::alert::describe;
-use tracing::{error, info};
+use aklight_protocol::monitoring::{ChannelError, DeliveryStatus};
+use aklight_rules::ChangeKind;
+use aklight_rules::alert::{Alert, describe};
+use tokio_util::sync::CancellationToken;
+use tracing::info;
 
-use super::publish::DeliveryDetails;
-use super::{DirtyState, Dispatcher};
-use crate::alerts::DeadLetter;
+use super::{DirtyState, Dispatcher, recipients_of};
+use crate::alerts::notification_log::{AlertKey, Delivery, NotifiedState};
 use crate::engine::NotifierHandle;
 use crate::engine::evaluator::AlertEvaluator;
 
+/// A notification that is neither delivered nor abandoned.
+pub(super) struct OutgoingNotification {
+    pub notification: PendingNotification,
+    /// The id of the recipient.
+    pub recipient: String,
+    /// When it is passed to the sender task, in Unix milliseconds.
+    pub due_ms: u64,
+    /// Whether the sender task has it.
+    pub is_in_flight: bool,
+    /// Asks the sender task not to send it, unless it may have done so.
+    withdrawal: CancellationToken,
+}
+
 impl Dispatcher {
-    /// Clears the flag `unsent` of the notifications that are about to be sent. The change is saved in the state file
-    /// before they are sent. So after a restart, a notification that still has the flag was certainly not sent.
-    pub(in crate::engine) fn mark_due_as_sending(&mut self, now_ms: u64) {
-        for notification in &mut self.notifications {
-            if self.is_active && notification.unsent && notification.due_ms <= now_ms {
-                notification.unsent = false;
-                self.dirty = self.dirty.max(DirtyState::Dirty);
+    pub(super) const fn take_notification_id(&mut self) -> u64 {
+        self.next_notification_id += 1;
+        self.next_notification_id - 1
+    }
+
+    /// Returns a notification to a recipient, or `None` if it has no alert.
+    pub(super) fn new_notification(
+        &self,
+        id: u64,
+        recipient: usize,
+        alerts: Vec<Alert>,
+    ) -> Option<PendingNotification> {
+        let mut alerts = alerts.into_iter();
+        let destination = self.recipients[recipient].destination.clone();
+        let first = PendingNotification::new(id, destination, alerts.next()?);
+        Some(PendingNotification {
+            other_alerts: alerts.collect(),
+            unsent: true,
+            ..first
+        })
+    }
+
+    pub(super) fn enqueue(
+        &mut self,
+        recipient: usize,
+        notification: PendingNotification,
+        due_ms: u64,
+    ) {
+        let outgoing = OutgoingNotification {
+            recipient: self.recipients[recipient].id.clone(),
+            notification,
+            due_ms,
+            is_in_flight: false,
+            withdrawal: CancellationToken::new(),
+        };
+        self.outgoing.insert(outgoing.notification.id, outgoing);
+        self.mark_dirty(DirtyState::Dirty);
+    }
+
+    /// Returns the number of notifications on their way through the channel of a recipient.
+    pub(super) fn outgoing_count(&self, recipient: usize) -> usize {
+        let channel = Some(self.recipients[recipient].channel);
+        let outgoing = self.outgoing.values();
+        outgoing
+            .filter(|other| self.channel_of(&other.recipient) == channel)
+            .count()
+    }
+
+    /// Returns the index of the channel of the recipient with this id.
+    pub(super) fn channel_of(&self, id: &str) -> Option<usize> {
+        let recipient = self
+            .recipients
+            .iter()
+            .find(|recipient| recipient.id == id)?;
+        Some(recipient.channel)
+    }
+
+    /// Whether a notification only keeps alerts from expiring in Alertmanager. Its success is not recorded.
+    pub(super) fn is_routine(&self, recipient: usize, notification: &PendingNotification) -> bool {
+        let recipient = &self.recipients[recipient];
+        self.notifiers[recipient.channel].is_forwarding
+            && notification
+                .alerts()
+                .all(|alert| alert.kind == ChangeKind::Reminder)
+            && !self.last_errors.contains_key(&recipient.id)
+    }
+
+    /// Sends a test notification by every channel, or by the one called `name`. It is not grouped with alerts, and is
+    /// not sent again, because a user is waiting for it.
+    pub(in crate::engine) fn test_channels(&mut self, by: &str, name: Option<&str>, now_ms: u64) {
+        let alert = Alert::test(&self.consumer, by, now_ms);
+        self.unprinted.push(alert.clone());
+
+        let mut tested = Vec::new();
+        for index in 0..self.recipients.len() {
+            let recipient = &self.recipients[index];
+            let is_named =
+                name.is_none_or(|name| self.notifiers[recipient.channel].route.name == name);
+            if !is_named || tested.contains(&recipient.destination) {
+                continue;
+            }
+
+            tested.push(recipient.destination.clone());
+            let id = self.take_notification_id();
+            if let Some(notification) = self.new_notification(id, index, vec![alert.clone()]) {
+                self.enqueue(index, notification, now_ms);
+                self.record_queued(id, name, now_ms);
             }
         }
+        self.mark_urgent();
     }
 
-    /// Returns the notifier that serves a destination. If the destination is no longer configured, returns the first
-    /// notifier of the same channel.
-    pub(super) fn notifier(&self, destination: &Destination) -> Option<&NotifierHandle> {
-        let is_same_channel =
-            |notifier: &&NotifierHandle| notifier.channel == destination.channel();
-        let mut notifiers = self.notifiers.iter().filter(is_same_channel);
-        let first = notifiers.clone().next();
-        notifiers
-            .find(|notifier| notifier.destinations.contains(destination))
-            .or(first)
-    }
-
-    /// Passes the alert events, and the notifications that [`Self::mark_due_as_sending`] has marked, to their sender
-    /// tasks. Each is passed only once. Notifications for the console are printed directly.
-    pub(in crate::engine) fn dispatch(&mut self, evaluator: &AlertEvaluator, now_ms: u64) {
+    /// Prints on the console, and passes the alert events and the due notifications to their tasks.
+    pub(in crate::engine) fn dispatch(&mut self, now_ms: u64) {
         if !self.is_active {
             return;
         }
 
-        let is_due = |notification: &&PendingNotification| {
-            notification.destination == Destination::Console
-                || (notification.due_ms <= now_ms
-                    && !notification.unsent
-                    && !self.in_flight.contains(&notification.id))
-        };
-        let due: Vec<_> = self.notifications.iter().filter(is_due).cloned().collect();
-        for notification in due {
-            let id = notification.id;
-            let maybe_sent = self.in_doubt.contains(&notification.id);
-            if notification.destination == Destination::Console {
-                self.print(|console| console.print_alert(&notification.alert));
-                self.remove(id);
-                self.mark_dirty(DirtyState::Urgent);
-            } else if let Some(notifier) = self.notifier(&notification.destination) {
+        for alert in std::mem::take(&mut self.unprinted) {
+            self.print(|console| console.print_alert(&alert));
+            self.mark_urgent();
+        }
+
+        for outgoing in self
+            .outgoing
+            .values_mut()
+            .filter(|outgoing| !outgoing.is_in_flight)
+        {
+            let recipient = self
+                .recipients
+                .iter()
+                .find(|recipient| recipient.id == outgoing.recipient);
+            if let Some(recipient) = recipient
+                && outgoing.due_ms <= now_ms
+            {
                 let request = SendRequest {
-                    notification,
-                    maybe_sent,
+                    notification: outgoing.notification.clone(),
+                    maybe_sent: !outgoing.notification.unsent,
+                    withdrawal: outgoing.withdrawal.clone(),
                 };
-                // `try_send` fails only if the sender task has stopped, which happens when the consumer stops.
-                if notifier.requests.try_send(request).is_ok() {
-                    self.in_flight.insert(id);
-                    self.in_doubt.remove(&id);
-                }
-            } else {
-                let reason = format!(
-                    "{} is no longer configured",
-                    notification.destination.channel().as_str()
-                );
-                self.dead_letter(evaluator, id, &reason, now_ms);
-                self.mark_dirty(DirtyState::Dirty);
+                outgoing.is_in_flight = self.notifiers[recipient.channel]
+                    .requests
+                    .try_send(request)
+                    .is_ok();
+            }
+            if !outgoing.is_in_flight {
+                self.next_due_ms = self.next_due_ms.min(outgoing.due_ms);
             }
         }
         self.events.dispatch();
+    }
+
+    /// Returns the ids of the notifications that report an alert which is no longer in the log.
+    pub(super) fn orphaned_notifications(&self) -> BTreeSet<u64> {
+        let is_orphaned = |alert: &Alert| {
+            !alert.is_test()
+                && !alert.topic.starts_with(super::grouping::FLOODS)
+                && !self.log.contains_key(&AlertKey::of(alert))
+        };
+        let outgoing = self.outgoing.iter();
+        let orphaned =
+            outgoing.filter(|(_, outgoing)| outgoing.notification.alerts().any(is_orphaned));
+        orphaned.map(|(id, _)| *id).collect()
+    }
+
+    /// Withdraws notifications that are not sent yet. Their alerts get new ones. Returns whether any was withdrawn at
+    /// once; of the others, the sender task reports what has become of them.
+    pub(super) fn withdraw(&mut self, ids: &BTreeSet<u64>, now_ms: u64) -> bool {
+        let mut has_withdrawn = false;
+        for id in ids {
+            let Some(outgoing) = self.outgoing.get(id) else {
+                continue;
+            };
+            if outgoing.is_in_flight || !outgoing.notification.unsent {
+                outgoing.withdrawal.cancel();
+            } else {
+                self.on_withdrawn(*id, now_ms);
+                has_withdrawn = true;
+            }
+        }
+        has_withdrawn
+    }
+
+    fn on_withdrawn(&mut self, id: u64, now_ms: u64) {
+        self.record_delivery(id, DeliveryStatus::Withdrawn, None, now_ms);
+        self.update_deliveries(id, |delivery| delivery.pending = None);
+        self.outgoing.remove(&id);
+    }
+
+    /// Changes the entries of the log that a notification reports.
+    fn update_deliveries(&mut self, id: u64, update: impl Fn(&mut Delivery)) {
+        let Some(outgoing) = self.outgoing.get(&id) else {
+            return;
+        };
+        let index = self
+            .recipients
+            .iter()
+            .position(|recipient| recipient.id == outgoing.recipient);
+        let is_routine = index.is_some_and(|index| self.is_routine(index, &outgoing.notification));
+        for logged in self.log.values_mut() {
+            if let Some(delivery) = logged.deliveries.get_mut(&outgoing.recipient)
+                && delivery
+                    .pending
+                    .as_ref()
+                    .is_some_and(|pending| pending.id == id)
+            {
+                update(delivery);
+                if *delivery == Delivery::default() {
+                    logged.deliveries.remove(&outgoing.recipient);
+                }
+                logged.is_unrecorded |= !is_routine;
+            }
+        }
+        self.mark_dirty(DirtyState::Dirty);
     }
 
     /// Processes a delivery event of a sender task.
@@ -87,75 +232,82 @@ impl Dispatcher {
         event: DeliveryEvent,
         now_ms: u64,
     ) {
-        self.mark_dirty(DirtyState::Urgent);
+        self.mark_urgent();
         match event {
             DeliveryEvent::Accepted { id, sid } => {
-                if let Some(notification) = self
-                    .notifications
-                    .iter_mut()
-                    .find(|pending| pending.id == id)
-                {
-                    notification.sid = Some(sid);
+                self.update_deliveries(id, |delivery| {
+                    if let Some(mut pending) = delivery.pending.take() {
+                        // A failure is kept until the notification has arrived, so that its retries stay rare.
+                        let failure = delivery.failure.take();
+                        delivery.mark_notified(pending.kind, now_ms);
+                        pending.sid = Some(sid.clone());
+                        delivery.pending = Some(pending);
+                        delivery.failure = failure;
+                    }
+                });
+                self.record_delivery(id, DeliveryStatus::Sent, None, now_ms);
+                if let Some(outgoing) = self.outgoing.get_mut(&id) {
+                    outgoing.notification.sid = Some(sid);
                 }
-                self.publish_delivery(id, DeliveryStatus::Sent, DeliveryDetails::default(), now_ms);
             }
+            DeliveryEvent::Delivered { id, confirmed } => self.on_delivered(id, confirmed, now_ms),
+            DeliveryEvent::Withdrawn { id } => self.on_withdrawn(id, now_ms),
             DeliveryEvent::Delayed { id, reason } => {
                 self.on_failure(evaluator, id, DeliveryStatus::Delayed, &reason, now_ms);
+                self.update_deliveries(id, |delivery| delivery.mark_delayed(&reason));
             }
-            DeliveryEvent::Changed { id, alerts } => self.update_notification(id, alerts, now_ms),
-            DeliveryEvent::Delivered { id, confirmed } => {
-                if let Some(notification) = self.notification(id) {
-                    info!(
-                        channel = notification.destination.channel().as_str(),
-                        to = notification.destination.display_name(),
-                        alerts = notification.alerts().count(),
-                        rule = notification.alert.rule,
-                        topic = notification.alert.topic,
-                        "notification sent"
-                    );
-                    // The status `sent` was already reported if the notification has a `sid`.
-                    if confirmed || notification.sid.is_none() {
-                        let status = if confirmed {
-                            DeliveryStatus::Delivered
-                        } else {
-                            DeliveryStatus::Sent
-                        };
-                        self.publish_delivery(id, status, DeliveryDetails::default(), now_ms);
-                    }
-                }
-                self.remove(id);
-            }
-            DeliveryEvent::Failed { id, reason } => {
-                self.dead_letter(evaluator, id, &reason, now_ms)
+            DeliveryEvent::Failed {
+                id,
+                reason,
+                maybe_sent,
+            } => {
+                self.on_failure(evaluator, id, DeliveryStatus::Failed, &reason, now_ms);
+                self.update_deliveries(id, |delivery| {
+                    delivery.mark_failed(&reason, maybe_sent, now_ms)
+                });
+                self.outgoing.remove(&id);
             }
         }
     }
 
-    /// Moves an undeliverable notification to the dead letter file.
-    pub(super) fn dead_letter(
-        &mut self,
-        evaluator: &AlertEvaluator,
-        id: u64,
-        reason: &str,
-        now_ms: u64,
-    ) {
-        if let Some(notification) = self.notification(id).cloned() {
-            let dead_letter = DeadLetter {
-                at: format_time(now_ms),
-                consumer: self.consumer.clone(),
-                reason: reason.to_owned(),
-                notification,
-            };
-            if let Err(cause) = self.dead_letter_file.append(&dead_letter) {
-                error!(error = %cause, "cannot append a dead letter to alerts.dead");
-            }
+    fn on_delivered(&mut self, id: u64, is_confirmed: bool, now_ms: u64) {
+        let Some(OutgoingNotification {
+            notification,
+            recipient,
+            ..
+        }) = self.outgoing.get(&id)
+        else {
+            return;
+        };
+        info!(
+            channel = notification.destination.channel().as_str(),
+            to = notification.destination.display_name(),
+            alerts = notification.alerts().count(),
+            rule = notification.alert.rule,
+            topic = notification.alert.topic,
+            "notification sent"
+        );
+
+        let recipient = recipient.clone();
+        // The status `sent` was already recorded if the notification has a `sid`.
+        if is_confirmed {
+            self.record_delivery(id, DeliveryStatus::Delivered, None, now_ms);
+        } else if notification.sid.is_none() {
+            self.record_delivery(id, DeliveryStatus::Sent, None, now_ms);
         }
-        self.on_failure(evaluator, id, DeliveryStatus::Failed, reason, now_ms);
-        self.remove(id);
+        self.update_deliveries(id, |delivery| {
+            if let Some(pending) = delivery.pending.take() {
+                delivery.mark_notified(pending.kind, now_ms);
+            }
+        });
+        self.outgoing.remove(&id);
+
+        if self.last_errors.remove(&recipient).is_some() {
+            self.retry_now(|other| other == recipient);
+        }
     }
 
-    /// Reports on the console and to the broker that a notification has the status `delayed` or `failed`, and sends its
-    /// alerts through the next fallback channel.
+    /// Reports on the console and to the broker that a notification has the status `delayed` or `failed`.
     fn on_failure(
         &mut self,
         evaluator: &AlertEvaluator,
@@ -164,35 +316,150 @@ impl Dispatcher {
         reason: &str,
         now_ms: u64,
     ) {
-        let Some(notification) = self.notification(id).cloned() else {
+        let Some(OutgoingNotification {
+            notification,
+            recipient,
+            ..
+        }) = self.outgoing.get(&id)
+        else {
             return;
         };
-        let (outcome, next_step) = match status {
-            DeliveryStatus::Delayed => ("is delayed", "The consumer keeps trying"),
-            _ => (
-                "failed",
-                "It is kept in alerts.dead; `aklight alerts retry` sends it again",
-            ),
+        self.last_errors
+            .insert(recipient.clone(), reason.to_owned());
+
+        // The console is the last fallback, for alerts that it has not shown, and that have not failed before.
+        let is_first_failure = |alert: &&Alert| {
+            self.log.get(&AlertKey::of(alert)).is_some_and(|logged| {
+                logged.is_firing()
+                    && logged
+                        .deliveries
+                        .values()
+                        .all(|delivery| delivery.failure.is_none())
+            })
         };
+        let unshown = notification
+            .alerts()
+            .filter(|alert| evaluator.rule_of(alert).is_some_and(|rule| !rule.prints()))
+            .filter(is_first_failure);
+        self.unprinted.extend(unshown.cloned());
 
         let PendingNotification {
             destination, alert, ..
-        } = &notification;
-        let channel = destination.channel().as_str();
-        let to = destination
-            .recipient()
-            .map(|to| format!(" to {to}"))
-            .unwrap_or_default();
-        let rule = &alert.rule;
-        let text = describe(alert);
-        let note = format!("{channel}{to} {outcome} ({reason}): [{rule}] {text}. {next_step}");
-        self.print(|console| console.print_note(&note));
-
-        let details = DeliveryDetails {
-            reason: Some(reason.to_owned()),
-            fallback_references: Vec::from_iter(self.fall_back(evaluator, &notification, now_ms)),
-            tested: None,
+        } = notification;
+        let outcome = if status == DeliveryStatus::Delayed {
+            "is delayed"
+        } else {
+            "failed"
         };
-        self.publish_delivery(id, status, details, now_ms);
+        let next_step = if alert.is_test() {
+            ""
+        } else {
+            ". The consumer keeps trying"
+        };
+        let note = format!(
+            "{} to {} {outcome} ({reason}): [{}] {}{next_step}",
+            destination.channel().as_str(),
+            destination.display_name(),
+            alert.rule,
+            describe(alert)
+        );
+        self.print(|console| console.print_note(&note));
+        self.record_delivery(id, status, Some(reason), now_ms);
+    }
+
+    /// Makes the failed notifications of some recipients due, by the recipients' ids.
+    pub(in crate::engine) fn retry_now(&mut self, is_selected: impl Fn(&str) -> bool) {
+        let deliveries = self
+            .log
+            .values_mut()
+            .flat_map(|logged| &mut logged.deliveries);
+        for (_, delivery) in deliveries.filter(|(id, _)| is_selected(id)) {
+            if let Some(failure) = &mut delivery.failure {
+                failure.retry_ms = 0;
+            }
+        }
+        self.next_due_ms = 0;
+    }
+
+    /// Continues with the failures in the log after a restart or a takeover. The cause may be gone, so all are due.
+    pub(super) fn restore_errors(&mut self) {
+        let deliveries = self.log.values().flat_map(|logged| &logged.deliveries);
+        self.last_errors = deliveries
+            .filter_map(|(id, delivery)| {
+                Some((id.clone(), delivery.failure.as_ref()?.reason.clone()))
+            })
+            .collect();
+        self.retry_now(|_| true);
+    }
+
+    /// Settles the notifications that were interrupted, and that say the opposite of what now holds. It is not known
+    /// whether they have arrived.
+    pub(super) fn settle_interrupted(&mut self) {
+        for logged in self.log.values_mut() {
+            let is_firing = logged.is_firing();
+            for delivery in logged.deliveries.values_mut() {
+                let is_obsolete = delivery.pending.as_ref().is_some_and(|pending| {
+                    !self.outgoing.contains_key(&pending.id)
+                        && (pending.kind == ChangeKind::Resolved) == is_firing
+                });
+                if is_obsolete {
+                    delivery.pending = None;
+                    delivery.notified = NotifiedState::Unknown;
+                    logged.is_unrecorded = true;
+                }
+            }
+        }
+    }
+
+    /// Replaces the channels. What a channel that has changed still lacks is sent to it at once.
+    pub(in crate::engine) fn replace_notifiers(&mut self, notifiers: Vec<NotifierHandle>) {
+        let recipients = recipients_of(&notifiers);
+        let is_unchanged = |id: &str| {
+            let new = recipients.iter().find(|recipient| recipient.id == id);
+            self.channel_of(id).zip(new).is_some_and(|(old, new)| {
+                self.notifiers[old]
+                    .requests
+                    .same_channel(&notifiers[new.channel].requests)
+            })
+        };
+        let changed: BTreeSet<_> = (self.recipients.iter().chain(&recipients))
+            .map(|recipient| recipient.id.clone())
+            .filter(|id| !is_unchanged(id))
+            .collect();
+
+        self.outgoing
+            .retain(|_, outgoing| !changed.contains(&outgoing.recipient));
+        self.last_errors
+            .retain(|id, _| recipients.iter().any(|recipient| recipient.id == *id));
+        self.retry_now(|id| changed.contains(id));
+        self.notifiers = notifiers;
+        self.recipients = recipients;
+        self.mark_urgent();
+    }
+
+    /// Returns the channels whose last notification has not arrived, or that lack an alert because of a failure.
+    pub(in crate::engine) fn channel_errors(&self) -> Vec<ChannelError> {
+        let mut errors: Vec<ChannelError> = Vec::new();
+        for recipient in &self.recipients {
+            let undelivered = self.undelivered.get(&recipient.id);
+            let last_error = self.last_errors.get(&recipient.id);
+            let name = &self.notifiers[recipient.channel].route.name;
+            if let Some(reason) = last_error.or(undelivered.map(|undelivered| &undelivered.reason))
+                && errors.iter().all(|other| other.channel != *name)
+            {
+                errors.push(ChannelError {
+                    channel: name.clone(),
+                    reason: reason.clone(),
+                    undelivered: undelivered.map_or(0, |undelivered| undelivered.count),
+                });
+            }
+        }
+        errors
+    }
+
+    /// Whether there are channels, and the last notification to each of their recipients has not arrived.
+    pub(in crate::engine) fn is_undeliverable(&self) -> bool {
+        let fails = |recipient: &super::Recipient| self.last_errors.contains_key(&recipient.id);
+        !self.recipients.is_empty() && self.recipients.iter().all(fails)
     }
 }

@@ -4,7 +4,6 @@
 
 use std::collections::VecDeque;
 
-use aklight_common::Topic;
 use tokio::sync::mpsc;
 use tracing::warn;
 
@@ -39,9 +38,8 @@ impl AlertEventQueue {
         state.next_sequence = self.next_sequence;
     }
 
-    pub(super) fn push(&mut self, topic: &Topic, payload: String) {
+    pub(super) fn push(&mut self, topic: String, payload: String) {
         let sequence = self.next_sequence;
-        let topic = topic.to_string();
         self.events.push_back(AlertEvent {
             sequence,
             topic,
@@ -56,6 +54,11 @@ impl AlertEventQueue {
                 "alerting paused until a broker has stored half of the pending alert records: does a broker accept records?"
             );
         }
+    }
+
+    /// Returns how many events that can wait may be added. They leave most of the queue to those that cannot.
+    pub(super) fn spare_capacity(&self) -> usize {
+        (ALERT_EVENTS_MAX / 4).saturating_sub(self.events.len())
     }
 
     pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut AlertEvent> {

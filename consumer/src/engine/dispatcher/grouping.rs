@@ -1,243 +1,300 @@
-//! Puts alerts into notifications, and keeps the notifications up to date while they wait.
+//! Puts what a recipient must receive into notifications.
 //!
-//! **Grouping.** A notification waits for `group_wait` before it is sent. Alerts that fire meanwhile for the same
-//! destination are added to it. The console does not wait. A flood becomes a summary (`floods`).
+//! **Grouping.** A change waits for `group_wait`, and those that occur meanwhile are sent with it. So an alert that
+//! fires and resolves in that time is not reported.
 //!
-//! **Coalescing.** A notification describes the state at the time when it is sent. If its alerts change while it waits,
-//! it changes too. An alert that fired and resolved in that time is removed from it. An alert that resolved and fires
-//! again is removed as well, because users already know that it fires. An alert that was muted or acknowledged is not
-//! sent. A notification that is no longer needed is recorded as *withdrawn*, so that a consumer that takes over does
-//! not send it. A notification that the delivery service may already have is never changed.
+//! **Floods.** When [`DETAILED_MAX`] alerts of one rule and one source are on their way to a recipient, further ones are
+//! only counted, so that other alerts are not delayed behind them. The count is sent as one alert. Every alert is still
+//! recorded, printed on the console, and listed in the web UI.
 
-use aklight_notify::{Destination, GROUP_MAX, NOTIFICATIONS_MAX, PendingNotification};
-use aklight_protocol::monitoring::DeliveryStatus;
+use std::collections::{BTreeMap, HashMap};
+
+use aklight_notify::{GROUP_MAX, NOTIFICATIONS_MAX, PendingNotification};
 use aklight_rules::alert::Alert;
-use aklight_rules::{ChangeKind, Channel, Rule};
+use aklight_rules::evaluator::quota::SampleSource;
+use aklight_rules::{ChangeKind, Severity};
 
-use super::publish::DeliveryDetails;
-use super::{DirtyState, Dispatcher};
+use super::Dispatcher;
+use super::reconcile::NeededUpdate;
+use crate::alerts::notification_log::{AlertKey, PendingDelivery};
 use crate::engine::evaluator::AlertEvaluator;
 
+/// A notification is created this long before it is due, at most. Its record is then usually stored before it is sent,
+/// so that a consumer that takes over repeats its reference.
+const LEAD_MS_MAX: u64 = 1_000;
+
+/// A description that is older than `group_wait` by more than this is brought up to date before it is sent.
+const DESCRIPTION_AGE_MS_MAX: u64 = 5_000;
+
+/// The number of alerts of a flood that are sent with their details. They fill two notifications.
+const DETAILED_MAX: usize = 2 * GROUP_MAX;
+
+/// A flood ends after this time without a change, in milliseconds.
+const FLOOD_PAUSE_MS: u64 = 10_000;
+
+/// The minimum time between two summaries of a flood that continues, in milliseconds.
+const SUMMARY_INTERVAL_MS: u64 = 300_000;
+
+/// The first summary waits this long even without `--group-wait`, so that it counts more than one alert.
+const SUMMARY_WAIT_MS: u64 = 1_000;
+
+/// The prefix of the topics of summaries.
+pub(super) const FLOODS: &str = "floods/";
+
+pub(super) type Floods = HashMap<FloodKey, Flood>;
+
+/// What the alerts of one flood have in common.
+#[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub(super) struct FloodKey {
+    recipient: String,
+    rule: String,
+    source: String,
+}
+
+impl FloodKey {
+    fn new(recipient: &str, rule: &str, topic: &str) -> Self {
+        Self {
+            recipient: recipient.to_owned(),
+            rule: rule.to_owned(),
+            source: SampleSource::from_topic(topic).name().to_owned(),
+        }
+    }
+}
+
+/// Times are in Unix milliseconds.
+pub(super) struct Flood {
+    last_change_ms: u64,
+    next_summary_ms: u64,
+}
+
 impl Dispatcher {
-    /// Queues one notification about `alert` for each recipient of `rule`. The notifications are not sent before
-    /// `not_before_ms`.
-    pub(super) fn notify_channels(
+    /// Creates the notifications for what a recipient must receive, if any of it is due.
+    pub(super) fn create_notifications(
         &mut self,
         evaluator: &AlertEvaluator,
-        rule: &Rule,
-        alert: &Alert,
-        not_before_ms: u64,
+        recipient: usize,
+        updates: Vec<NeededUpdate>,
         now_ms: u64,
     ) {
-        let due_ms = not_before_ms.saturating_add(self.group_wait_ms);
-        for destination in self.destinations(|channel| rule.notifies(channel)) {
-            if self.coalesce(&destination, alert, now_ms).is_none()
-                && !self.summarize_flood(&destination, alert, &rule.fallback, due_ms, now_ms)
-            {
-                self.enqueue(
-                    evaluator,
-                    destination,
-                    alert,
-                    rule.fallback.clone(),
-                    due_ms,
-                    now_ms,
-                );
+        let mut resumed = BTreeMap::<u64, Vec<NeededUpdate>>::new();
+        let mut new = Vec::new();
+        for update in updates {
+            match &update.in_doubt {
+                Some(pending) if pending.reference.is_some() => {
+                    resumed.entry(pending.id).or_default().push(update)
+                }
+                _ => new.push(update),
             }
         }
-    }
-
-    /// Adds an alert to a notification that is still waiting to be sent, or creates a new notification. Returns the
-    /// reference of the notification.
-    pub(super) fn enqueue(
-        &mut self,
-        evaluator: &AlertEvaluator,
-        destination: Destination,
-        alert: &Alert,
-        fallback: Vec<Channel>,
-        due_ms: u64,
-        now_ms: u64,
-    ) -> String {
-        if let Some(reference) = self.coalesce(&destination, alert, now_ms) {
-            return reference;
+        for updates in resumed.values() {
+            self.resume_notification(recipient, updates, now_ms);
         }
 
-        let group = self.mutable_notifications().find(|notification| {
-            notification.destination == destination
-                && notification.fallback == fallback
-                && !notification.fell_back
-                && !self.floods.values().any(|flood| flood.notification_id == Some(notification.id))
-                && notification.due_ms > now_ms
-                // Alerts share a notification only if they are due at about the same time. So an alert that waits
-                // for the end of quiet hours is not grouped with one that is sent now.
-                && notification.due_ms.abs_diff(due_ms) <= self.group_wait_ms
-                && notification.other_alerts.len() + 1 < GROUP_MAX
-        });
-        let group_id = group.map(|notification| notification.id);
-        if let Some(notification) = self
-            .notifications
-            .iter_mut()
-            .find(|pending| Some(pending.id) == group_id)
-        {
-            notification.other_alerts.push(alert.clone());
-            return notification.reference(&self.consumer);
-        }
-
-        let channel = destination.channel();
-        let pending = self
-            .notifications
-            .iter()
-            .filter(|notification| notification.destination.channel() == channel);
-        let is_full = pending.count() >= NOTIFICATIONS_MAX;
-        let new = PendingNotification::new(self.next_notification_id, destination, alert.clone());
-        let reference = new.reference(&self.consumer);
-        let id = self.add(PendingNotification {
-            due_ms,
-            fallback,
-            unsent: true,
-            ..new
-        });
-        self.publish_delivery(
-            id,
-            DeliveryStatus::Queued,
-            DeliveryDetails::default(),
-            now_ms,
-        );
-        if is_full {
-            self.dead_letter(evaluator, id, "too many notifications are pending", now_ms);
-        }
-        reference
-    }
-
-    /// Updates the unsent notification to `destination` that contains this alert, if there is one. Returns its
-    /// reference.
-    fn coalesce(
-        &mut self,
-        destination: &Destination,
-        alert: &Alert,
-        now_ms: u64,
-    ) -> Option<String> {
-        let (id, reference, alerts) = self
-            .mutable_notifications()
-            .filter(|notification| notification.destination == *destination)
-            .find_map(|notification| {
-                let alerts = notification.merged_alerts(alert)?;
-                Some((
-                    notification.id,
-                    notification.reference(&self.consumer),
-                    alerts,
-                ))
-            })?;
-        self.update_notification(id, alerts, now_ms);
-        Some(reference)
-    }
-
-    /// Removes an alert from the notifications that wait to be sent, so that users are not notified of it.
-    pub(super) fn withdraw(&mut self, alert: &Alert, now_ms: u64) {
-        let affected: Vec<_> = self
-            .mutable_notifications()
-            .filter(|notification| notification.contains(alert))
-            .cloned()
-            .collect();
-        for notification in affected {
-            let others = notification
-                .alerts()
-                .filter(|other| !other.has_same_identity(alert));
-            self.update_notification(notification.id, others.cloned().collect(), now_ms);
-        }
-    }
-
-    /// Replaces the alerts of a notification that was not sent yet. Withdraws the notification if `alerts` is empty.
-    pub(super) fn update_notification(&mut self, id: u64, alerts: Vec<Alert>, now_ms: u64) {
-        let Some(notification) = self
-            .notifications
-            .iter_mut()
-            .find(|pending| pending.id == id)
-        else {
+        let Some(due_ms) = new.iter().map(|update| update.due_ms).min() else {
             return;
         };
-        if let Some(changed) = notification.with_alerts(alerts, &self.consumer) {
-            *notification = changed;
-        } else {
-            self.publish_delivery(
+        let creation_ms = due_ms.saturating_sub(LEAD_MS_MAX.min(self.group_wait_ms / 2));
+        if creation_ms > now_ms {
+            self.next_due_ms = self.next_due_ms.min(creation_ms);
+            return;
+        }
+
+        let mut detailed = self.summarize_floods(recipient, new, due_ms, now_ms);
+        detailed.sort_by_key(|update| {
+            (
+                update.kind == ChangeKind::Resolved,
+                std::cmp::Reverse(update.severity),
+            )
+        });
+        // What does not fit is sent when an earlier notification has finished.
+        let capacity = NOTIFICATIONS_MAX.saturating_sub(self.outgoing_count(recipient));
+        for updates in detailed.chunks(GROUP_MAX).take(capacity) {
+            let alerts = updates
+                .iter()
+                .map(|update| self.describe(evaluator, update, now_ms))
+                .collect();
+            self.add_notification(recipient, alerts, updates, due_ms, now_ms);
+        }
+    }
+
+    /// Returns an alert as a notification reports it, with its current value.
+    fn describe(
+        &mut self,
+        evaluator: &AlertEvaluator,
+        update: &NeededUpdate,
+        now_ms: u64,
+    ) -> Alert {
+        let logged = self
+            .log
+            .get_mut(&update.key)
+            .expect("updates are for logged alerts");
+        let age_ms = now_ms.saturating_sub(logged.described_ms);
+        let is_old = age_ms > self.group_wait_ms + DESCRIPTION_AGE_MS_MAX || logged.alert.late;
+        if logged.is_firing() && (is_old || update.kind == ChangeKind::Reminder) {
+            logged.alert = evaluator.describe_now(&logged.alert, now_ms);
+            logged.described_ms = now_ms;
+        }
+        Alert {
+            kind: update.kind,
+            ..logged.alert.clone()
+        }
+    }
+
+    /// Sends a notification again under its reference, by which a delivery service or a receiver detects a duplicate.
+    fn resume_notification(&mut self, recipient: usize, updates: &[NeededUpdate], now_ms: u64) {
+        let alerts = updates.iter().map(|update| Alert {
+            kind: update.kind,
+            ..self.log[&update.key].alert.clone()
+        });
+        let pending = updates.first().and_then(|update| update.in_doubt.clone());
+        if let Some(PendingDelivery {
+            id, reference, sid, ..
+        }) = pending
+            && let Some(notification) = self.new_notification(id, recipient, alerts.collect())
+        {
+            let notification = PendingNotification {
+                reference: reference.unwrap_or_default(),
+                unsent: false,
+                sid,
+                ..notification
+            };
+            self.enqueue(recipient, notification, now_ms);
+        }
+    }
+
+    /// Creates a notification of `alerts`, and notes in the log that it reports `updates`.
+    fn add_notification(
+        &mut self,
+        recipient: usize,
+        alerts: Vec<Alert>,
+        updates: &[NeededUpdate],
+        due_ms: u64,
+        now_ms: u64,
+    ) {
+        let is_summary =
+            alerts.first().map(AlertKey::of).as_ref() != updates.first().map(|update| &update.key);
+        let id = self.take_notification_id();
+        let Some(notification) = self.new_notification(id, recipient, alerts) else {
+            return;
+        };
+
+        let reference = (!is_summary).then(|| notification.reference(&self.consumer));
+        let is_routine = self.is_routine(recipient, &notification);
+        for update in updates {
+            let logged = self
+                .log
+                .get_mut(&update.key)
+                .expect("updates are for logged alerts");
+            let delivery = logged
+                .deliveries
+                .entry(self.recipients[recipient].id.clone());
+            delivery.or_default().pending = Some(PendingDelivery {
                 id,
-                DeliveryStatus::Withdrawn,
-                DeliveryDetails::default(),
-                now_ms,
-            );
-            self.remove(id);
+                reference: reference.clone(),
+                kind: update.kind,
+                sid: None,
+            });
+            logged.is_unrecorded |= !is_routine;
         }
-        self.mark_dirty(DirtyState::Dirty);
+
+        self.enqueue(recipient, notification, due_ms);
+        self.record_queued(id, None, now_ms);
     }
 
-    /// Brings deferred notifications forward after a mute is removed, the quiet hours change, or the clock jumps back.
-    pub(in crate::engine) fn reschedule(&mut self, now_ms: u64) {
-        let deferred = self
-            .notifications
-            .iter_mut()
-            .filter(|notification| notification.due_ms > now_ms + self.group_wait_ms);
-        for notification in deferred {
-            let suppressed_until_ms =
-                |alert| self.suppressions.until_ms(alert, now_ms).unwrap_or(now_ms);
-            let until_ms = notification
-                .alerts()
-                .map(suppressed_until_ms)
-                .max()
-                .unwrap_or(now_ms);
-            let due_ms = until_ms.saturating_add(self.group_wait_ms);
-            if due_ms < notification.due_ms {
-                notification.due_ms = due_ms;
-                self.dirty = self.dirty.max(DirtyState::Dirty);
-            }
+    /// Creates the summaries that are due, and returns the updates that are not a part of a flood.
+    fn summarize_floods(
+        &mut self,
+        recipient: usize,
+        updates: Vec<NeededUpdate>,
+        due_ms: u64,
+        now_ms: u64,
+    ) -> Vec<NeededUpdate> {
+        let id = self.recipients[recipient].id.clone();
+        // Alertmanager groups alerts itself, and needs each of them.
+        if self.notifiers[self.recipients[recipient].channel].is_forwarding {
+            return updates;
         }
-    }
 
-    /// Removes from the due notifications the alerts that were acknowledged or muted meanwhile, or that quiet hours now
-    /// suppress. Such an alert is sent after the mute or the quiet hours if it is still current.
-    pub(in crate::engine) fn suppress_due(&mut self, evaluator: &mut AlertEvaluator, now_ms: u64) {
-        let due: Vec<_> = self
-            .mutable_notifications()
-            .filter(|notification| notification.due_ms <= now_ms)
-            .cloned()
-            .collect();
-        let mut suppressed_alerts: Vec<Alert> = Vec::new();
-        for notification in due {
-            let (allowed, suppressed): (Vec<_>, Vec<_>) = notification
-                .alerts()
-                .cloned()
-                .partition(|alert| self.suppressions.allow(alert, now_ms));
-            if suppressed.is_empty() {
+        let mut counts = HashMap::<FloodKey, usize>::new();
+        let sending = self
+            .outgoing
+            .values()
+            .filter(|outgoing| outgoing.recipient == id && outgoing.notification.sid.is_none());
+        for alert in sending.flat_map(|outgoing| outgoing.notification.alerts()) {
+            *counts
+                .entry(FloodKey::new(&id, &alert.rule, &alert.topic))
+                .or_default() += 1;
+        }
+
+        self.floods.retain(|_, flood| {
+            now_ms < flood.next_summary_ms.max(flood.last_change_ms) + FLOOD_PAUSE_MS
+        });
+        let mut detailed = Vec::new();
+        let mut excess = BTreeMap::<FloodKey, Vec<NeededUpdate>>::new();
+        for update in updates {
+            let key = FloodKey::new(&id, &update.key.rule, &update.key.topic);
+            let changed_ms = self.log[&update.key].changed_ms;
+            let count = counts.entry(key.clone()).or_default();
+            let continues_flood = self.floods.get(&key).is_some_and(|flood| {
+                update.kind != ChangeKind::Reminder
+                    && changed_ms < flood.last_change_ms + FLOOD_PAUSE_MS
+            });
+            if *count < DETAILED_MAX && !continues_flood {
+                *count += 1;
+                detailed.push(update);
                 continue;
             }
 
-            self.update_notification(notification.id, allowed, now_ms);
-            for alert in suppressed {
-                // The topic of such an alert gets no more samples that would trigger the notification again.
-                if !alert.reason.is_empty() {
-                    let until_ms = self.suppressions.until_ms(&alert, now_ms).unwrap_or(now_ms);
-                    let due_ms = until_ms.saturating_add(self.group_wait_ms);
-                    let PendingNotification {
-                        destination,
-                        fallback,
-                        ..
-                    } = notification.clone();
-                    self.enqueue(evaluator, destination, &alert, fallback, due_ms, now_ms);
-                }
-                if !suppressed_alerts
-                    .iter()
-                    .any(|existing| existing.has_same_identity(&alert))
-                {
-                    suppressed_alerts.push(alert);
-                }
-            }
+            let flood = self.floods.entry(key.clone()).or_insert(Flood {
+                last_change_ms: 0,
+                next_summary_ms: due_ms.max(now_ms + SUMMARY_WAIT_MS),
+            });
+            flood.last_change_ms = flood.last_change_ms.max(changed_ms);
+            excess.entry(key).or_default().push(update);
         }
 
-        // The marks are also stored at the broker, in case another consumer takes over from this one.
-        for alert in suppressed_alerts {
-            evaluator.mark_suppressed(&alert);
-            match alert.kind {
-                ChangeKind::Resolved => self.publish_alert(evaluator, &alert, now_ms),
-                _ => self.republish_alert(evaluator, &alert, now_ms),
+        for (key, updates) in excess {
+            let flood = self.floods.get_mut(&key).expect("it was just inserted");
+            if now_ms < flood.next_summary_ms {
+                self.next_due_ms = self.next_due_ms.min(flood.next_summary_ms);
+            } else {
+                flood.next_summary_ms = now_ms + SUMMARY_INTERVAL_MS;
+                let summary = summarize(&key, &updates, now_ms);
+                self.add_notification(recipient, vec![summary], &updates, now_ms, now_ms);
             }
         }
+        detailed
+    }
+}
+
+fn summarize(key: &FloodKey, updates: &[NeededUpdate], now_ms: u64) -> Alert {
+    let FloodKey { rule, source, .. } = key;
+    let resolved = updates
+        .iter()
+        .filter(|update| update.kind == ChangeKind::Resolved)
+        .count();
+    let fired = updates.len() - resolved;
+    let severity = updates
+        .iter()
+        .map(|update| update.severity)
+        .max()
+        .unwrap_or(Severity::Warning);
+    let text = format!(
+        "a flood of alerts from {source}: {fired} more have fired and {resolved} have ended; `aklight alerts list` shows those that fire"
+    );
+    Alert {
+        kind: if fired > 0 {
+            ChangeKind::Fired
+        } else {
+            ChangeKind::Resolved
+        },
+        value: updates.len() as f64,
+        ..Alert::custom(
+            rule,
+            &format!("{FLOODS}{source}/{now_ms}"),
+            severity,
+            text,
+            now_ms,
+        )
     }
 }

@@ -87,7 +87,7 @@ fn an_alert_follows_a_renamed_container_without_a_notification() {
 
         let renamed = last(SHOP).expect("its new topic");
         assert_eq!(
-            (&renamed["state"], &renamed["firing_notified"]),
+            (&renamed["state"], &renamed["has_fired"]),
             (&"firing".into(), &true.into())
         );
         assert_eq!(renamed["acknowledged_by"], "anna");
@@ -116,31 +116,30 @@ fn severity_and_channel_labels_apply_to_general_rules() {
     }
 
     harness.engine.commit(NOW_MS);
-    let notified: Vec<_> = harness
-        .take_requests()
-        .into_iter()
-        .map(|SendRequest { notification, .. }| {
-            let severity = notification.alert.severity.as_str();
-            (
-                notification.alert.topic,
-                severity,
-                notification.destination.channel(),
-            )
-        })
-        .collect();
+    let mut notified = Vec::new();
+    for SendRequest { notification, .. } in harness.take_requests() {
+        let channel = notification.destination.channel().as_str();
+        for alert in notification.alerts() {
+            notified.push(format!(
+                "{channel} {} {}",
+                alert.labels.get("container"),
+                alert.severity.as_str()
+            ));
+        }
+    }
 
-    let topic = |container: &str| format!("metrics/docker/p/{container}/memory");
     let expect = [
-        (topic("web"), "critical", Channel::Email),
-        (topic("db"), "critical", Channel::Email),
-        (topic("other"), "info", Channel::WhatsApp),
-        (topic("other"), "info", Channel::Email),
+        "whatsapp other info",
+        "email db critical",
+        "email web critical",
+        "email other info",
     ];
     assert_eq!(notified, expect);
 
-    // The labels of `web`, which chose e-mail only, are removed while its alert fires. The alert continues, and its end
-    // is reported on both channels of the rule.
+    // The labels of `web`, which chose e-mail only, are removed while its alert fires. WhatsApp then gets it too.
     harness.payload("info/docker/p/web", &info(""));
+    harness.engine.commit(NOW_MS);
+    assert_eq!(harness.take_whatsapp_kinds(), [ChangeKind::Fired]);
     harness.feed(WEB, 10.0);
     assert_eq!(harness.take_requests().len(), 2);
 }
@@ -239,50 +238,6 @@ fn a_container_that_failed_earlier_fires_with_its_exit_reason() {
     );
 }
 
-/// A host stops sending samples while its CPU use is 95 percent. The alert about the CPU ends when the absence alert
-/// fires, because it is unknown whether the value is still so high.
-#[test]
-fn a_hosts_alerts_resolve_when_its_absence_alert_fires() {
-    let mut harness = TestEngine::new(STALENESS_RULES).connected();
-    harness.sample(CPU, 95.0);
-    harness.sample("metrics/docker/web/db/memory", 95.0);
-    harness.feed("metrics/docker/other/cpu", 95.0);
-    assert_eq!(
-        harness.deliver(NOW_MS),
-        6,
-        "three alerts by WhatsApp and e-mail"
-    );
-
-    // Another host still sends samples, so its alert does not end.
-    harness.sample_at("metrics/docker/other/cpu", NOW_MS + 29_000, 95.0);
-    harness.tick(NOW_MS + 30_000);
-    let stale_reason =
-        "it sends no more samples, so it is not known whether this still holds, after 30s";
-    let expect = [
-        (
-            "silent",
-            "web has sent nothing for 30 s, limit 30s".to_owned(),
-        ),
-        ("hot", format!("web: {stale_reason}")),
-        ("full", format!("db on web: {stale_reason}")),
-    ];
-    let expect = expect.map(|(rule, text)| (rule.to_owned(), text));
-    assert_eq!(harness.take_emails(), expect);
-
-    harness.tick(NOW_MS + 31_000);
-    harness.assert_sent(0, "sent once");
-    // The absent host sends samples again, and its CPU use is as high as before. So the alert `hot` must fire again,
-    // and the alert `silent` must end.
-    harness.feed_at(CPU, NOW_MS + 40_000, 95.0);
-
-    let rules: Vec<_> = harness
-        .take_emails()
-        .into_iter()
-        .map(|(rule, _)| rule)
-        .collect();
-    assert_eq!(rules, ["hot", "silent"]);
-}
-
 /// A container is stopped and a file system is unmounted, while the rest of the host is still measured. The alert about
 /// the container and the alert about the file system end.
 #[test]
@@ -305,7 +260,7 @@ fn alerts_of_stale_containers_and_file_systems_resolve() {
     };
     send(&mut harness, dependents, 0, 95.0);
     send(&mut harness, others, 0, 95.0);
-    assert_eq!(harness.deliver(NOW_MS), 8);
+    assert_eq!(harness.deliver(NOW_MS), 4);
 
     // After a minute without any samples, the test resumes the topics in `reporting` one second before those in
     // `dependents`. Such a short delay does not mean that `dependents` have become stale, so their alerts must not end
@@ -321,35 +276,12 @@ fn alerts_of_stale_containers_and_file_systems_resolve() {
     harness.assert_sent(0, "the topics are not stale yet");
 
     send(&mut harness, reporting, 91, 0.0);
-    let stale_reason =
-        "it sends no more samples, so it is not known whether this still holds, after 1m 31s";
-    let expect = ["db on web", "/data on web"]
-        .map(|name| ("full".to_owned(), format!("{name}: {stale_reason}")));
+    let expect = [
+        "db on web: it is no longer running, after 1m 31s",
+        "/data on web: it is no longer mounted, after 1m 31s",
+    ];
+    let expect = expect.map(|text| ("full".to_owned(), text.to_owned()));
     assert_eq!(harness.take_emails(), expect);
-}
-
-#[test]
-fn the_alert_of_a_time_series_ends_five_minutes_after_its_last_sample() {
-    const RULES: &str = "[[rule]]\nname = 'high'\nmatch = 'metrics/#'\nfire = '> 80'";
-
-    let mut harness = TestEngine::new(RULES).connected();
-    // Users' own numbers may be rare, so the alert of the second topic must stay.
-    let scrape = format!(r#"{{"ts":{NOW_MS},"interval_ms":15000,"orders":95,"visits":5}}"#);
-    harness.payload_at("metrics/series/shop/web1", &scrape, NOW_MS);
-    harness.feed("metrics/shop/orders", 95.0);
-    assert_eq!(harness.deliver(NOW_MS), 4);
-
-    for (seconds, resolved) in [(299, 0), (300, 1), (301, 0)] {
-        harness.tick(NOW_MS + seconds * 1000);
-        let texts = harness.take_emails();
-        assert_eq!(texts.len(), resolved, "after {seconds} s: {texts:?}");
-        assert!(
-            texts
-                .iter()
-                .all(|(_, text)| text.contains("it sends no more samples")),
-            "{texts:?}"
-        );
-    }
 }
 
 #[test]
@@ -457,4 +389,75 @@ fn an_alert_ends_when_another_container_takes_its_name() {
     );
     harness.engine.commit(NOW_MS);
     assert_eq!(harness.take_statuses("alerts/"), ["firing", "ok"]);
+}
+
+#[test]
+fn the_alerts_of_a_host_that_stops_reporting_stay_open_without_data() {
+    let mut harness = TestEngine::new(STALENESS_RULES).connected();
+    harness.payload(CPU, r#"{"value":95,"interval_ms":1000}"#);
+    harness.engine.commit(NOW_MS);
+    harness.deliver(NOW_MS);
+    harness.take_events("");
+
+    harness.tick(NOW_MS + 120_000);
+    assert_eq!(harness.take_alerts(|alert| alert.rule), ["silent"; 2]);
+    let record = harness.take_events("alerts/hot/").pop().expect("a record");
+    assert_eq!(
+        (&record["state"], &record["no_data"]),
+        (&"firing".into(), &true.into())
+    );
+    assert!(
+        record["text"].to_string().contains("no data for 2m"),
+        "{record}"
+    );
+
+    harness.feed_at(CPU, NOW_MS + 130_000, 95.0);
+    assert_eq!(harness.take_alerts(|alert| alert.rule), ["silent"; 2]);
+    let record = harness.take_events("alerts/hot/").pop().expect("a record");
+    assert_eq!(record["no_data"], Value::Null);
+}
+
+#[test]
+fn the_alert_of_a_time_series_ends_after_a_day_without_data() {
+    const RULES: &str = "[[rule]]\nname = 'high'\nmatch = 'metrics/#'\nfire = '> 80'";
+
+    let mut harness = TestEngine::new(RULES).connected();
+    // Users' own numbers may be rare, so the alert of the second topic must stay.
+    let scrape = format!(r#"{{"ts":{NOW_MS},"interval_ms":15000,"orders":95,"visits":5}}"#);
+    harness.payload_at("metrics/series/shop/web1", &scrape, NOW_MS);
+    harness.feed("metrics/shop/orders", 95.0);
+    harness.deliver(NOW_MS);
+
+    for (hours, resolved) in [(24, 0), (25, 1), (26, 0)] {
+        harness.tick(NOW_MS + hours * HOUR_MS);
+        let texts = harness.take_emails();
+        assert_eq!(texts.len(), resolved, "after {hours} h: {texts:?}");
+        assert!(
+            texts
+                .iter()
+                .all(|(_, text)| text.contains("it has no data")),
+            "{texts:?}"
+        );
+    }
+}
+
+#[test]
+fn an_absence_label_fires_for_a_container_that_has_stopped() {
+    let mut harness = TestEngine::new("").connected();
+    harness.payload(
+        "info/docker/p/web",
+        &info(r#","aklight.alert.absent":"30s""#),
+    );
+    let mut report = |second: u64, state: &str| {
+        let now_ms = NOW_MS + second * 1000;
+        let sample = format!(r#"{{"ts":{now_ms},"value":1,"state":"{state}"}}"#);
+        harness.payload_at("metrics/docker/p/web/state", &sample, now_ms);
+        harness.tick(now_ms);
+        harness.take_whatsapp_kinds()
+    };
+
+    assert_eq!(report(0, "running"), []);
+    assert_eq!(report(29, "exited"), []);
+    assert_eq!(report(30, "exited"), [ChangeKind::Fired]);
+    assert_eq!(report(31, "running"), [ChangeKind::Resolved]);
 }

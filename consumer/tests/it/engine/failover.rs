@@ -12,7 +12,7 @@ fn a_successor_detects_absence_of_topics_seen_by_its_predecessor() {
     let removal = info(absent).replace("\"value\":1", "\"value\":0");
     let firing_record = |topic: &str| {
         let record = format!(
-            "{{\"ts\":1,\"state\":\"firing\",\"firing_notified\":true,\"rule\":\"silent\",\"topic\":\"{topic}\",\"consumer\":\"c1\"}}"
+            "{{\"ts\":1,\"state\":\"firing\",\"rule\":\"silent\",\"topic\":\"{topic}\",\"consumer\":\"c1\"}}"
         );
         message(&format!("alerts/silent/{topic}"), &record)
     };
@@ -38,6 +38,8 @@ fn a_successor_detects_absence_of_topics_seen_by_its_predecessor() {
     };
     harness.engine.take_over(&predecessor, NOW_MS);
     harness.engine.set_receiving_since(Some(NOW_MS));
+    harness.tick(NOW_MS);
+    harness.take_events("");
     harness.tick(NOW_MS + 9_000);
     assert_eq!(harness.take_statuses("alerts/"), [""; 0]);
 
@@ -56,12 +58,11 @@ fn a_successor_detects_absence_of_topics_seen_by_its_predecessor() {
     );
 }
 
-/// Lets a second consumer take over from `first`, and gives it a sample above the rule's limit at the time `later_ms`.
-/// Returns whether the second consumer then sends a notification. Assumes that all notifications of `first` were
-/// delivered.
-fn notifies_after_takeover(first: &mut TestEngine, rules: &str, later_ms: u64) -> bool {
+/// Lets a second consumer take over, and gives it a sample above the rule's limit at the time `later_ms`.
+/// Returns whether the second consumer then sends a notification.
+fn notifies_after_takeover(stored: &PredecessorState, rules: &str, later_ms: u64) -> bool {
     let mut second = TestEngine::new(rules);
-    second.engine.take_over(&first.take_records(), NOW_MS);
+    second.engine.take_over(stored, NOW_MS);
     second.feed_at(CPU, later_ms, 91.0);
     !second.take_requests().is_empty()
 }
@@ -75,15 +76,17 @@ fn a_successor_sends_only_suppressed_notifications() {
     let mut harness = TestEngine::new(&quiet);
     harness.feed(CPU, 90.0);
     harness.assert_sent(0, "suppressed in quiet hours");
+    let mut stored = harness.take_records();
     assert!(
-        notifies_after_takeover(&mut harness, &quiet, later_ms),
+        notifies_after_takeover(&stored, &quiet, later_ms),
         "nobody was notified in the quiet hours"
     );
 
     harness.feed_at(CPU, later_ms, 90.0);
     assert_eq!(harness.deliver(later_ms), 2, "sent after the quiet hours");
+    harness.publish(&mut stored);
     assert!(
-        !notifies_after_takeover(&mut harness, &quiet, later_ms),
+        !notifies_after_takeover(&stored, &quiet, later_ms),
         "sent only once"
     );
 
@@ -94,7 +97,7 @@ fn a_successor_sends_only_suppressed_notifications() {
     harness.engine.commit(NOW_MS);
     assert_eq!(harness.deliver(NOW_MS), 2, "sent before the mute");
     assert!(
-        !notifies_after_takeover(&mut harness, RULES, later_ms),
+        !notifies_after_takeover(&harness.take_records(), RULES, later_ms),
         "already sent"
     );
 }
@@ -107,7 +110,7 @@ fn a_successor_resends_unconfirmed_notifications() {
     first.sample(CPU, 90.0);
     first.sample("metrics/docker/db/cpu", 90.0);
     first.engine.commit(NOW_MS + 5_000);
-    let lost = first.take_requests();
+    let lost = first.take_unconfirmed();
     let whatsapp = &lost[0].notification;
     let mail = &lost[1].notification;
 
@@ -127,6 +130,7 @@ fn a_successor_resends_unconfirmed_notifications() {
             |SendRequest {
                  notification,
                  maybe_sent,
+                 ..
              }| {
                 let alerts = notification
                     .alerts()
@@ -144,8 +148,8 @@ fn a_successor_resends_unconfirmed_notifications() {
     let firing = ("metrics/docker/db/cpu", "firing");
     let expect = [
         (Channel::WhatsApp, true, vec![firing]),
-        (Channel::WhatsApp, true, vec![resolved]),
-        (Channel::Email, true, vec![resolved]),
+        (Channel::WhatsApp, false, vec![resolved]),
+        (Channel::Email, false, vec![resolved]),
     ];
     assert_eq!(notified, expect, "the e-mail about `db` was already sent");
 
@@ -177,14 +181,9 @@ fn a_successor_resends_unconfirmed_notifications() {
     );
 
     // A third consumer, which takes over from the second, finds that all notifications were sent.
-    for request in requests.iter().chain(&new) {
-        second.confirm(request.notification.id, NOW_MS);
-    }
     second.engine.commit(NOW_MS + 35_000);
-
-    let mut combined = second.take_records();
-    combined.alerts.extend(predecessor.alerts);
-    combined.deliveries.extend(predecessor.deliveries);
+    let mut combined = predecessor;
+    second.publish(&mut combined);
     let mut third = TestEngine::grouping(RULES, 5_000);
     third.take_over(&combined, NOW_MS + 60_000);
     assert_eq!(third.take_requests().len(), 0);
@@ -220,30 +219,19 @@ fn a_successor_resolves_without_the_value_of_the_next_alert() {
 #[test]
 fn a_returning_consumer_does_not_repeat_its_successors_notifications() {
     let mut first = TestEngine::new(EMAIL_RULE);
-    first.sample(CPU, 90.0);
-    first.feed("metrics/docker/db/cpu", 90.0);
-    assert_eq!(first.take_requests().len(), 2);
-
+    first.feed(CPU, 90.0);
     let mut predecessor = first.take_records();
-    // Drop the records about the second alert, as if they had never reached the broker. Only the first consumer then
-    // knows of that alert.
-    predecessor.alerts.pop();
-    predecessor.deliveries.pop();
+    // The records about the second alert never reach the broker.
+    first.feed("metrics/docker/db/cpu", 90.0);
+    assert_eq!(first.take_ids().len(), 2);
 
     let stopped = first.stop();
     let mut second = TestEngine::new(EMAIL_RULE);
-    second.engine.take_over(&predecessor, NOW_MS + 30_000);
-    second.sample_at(CPU, NOW_MS + 30_000, 10.0);
-    for _ in 0..2 {
-        second.engine.commit(NOW_MS + 30_000);
-        for id in second.take_ids() {
-            second.accept(id, NOW_MS + 30_000);
-        }
-    }
-
-    let second_records = second.take_records();
-    predecessor.alerts = second_records.alerts;
-    predecessor.deliveries.extend(second_records.deliveries);
+    second.take_over(&predecessor, NOW_MS + 30_000);
+    assert_eq!(second.deliver(NOW_MS + 30_000), 1);
+    second.feed_at(CPU, NOW_MS + 30_000, 10.0);
+    assert_eq!(second.deliver(NOW_MS + 30_000), 1);
+    second.publish(&mut predecessor);
     assert_eq!(
         predecessor.deliveries.len(),
         4,
@@ -270,7 +258,10 @@ fn a_returning_consumer_does_not_repeat_its_successors_notifications() {
     // `returned` is the first consumer after its restart. Its state file still holds records that are queued for the
     // broker. `returned` sends these records under their old sequence numbers, but updates them to the current status
     // of each alert and e-mail.
-    assert_eq!(returned.take_statuses(""), ["sent", "ok", "failed", "ok"]);
+    assert_eq!(
+        returned.take_statuses(""),
+        ["ok", "delivered", "ok", "ok", "withdrawn", "ok"]
+    );
 }
 
 /// A consumer dies before it acknowledges the processed samples to the broker. The consumer that takes over receives
@@ -311,8 +302,7 @@ fn a_successor_sends_a_pending_fallback_notification() {
     first.engine.commit(NOW_MS);
     let mut second = TestEngine::new(&rules);
     second.take_over(&first.take_records(), NOW_MS + 30_000);
-    let requests = second.expect_requests(1);
-    assert_eq!(requests[0].notification.destination, anna());
+    assert_eq!(second.take_emails().len(), 1);
 }
 
 /// A consumer dies while it is retrying a notification. A fallback channel has already reported the notification's
@@ -333,7 +323,8 @@ fn a_successor_retries_a_delayed_notification_without_a_second_fallback() {
     let mut second = TestEngine::new(&rules);
     second.take_over(&first.take_records(), NOW_MS + 30_000);
 
-    let requests = second.expect_requests(1);
+    let requests = second.take_unconfirmed();
+    assert_eq!(requests.len(), 1, "{requests:?}");
     assert_eq!(
         requests[0].notification.destination.channel(),
         Channel::WhatsApp
@@ -350,7 +341,7 @@ fn a_successor_sends_the_resolution_to_the_fallback_channel() {
     first.feed(CPU, 90.0);
     let mail = first.take_ids()[0];
     first.delay(mail, "refused", NOW_MS);
-    first.flush_fallbacks();
+    first.engine.commit(NOW_MS);
 
     let whatsapp = first.take_ids()[0];
     for id in [whatsapp, mail] {
@@ -358,13 +349,7 @@ fn a_successor_sends_the_resolution_to_the_fallback_channel() {
     }
     first.engine.commit(NOW_MS + 1);
 
-    let stored = first.take_records();
-    let predecessor = PredecessorState {
-        alerts: stored.alerts,
-        deliveries: stored.deliveries,
-        ..PredecessorState::default()
-    };
-
+    let predecessor = first.take_records();
     let mut second = TestEngine::new(EMAIL_RULE);
     second.take_over(&predecessor, NOW_MS + 30_000);
     assert_eq!(second.take_whatsapp_kinds(), []);
@@ -447,12 +432,5 @@ fn a_successor_restores_mutes_from_the_status_and_repeats_no_notification() {
         second.take_alerts(|alert| alert.topic),
         ["metrics/docker/db/cpu"; 2],
         "only unsent ones"
-    );
-    assert!(
-        after
-            .notifications
-            .pending
-            .iter()
-            .all(|id| *id >= before.notifications.next)
     );
 }

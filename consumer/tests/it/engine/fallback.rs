@@ -1,9 +1,11 @@
 //! Tests of fallback channels, which report alerts that another channel does not deliver.
 
+use std::collections::HashSet;
+
 use super::*;
 
 #[test]
-fn an_undeliverable_notification_is_dead_lettered_and_falls_back() {
+fn an_undeliverable_notification_is_printed_and_tried_ever_more_rarely() {
     let mut harness = TestEngine::new(RULES);
     harness.feed("metrics/docker/web/memory", 90.0);
     assert_eq!(harness.printed(), "", "this rule notifies WhatsApp only");
@@ -13,23 +15,28 @@ fn an_undeliverable_notification_is_dead_lettered_and_falls_back() {
 
     let printed = harness.printed();
     assert!(
-        printed.contains("63016") && printed.contains("aklight alerts retry"),
+        printed.contains("63016") && printed.contains("keeps trying"),
         "{printed}"
     );
     assert!(printed.contains("whatsapp:+34*******89"), "{printed}");
     assert_eq!(printed.matches(FIRED).count(), 1, "{printed}");
 
-    let dead_letters = DeadLetterFile::new(harness.setup.dir.path())
-        .take()
-        .expect("dead letters");
-    assert_eq!(
-        (dead_letters.len(), dead_letters[0].reason.as_str()),
-        (1, "code 63016")
-    );
-    assert!(
-        harness.restart().take_requests().is_empty(),
-        "a dead letter is not sent again"
-    );
+    let mut attempts = Vec::new();
+    for minute in 1..=100 {
+        let now_ms = NOW_MS + minute * 60_000;
+        harness.tick(now_ms);
+        for id in harness.take_ids() {
+            harness.fail_at(id, "code 63016", now_ms);
+            attempts.push(minute);
+        }
+    }
+    assert_eq!(attempts, [1, 3, 7, 15, 31, 61, 91]);
+    assert_eq!(harness.count_printed(FIRED), 1);
+
+    harness.send_action("retry", "+", "#", 0);
+    harness.tick(NOW_MS + 100 * 60_000);
+    assert_eq!(harness.deliver(NOW_MS + 100 * 60_000), 1);
+    assert_eq!(harness.engine.status().channel_errors, []);
 }
 
 #[test]
@@ -44,19 +51,10 @@ fn a_channel_that_fails_falls_back_to_the_next_that_is_set_up() {
 
     let id = harness.take_ids()[0];
     harness.fail(id, "code 63016");
-    harness.flush_fallbacks();
-    let requests = harness.take_requests();
-    assert_eq!(requests.len(), 1, "the webhook is not set up: {requests:?}");
-    assert_eq!(requests[0].notification.destination, anna());
-    assert_eq!(harness.count_printed(FIRED), 0);
-
+    harness.engine.commit(NOW_MS);
+    assert_eq!(harness.take_emails().len(), 1, "the webhook is not set up");
     let records = harness.take_events("deliveries/c1/whatsapp");
     assert_eq!(records.last().expect("one")["reason"], "code 63016");
-    // The e-mail, which was the fallback, fails as well, so the alert is printed on the console.
-    let id = requests[0].notification.id;
-    harness.fail(id, "refused");
-    harness.engine.commit(NOW_MS);
-    assert_eq!(harness.count_printed(FIRED), 1);
 }
 
 /// If a channel delivers nothing, the fallback channel must report the alert. The fallback channel reports it only
@@ -70,7 +68,7 @@ fn a_delayed_channel_falls_back_once_and_is_retried() {
     assert_eq!(email_ids.len(), 2);
 
     harness.delay(email_ids[0], "refused", NOW_MS);
-    harness.flush_fallbacks();
+    harness.engine.commit(NOW_MS);
     let requests = harness.expect_requests(1);
     let whatsapp = requests[0].notification.id;
     assert_eq!(
@@ -83,14 +81,13 @@ fn a_delayed_channel_falls_back_once_and_is_retried() {
     harness.engine.commit(NOW_MS + 2);
     let records = harness.take_events("deliveries/c1/email");
     let mut harness = harness.restart();
-    harness.assert_sent(2, "the e-mails are still tried");
+    assert_eq!(harness.take_ids(), email_ids, "the e-mails are still tried");
 
     harness.delay(email_ids[1], "refused", NOW_MS);
     harness.fail(email_ids[0], "too old");
     harness.accept(email_ids[1], NOW_MS);
-    harness.flush_fallbacks();
+    harness.engine.commit(NOW_MS);
     harness.assert_sent(0, "WhatsApp has already reported the alert");
-    assert_eq!(harness.count_printed(FIRED), 0);
 
     let records = [records, harness.take_events("deliveries/c1/email")].concat();
     let statuses_to = |to: &str| statuses(records.iter().filter(|record| record["to"] == to));
@@ -121,7 +118,7 @@ fn a_fallback_channel_also_gets_the_resolution() {
     harness.feed(CPU, 90.0);
     let mail = harness.take_ids()[0];
     harness.delay(mail, "refused", NOW_MS);
-    harness.flush_fallbacks();
+    harness.engine.commit(NOW_MS);
 
     let whatsapp = harness.take_ids()[0];
     for id in [whatsapp, mail] {
@@ -132,7 +129,7 @@ fn a_fallback_channel_also_gets_the_resolution() {
     // The test restarts the consumer, which must remember that the fallback channel reported the alert.
     let mut harness = harness.restart();
     harness.feed(CPU, 10.0);
-    let requests = harness.take_requests();
+    let requests = harness.take_unconfirmed();
     let sent = requests.iter().map(|request| &request.notification);
     let notified: Vec<_> = sent
         .map(|notification| (notification.destination.channel(), notification.alert.kind))
@@ -140,26 +137,20 @@ fn a_fallback_channel_also_gets_the_resolution() {
     assert_eq!(
         notified,
         [
-            (Channel::Email, ChangeKind::Resolved),
-            (Channel::WhatsApp, ChangeKind::Resolved)
+            (Channel::WhatsApp, ChangeKind::Resolved),
+            (Channel::Email, ChangeKind::Resolved)
         ]
     );
 
-    harness.confirm(requests[1].notification.id, NOW_MS);
-    harness.delay(requests[0].notification.id, "refused", NOW_MS);
-    harness.flush_fallbacks();
+    harness.confirm(requests[0].notification.id, NOW_MS);
+    harness.delay(requests[1].notification.id, "refused", NOW_MS);
+    harness.engine.commit(NOW_MS);
     harness.assert_sent(0, "WhatsApp has already reported the resolution");
 
-    // The e-mails about the next alert are delivered without delay, so the fallback channel
-    // WhatsApp is not used.
+    // The e-mails work again, so the next alert does not need the fallback channel.
+    harness.confirm(requests[1].notification.id, NOW_MS);
     harness.feed(CPU, 90.0);
-    harness.feed(CPU, 10.0);
-    let requests = harness.take_requests();
-    assert!(
-        requests
-            .iter()
-            .all(|request| request.notification.destination.channel() == Channel::Email)
-    );
+    assert_eq!(harness.take_whatsapp_kinds(), []);
 }
 
 /// An alert ends before the e-mail about it is known to be delayed, so the fallback channel reports
@@ -169,13 +160,15 @@ fn an_already_resolved_alert_does_not_fall_back() {
     let mut harness = TestEngine::new(EMAIL_RULE);
     harness.feed(CPU, 90.0);
     harness.feed(CPU, 10.0);
-    let email_ids = harness.take_ids();
-    assert_eq!(email_ids.len(), 2);
-    for mail in email_ids {
-        harness.delay(mail, "refused", NOW_MS);
-        harness.flush_fallbacks();
-        assert_eq!(harness.take_whatsapp_kinds(), []);
-    }
+    let requests = harness.take_unconfirmed();
+    assert!(
+        requests.len() == 1 && requests[0].withdrawal.is_cancelled(),
+        "{requests:?}"
+    );
+
+    harness.delay(requests[0].notification.id, "refused", NOW_MS);
+    harness.engine.commit(NOW_MS);
+    assert_eq!(harness.take_whatsapp_kinds(), []);
 }
 
 /// An e-mail about an alert is delayed, so a fallback channel reports the alert instead. A user then mutes the alert.
@@ -187,7 +180,7 @@ fn a_fallback_channel_gets_the_resolution_after_a_mute() {
     harness.feed(CPU, 90.0);
     let id = harness.take_ids()[0];
     harness.delay(id, "refused", NOW_MS);
-    harness.flush_fallbacks();
+    harness.engine.commit(NOW_MS);
     assert_eq!(harness.take_whatsapp_kinds(), [ChangeKind::Fired]);
 
     let action_json = |action: &str, until: u64| {
@@ -219,6 +212,7 @@ fn a_delayed_alert_without_a_fallback_is_printed() {
         harness.delay(id, "refused", NOW_MS);
         harness.fail(id, "too old");
     }
+    harness.engine.commit(NOW_MS);
     assert_eq!(harness.count_printed(FIRED), 1);
     harness.assert_printed("delayed (refused)");
 }
@@ -235,7 +229,7 @@ fn a_fallback_notifies_no_channel_twice() {
     let mail = ids[1];
     harness.confirm(whatsapp, NOW_MS);
     harness.fail(mail, "refused");
-    harness.flush_fallbacks();
+    harness.engine.commit(NOW_MS);
     harness.assert_sent(0, "WhatsApp has already reported the alert");
     assert_eq!(harness.count_printed(FIRED), 1);
 
@@ -268,15 +262,10 @@ fn a_full_channel_queue_does_not_block_other_channels() {
         harness.feed(&format!("metrics/docker/m{n}/cpu"), 90.0);
     }
 
-    let requests = harness.take_requests();
+    let requests = harness.take_unconfirmed();
     assert_eq!(requests.len(), 256);
     let id = requests[0].notification.id;
     harness.delay(id, "refused", NOW_MS);
     harness.engine.commit(NOW_MS + 1);
-    assert_eq!(
-        harness.take_requests().len(),
-        1,
-        "one message by WhatsApp: {}",
-        harness.printed()
-    );
+    assert_eq!(harness.take_whatsapp_kinds(), [ChangeKind::Fired; 256]);
 }

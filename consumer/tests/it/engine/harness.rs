@@ -6,14 +6,15 @@ use std::sync::{Arc, Mutex};
 
 use aklight_client::Message;
 use aklight_common::{Offset, PartitionId, Topic};
-use aklight_consumer::alerts::{AlertEvent, ConsumerState, DeadLetterFile, StateFile};
+use aklight_consumer::alerts::{AlertEvent, StateFile};
 use aklight_consumer::engine::failover::PredecessorState;
 use aklight_consumer::engine::{Engine, EngineParts, NotifierHandle};
 use aklight_notify::Destination;
 use aklight_notify::console::{Console, OutputFormat};
 use aklight_notify::sender::{DeliveryEvent, SendRequest};
 use aklight_rules::alert::{Alert, describe};
-use aklight_rules::{ChangeKind, Channel, RuleEvaluator, RuleSet, file};
+use aklight_rules::routing::ChannelRoute;
+use aklight_rules::{ChangeKind, Channel, RuleSet, file};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::sync::mpsc;
@@ -59,17 +60,10 @@ impl EngineSetup {
         }
     }
 
-    /// Changes the state file.
-    pub fn with_state(self, change: impl FnOnce(&mut ConsumerState)) -> Self {
-        let (store, mut state) = StateFile::open(self.dir.path(), "c1", NOW_MS).expect("opened");
-        change(&mut state);
-        store.write(&state).expect("written");
-        self
-    }
-
     pub fn start(self, now_ms: u64) -> TestEngine {
         let mut harness = self.standby(now_ms);
         harness.engine.activate(now_ms);
+        harness.engine.commit(now_ms);
         harness
     }
 
@@ -90,18 +84,16 @@ impl EngineSetup {
             (Channel::Email, self.recipients.clone()),
         ];
         let notifiers = notifiers.map(|(channel, destinations)| NotifierHandle {
-            name: channel.as_str().to_owned(),
-            channel,
+            route: ChannelRoute::new(channel.as_str(), channel),
+            is_forwarding: false,
             destinations,
             requests: requests_tx.clone(),
         });
         let parts = EngineParts {
-            evaluator: RuleEvaluator::new(rules.list),
-            quiet_hours: rules.quiet_hours,
+            rules,
             group_wait_ms: self.group_wait_ms,
             state,
             store: self.is_persistent.then_some(store),
-            dead_letter_file: DeadLetterFile::new(self.dir.path()),
             console: Console::new(Box::new(plain), OutputFormat::Text, false),
             notifiers: notifiers.into(),
             alert_events: alert_events_tx,
@@ -218,12 +210,6 @@ impl TestEngine {
         self.engine.commit(now_ms);
     }
 
-    /// Commits, and commits again a millisecond later, when the notifications of fallback channels are due.
-    pub fn flush_fallbacks(&mut self) {
-        self.engine.commit(NOW_MS);
-        self.engine.commit(NOW_MS + 1);
-    }
-
     /// Takes over from another consumer, and commits.
     pub fn take_over(&mut self, predecessor: &PredecessorState, now_ms: u64) {
         self.engine.take_over(predecessor, now_ms);
@@ -252,8 +238,33 @@ impl TestEngine {
         );
     }
 
-    pub fn take_requests(&mut self) -> Vec<SendRequest> {
+    /// Replaces the channels by webhooks. What the old ones have not sent is lost, as when their tasks end.
+    pub fn set_channels(&mut self, routes: &[ChannelRoute]) {
+        let (sender, requests) = mpsc::channel(256);
+        self.requests = requests;
+        let notifiers = routes.iter().map(|route| NotifierHandle {
+            route: route.clone(),
+            is_forwarding: route.name == "alertmanager",
+            destinations: vec![Destination::Webhook {
+                to: route.name.clone(),
+            }],
+            requests: sender.clone(),
+        });
+        self.engine.replace_notifiers(notifiers.collect());
+    }
+
+    /// Returns the notifications that were sent since the last call, without reporting a result.
+    pub fn take_unconfirmed(&mut self) -> Vec<SendRequest> {
         std::iter::from_fn(|| self.requests.try_recv().ok()).collect()
+    }
+
+    /// Returns the notifications that were sent since the last call, and reports that they have arrived at once.
+    pub fn take_requests(&mut self) -> Vec<SendRequest> {
+        let requests = self.take_unconfirmed();
+        for SendRequest { notification, .. } in &requests {
+            self.confirm(notification.id, notification.alert.at_ms);
+        }
+        requests
     }
 
     #[track_caller]
@@ -268,8 +279,9 @@ impl TestEngine {
         requests
     }
 
+    /// Like [`Self::take_unconfirmed`].
     pub fn take_ids(&mut self) -> Vec<u64> {
-        self.take_requests()
+        self.take_unconfirmed()
             .iter()
             .map(|request| request.notification.id)
             .collect()
@@ -339,13 +351,16 @@ impl TestEngine {
     }
 
     pub fn fail(&mut self, id: u64, reason: &str) {
-        self.engine.on_delivery_event(
-            DeliveryEvent::Failed {
-                id,
-                reason: reason.to_owned(),
-            },
-            NOW_MS,
-        );
+        self.fail_at(id, reason, NOW_MS);
+    }
+
+    pub fn fail_at(&mut self, id: u64, reason: &str, now_ms: u64) {
+        let failure = DeliveryEvent::Failed {
+            id,
+            reason: reason.to_owned(),
+            maybe_sent: false,
+        };
+        self.engine.on_delivery_event(failure, now_ms);
     }
 
     /// Returns the sequence numbers of the alert events that were sent to the broker since the last call.
@@ -355,26 +370,37 @@ impl TestEngine {
             .collect()
     }
 
+    /// Reports that the broker has stored all alert events so far.
+    pub fn acknowledge_events(&mut self) {
+        self.engine.on_published(u64::MAX);
+    }
+
     pub fn take_statuses(&mut self, prefix: &str) -> Vec<String> {
         statuses(self.take_events(prefix).iter())
     }
 
-    /// Returns what the consumer has stored at the broker since the last call: the newest record of each alert, and all
-    /// records about notification deliveries. A consumer that takes over builds its state from these records.
+    /// Returns what the consumer has stored at the broker since the last call, as a successor reads it.
     pub fn take_records(&mut self) -> PredecessorState {
         let mut predecessor = PredecessorState::default();
-        for alert_event in std::iter::from_fn(|| self.alert_events.try_recv().ok()) {
-            let message = message(&alert_event.topic, &alert_event.payload);
-            if alert_event.topic.starts_with("deliveries/") {
-                predecessor.deliveries.push(message);
-            } else {
-                predecessor
-                    .alerts
-                    .retain(|existing| existing.topic != message.topic);
-                predecessor.alerts.push(message);
-            }
-        }
+        self.publish(&mut predecessor);
         predecessor
+    }
+
+    /// Adds what the consumer has stored at the broker since the last call to `stored`.
+    pub fn publish(&mut self, stored: &mut PredecessorState) {
+        while let Ok(event) = self.alert_events.try_recv() {
+            let message = message(&event.topic, &event.payload);
+            let newest = match event.topic.split('/').next() {
+                Some("deliveries") => {
+                    stored.deliveries.push(message);
+                    continue;
+                }
+                Some("alerts") => &mut stored.alerts,
+                _ => &mut stored.notification_log,
+            };
+            newest.retain(|existing| existing.topic != message.topic);
+            newest.push(message);
+        }
     }
 
     /// Returns the records that were sent to the broker since the last call and whose topic begins with `prefix`.

@@ -28,15 +28,12 @@ fn an_acknowledged_alert_sends_no_reminders() {
         "no reminder"
     );
 
-    for value in [10.0, 90.0] {
-        harness.sample(CPU, value);
-        harness.engine.commit(NOW_MS + 80_000);
+    for (value, kind) in [(10.0, ChangeKind::Resolved), (90.0, ChangeKind::Fired)] {
+        harness.feed_at(CPU, NOW_MS + 80_000, value);
+        assert_eq!(harness.take_whatsapp_kinds(), [kind]);
     }
     harness.tick(NOW_MS + 120_000);
-    harness.assert_sent(
-        6,
-        "a resolution, an alert and a reminder, each by two channels",
-    );
+    assert_eq!(harness.take_whatsapp_kinds(), [ChangeKind::Reminder]);
 }
 
 #[test]
@@ -90,7 +87,7 @@ fn an_unmute_releases_a_deferred_resolution_and_reminder() {
     let mut harness = TestEngine::new(&format!("{RULES}{MEMORY_RULE}")).connected();
     harness.sample(CPU, 90.0);
     harness.feed(WEB, 99.0);
-    assert_eq!(harness.deliver(NOW_MS), 4);
+    assert_eq!(harness.deliver(NOW_MS), 2);
 
     let until = NOW_MS + 3_600_000;
     harness.send_action("mute", "+", "#", until);
@@ -114,22 +111,14 @@ fn an_unmute_releases_a_deferred_resolution_and_reminder() {
     harness.engine.set_receiving_since(Some(now_ms));
     let unmute = r##"{"action":"unmute","rule":"+","match":"#","by":"anna"}"##;
     harness.payload_at("actions/alerts", unmute, now_ms);
-    for second in 33..60 {
-        harness.tick(NOW_MS + second * 1000);
-    }
-
-    let requests = harness.take_alerts(|alert| (alert.topic, alert.at_ms));
-    let resolution = (WEB.to_owned(), NOW_MS);
-    let reminder = (CPU.to_owned(), now_ms);
+    harness.tick(now_ms);
     assert_eq!(
-        requests,
-        [resolution.clone(), resolution, reminder.clone(), reminder],
-        "each once, without delay"
+        harness.take_whatsapp_kinds(),
+        [ChangeKind::Reminder, ChangeKind::Resolved]
     );
 
-    // The next reminder comes at the same time as if there had been no mute.
-    harness.tick(NOW_MS + 60_000);
-    assert_eq!(harness.take_requests().len(), 2);
+    harness.tick(now_ms + 29_000);
+    harness.assert_sent(0, "each is sent once");
 }
 
 #[test]
@@ -244,7 +233,7 @@ fn a_pending_notification_is_withdrawn_when_suppressed() {
             harness.send_action(action, "+", "#", NOW_MS + 60_000);
         }
 
-        harness.engine.replace_rules(parse_rules(rules));
+        harness.engine.replace_rules(parse_rules(rules), NOW_MS);
         harness.engine.on_tick(NOW_MS + 1_000);
         harness.engine.commit(NOW_MS + 5_000);
         assert!(harness.take_requests().is_empty(), "{what}");

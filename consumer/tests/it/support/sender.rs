@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use aklight_common::clock::SystemClock;
-use aklight_consumer::alerts::DeadLetter;
 use aklight_notify::sender::{DeliveryEvent, NotificationSender, SendRequest};
 use aklight_notify::{ChannelArgs, Notifier, PendingNotification, RetryPolicy};
 use tokio::sync::mpsc;
@@ -49,18 +48,24 @@ pub async fn send_all(
     notifications: Vec<PendingNotification>,
     maybe_sent: bool,
 ) -> Vec<DeliveryEvent> {
+    let requests = notifications
+        .into_iter()
+        .map(|notification| SendRequest::new(notification, maybe_sent));
+    send_requests(notifier, policy, requests.collect()).await
+}
+
+/// Like [`send_all`].
+pub async fn send_requests(
+    notifier: Notifier,
+    policy: RetryPolicy,
+    requests: Vec<SendRequest>,
+) -> Vec<DeliveryEvent> {
     let (requests_tx, queue) = mpsc::channel(16);
     let (events_tx, mut events) = mpsc::channel(16);
     let sender = NotificationSender::new("c1", notifier, policy, SystemClock::shared());
     tokio::spawn(sender.run(queue, events_tx));
-    for notification in notifications {
-        requests_tx
-            .send(SendRequest {
-                notification,
-                maybe_sent,
-            })
-            .await
-            .expect("taken");
+    for request in requests {
+        requests_tx.send(request).await.expect("taken");
     }
 
     drop(requests_tx);
@@ -80,19 +85,12 @@ pub async fn send_all(
 #[track_caller]
 pub fn failure_reason(events: &[DeliveryEvent], id: u64) -> &str {
     match events {
-        [DeliveryEvent::Failed { id: failed, reason }] if *failed == id => reason,
+        [
+            DeliveryEvent::Failed {
+                id: failed, reason, ..
+            },
+        ] if *failed == id => reason,
         _ => panic!("{events:?}"),
-    }
-}
-
-pub fn dead_letter(notification: PendingNotification) -> DeadLetter {
-    let at = "2026-11-21T02:52:07Z".to_owned();
-    let consumer = "c1".to_owned();
-    DeadLetter {
-        at,
-        consumer,
-        reason: "503".to_owned(),
-        notification,
     }
 }
 

@@ -5,12 +5,14 @@
 
 use std::time::Duration;
 
-use aklight_app::format::format_time;
 use aklight_cli_support::connect::block_on;
+use aklight_cli_support::consumer_status::format_mute_times;
 use aklight_cli_support::http::AdminArgs;
 use aklight_common::Pattern;
 use aklight_common::clock::{Clock as _, SystemClock};
-use aklight_protocol::monitoring::{ALL_RULES, ActionKind, ActionRecord, MonitoringTopic};
+use aklight_protocol::monitoring::{
+    ALL_RULES, ActionKind, ActionRecord, MonitoringTopic, MuteSchedule, MuteScope,
+};
 use anyhow::ensure;
 use clap::Args;
 
@@ -25,6 +27,9 @@ pub struct ActionArgs {
     /// The name of a container, instead of topics
     #[arg(long, value_name = "NAME", conflicts_with = "pattern")]
     container: Option<String>,
+    /// The labels of the alerts, as in '{project="shop", severity!="critical"}'
+    #[arg(long)]
+    selector: Option<String>,
     /// Your name; if authentication is required, your account name is stored instead
     #[arg(long, env = "USER", default_value = "somebody")]
     by: String,
@@ -41,25 +46,66 @@ impl ActionArgs {
     /// notification. `subcommand` is used in the error.
     fn check_selection(&self, subcommand: &str) -> anyhow::Result<()> {
         ensure!(
-            self.rule.is_some() || self.container.is_some(),
-            "name a rule, or a container with --container. For all alerts, run: aklight alerts {subcommand} +"
+            self.rule.is_some() || self.container.is_some() || self.selector.is_some(),
+            "name a rule, a container with --container, or labels with --selector. For all alerts, run: aklight alerts {subcommand} +"
         );
         Ok(())
     }
+}
+
+/// When a mute is in effect.
+#[derive(Debug, Default, Args)]
+struct TimeArgs {
+    /// When the mute begins, as in 2027-03-01T22:00:00Z [default: now]
+    #[arg(long, value_name = "TIME", value_parser = parse_start)]
+    from: Option<u64>,
+    /// Mute only in windows that begin at the times of this cron expression, as in '0 2 * * SUN'
+    #[arg(long, value_name = "CRON", requires = "window")]
+    schedule: Option<String>,
+    /// The length of each window
+    #[arg(long, value_name = "DURATION", requires = "schedule")]
+    window: Option<String>,
+    /// The time zone of the schedule, as in Europe/Berlin [default: UTC]
+    #[arg(long, requires = "schedule")]
+    zone: Option<String>,
+}
+
+fn parse_start(text: &str) -> Result<u64, String> {
+    let time: jiff::Timestamp = text
+        .parse()
+        .map_err(|_| "write a date, a time and its offset, as in 2027-03-01T22:00:00+01:00")?;
+    u64::try_from(time.as_millisecond()).map_err(|_| "the time is before 1970".to_owned())
 }
 
 #[derive(Debug, Args)]
 pub struct MuteArgs {
     #[command(flatten)]
     action: ActionArgs,
-    /// How long to mute
-    #[arg(long = "for", default_value = "1h", value_name = "DURATION",
-          value_parser = parse_mute_duration)]
-    duration: Duration,
+    /// How long to mute [default: 1h; with --schedule, until it is removed]
+    #[arg(long = "for", value_name = "DURATION", value_parser = parse_mute_duration)]
+    duration: Option<Duration>,
+    #[command(flatten)]
+    times: TimeArgs,
     /// The reason for the mute
     #[arg(long, default_value = "")]
     reason: String,
 }
+
+#[derive(Debug, Args)]
+pub struct UnmuteArgs {
+    #[command(flatten)]
+    action: ActionArgs,
+    #[command(flatten)]
+    times: TimeArgs,
+}
+
+#[derive(Debug, Args)]
+pub struct RetryArgs {
+    #[command(flatten)]
+    admin: AdminArgs,
+}
+
+const MUTE_DURATION_DEFAULT: Duration = Duration::from_hours(1);
 
 /// The longest duration of a mute. A user who wants to silence a rule forever should switch the rule off
 /// instead.
@@ -78,65 +124,94 @@ fn parse_mute_duration(text: &str) -> Result<Duration, String> {
 /// Notifies the consumers that a user is handling the matching alerts.
 pub fn acknowledge(args: &ActionArgs) -> anyhow::Result<()> {
     args.check_selection("ack")?;
-    block_on(submit(args, ActionKind::Acknowledge, None, "acknowledged"))
+    let action = build_action(args, ActionKind::Acknowledge, &TimeArgs::default())?;
+    block_on(submit(args, &action, "acknowledged"))
 }
 
 /// Suppresses notifications for the matching alerts for some time.
 pub fn mute(args: &MuteArgs) -> anyhow::Result<()> {
     args.action.check_selection("mute")?;
 
-    let for_ms = u64::try_from(args.duration.as_millis()).unwrap_or(u64::MAX);
-    let until = SystemClock::new().wall_ms().saturating_add(for_ms);
-    let terms = MuteTerms {
-        until,
-        reason: &args.reason,
-    };
-    let confirmation = format!("muted until {}", format_time(until));
-    block_on(submit(
-        &args.action,
-        ActionKind::Mute,
-        Some(terms),
-        &confirmation,
-    ))
+    let mut action = build_action(&args.action, ActionKind::Mute, &args.times)?;
+    let default = args
+        .times
+        .schedule
+        .is_none()
+        .then_some(MUTE_DURATION_DEFAULT);
+    if let Some(duration) = args.duration.or(default) {
+        let start_ms = args.times.from.or(action.ts).unwrap_or_default();
+        action.until = Some(start_ms.saturating_add(u64::try_from(duration.as_millis())?));
+    }
+    action.reason = Some(args.reason.clone());
+
+    let confirmation = format!("muted {}", format_mute_times(&action.to_mute()));
+    block_on(submit(&args.action, &action, &confirmation))
 }
 
-pub fn unmute(args: &ActionArgs) -> anyhow::Result<()> {
-    block_on(submit(args, ActionKind::Unmute, None, "no longer muted"))
+pub fn unmute(args: &UnmuteArgs) -> anyhow::Result<()> {
+    let action = build_action(&args.action, ActionKind::Unmute, &args.times)?;
+    block_on(submit(&args.action, &action, "no longer muted"))
 }
 
-/// The fields that only a mute has.
-struct MuteTerms<'a> {
-    until: u64,
-    reason: &'a str,
+/// Asks the consumers to try their failing channels at once.
+pub async fn retry(args: &RetryArgs) -> anyhow::Result<()> {
+    let action = ActionRecord::new(
+        ActionKind::Retry,
+        ALL_RULES,
+        "#",
+        "",
+        SystemClock::new().wall_ms(),
+    );
+    let http = args.admin.http.any_broker();
+    http.call(|admin| admin.submit_action(&action)).await?;
+    args.admin
+        .output
+        .done("retry requested: `aklight alerts deliveries` shows the results")
+}
+
+fn build_action(
+    args: &ActionArgs,
+    kind: ActionKind,
+    times: &TimeArgs,
+) -> anyhow::Result<ActionRecord> {
+    let pattern = resolve_pattern(args)?;
+    let schedule = times.schedule.clone().map(|cron| MuteSchedule {
+        cron,
+        duration: times.window.clone().unwrap_or_default(),
+        zone: times.zone.clone(),
+    });
+    let now_ms = SystemClock::new().wall_ms();
+    Ok(ActionRecord {
+        scope: MuteScope {
+            selector: args.selector.clone(),
+            from: times.from,
+            schedule,
+        },
+        ..ActionRecord::new(kind, args.rule_or_all(), pattern.as_str(), &args.by, now_ms)
+    })
 }
 
 /// Stores an action, and prints `confirmation`.
 async fn submit(
     args: &ActionArgs,
-    kind: ActionKind,
-    mute: Option<MuteTerms<'_>>,
+    action: &ActionRecord,
     confirmation: &str,
 ) -> anyhow::Result<()> {
-    let pattern = resolve_pattern(args)?;
-    let now_ms = SystemClock::new().wall_ms();
-    let mut action =
-        ActionRecord::new(kind, args.rule_or_all(), pattern.as_str(), &args.by, now_ms);
-    if let Some(MuteTerms { until, reason }) = mute {
-        action.until = Some(until);
-        action.reason = Some(reason.to_owned());
-    }
-
     let http = args.admin.http.any_broker();
-    http.call(|admin| admin.submit_strict_action(&action))
+    http.call(|admin| admin.submit_strict_action(action))
         .await?;
 
     let rule = match args.rule_or_all() {
         ALL_RULES => "every rule".to_owned(),
         rule => format!("the rule {rule}"),
     };
-    args.admin
-        .output
-        .done(&format!("{confirmation}: {rule} for {pattern}"))
+    let mut text = format!("{confirmation}: {rule} for {}", action.pattern);
+    text.extend(
+        args.selector
+            .iter()
+            .map(|selector| format!(" with {selector}")),
+    );
+    args.admin.output.done(&text)
 }
 
 /// Returns the pattern for the topics or the container that the user named.

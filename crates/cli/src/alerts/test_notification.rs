@@ -56,8 +56,7 @@ pub fn run(args: &SendTestArgs) -> anyhow::Result<ExitCode> {
         Ok((consumers, response))
     })?;
 
-    let has_consumer = |channel: Channel| {
-        let name = channel.as_str();
+    let has_consumer = |name: &str| {
         consumers
             .iter()
             .any(|consumer| consumer.channels().any(|configured| configured == name))
@@ -131,7 +130,7 @@ fn local_delivery(result: ChannelTestResult) -> TestDelivery {
     };
     TestDelivery {
         consumer: "this command".to_owned(),
-        channel: result.channel.as_str().to_owned(),
+        channel: result.channel,
         to: result.to,
         status: status.as_str().to_owned(),
         reason: result.error,

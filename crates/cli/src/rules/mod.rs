@@ -47,7 +47,7 @@ enum RulesCommand {
 
 /// The flags have the names of the keys in a rule file.
 #[derive(Debug, Args)]
-#[command(group = ArgGroup::new("condition").required(true).args(["fire", "absent", "expr", "disabled"]))]
+#[command(group = ArgGroup::new("condition").required(true).args(["fire", "absent", "expr", "inhibit", "disabled"]))]
 struct AddArgs {
     #[command(flatten)]
     name: NewNameArgs,
@@ -72,12 +72,35 @@ struct AddArgs {
     /// How long the condition must hold
     #[arg(long, value_name = "DURATION")]
     r#for: Option<String>,
-    /// info, warning or critical; warning by default
+    /// none, info, warning or critical; warning by default
     #[arg(long)]
     severity: Option<String>,
     /// The text of the notification
     #[arg(long, value_name = "TEXT")]
     summary: Option<String>,
+    /// The names of the channels to notify, whatever their selectors
+    #[arg(long, value_name = "CHANNELS", value_delimiter = ',')]
+    notify: Option<Vec<String>>,
+    /// The time between two reminders
+    #[arg(long, value_name = "DURATION")]
+    repeat: Option<String>,
+    /// A further label of the alerts; may be given several times
+    #[arg(long = "label", value_name = "NAME=VALUE")]
+    labels: Option<Vec<String>>,
+    /// Send no notification for the alerts with these labels, as in '{severity="warning"}'
+    #[arg(long, value_name = "SELECTOR", requires = "while")]
+    inhibit: Option<String>,
+    /// With --inhibit: do so while an alert with these labels fires
+    #[arg(long, id = "while", value_name = "SELECTOR", requires = "inhibit")]
+    r#while: Option<String>,
+    /// With --inhibit: the labels in which both alerts must be equal
+    #[arg(
+        long,
+        value_name = "LABELS",
+        value_delimiter = ',',
+        requires = "inhibit"
+    )]
+    equal: Option<Vec<String>>,
     /// Turn off the built-in rule, or the rule of a file, that has this name
     #[arg(long)]
     disabled: bool,
@@ -95,6 +118,12 @@ impl AddArgs {
             r#for: self.r#for.clone(),
             severity: self.severity.clone(),
             summary: self.summary.clone(),
+            notify: self.notify.clone(),
+            repeat: self.repeat.clone(),
+            labels: self.labels.clone(),
+            inhibit: self.inhibit.clone(),
+            r#while: self.r#while.clone(),
+            equal: self.equal.clone(),
             enabled: self.disabled.then_some(false),
         }
     }
@@ -128,7 +157,7 @@ pub struct BacktestArgs {
 pub fn run(args: &RulesArgs) -> anyhow::Result<ExitCode> {
     match &args.command {
         RulesCommand::List(args) => block_on(settings::list(args, Rules))?,
-        RulesCommand::Add(args) => block_on(args.name.add(Rules, &args.to_setting()))?,
+        RulesCommand::Add(args) => block_on(add(args))?,
         RulesCommand::Remove(name) => block_on(name.remove(Rules))?,
         RulesCommand::Defaults(output) => {
             output.print(&toml::from_str(DEFAULTS)?, DEFAULTS.trim_end())?;
@@ -137,6 +166,13 @@ pub fn run(args: &RulesArgs) -> anyhow::Result<ExitCode> {
         RulesCommand::Test(args) => return run_backtest(args),
     }
     Ok(ExitCode::SUCCESS)
+}
+
+async fn add(args: &AddArgs) -> anyhow::Result<()> {
+    if !args.disabled {
+        args.name.check_is_free(Rules).await?;
+    }
+    args.name.add(Rules, &args.to_setting()).await
 }
 
 pub fn check(CheckRulesArgs { file, output }: &CheckRulesArgs) -> anyhow::Result<ExitCode> {

@@ -13,7 +13,9 @@ use super::{NameArgs, NewNameArgs, list, read_secret};
 
 const EXAMPLES: &str = "\
 Examples:
-  aklight channels add phone --type webhook --url https://ntfy.sh/YOUR-SECRET-TOPIC
+  aklight channels add phone --type webhook --url https://ntfy.sh/YOUR-SECRET-TOPIC \\
+      --selector '{severity=\"critical\"}'
+  aklight channels add team --type webhook --url https://hooks.slack.com/services/… --default
   aklight channels add mail --type email --server smtps://mail.example.org --from aklight@example.org \\
       --to ada@example.org --username aklight --password-file password.txt
   aklight channels test phone";
@@ -50,7 +52,8 @@ struct AddArgs {
     /// Webhook: a file that holds the URL; it takes precedence over --url
     #[arg(long, value_name = "FILE")]
     url_file: Option<PathBuf>,
-    /// Webhook: ntfy, telegram, slack, discord, teams, matrix, pushover, gotify or json; by default the URL decides
+    /// Webhook: ntfy, telegram, slack, discord, teams, matrix, pushover, gotify, alertmanager or json; by default
+    /// the URL decides
     #[arg(long)]
     service: Option<String>,
     /// E-mail: smtps://host, or smtp://host:587
@@ -80,6 +83,15 @@ struct AddArgs {
     /// The address of the web UI for the links in notifications; by default the consumer's --public-url
     #[arg(long, value_name = "URL")]
     link_url: Option<String>,
+    /// The labels of the alerts that the channel gets, as in '{severity="critical"}'; by default it gets all
+    #[arg(long)]
+    selector: Option<String>,
+    /// Send it the alerts that no selector matches; without --selector, only those
+    #[arg(long)]
+    default: bool,
+    /// The time between two reminders; by default only critical alerts are repeated, every 12h
+    #[arg(long, value_name = "DURATION")]
+    repeat: Option<String>,
 }
 
 pub async fn run(args: ChannelsArgs) -> anyhow::Result<()> {
@@ -99,6 +111,9 @@ pub async fn run(args: ChannelsArgs) -> anyhow::Result<()> {
                 from: args.from,
                 to: args.to,
                 link_url: args.link_url,
+                selector: args.selector,
+                default: args.default.then_some(true),
+                repeat: args.repeat,
             };
             args.name.add(Channels, &setting).await
         }

@@ -1,6 +1,7 @@
 //! The commands for stored settings. The broker checks every value, so nothing here repeats that.
 
 pub mod channels;
+pub mod checks;
 pub mod retention;
 pub mod targets;
 
@@ -28,7 +29,7 @@ pub struct NameArgs {
 pub struct NewNameArgs {
     #[command(flatten)]
     name: NameArgs,
-    /// Replace a stored setting of this name
+    /// Replace a setting of this name, also a built-in one
     #[arg(long)]
     replace: bool,
 }
@@ -48,8 +49,39 @@ impl NameArgs {
 }
 
 impl NewNameArgs {
-    /// Stores the setting. The broker ignores fields that are null.
+    /// Stores the setting, and says so.
     pub async fn add(
+        &self,
+        kind: SettingKind,
+        fields: &(impl Serialize + Sync),
+    ) -> anyhow::Result<()> {
+        self.store(kind, fields).await?;
+        let NameArgs { name, common } = &self.name;
+        common
+            .output
+            .done(&format!("The {} {name} is saved.", kind.noun()))
+    }
+
+    /// Fails if a setting that is not stored, such as a built-in rule, has the name and would be replaced unnoticed.
+    pub async fn check_is_free(&self, kind: SettingKind) -> anyhow::Result<()> {
+        let NameArgs { name, common } = &self.name;
+        if !self.replace
+            && let Some(other) = fetch(common, kind)
+                .await?
+                .iter()
+                .find(|other| other.name == *name)
+        {
+            let noun = kind.noun();
+            anyhow::bail!(
+                "the {noun} {name} exists ({}): choose another name, or add --replace",
+                other.source
+            );
+        }
+        Ok(())
+    }
+
+    /// Stores the setting. The broker ignores fields that are null.
+    async fn store(
         &self,
         kind: SettingKind,
         fields: &(impl Serialize + Sync),
@@ -61,9 +93,7 @@ impl NewNameArgs {
             .any_broker()
             .call(|admin| admin.put_setting(kind, name, fields, revision))
             .await?;
-        common
-            .output
-            .done(&format!("The {} {name} is saved.", kind.noun()))
+        Ok(())
     }
 }
 

@@ -355,6 +355,10 @@ impl Supervisor {
             watchdog.set_dependency_error(Some(error));
         }
 
+        if let Some(WatchedConsumer { watchdog, .. }) = &self.consumer {
+            watchdog.record_restart(name, exit_reason.to_string());
+        }
+
         let wait = self.services[index].schedule_restart(exit_reason, now_ms);
         let text = format!("{name} {exit_reason}; it is started again in {wait:?}");
         self.report_failure(index, &text);

@@ -154,7 +154,7 @@ fn an_alert_is_listed_acknowledged_muted_and_its_deliveries_shown() {
     broker.cli(&["alerts", "unmute", "--container=web"]);
     let tested = broker.cli(&["alerts", "test", "--by=anna"]);
     assert!(
-        tested.contains("webhook") && tested.contains("delivered"),
+        tested.contains("127.0.0.1") && tested.contains("delivered"),
         "{tested}"
     );
 
@@ -209,7 +209,7 @@ fn inactive_alerting_is_reported_and_a_stopped_consumer_can_be_forgotten() {
     let text = String::from_utf8_lossy(&output.stderr).into_owned();
     assert_eq!(output.status.code(), Some(1));
     assert!(
-        text.contains("No consumer has this channel: webhook. Restart c1"),
+        text.contains("No consumer has this channel: 127.0.0.1. Restart c1"),
         "{text}"
     );
     assert!(String::from_utf8_lossy(&output.stdout).contains("sent"));
@@ -390,9 +390,8 @@ fn a_stopped_host_fires_an_absence_alert_until_it_is_forgotten() {
     assert_eq!(firing(), ["used"]);
 
     running.kill();
-    // The producer was killed, so the host's memory use is unknown. This ends the alert of the rule `used`, which
-    // watches memory use. Only the rule `silent`, which detects missing samples, then fires.
-    wait_until("the absence alert fires", || firing() == ["silent"]);
+    // The host's memory use is now unknown, so the alert of the rule `used` stays open.
+    wait_until("the absence alert fires", || firing() == ["used", "silent"]);
     let text = error_of(&["forget", "older", &broker.brokers]);
     assert!(text.contains("known hosts: old"), "{text}");
 

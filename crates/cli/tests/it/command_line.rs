@@ -7,7 +7,7 @@ use std::process::Stdio;
 
 use crate::support::{aklight, run, temp_dir, unused_address};
 
-const COMMANDS: [&str; 35] = [
+const COMMANDS: [&str; 36] = [
     "serve",
     "up",
     "broker",
@@ -20,6 +20,7 @@ const COMMANDS: [&str; 35] = [
     "rules",
     "channels",
     "targets",
+    "checks",
     "forget",
     "topics",
     "produce",

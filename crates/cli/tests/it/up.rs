@@ -455,6 +455,30 @@ fn a_service_reports_a_process_that_is_suspended_or_killed_repeatedly() {
 }
 
 #[test]
+fn a_service_reports_a_broker_that_keeps_crashing_although_rules_are_evaluated_in_between() {
+    let dir = temp_dir();
+    let mut command = serve_command(dir.path(), free_port(), &["--require-auth"]);
+    command.env("AKLIGHT_DOCKER", "off");
+    let mut serve = RunningProcess::start(command);
+    serve.wait_for(&["consumer ", "subscribing to"]);
+
+    let mut killed = Vec::new();
+    wait_until("three brokers are killed", || {
+        for (pid, line) in children(serve.child.id()) {
+            if line.contains(" broker ") && !killed.contains(&pid) {
+                kill(Pid::from_raw(pid.cast_signed()), Signal::SIGKILL).expect("killed");
+                killed.push(pid);
+            }
+        }
+        killed.len() == 3
+    });
+    serve.wait_for(&[
+        "process-restarting: AKLight's broker: number of restarts in 10 minutes is 3",
+        "the last time, it was killed by SIGKILL",
+    ]);
+}
+
+#[test]
 fn a_service_reports_a_producer_that_cannot_start() {
     let dir = temp_dir();
     let port = free_port();

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use aklight_protocol::api::{
-    ChannelTest, ChannelTestResponse, DoneResponse, SettingKind, SettingView, Settings,
+    ChannelTest, ChannelTestResponse, CheckStatus, Checks, DoneResponse, SettingKind, SettingView,
+    Settings,
 };
 use reqwest::Method;
 use serde::Serialize;
@@ -27,6 +28,15 @@ impl AdminClient {
     pub async fn settings(&self, kind: SettingKind) -> Result<Vec<SettingView>, ClientError> {
         let response: Settings = self.get(&format!("/settings/{}", kind.as_str())).await?;
         Ok(response.settings)
+    }
+
+    /// Returns the states of all checks, ordered by name.
+    ///
+    /// # Errors
+    /// Fails in the same cases as [`Self::get`].
+    pub async fn checks(&self) -> Result<Vec<CheckStatus>, ClientError> {
+        let response: Checks = self.get("/api/checks").await?;
+        Ok(response.checks)
     }
 
     /// Stores a setting, whose `fields` have the type for its kind, such as `ChannelSetting`. With `revision`, it does

@@ -48,12 +48,11 @@ impl SettingTable {
     }
 
     /// Returns the settings of a kind with their names, in the order of the names.
-    pub fn of_kind(&self, kind: SettingKind) -> Vec<(String, StoredSetting)> {
+    pub fn of_kind(&self, kind: SettingKind) -> impl Iterator<Item = (&str, &StoredSetting)> {
         let prefix = setting_key(kind, "");
-        let named = |(key, setting): (&String, &StoredSetting)| {
-            Some((key.strip_prefix(&prefix)?.to_owned(), setting.clone()))
-        };
-        self.0.range(prefix.clone()..).map_while(named).collect()
+        self.0
+            .range(prefix.clone()..)
+            .map_while(move |(key, setting)| Some((key.strip_prefix(&prefix)?, setting)))
     }
 
     /// Returns the revision of a setting, or 0 if it does not exist.

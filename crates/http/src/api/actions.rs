@@ -9,8 +9,10 @@ use aklight_common::Pattern;
 use aklight_common::topic::check_topic;
 use aklight_protocol::api::DoneResponse;
 use aklight_protocol::monitoring::{
-    ALL_RULES, ActionKind, ActionRecord, Payload as _, RULE_ACTION_MESSAGE, is_rule_action, topics,
+    ALL_RULES, ActionKind, ActionRecord, MuteSchedule, MuteScope, Payload as _,
+    RULE_ACTION_MESSAGE, is_rule_action, topics,
 };
+use aklight_rules::silence::Silence;
 use aklight_store::StoreHandle;
 use axum::Json;
 use axum::extract::{Query, State};
@@ -30,6 +32,7 @@ enum AlertAction {
     Mute,
     Unmute,
     Test,
+    Retry,
 }
 
 fn deserialize_action<'de, D: Deserializer<'de>>(deserializer: D) -> Result<AlertAction, D::Error> {
@@ -67,6 +70,16 @@ pub(crate) struct Action {
     until: Option<UnixMillis>,
     #[serde(skip_serializing_if = "Option::is_none")]
     reason: Option<String>,
+    /// The labels of the alerts, as in `{project="shop"}`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    selector: Option<String>,
+    /// The start of a mute, in Unix milliseconds. With it, `ts` does not change `until`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, schema(value_type = Option<u64>))]
+    from: Option<UnixMillis>,
+    /// The recurring window of a mute, which then needs no end.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    schedule: Option<MuteSchedule>,
 }
 
 /// The user name stored with an action when authentication is off and the request names no user.
@@ -78,6 +91,7 @@ impl Action {
     /// Converts the times from the client's clock to the broker's.
     fn set_time(&mut self, now_ms: u64) {
         if let Some(client_now) = self.ts
+            && self.from.is_none()
             && let Some(until) = &mut self.until
         {
             let duration_ms = until.0.saturating_sub(client_now.0);
@@ -94,7 +108,12 @@ impl Action {
         }
 
         Pattern::new(&self.r#match).map_err(|error| format!("match is not a pattern: {error}"))?;
+        let has_times = self.from.is_some() || self.schedule.is_some();
+        if has_times && !matches!(self.action, AlertAction::Mute | AlertAction::Unmute) {
+            return Err("from and schedule are only for mutes".into());
+        }
         let reason = match (self.action, self.until) {
+            (AlertAction::Mute, None) if self.schedule.is_some() => return Ok(()),
             (AlertAction::Mute, None) => "a mute needs an end: set until, in Unix milliseconds",
             (AlertAction::Mute, Some(until)) if until.0 <= now_ms => "until is in the past",
             (AlertAction::Mute, Some(_)) | (_, None) => return Ok(()),
@@ -109,13 +128,17 @@ impl Action {
             AlertAction::Mute => "muted",
             AlertAction::Unmute => "unmuted",
             AlertAction::Test => "requested a test notification",
+            AlertAction::Retry => return "what has not arrived is sent again now".to_owned(),
         };
         let rule = if self.rule == ALL_RULES {
             "every rule"
         } else {
             &self.rule
         };
-        format!("{verb}: {rule} for {}", self.r#match)
+        match &self.selector {
+            Some(selector) => format!("{verb}: {rule} for {} with {selector}", self.r#match),
+            None => format!("{verb}: {rule} for {}", self.r#match),
+        }
     }
 }
 
@@ -126,6 +149,7 @@ impl From<Action> for ActionRecord {
             AlertAction::Mute => ActionKind::Mute,
             AlertAction::Unmute => ActionKind::Unmute,
             AlertAction::Test => ActionKind::Test,
+            AlertAction::Retry => ActionKind::Retry,
         };
         Self {
             ts: request.ts.map(|ts| ts.0),
@@ -136,6 +160,11 @@ impl From<Action> for ActionRecord {
             until: request.until.map(|until| until.0),
             reason: request.reason,
             channel: None,
+            scope: MuteScope {
+                selector: request.selector,
+                from: request.from.map(|from| from.0),
+                schedule: request.schedule,
+            },
         }
     }
 }
@@ -162,7 +191,7 @@ pub(crate) async fn write(store: &StoreHandle, action: &ActionRecord) -> Result<
     Ok(())
 }
 
-/// Acknowledges, mutes or unmutes alerts, or sends a test notification.
+/// Acknowledges, mutes or unmutes alerts, sends a test notification, or retries those that have failed.
 ///
 /// The action is stored as a record of `actions/alerts`.
 #[cfg_attr(test, utoipa::path(post, path = "/api/alerts/actions", params(ActionQuery), request_body = Action,
@@ -180,6 +209,7 @@ pub(crate) async fn handler(
 
     let summary = action.summary();
     let record = ActionRecord::from(action);
+    Silence::try_from(record.to_mute())?;
     if query.strict == Some(true) {
         let permit = Arc::new(state.api.acquire_read(&store).await);
         strict_actions::check(&store, &permit, &record).await?;

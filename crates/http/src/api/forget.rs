@@ -239,7 +239,14 @@ async fn forget_consumer(
     let tombstone = Tombstone::consumer(store.now_ms()).to_json();
     overwrite(store, &topic, tombstone.as_bytes()).await?;
     let alerts = unresolved_alerts(state, store, Some(consumer.to_owned())).await?;
-    clear_alerts(store, &alerts).await
+    clear_alerts(store, &alerts).await?;
+
+    let log = MonitoringTopic::NotificationLog { consumer, id: "+" };
+    let log = log.pattern().map_err(Problem::bad_request)?;
+    if store.may_read_any(&log) {
+        clear_alerts(store, &topic_names(store, &log).await?).await?;
+    }
+    Ok(())
 }
 
 /// Deletes the positions that the brokers store for a consumer. Returns whether there were any.
@@ -252,7 +259,7 @@ async fn delete_positions(store: &StoreHandle, consumer: &str) -> Result<bool, P
     }
 }
 
-/// Clears the alerts that have these topics.
+/// Clears the alerts, or the entries of a notification log, that have these topics.
 async fn clear_alerts(store: &StoreHandle, alerts: &[String]) -> Result<(), Problem> {
     for topic in alerts {
         overwrite(store, topic, b"").await?;

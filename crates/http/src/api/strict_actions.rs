@@ -4,12 +4,13 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use aklight_app::format::format_time;
 use aklight_app::settings::nearest;
 use aklight_common::Pattern;
 use aklight_common::limits::{ACTION_BYTES_MAX, TOPIC_BYTES_MAX};
 use aklight_protocol::monitoring::{
-    ALL_RULES, ActionKind, ActionRecord, AlertState, ConsumerStatus, MonitoringTopic, Payload as _,
-    topics,
+    ALL_RULES, ActionKind, ActionRecord, AlertState, ConsumerStatus, MonitoringTopic, MuteStatus,
+    Payload as _, topics,
 };
 use aklight_store::StoreHandle;
 use aklight_store::account_semaphore::AccountPermit;
@@ -191,14 +192,10 @@ async fn check_mute(
     action: &ActionRecord,
 ) -> Result<(), Problem> {
     let commands = names_in_statuses(store, permit, |status| {
-        status
-            .mutes
-            .iter()
-            .map(|mute| unmute_command(&mute.rule, &mute.r#match))
-            .collect()
+        status.mutes.iter().map(unmute_command).collect()
     })
     .await?;
-    let is_listed = commands.contains(&unmute_command(&action.rule, &action.pattern));
+    let is_listed = commands.contains(&unmute_command(&action.to_mute()));
     if is_listed || may_have_stored_mute(store, permit, action).await? {
         return Ok(());
     }
@@ -212,8 +209,22 @@ async fn check_mute(
     )))
 }
 
-fn unmute_command(rule: &str, pattern: &str) -> String {
-    format!("aklight alerts unmute {rule} '{pattern}'")
+fn unmute_command(mute: &MuteStatus) -> String {
+    let mut command = format!("aklight alerts unmute {} '{}'", mute.rule, mute.r#match);
+    if let Some(selector) = &mute.scope.selector {
+        command += &format!(" --selector '{selector}'");
+    }
+    if let Some(from) = mute.scope.from {
+        command += &format!(" --from {}", format_time(from));
+    }
+    if let Some(schedule) = &mute.scope.schedule {
+        command += &format!(
+            " --schedule '{}' --window '{}'",
+            schedule.cron, schedule.duration
+        );
+        command.extend(schedule.zone.iter().map(|zone| format!(" --zone {zone}")));
+    }
+    command
 }
 
 /// Whether the log holds a mute with the rule and the pattern of the action, and nothing has ended it. Consumers list a
@@ -233,11 +244,11 @@ async fn may_have_stored_mute(
             // Consumers ignore a longer action.
             if record.payload.len() <= ACTION_BYTES_MAX
                 && let Some(stored) = ActionRecord::from_json(record.payload)
-                && stored.action != ActionKind::Acknowledge
-                && stored.rule == action.rule
-                && stored.pattern == action.pattern
+                && matches!(stored.action, ActionKind::Mute | ActionKind::Unmute)
+                && stored.to_mute().is_same(&action.to_mute())
             {
-                is_muted = stored.action == ActionKind::Mute && stored.until > Some(now_ms);
+                is_muted = stored.action == ActionKind::Mute
+                    && stored.until.is_none_or(|until| until > now_ms);
             }
         })?;
         Ok(is_muted || !is_complete)

@@ -3,8 +3,8 @@
 use aklight_app::format::format_time;
 use aklight_protocol::api::{BrokerState, ClusterView, Finding, FindingLevel};
 use aklight_protocol::monitoring::{
-    ConsumerLease, ConsumerStatus, DeliveryRecord, DeliveryStatus, DiskSample, LeaseState,
-    MonitoringTopic, NO_CONSUMER_MESSAGE, Payload as _, STATUS_STALE_AFTER_MS, UsageSample,
+    ConsumerLease, ConsumerStatus, DiskSample, LeaseState, MonitoringTopic, NO_CONSUMER_MESSAGE,
+    Payload as _, STATUS_STALE_AFTER_MS, UsageSample,
 };
 use serde_json::Value;
 
@@ -79,8 +79,6 @@ pub struct Diagnostics {
     pub disks: Vec<NewestRecord<DiskSample>>,
     /// The newest record of each consumer.
     pub consumers: Vec<NewestRecord<ConsumerPayload>>,
-    /// For each notification channel (such as e-mail), the newest record about the delivery of a notification.
-    pub deliveries: Vec<NewestRecord<DeliveryRecord>>,
 }
 
 /// Returns the findings. `version` is that of the client.
@@ -360,32 +358,16 @@ fn check_rules(diagnostics: &Diagnostics) -> Vec<Finding> {
 }
 
 fn check_deliveries(diagnostics: &Diagnostics) -> Vec<Finding> {
-    let mut findings = Vec::new();
-    for record in &diagnostics.deliveries {
-        let Some(MonitoringTopic::Delivery { consumer, channel }) =
-            MonitoringTopic::parse(&record.topic)
-        else {
-            continue;
-        };
-        // A channel that no consumer uses any more is ignored.
-        let is_used = diagnostics.consumers.iter().any(|report| {
-            let channels = &report.payload.status.channels;
-            report.source() == consumer && channels.iter().any(|name| name == channel)
-        });
-        let has_failed = matches!(
-            record.payload.status,
-            Some(DeliveryStatus::Failed | DeliveryStatus::Delayed)
+    let errors =
+        active_consumers(diagnostics).flat_map(|record| &record.payload.status.channel_errors);
+    let findings = errors.map(|error| {
+        let text = format!(
+            "the channel {} fails: {error}. Repair it, and run: aklight alerts retry",
+            error.channel
         );
-        if is_used && has_failed {
-            let time = format_time(record.stored_ms);
-            let reason = record.payload.reason.as_deref().unwrap_or_default();
-            let text = format!(
-                "the last notification via {channel} did not arrive ({time}): {reason}. Try again: aklight alerts test"
-            );
-            findings.push(Finding::problem("delivery", text));
-        }
-    }
-    findings
+        Finding::problem("delivery", text)
+    });
+    findings.collect()
 }
 
 fn active_consumers(
@@ -438,10 +420,6 @@ mod tests {
                 ConsumerPayload::from_value(
                     &json!({ "state": "working", "channels": ["console", "webhook"] }),
                 ),
-            ),
-            deliveries: record(
-                "deliveries/consumer1/webhook",
-                DeliveryRecord::from_value(&json!({ "status": "delivered" })),
             ),
         }
     }
@@ -537,10 +515,14 @@ mod tests {
             ),
             (
                 |diagnostics| {
-                    diagnostics.deliveries[0].payload.status = Some(DeliveryStatus::Failed);
-                    diagnostics.deliveries[0].payload.reason = Some("404".into());
+                    diagnostics.consumers[0].payload.status.channel_errors =
+                        vec![aklight_protocol::monitoring::ChannelError {
+                            channel: "phone".into(),
+                            reason: "404".into(),
+                            undelivered: 2,
+                        }];
                 },
-                "did not arrive",
+                "the channel phone fails: 404; 2 alerts have not arrived",
             ),
         ];
 

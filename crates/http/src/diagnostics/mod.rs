@@ -9,7 +9,7 @@ use aklight_common::sample::Value as SampleValue;
 use aklight_promql::{Annotations, EvalSteps, Query as PromqlQuery};
 use aklight_protocol::api::{BrokerState, ClusterView, DiagnosticsView, Finding, TransactionView};
 use aklight_protocol::monitoring::{
-    DeliveryRecord, DiskSample, MonitoringTopic, Payload as _, UsageSample, topics,
+    DiskSample, MonitoringTopic, Payload as _, UsageSample, topics,
 };
 use aklight_store::{AlertingCheck, ReadinessFailure, StoreHandle};
 use axum::Json;
@@ -117,11 +117,6 @@ async fn read_diagnostics(
         mount: "+",
     }
     .to_string();
-    let deliveries = MonitoringTopic::Delivery {
-        consumer: "+",
-        channel: "+",
-    }
-    .to_string();
 
     Ok(Diagnostics {
         cluster: cluster.clone(),
@@ -138,7 +133,6 @@ async fn read_diagnostics(
             last(&[topics::CONSUMER_STATUSES]).await?,
             ConsumerPayload::from_value,
         ),
-        deliveries: parse_payloads(last(&[&deliveries]).await?, DeliveryRecord::from_value),
     })
 }
 

@@ -36,6 +36,7 @@ const SECTIONS: [(&str, &[&str]); 8] = [
         &[
             "api",
             "metrics",
+            "ping",
             "v1",
             "opentelemetry.proto.collector.metrics.v1.MetricsService",
         ],

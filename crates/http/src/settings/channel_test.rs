@@ -158,8 +158,7 @@ impl TestProgress {
         if record.payload.len() > DELIVERIES_BYTES_MAX {
             return;
         }
-        let Some(MonitoringTopic::Delivery { consumer, channel }) =
-            MonitoringTopic::parse(record.topic)
+        let Some(MonitoringTopic::Delivery { consumer, .. }) = MonitoringTopic::parse(record.topic)
         else {
             return;
         };
@@ -178,7 +177,6 @@ impl TestProgress {
             let id = delivery.id.clone();
             let observed = ObservedDelivery {
                 consumer: consumer.to_owned(),
-                channel: channel.to_owned(),
                 record: delivery,
             };
             self.deliveries.insert(id, observed);
@@ -208,10 +206,9 @@ impl TestProgress {
     }
 }
 
-/// The record of a delivery, with the names in its topic.
+/// The record of a delivery, with the consumer that its topic names.
 struct ObservedDelivery {
     consumer: String,
-    channel: String,
     record: DeliveryRecord,
 }
 
@@ -229,7 +226,7 @@ impl ObservedDelivery {
         TestDelivery {
             id: record.id,
             consumer: self.consumer,
-            channel: self.channel,
+            channel: record.channel,
             to: record.to.unwrap_or_default(),
             status: record.status.map_or("", DeliveryStatus::as_str).to_owned(),
             reason: record.reason,

@@ -1,8 +1,9 @@
-//! `/settings`: notification channels, alert rules, scrape targets, pinned charts and retention.
+//! `/settings`: notification channels, alert rules, scrape targets, checks, pinned charts and retention.
 //!
 //! The store replicates, audits and encrypts them. Consumers and producers request theirs every few seconds.
 
 pub(super) mod channel_test;
+mod check;
 pub(super) mod preview;
 mod validate;
 
@@ -10,8 +11,8 @@ use std::collections::BTreeMap;
 
 use aklight_common::Pattern;
 use aklight_protocol::api::{
-    AppliedSettings, ChannelSetting, ChartSetting, DoneResponse, FieldError, RetentionSetting,
-    SettingKind, SettingView, Settings, TargetSetting,
+    AppliedSettings, ChannelSetting, ChartSetting, CheckSetting, DoneResponse, FieldError,
+    RetentionSetting, SettingKind, SettingView, Settings, TargetSetting,
 };
 use aklight_protocol::monitoring::{MonitoringTopic, topics};
 use aklight_store::StoreHandle;
@@ -55,6 +56,17 @@ pub(crate) struct ChangeQuery {
     revision: Option<u64>,
 }
 
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(test, into_params(parameter_in = Query))]
+pub(crate) struct PutQuery {
+    /// The change is made only if the setting has this revision. 0 means that it must not be stored yet.
+    revision: Option<u64>,
+    /// With `true`, a channel is not stored. The broker sends a test notification through it instead.
+    test: Option<bool>,
+}
+
 /// The fields of a setting. A rule has the keys of a rules file except `name`, as `aklight rules defaults` explains them.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
@@ -63,6 +75,7 @@ pub(crate) struct ChangeQuery {
 enum SettingFields {
     Channel(ChannelSetting),
     Target(TargetSetting),
+    Check(Box<CheckSetting>),
     Chart(ChartSetting),
     Retention(RetentionSetting),
     #[cfg_attr(test, schema(value_type = Object))]
@@ -179,23 +192,28 @@ fn check_revision(
     }
 }
 
-/// Fails unless a host of this name has reported a sample.
-async fn check_host_exists(store: &StoreHandle, host: &str) -> Result<(), Problem> {
-    let pattern = MonitoringTopic::HostSample {
-        host: "+",
-        metric: "cpu",
-    }
-    .to_string();
-    let samples = latest_json(store, &[&pattern], &store.request_budget()).await?;
+/// Fails unless each of the hosts in the field `field` has reported a sample.
+async fn check_hosts_exist(
+    store: &StoreHandle,
+    field: &str,
+    hosts: &[Value],
+) -> Result<(), Problem> {
+    let topic_of = |host| {
+        MonitoringTopic::HostSample {
+            host,
+            metric: "cpu",
+        }
+        .to_string()
+    };
+    let samples = latest_json(store, &[&topic_of("+")], &store.request_budget()).await?;
 
-    let topic = MonitoringTopic::HostSample {
-        host,
-        metric: "cpu",
-    }
-    .to_string();
-    if !samples.iter().any(|record| record.topic == topic) {
-        let reason = "no host of this name has reported: `aklight hosts list` shows the names";
-        return Err(FieldError::new("host", reason).into());
+    for host in hosts.iter().filter_map(Value::as_str) {
+        let topic = topic_of(host);
+        if !samples.iter().any(|record| record.topic == topic) {
+            let reason =
+                format!("no host called {host} has reported: `aklight hosts list` shows the names");
+            return Err(FieldError::new(field, reason).into());
+        }
     }
     Ok(())
 }
@@ -204,14 +222,14 @@ async fn check_host_exists(store: &StoreHandle, host: &str) -> Result<(), Proble
 ///
 /// A channel or a rule replaces one of the same name that a consumer has from elsewhere; `{"enabled": false}` turns a rule
 /// off. Rules and charts need the permissions `read #` and `write actions/alerts`, and the other kinds `admin #`.
-#[cfg_attr(test, utoipa::path(put, path = "/settings/{kind}/{name}", params(SettingPath, ChangeQuery), request_body = SettingFields,
+#[cfg_attr(test, utoipa::path(put, path = "/settings/{kind}/{name}", params(SettingPath, PutQuery), request_body = SettingFields,
     responses((status = 200, description = "Done", body = DoneResponse),
-        (status = 409, description = "The revision differs, or a limit is reached"))))]
+        (status = 409, description = "The revision differs, a limit is reached, or the test has failed"))))]
 pub(crate) async fn put(
     State(state): State<SharedState>,
     AuthenticatedStore(store): AuthenticatedStore,
     Path(SettingPath { kind, name }): Path<SettingPath>,
-    Query(ChangeQuery { revision }): Query<ChangeQuery>,
+    Query(PutQuery { revision, test }): Query<PutQuery>,
     headers: HeaderMap,
     body: Bytes,
 ) -> Result<Json<DoneResponse>, Problem> {
@@ -219,7 +237,11 @@ pub(crate) async fn put(
     let mut fields: Map<String, Value> =
         read_secret_json(&headers, &body, "the fields of the setting")?;
     let replaces = check_revision(kind, &name, old.as_ref(), revision)?;
-    validate::complete(kind, &mut fields, old.as_ref());
+    if kind == SettingKind::Checks {
+        check::complete(&mut fields, old.as_ref(), store.now_ms())?;
+    } else {
+        validate::complete(kind, &mut fields, old.as_ref());
+    }
 
     let checked_name = name.clone();
     let checked = Value::from(fields.clone());
@@ -232,14 +254,16 @@ pub(crate) async fn put(
         })
         .await?;
 
+    if test == Some(true) {
+        return test_unsaved(&state, &store, kind, name, fields.into()).await;
+    }
     if kind == SettingKind::Targets {
-        let host = fields
-            .get("host")
-            .and_then(Value::as_str)
-            .unwrap_or_default();
         let _permit = state.api.acquire_read(&store).await;
-        check_host_exists(&store, host).await?;
+        check_hosts_exist(&store, "host", fields.get("host").cloned().as_slice()).await?;
         validate::check_target_is_unique(&name, &fields, &store.settings().list(kind).await?)?;
+    } else if let Some(Value::Array(hosts)) = fields.get("hosts") {
+        let _permit = state.api.acquire_read(&store).await;
+        check_hosts_exist(&store, "hosts", hosts).await?;
     }
 
     store
@@ -250,6 +274,36 @@ pub(crate) async fn put(
         "the {} {name} is saved",
         kind.noun()
     )))
+}
+
+/// Sends a test notification through a channel that is not stored. No consumer knows it, so this broker does that.
+async fn test_unsaved(
+    state: &SharedState,
+    store: &StoreHandle,
+    kind: SettingKind,
+    name: String,
+    fields: Value,
+) -> Result<Json<DoneResponse>, Problem> {
+    if kind != SettingKind::Channels {
+        return Err(Problem::bad_request("only a channel can be tested"));
+    }
+
+    let clock = state.clock.clone();
+    let notifier = store
+        .series()
+        .query("http", move |_| {
+            validate::build_notifier(&name, &fields, &clock).map_err(Problem::from)
+        })
+        .await?;
+    Box::pin(notifier.send_test(store.now_ms()))
+        .await
+        .map_err(|reason| {
+            Problem::new(
+                StatusCode::CONFLICT,
+                format!("the test notification did not arrive: {reason}"),
+            )
+        })?;
+    Ok(done_response("the test notification is sent"))
 }
 
 /// Deletes a stored setting. A built-in rule or a flag that it has replaced applies again.

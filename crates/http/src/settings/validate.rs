@@ -4,13 +4,13 @@ use std::net::IpAddr;
 
 use aklight_common::budget::Budget;
 use aklight_common::clock::SharedClock;
-use aklight_notify::{ChannelArgs, RetryPolicy};
+use aklight_notify::{ChannelArgs, Notifier, RetryPolicy};
 use aklight_protocol::api::{
     ChannelSetting, ChartSetting, FieldError, RetentionSetting, SettingKind, SettingView,
     TargetSetting,
 };
 use aklight_rules::query::RULE_BYTES_MAX;
-use aklight_rules::stored;
+use aklight_rules::{Channel, stored};
 use axum::http::Uri;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
@@ -87,19 +87,31 @@ pub(super) fn check(
                 "begin with a letter or digit, and write at most {NAME_BYTES_MAX} letters, digits and the characters . _ -"
             ),
         )),
-        SettingKind::Channels => {
-            let setting: ChannelSetting = parse(fields)?;
-            ChannelArgs::default()
-                .resolve_stored(name, &setting, &RetryPolicy::default(), clock)
-                .map(drop)
-        }
+        SettingKind::Channels if name == Channel::Console.as_str() => Err(FieldError::new(
+            "name",
+            "console means the consumer's own output: choose another name",
+        )),
+        SettingKind::Channels => build_notifier(name, fields, clock).map(drop),
         SettingKind::Targets => check_target(&parse(fields)?),
+        SettingKind::Checks => aklight_checks::validate(&parse(fields)?),
         SettingKind::Charts => check_chart(&parse(fields)?),
         SettingKind::Retention if name != RetentionSetting::NAME => {
             Err(FieldError::new("name", "the only name is default"))
         }
         SettingKind::Retention => check_retention(parse(fields)?),
     }
+}
+
+/// Returns the client of a channel. It may block, like [`check`].
+pub(super) fn build_notifier(
+    name: &str,
+    fields: &Value,
+    clock: &SharedClock,
+) -> Result<Notifier, FieldError> {
+    let setting: ChannelSetting = parse(fields)?;
+    let (notifier, _) =
+        ChannelArgs::default().resolve_stored(name, &setting, &RetryPolicy::default(), clock)?;
+    Ok(notifier)
 }
 
 fn check_chart(chart: &ChartSetting) -> Result<(), FieldError> {

@@ -3,16 +3,15 @@
 //! ```text
 //! engine ──requests──▶ bounded queue ──▶ NotificationSender ──(rate limit, circuit breaker)──▶ service
 //!    ▲                                                    │
-//!    └── Accepted, Delayed, Changed, Delivered, Failed ───┘
+//!    └── Accepted, Delayed, Withdrawn, Delivered, Failed ─┘
 //! ```
 //!
 //! Each notification is a job: a small state machine that decides what to do after each response. The task works on one
 //! job at a time, and of those that are due, a critical one comes first.
 //! The processing of records never waits for this task.
-//! Notifications about one alert to one recipient are sent in their order.
 //!
-//! While the delivery service is unavailable, notifications wait and are coalesced: they are updated if their alerts
-//! change, and withdrawn if they are no longer needed.
+//! Notifications may overtake each other, so the caller passes only one at a time about one alert to one recipient. It
+//! withdraws a notification that says something that no longer holds.
 //!
 //! A notification that is still undelivered after `fallback_after` is reported as delayed, so that a fallback channel
 //! sends its alerts. Retries continue until it reaches its maximum age.
@@ -24,6 +23,7 @@ mod state_machine;
 
 use std::collections::HashSet;
 use std::num::NonZeroU32;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use aklight_app::circuit_breaker::{
@@ -37,6 +37,7 @@ use governor::clock::{Clock as _, DefaultClock};
 use governor::{DefaultDirectRateLimiter, Quota, RateLimiter};
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::{SendError, TryRecvError};
+use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use self::state_machine::{DeliveryOutcome, DeliveryStage, NotificationDelivery, to_millis};
@@ -59,6 +60,20 @@ pub struct SendRequest {
     pub notification: PendingNotification,
     /// Whether an earlier run of the consumer may have sent the notification already.
     pub maybe_sent: bool,
+    /// Once it is cancelled, the notification is not sent, unless the delivery service may have it already.
+    pub withdrawal: CancellationToken,
+}
+
+impl SendRequest {
+    /// Creates a request that is never withdrawn.
+    #[must_use]
+    pub fn new(notification: PendingNotification, maybe_sent: bool) -> Self {
+        Self {
+            notification,
+            maybe_sent,
+            withdrawal: CancellationToken::new(),
+        }
+    }
 }
 
 /// A change in the delivery status of a notification.
@@ -78,12 +93,10 @@ pub enum DeliveryEvent {
         /// Why the notification cannot be delivered for now.
         reason: String,
     },
-    /// The alerts in a notification changed while the notification was waiting to be sent.
-    Changed {
+    /// The notification was withdrawn, and is not sent.
+    Withdrawn {
         /// The notification's id.
         id: u64,
-        /// The alerts that the notification contains now; empty if the notification is no longer needed.
-        alerts: Vec<Alert>,
     },
     /// The notification is delivered, as far as can be known.
     Delivered {
@@ -98,7 +111,19 @@ pub enum DeliveryEvent {
         id: u64,
         /// Why the notification was abandoned.
         reason: String,
+        /// Whether an earlier attempt may have delivered it.
+        maybe_sent: bool,
     },
+}
+
+impl NotificationDelivery {
+    const fn failure(&self, reason: String) -> DeliveryEvent {
+        DeliveryEvent::Failed {
+            id: self.notification.id,
+            reason,
+            maybe_sent: self.maybe_sent,
+        }
+    }
 }
 
 /// The position of a job in the order in which jobs are processed. The fields are compared from first to last, and the
@@ -127,8 +152,8 @@ pub struct NotificationSender {
     limiter: DefaultDirectRateLimiter,
     breaker: CircuitBreaker,
     jobs: Vec<NotificationDelivery>,
-    /// The [`DeliveryEvent::Changed`] events that have yet to be sent to the engine.
-    changed: Vec<DeliveryEvent>,
+    /// From the first to the last of the transient failures since the last other result, by the monotonic clock.
+    outage_ms: Option<RangeInclusive<u64>>,
     /// The time before which nothing is sent, because of the rate limit or because the delivery service requested a
     /// delay.
     paused_until_ms: u64,
@@ -171,7 +196,7 @@ impl NotificationSender {
             policy,
             clock,
             jobs: Vec::new(),
-            changed: Vec::new(),
+            outage_ms: None,
             paused_until_ms: 0,
             last_error: None,
             outside_window: HashSet::new(),
@@ -196,8 +221,12 @@ impl NotificationSender {
                 }
             }
 
-            for event in std::mem::take(&mut self.changed) {
-                if events.send(event).await.is_err() {
+            let is_withdrawn =
+                |job: &mut NotificationDelivery| job.is_unsent() && job.withdrawal.is_cancelled();
+            let withdrawn: Vec<_> = self.jobs.extract_if(.., is_withdrawn).collect();
+            for job in withdrawn {
+                let id = job.notification.id;
+                if events.send(DeliveryEvent::Withdrawn { id }).await.is_err() {
                     return;
                 }
             }
@@ -242,92 +271,28 @@ impl NotificationSender {
     }
 
     fn enqueue(&mut self, request: SendRequest) {
-        let SendRequest {
-            notification,
-            maybe_sent,
-        } = request;
-        let remaining = if maybe_sent {
-            Some(notification)
-        } else {
-            self.coalesce(notification)
-        };
-        let Some(notification) = remaining else {
-            return;
-        };
-
         let now_ms = self.clock.monotonic_ms();
-        let supports_lookup = self.notifier.supports_lookup();
         let mut job = NotificationDelivery::new(
-            notification,
-            maybe_sent,
-            supports_lookup,
+            request.notification,
+            request.maybe_sent,
+            self.notifier.supports_lookup(),
             now_ms,
             &self.policy,
         );
-        job.blocked_by = self
-            .jobs
-            .iter()
-            .filter(|other| other.is_unaccepted() && job.overlaps(other))
-            .map(|other| other.notification.id)
-            .collect();
+        job.withdrawal = request.withdrawal;
+
+        // Otherwise an alert that keeps changing would replace its notification before that counts as delayed.
+        if let Some(since_ms) = self.failing_since_ms(now_ms) {
+            job.fallback_at_ms = Some(since_ms + to_millis(self.policy.fallback_after));
+        }
         self.jobs.push(job);
     }
 
-    /// Merges each alert of a new notification into an older, unsent one that contains it. Returns the new notification
-    /// with the remaining alerts, or `None` if none remain.
-    fn coalesce(&mut self, notification: PendingNotification) -> Option<PendingNotification> {
-        let mut remaining = Vec::new();
-        for alert in notification.alerts() {
-            let updated = self
-                .jobs
-                .iter()
-                .enumerate()
-                .filter(|(_, job)| {
-                    job.is_unsent() && job.notification.destination == notification.destination
-                })
-                .find_map(|(index, job)| Some((index, job.notification.merged_alerts(alert)?)));
-            let Some((index, alerts)) = updated else {
-                remaining.push(alert.clone());
-                continue;
-            };
-
-            let older = &mut self.jobs[index].notification;
-            let id = older.id;
-            if let Some(merged) = older.with_alerts(alerts.clone(), &self.consumer) {
-                *older = merged;
-            } else {
-                self.jobs.remove(index);
-            }
-            self.changed.push(DeliveryEvent::Changed { id, alerts });
-        }
-
-        if remaining.len() == notification.alerts().count() {
-            return Some(notification);
-        }
-        self.changed.push(DeliveryEvent::Changed {
-            id: notification.id,
-            alerts: remaining.clone(),
-        });
-        notification.with_alerts(remaining, &self.consumer)
-    }
-
-    /// Returns the jobs that must be accepted by the delivery service before `job` is sent.
-    fn blockers<'a>(
-        &'a self,
-        job: &'a NotificationDelivery,
-    ) -> impl Iterator<Item = &'a NotificationDelivery> {
-        self.jobs.iter().filter(|other| {
-            other.is_unaccepted() && job.blocked_by.contains(&other.notification.id)
-        })
-    }
-
-    /// Returns why `job` is not delivered yet: its own last error, that of a job that blocks it, or that of the
-    /// delivery service.
-    fn delay_reason(&self, job: &NotificationDelivery) -> Option<String> {
-        std::iter::once(job)
-            .chain(self.blockers(job))
-            .find_map(|job| job.last_error.clone())
-            .or_else(|| self.last_error.clone())
+    /// Returns when the current outage began. One that was not seen for longer than a retry takes may have ended.
+    fn failing_since_ms(&self, now_ms: u64) -> Option<u64> {
+        let outage_ms = self.outage_ms.as_ref()?;
+        let retry_ms = to_millis(self.policy.breaker_open_max + 2 * self.policy.backoff_max);
+        (now_ms <= outage_ms.end() + retry_ms).then_some(*outage_ms.start())
     }
 
     /// Sends a `Delayed` event for each notification whose delivery has been failing for some time. Each notification
@@ -341,7 +306,9 @@ impl NotificationSender {
             let job = &self.jobs[index];
             let is_overdue =
                 job.is_unaccepted() && job.fallback_at_ms.is_some_and(|at_ms| at_ms <= now_ms);
-            if is_overdue && let Some(reason) = self.delay_reason(job) {
+            if is_overdue
+                && let Some(reason) = job.last_error.clone().or_else(|| self.last_error.clone())
+            {
                 let id = job.notification.id;
                 self.jobs[index].fallback_at_ms = None;
                 events.send(DeliveryEvent::Delayed { id, reason }).await?;
@@ -360,7 +327,6 @@ impl NotificationSender {
         self.jobs
             .iter()
             .enumerate()
-            .filter(|(_, job)| self.blockers(job).next().is_none())
             .map(|(index, job)| {
                 let paused_ms = if job.stage == DeliveryStage::Send {
                     self.paused_until_ms
@@ -392,7 +358,7 @@ impl NotificationSender {
         let now_ms = self.clock.monotonic_ms();
         let id = job.notification.id;
         if let Some(reason) = job.expiry_reason(self.last_error.as_deref(), now_ms, &self.policy) {
-            return events.send(DeliveryEvent::Failed { id, reason }).await;
+            return events.send(job.failure(reason)).await;
         }
         if job.stage == DeliveryStage::Send
             && let Err(not_until) = self.limiter.check()
@@ -436,9 +402,7 @@ impl NotificationSender {
                     .send(DeliveryEvent::Delivered { id, confirmed })
                     .await
             }
-            DeliveryOutcome::Failed { reason } => {
-                events.send(DeliveryEvent::Failed { id, reason }).await
-            }
+            DeliveryOutcome::Failed { reason } => events.send(job.failure(reason)).await,
         }
     }
 
@@ -527,6 +491,8 @@ impl NotificationSender {
             Some(DeliveryError::Unknown { .. } | DeliveryError::Transient { .. })
         );
 
+        self.outage_ms =
+            is_transient.then(|| self.failing_since_ms(now_ms).unwrap_or(now_ms)..=now_ms);
         self.last_error = if is_transient {
             failure.map(ToString::to_string)
         } else {

@@ -37,6 +37,7 @@
 use std::time::Duration;
 
 use backon::{BackoffBuilder, ExponentialBackoff, ExponentialBuilder};
+use tokio_util::sync::CancellationToken;
 
 use crate::delivery::{DeliveryError, DeliveryReceipt};
 use crate::notification::PendingNotification;
@@ -89,9 +90,8 @@ pub struct NotificationDelivery {
     /// The time at which the notification is reported as delayed if it is still undelivered; `None` if no such report
     /// is needed any more.
     pub fallback_at_ms: Option<u64>,
-    /// The ids of the notifications that must be sent before this one: earlier notifications to the same recipient
-    /// about the same alerts. Otherwise a resolved notification could overtake the firing one.
-    pub blocked_by: Vec<u64>,
+    /// See [`SendRequest::withdrawal`](super::SendRequest::withdrawal).
+    pub withdrawal: CancellationToken,
     deadline_ms: u64,
     supports_lookup: bool,
     backoff: ExponentialBackoff,
@@ -124,8 +124,8 @@ impl NotificationDelivery {
             uses_whatsapp_template: false,
             due_ms: now_ms,
             last_error: None,
-            fallback_at_ms: (!notification.fell_back).then_some(fallback_at_ms),
-            blocked_by: Vec::new(),
+            fallback_at_ms: Some(fallback_at_ms),
+            withdrawal: CancellationToken::new(),
             deadline_ms: now_ms + to_millis(policy.age_max),
             supports_lookup,
             backoff: new_backoff(policy, policy.backoff_max),
@@ -139,8 +139,7 @@ impl NotificationDelivery {
         !matches!(self.stage, DeliveryStage::Poll { .. })
     }
 
-    /// Returns whether the delivery service certainly does not have the notification. Only then may the alerts in the
-    /// notification be changed.
+    /// Returns whether the delivery service certainly does not have the notification. Only then may it be withdrawn.
     pub fn is_unsent(&self) -> bool {
         self.stage == DeliveryStage::Send && !self.maybe_sent
     }
@@ -179,15 +178,6 @@ impl NotificationDelivery {
             DeliveryStage::Lookup => format!("it is not known whether it was sent: {reason}"),
             _ => format!("abandoned after {age}: {reason}"),
         })
-    }
-
-    /// Returns whether this job's notification and `other`'s notification share an alert and go to the same recipient.
-    pub fn overlaps(&self, other: &Self) -> bool {
-        self.notification.destination == other.notification.destination
-            && self
-                .notification
-                .alerts()
-                .any(|alert| other.notification.contains(alert))
     }
 
     pub fn on_send_result(

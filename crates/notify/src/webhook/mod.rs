@@ -7,6 +7,7 @@
 //! `Retry-After`, if it is given). Every other response is final. Redirects are not followed, because the notification
 //! is meant only for the configured URL.
 
+mod alertmanager;
 mod services;
 mod template;
 
@@ -48,7 +49,7 @@ pub struct WebhookArgs {
     /// A file that holds the addresses; takes precedence over --webhook-url
     #[arg(long, env = "AKLIGHT_WEBHOOK_URL_FILE", value_name = "FILE")]
     pub webhook_url_file: Option<String>,
-    /// What to POST: ntfy, telegram, slack, discord, teams, matrix, pushover, gotify, json, or a file with a template
+    /// What to POST: ntfy, telegram, slack, discord, teams, matrix, pushover, gotify, alertmanager, json, or a file with a template
     /// (Jinja). If it is not set, the address decides, with json for unknown services. To set it for one of several
     /// addresses, write it before that address: gotify+https://…
     #[arg(long, env = "AKLIGHT_WEBHOOK_TEMPLATE", value_name = "NAME|FILE")]
@@ -112,7 +113,7 @@ impl WebhookArgs {
                 name,
                 url,
                 template,
-                is_matrix: service == "matrix",
+                api: ServiceApi::of(&service),
                 clock: clock.clone(),
             });
         }
@@ -168,9 +169,28 @@ pub(super) fn build_stored_client(
         name: name.to_owned(),
         url,
         template,
-        is_matrix: service == "matrix",
+        api: ServiceApi::of(service),
         clock: clock.clone(),
     })
+}
+
+/// How a service is called.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ServiceApi {
+    /// A POST of the rendered template.
+    Template,
+    Matrix,
+    Alertmanager,
+}
+
+impl ServiceApi {
+    fn of(service: &str) -> Self {
+        match service {
+            "matrix" => Self::Matrix,
+            "alertmanager" => Self::Alertmanager,
+            _ => Self::Template,
+        }
+    }
 }
 
 #[derive(Clone)]
@@ -181,7 +201,7 @@ pub struct WebhookClient {
     name: String,
     url: Url,
     template: WebhookTemplate,
-    is_matrix: bool,
+    api: ServiceApi,
     clock: SharedClock,
 }
 
@@ -192,15 +212,26 @@ impl WebhookClient {
         &self.name
     }
 
+    /// Whether the webhook is an Alertmanager, which decides itself who is notified and when.
+    pub fn is_forwarding(&self) -> bool {
+        self.api == ServiceApi::Alertmanager
+    }
+
     pub async fn send(
         &self,
         outgoing: OutgoingMessage<'_>,
     ) -> Result<DeliveryReceipt, DeliveryError> {
         let permanent = |reason: String| DeliveryError::Permanent { reason };
-        let RenderedRequest { text, headers } = self
-            .template
-            .render(outgoing)
-            .map_err(|error| permanent(error.to_string()))?;
+        let RenderedRequest { text, headers } = if self.is_forwarding() {
+            RenderedRequest {
+                text: alertmanager::render(outgoing, self.clock.wall_ms()),
+                headers: Vec::new(),
+            }
+        } else {
+            self.template
+                .render(outgoing)
+                .map_err(|error| permanent(error.to_string()))?
+        };
         let key = outgoing.reference.trim_matches(['[', ']']);
         let key = HeaderValue::from_bytes(key.as_bytes())
             .map_err(|_| permanent("the consumer's id is not valid in a header".to_owned()))?;
@@ -210,10 +241,10 @@ impl WebhookClient {
             "text/plain; charset=utf-8"
         };
 
-        let request = if self.is_matrix {
-            self.matrix_request(outgoing.reference)
-        } else {
-            self.http.post(self.url.clone())
+        let request = match self.api {
+            ServiceApi::Template => self.http.post(self.url.clone()),
+            ServiceApi::Matrix => self.matrix_request(outgoing.reference),
+            ServiceApi::Alertmanager => self.http.post(alertmanager::api_url(&self.url)),
         };
 
         let mut request = request.header(CONTENT_TYPE, content_type);

@@ -21,7 +21,7 @@ pub struct WebhookService {
 }
 
 /// All supported webhook services. The first entry (`json`) is for programs that users write themselves.
-pub const SERVICES: [WebhookService; 9] = [
+pub const SERVICES: [WebhookService; 10] = [
     WebhookService {
         name: "json",
         template: r#"{"title": {{ title|tojson }}, "text": {{ text|tojson }}, "state": {{ state|tojson }}, "severity": {{ severity|tojson }}, "consumer": {{ consumer|tojson }}, "reference": {{ reference|tojson }}, "link": {{ link|tojson }}, "alerts": {{ alerts|tojson }}}"#,
@@ -84,6 +84,13 @@ pub const SERVICES: [WebhookService; 9] = [
         required_params: &[],
         example: "the address that a workflow of Teams gives you",
     },
+    // The module `alertmanager` builds the body.
+    WebhookService {
+        name: "alertmanager",
+        template: "",
+        required_params: &[],
+        example: "http://alertmanager:9093",
+    },
 ];
 
 /// Returns the name of the service at a URL, or `json` if the URL is not known.
@@ -102,6 +109,10 @@ pub fn detect_service(url: &Url) -> &'static str {
         ("telegram", is_in_domain("telegram.org")),
         ("pushover", is_in_domain("pushover.net")),
         ("matrix", path.starts_with("/_matrix/")),
+        (
+            "alertmanager",
+            path.ends_with(super::alertmanager::API_PATH),
+        ),
         ("gotify", host.starts_with("gotify.")),
         ("teams", teams_domains.into_iter().any(is_in_domain)),
     ];

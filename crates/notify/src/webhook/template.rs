@@ -184,7 +184,7 @@ fn priority(notification: &PendingNotification) -> &'static str {
     match highest_severity(notification) {
         Severity::Critical => "urgent",
         Severity::Warning => "high",
-        Severity::Info => "low",
+        Severity::Info | Severity::None => "low",
     }
 }
 
@@ -237,7 +237,7 @@ fn alert_json(alert: &Alert) -> Value {
         "text": escape_chat(&describe(alert)),
         "since": alert.since_ms,
         "ts": alert.at_ms,
-        "labels": details.labels,
+        "labels": alert.labels,
         "annotations": details.annotations,
     })
 }
@@ -285,7 +285,10 @@ mod tests {
 
     #[test]
     fn bodies_are_valid_json_for_any_names() {
-        for service in SERVICES.iter().filter(|service| service.name != "ntfy") {
+        for service in SERVICES
+            .iter()
+            .filter(|service| !["ntfy", "alertmanager"].contains(&service.name))
+        {
             let body = rendered(service.name);
             let json: Value = serde_json::from_str(&body.text).expect(&body.text);
             let text = json.to_string();

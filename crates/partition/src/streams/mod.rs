@@ -24,7 +24,9 @@ use std::sync::Arc;
 use aklight_common::tree::PatternTree;
 use aklight_common::{BrokerId, Offset, PartitionId, Pattern};
 use aklight_protocol::api::StreamSettings;
-use aklight_protocol::monitoring::topics::{ALL_ACTIONS, ALL_ALERTS, CONSUMER_STATUSES};
+use aklight_protocol::monitoring::topics::{
+    ALL_ACTIONS, ALL_ALERTS, ALL_PINGS, CONSUMER_STATUSES, NOTIFICATION_LOGS,
+};
 use serde::{Deserialize, Serialize};
 
 pub use assignment::Assignment;
@@ -55,7 +57,14 @@ pub const SERIES_TOPICS: [&str; 2] = ["metrics/series/#", "$SYS/metrics/#"];
 
 /// The topics whose newest record is kept beyond retention, until its writer clears it. A consumer's probes
 /// (`consumers/ID/probe`) are left out, because they test the partitions of `default`.
-pub const STATE_TOPICS: [&str; 4] = [ALL_ALERTS, ALL_ACTIONS, CONSUMER_STATUSES, "jobs/tables/#"];
+pub const STATE_TOPICS: [&str; 6] = [
+    ALL_ALERTS,
+    ALL_ACTIONS,
+    CONSUMER_STATUSES,
+    "jobs/tables/#",
+    ALL_PINGS,
+    NOTIFICATION_LOGS,
+];
 
 /// A set of topics with its own partitions and settings.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

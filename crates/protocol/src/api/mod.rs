@@ -4,6 +4,7 @@
 //! With the feature `openapi`, the types also describe themselves for `/openapi.json`. Their comments appear there.
 
 mod account;
+mod check;
 mod cluster;
 mod consumer;
 mod diagnostics;
@@ -25,6 +26,10 @@ pub use account::Permissions;
 pub use account::{
     AccountKind, AccountLimits, AccountResponse, AgentUpgradeResponse, JoinTokenResponse,
     LoginLink, Session,
+};
+pub use check::{
+    CertificateStatus, CheckSetting, CheckState, CheckStatus, CheckType, Checks, HeartbeatStatus,
+    ProbeStatus,
 };
 pub use cluster::{BrokerState, BrokerView, ClusterView, RaftGroupView, ReplicaView};
 pub use consumer::{

@@ -16,6 +16,8 @@ pub enum SettingKind {
     Rules,
     /// Scrape targets.
     Targets,
+    /// Checks and heartbeats.
+    Checks,
     /// The charts that are pinned to the overview.
     Charts,
     /// The retention of the cluster. The only name is `default`.
@@ -30,6 +32,7 @@ impl SettingKind {
             Self::Channels => "channels",
             Self::Rules => "rules",
             Self::Targets => "targets",
+            Self::Checks => "checks",
             Self::Charts => "charts",
             Self::Retention => "retention",
         }
@@ -42,6 +45,7 @@ impl SettingKind {
             Self::Channels => "channel",
             Self::Rules => "rule",
             Self::Targets => "target",
+            Self::Checks => "check",
             Self::Charts => "chart",
             Self::Retention => "retention",
         }
@@ -53,6 +57,7 @@ impl SettingKind {
         match self {
             Self::Channels => &["url", "password", "auth_token"],
             Self::Targets => &["password"],
+            Self::Checks => &["headers", "body", "token"],
             Self::Rules | Self::Charts | Self::Retention => &[],
         }
     }
@@ -88,7 +93,8 @@ pub struct ChannelSetting {
     pub r#type: String,
     /// Webhook: the URL. It is a secret.
     pub url: Option<String>,
-    /// Webhook: ntfy, telegram, slack, discord, teams, matrix, pushover, gotify or json. By default the URL decides.
+    /// Webhook: ntfy, telegram, slack, discord, teams, matrix, pushover, gotify, alertmanager or json. By default
+    /// the URL decides.
     pub service: Option<String>,
     /// E-mail: `smtps://host` (TLS), or `smtp://host:587` (STARTTLS if there is a password).
     pub server: Option<String>,
@@ -108,6 +114,13 @@ pub struct ChannelSetting {
     pub to: Option<String>,
     /// The address of the web UI for the links in notifications. The default is the consumer's `--public-url`.
     pub link_url: Option<String>,
+    /// The labels of the alerts that the channel gets, as in `{severity="critical"}`. By default it gets all.
+    pub selector: Option<String>,
+    /// Whether the channel gets the alerts that no selector matches. Without a selector, it gets only those.
+    pub default: Option<bool>,
+    /// The time between two reminders of an alert whose rule has no `repeat`, as in `4h`. By default only critical
+    /// alerts are repeated, every 12 hours.
+    pub repeat: Option<String>,
 }
 
 /// The common keys of a stored rule. The broker accepts every key of a rules file, and ignores those that are null.
@@ -127,10 +140,22 @@ pub struct RuleSetting {
     pub expr: Option<String>,
     /// How long the condition must hold.
     pub r#for: Option<String>,
-    /// `info`, `warning` or `critical`. The default is `warning`.
+    /// `none`, `info`, `warning` or `critical`. The default is `warning`.
     pub severity: Option<String>,
     /// The text of the notification.
     pub summary: Option<String>,
+    /// The names of the channels to notify, whatever their selectors.
+    pub notify: Option<Vec<String>>,
+    /// The time between two reminders.
+    pub repeat: Option<String>,
+    /// Further labels of the alerts, each as `name=value`.
+    pub labels: Option<Vec<String>>,
+    /// For an inhibition rule: the selector of the alerts that send no notification.
+    pub inhibit: Option<String>,
+    /// For an inhibition rule: the selector of the alerts that inhibit them.
+    pub r#while: Option<String>,
+    /// For an inhibition rule: the labels in which both alerts must be equal.
+    pub equal: Option<Vec<String>>,
     /// `false` turns off the built-in rule, or the rule of a file, that has the same name.
     pub enabled: Option<bool>,
 }

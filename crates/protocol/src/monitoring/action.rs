@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::Payload;
+use super::{MuteStatus, Payload};
 
 /// The name that stands for every rule.
 pub const ALL_RULES: &str = "+";
@@ -28,6 +28,8 @@ pub enum ActionKind {
     Unmute,
     /// Send a test notification.
     Test,
+    /// Send now what has failed and waits for its next attempt.
+    Retry,
     /// Any other name, which a consumer reports as an error.
     Unknown(String),
 }
@@ -39,6 +41,7 @@ impl From<String> for ActionKind {
             "mute" => Self::Mute,
             "unmute" => Self::Unmute,
             "test" => Self::Test,
+            "retry" => Self::Retry,
             _ => Self::Unknown(name),
         }
     }
@@ -51,10 +54,39 @@ impl From<ActionKind> for String {
             ActionKind::Mute => "mute",
             ActionKind::Unmute => "unmute",
             ActionKind::Test => "test",
+            ActionKind::Retry => "retry",
             ActionKind::Unknown(name) => return name,
         };
         name.to_owned()
     }
+}
+
+/// Limits a mute to some labels and times.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MuteScope {
+    /// The labels of the alerts, as in `{project="shop"}`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub selector: Option<String>,
+    /// The start, in Unix milliseconds. By default the mute begins at once.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub from: Option<u64>,
+    /// The recurring window outside which the mute has no effect.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub schedule: Option<MuteSchedule>,
+}
+
+/// A recurring window of time.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct MuteSchedule {
+    /// When each window begins: a cron expression with five fields, as in `0 2 * * SUN`.
+    pub cron: String,
+    /// The length of a window, as in `2h`.
+    pub duration: String,
+    /// The time zone of `cron`, as in `Europe/Berlin`. The default is UTC.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub zone: Option<String>,
 }
 
 /// The payload of `actions/alerts`.
@@ -82,6 +114,9 @@ pub struct ActionRecord {
     /// The name of the only channel to test.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub channel: Option<String>,
+    /// The further limits of a mute.
+    #[serde(flatten)]
+    pub scope: MuteScope,
 }
 
 impl Payload for ActionRecord {}
@@ -99,6 +134,20 @@ impl ActionRecord {
             until: None,
             reason: None,
             channel: None,
+            scope: MuteScope::default(),
+        }
+    }
+
+    /// Returns the mute that this action sets or ends.
+    #[must_use]
+    pub fn to_mute(&self) -> MuteStatus {
+        MuteStatus {
+            rule: self.rule.clone(),
+            r#match: self.pattern.clone(),
+            by: self.by.clone(),
+            until: self.until,
+            reason: self.reason.clone().unwrap_or_default(),
+            scope: self.scope.clone(),
         }
     }
 }

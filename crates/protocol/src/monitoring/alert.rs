@@ -64,9 +64,9 @@ pub struct AlertRecord {
     /// Whether the sample has arrived late.
     #[serde(deserialize_with = "or_default")]
     pub late: bool,
-    /// Whether users were last notified that the alert is firing.
+    /// Whether the alert fires, or has resolved with this change. It is false if a pending alert has ended.
     #[serde(deserialize_with = "or_default")]
-    pub firing_notified: bool,
+    pub has_fired: bool,
     /// The consumer that evaluates the rule.
     #[serde(deserialize_with = "or_default")]
     pub consumer: String,
@@ -79,7 +79,7 @@ pub struct AlertRecord {
         skip_serializing_if = "Option::is_none"
     )]
     pub sample_ts: Option<u64>,
-    /// For a PromQL rule: the labels of the series and of the rule, and `alertname`.
+    /// The labels by which channels, silences and inhibition rules select the alert.
     #[serde(
         deserialize_with = "or_default",
         skip_serializing_if = "Option::is_none"
@@ -109,15 +109,18 @@ pub struct AlertRecord {
         skip_serializing_if = "Option::is_none"
     )]
     pub muted_until: Option<u64>,
-    /// The fallback channels that have reported the alert.
-    #[serde(deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
-    pub notified_via: Vec<String>,
-    /// The references of the unsent notifications about the alert.
+    /// The rule of the alert that inhibits this one.
     #[serde(
         deserialize_with = "or_default",
         skip_serializing_if = "Option::is_none"
     )]
-    pub messages: Option<Vec<String>>,
+    pub inhibited_by: Option<String>,
+    /// Whether the samples have stopped, so that it is not known whether the alert's condition still holds.
+    #[serde(
+        deserialize_with = "or_default",
+        skip_serializing_if = "std::ops::Not::not"
+    )]
+    pub no_data: bool,
 }
 
 impl Payload for AlertRecord {}
@@ -148,7 +151,7 @@ pub enum DeliveryStatus {
     Sent,
     /// The service has confirmed that the notification arrived.
     Delivered,
-    /// The consumer has given up.
+    /// The consumer has abandoned it. Alerts that still fire get a new notification later.
     Failed,
     /// The notification is no longer needed.
     Withdrawn,
@@ -181,7 +184,7 @@ impl DeliveryStatus {
     }
 }
 
-/// The payload of `deliveries/{consumer}/{channel}`: a change of the status of a notification.
+/// The payload of `deliveries/{consumer}/{type of the channel}`: a change of the status of a notification.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DeliveryRecord {
@@ -191,12 +194,12 @@ pub struct DeliveryRecord {
     /// The id of the notification: `{consumer}-{number}`.
     #[serde(deserialize_with = "or_default")]
     pub id: String,
-    /// The reference by which the record of an alert names the notification.
+    /// The idempotency key of the notification.
     #[serde(deserialize_with = "or_default")]
     pub reference: String,
-    /// The index of the recipient among those of the channel.
+    /// The name of the channel.
     #[serde(deserialize_with = "or_default")]
-    pub recipient: usize,
+    pub channel: String,
     /// The status after the change.
     #[serde(deserialize_with = "or_default")]
     pub status: Option<DeliveryStatus>,
@@ -224,9 +227,6 @@ pub struct DeliveryRecord {
         skip_serializing_if = "Option::is_none"
     )]
     pub reason: Option<String>,
-    /// The references of the notifications that were sent through other channels instead.
-    #[serde(deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
-    pub fallback_references: Vec<String>,
     /// The name of the channel, in the first record of a test of that channel.
     #[serde(
         deserialize_with = "or_default",

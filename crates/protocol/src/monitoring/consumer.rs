@@ -8,7 +8,7 @@ use std::fmt;
 use aklight_common::text::shorten;
 use serde::{Deserialize, Serialize};
 
-use super::{Payload, or_default};
+use super::{MuteScope, Payload, or_default};
 
 /// A consumer that has written no status record for this many milliseconds counts as inactive. The limit allows for one
 /// or two failed writes.
@@ -123,15 +123,15 @@ pub struct ConsumerStatus {
     /// The rules that cannot fire, and why.
     #[serde(deserialize_with = "or_default")]
     pub rule_warnings: Vec<RuleWarning>,
-    /// The kinds of the channels that are configured, such as `email`.
+    /// The names of the channels, beginning with `console`.
     #[serde(deserialize_with = "or_default")]
     pub channels: Vec<String>,
     /// The mutes in effect.
     #[serde(deserialize_with = "or_default")]
     pub mutes: Vec<MuteStatus>,
-    /// The ids of the notifications.
+    /// The channels that fail.
     #[serde(deserialize_with = "or_default")]
-    pub notifications: NotificationIds,
+    pub channel_errors: Vec<ChannelError>,
     /// The number of the lease's takeovers that this status reflects. Only the consumer itself knows it.
     #[serde(skip)]
     pub takeovers: u32,
@@ -167,13 +167,30 @@ impl fmt::Display for ConsumerStatus {
     }
 }
 
-/// Says which notifications are finished, also after retention has deleted the records of their deliveries.
+/// Why a channel does not deliver.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NotificationIds {
-    /// The id of the next notification.
-    pub next: u64,
-    /// The lower ids whose notifications are neither sent nor failed.
-    pub pending: Vec<u64>,
+#[serde(default)]
+pub struct ChannelError {
+    /// The name of the channel.
+    #[serde(deserialize_with = "or_default")]
+    pub channel: String,
+    /// The error of its last notification.
+    #[serde(deserialize_with = "or_default")]
+    pub reason: String,
+    /// The number of alerts and resolutions that have not reached it.
+    #[serde(deserialize_with = "or_default")]
+    pub undelivered: usize,
+}
+
+impl fmt::Display for ChannelError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let reason = &self.reason;
+        match self.undelivered {
+            0 => write!(f, "{reason}"),
+            1 => write!(f, "{reason}; 1 alert has not arrived"),
+            count => write!(f, "{reason}; {count} alerts have not arrived"),
+        }
+    }
 }
 
 /// A mute in effect. The fields are named as in [`ActionRecord`](super::ActionRecord).
@@ -189,12 +206,23 @@ pub struct MuteStatus {
     /// The user's name.
     #[serde(deserialize_with = "or_default")]
     pub by: String,
-    /// The end, in Unix milliseconds.
+    /// The end, in Unix milliseconds. A mute with a schedule may have none.
     #[serde(deserialize_with = "or_default")]
     pub until: Option<u64>,
     /// The reason; may be empty.
     #[serde(deserialize_with = "or_default")]
     pub reason: String,
+    /// The further limits.
+    #[serde(flatten)]
+    pub scope: MuteScope,
+}
+
+impl MuteStatus {
+    /// Whether both are for the same alerts, and have the same start and schedule. One then replaces the other.
+    #[must_use]
+    pub fn is_same(&self, other: &Self) -> bool {
+        self.rule == other.rule && self.r#match == other.r#match && self.scope == other.scope
+    }
 }
 
 /// The reason why a rule cannot fire, for some or all of its topics.

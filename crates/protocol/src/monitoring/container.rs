@@ -251,6 +251,9 @@ pub struct ContainerStateSample {
     /// Whether the container has failed.
     #[serde(deserialize_with = "flag")]
     pub failed: bool,
+    /// Whether the container is a service that has ended without an error, although nobody has stopped it.
+    #[serde(deserialize_with = "flag")]
+    pub ended: bool,
 }
 
 impl Payload for ContainerStateSample {}

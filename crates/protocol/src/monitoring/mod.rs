@@ -19,10 +19,13 @@ use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
-pub use action::{ALL_RULES, ActionKind, ActionRecord, RULE_ACTION_MESSAGE, is_rule_action};
+pub use action::{
+    ALL_RULES, ActionKind, ActionRecord, MuteSchedule, MuteScope, RULE_ACTION_MESSAGE,
+    is_rule_action,
+};
 pub use alert::{AlertRecord, AlertState, DeliveryRecord, DeliveryStatus};
 pub use consumer::{
-    ConsumerLease, ConsumerStatus, LeaseState, MuteStatus, NO_CONSUMER_MESSAGE, NotificationIds,
+    ChannelError, ConsumerLease, ConsumerStatus, LeaseState, MuteStatus, NO_CONSUMER_MESSAGE,
     RuleWarning, STATUS_STALE_AFTER_MS,
 };
 pub use container::{

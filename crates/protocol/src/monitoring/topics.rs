@@ -20,6 +20,8 @@ pub const ACTIONS_PREFIX: &str = "actions/";
 pub const DELIVERIES_PREFIX: &str = "deliveries/";
 /// The prefix of what consumers report about themselves.
 pub const CONSUMERS_PREFIX: &str = "consumers/";
+/// The prefix of the pings of heartbeats.
+pub const PINGS_PREFIX: &str = "$SYS/pings/";
 
 /// The topic of users' actions on alerts.
 pub const ACTIONS: &str = "actions/alerts";
@@ -42,12 +44,16 @@ pub const ALL_EVENTS: &str = "events/docker/#";
 pub const ALL_ALERTS: &str = "alerts/#";
 /// The pattern of all actions of users.
 pub const ALL_ACTIONS: &str = "actions/#";
+/// The pattern of all pings of heartbeats.
+pub const ALL_PINGS: &str = "$SYS/pings/#";
 /// The pattern of all deliveries.
 pub const ALL_DELIVERIES: &str = "deliveries/#";
 /// The pattern of everything that consumers report about themselves.
 pub const ALL_CONSUMER_REPORTS: &str = "consumers/#";
 /// The pattern of the status of each consumer.
 pub const CONSUMER_STATUSES: &str = "consumers/+";
+/// The pattern of the notification log of each consumer.
+pub const NOTIFICATION_LOGS: &str = "consumers/+/notified/+";
 
 /// A topic of AKLight's own records. A host is named by the id of its producer.
 ///
@@ -89,6 +95,8 @@ pub enum MonitoringTopic<'a> {
     ConsumerProbe { consumer: &'a str },
     /// `consumers/{consumer}/replies/{id}`
     ConsumerReply { consumer: &'a str, id: &'a str },
+    /// `consumers/{consumer}/notified/{id}`, which says who was notified of one alert.
+    NotificationLog { consumer: &'a str, id: &'a str },
     /// `consumers/{consumer}/rules/{group}`, which holds a [`GroupDefinition`](crate::rule_groups::GroupDefinition).
     RuleGroup { consumer: &'a str, group: &'a str },
     /// `consumers/{consumer}/rules/{group}/status`, which holds a [`GroupStatus`](crate::rule_groups::GroupStatus).
@@ -147,6 +155,7 @@ impl<'a> MonitoringTopic<'a> {
             (Some("settings"), None, _) => Self::ConsumerSettings { consumer },
             (Some("probe"), None, _) => Self::ConsumerProbe { consumer },
             (Some("replies"), Some(id), None) => Self::ConsumerReply { consumer, id },
+            (Some("notified"), Some(id), None) => Self::NotificationLog { consumer, id },
             (Some("rules"), Some(group), None) => Self::RuleGroup { consumer, group },
             (Some("rules"), Some(group), Some("status")) => {
                 Self::RuleGroupStatus { consumer, group }
@@ -171,6 +180,7 @@ impl<'a> MonitoringTopic<'a> {
             | Self::ConsumerSettings { consumer }
             | Self::ConsumerProbe { consumer }
             | Self::ConsumerReply { consumer, .. }
+            | Self::NotificationLog { consumer, .. }
             | Self::RuleGroup { consumer, .. }
             | Self::RuleGroupStatus { consumer, .. } => Some(consumer),
             Self::Alert { .. } | Self::Actions => None,
@@ -221,6 +231,9 @@ impl fmt::Display for MonitoringTopic<'_> {
             Self::ConsumerProbe { consumer } => write!(f, "{CONSUMERS_PREFIX}{consumer}/probe"),
             Self::ConsumerReply { consumer, id } => {
                 write!(f, "{CONSUMERS_PREFIX}{consumer}/replies/{id}")
+            }
+            Self::NotificationLog { consumer, id } => {
+                write!(f, "{CONSUMERS_PREFIX}{consumer}/notified/{id}")
             }
             Self::RuleGroup { consumer, group } => {
                 write!(f, "{CONSUMERS_PREFIX}{consumer}/rules/{group}")

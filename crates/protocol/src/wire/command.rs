@@ -97,9 +97,11 @@ pub enum Command<'a> {
     },
     /// Returns the stored settings that a consumer or a producer applies.
     Settings {
-        /// `channels`, `rules`, or `targets/HOST`.
+        /// `channels`, `rules`, `targets/HOST` or `checks/HOST`.
         scope: &'a str,
     },
+    /// Returns the states of all checks.
+    Checks,
     /// Exchanges a join token for the key of a host, instead of AUTH.
     Join {
         /// The signed part of the token.
@@ -388,6 +390,7 @@ impl<'a> Command<'a> {
                     .map_err(|_| ErrorCode::BadCommand.with_message("the scope is not UTF-8"))?;
                 Ok(Self::Settings { scope })
             }
+            b"CHECKS" => split_exact(rest, "CHECKS").map(|[]| Self::Checks),
             b"JOIN" => split_exact(rest, "JOIN|token").map(|[token]| Self::Join { token }),
             b"FORGET_CONSUMER" => {
                 let [id] = split_exact(rest, "FORGET_CONSUMER|id")?;
@@ -766,6 +769,7 @@ impl Command<'_> {
                 put_fields(out, &[b"REGISTER_CONSUMER", id.as_bytes(), persistent]);
             }
             Self::ForgetConsumer { id } => put_fields(out, &[b"FORGET_CONSUMER", id.as_bytes()]),
+            Self::Checks => put_fields(out, &[b"CHECKS"]),
             Self::Settings { scope } => put_fields(out, &[b"SETTINGS", scope.as_bytes()]),
             Self::Join { token } => put_fields(out, &[b"JOIN", token]),
             Self::Produce {

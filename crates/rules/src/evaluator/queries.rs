@@ -60,7 +60,7 @@ impl RuleEvaluator {
 
                 let is_recent = u64::from(state.missed).saturating_mul(evaluation.interval_ms)
                     <= ENDED_STATE_TTL_MS + evaluation.interval_ms;
-                is_recent || state.phase != AlertPhase::Ok || state.firing_notified
+                is_recent || state.phase != AlertPhase::Ok
             });
             if states.is_empty() {
                 ended.push(topic.clone());

@@ -1,22 +1,16 @@
-//! Ends the threshold alerts of topics that receive no more samples, because it is unknown whether the value is still
-//! beyond the threshold.
+//! Ends the threshold alerts of topics that will receive no more samples.
 //!
-//! There are three cases. In the first, all samples of a host or a container stop. A rule with the key `absent` detects
-//! this. In the second, only some topics stop, and the others are still measured. This happens when a container no
-//! longer runs or a file system is unmounted, for example. In the third, an application or an exporter no longer
-//! reports a time series.
+//! If all samples of a host stop, its alerts stay open and have no data. They end only if it is known why the samples
+//! have stopped: a container no longer runs, or a file system is unmounted. An application or an exporter may drop a
+//! time series for good without saying so, so the alert of a series ends after a day without data.
 
-use std::collections::BTreeSet;
 use std::ops::Bound;
 
 use aklight_common::{Topic, series};
 
 use super::{AlertTransition, RuleEvaluator};
-use crate::container::{dependent_prefix, source_prefix};
+use crate::container::dependent_prefix;
 use crate::state_machine::{AlertInstanceState, AlertPhase, end_alert};
-
-/// The reason why an alert ends when its topic receives no more samples.
-const STALE_REASON: &str = "it sends no more samples, so it is not known whether this still holds";
 
 /// How long a part of a host, such as a container, must send no samples before it counts as stale. Because of this
 /// delay, a container that is restarted at once keeps its alerts.
@@ -26,10 +20,11 @@ const DEPENDENT_STALE_AFTER_MS: u64 = 30_000;
 /// One sample would not be enough, because after a pause in all samples, some topics resume before others.
 const MISSED_SAMPLES_MIN: u32 = 3;
 
-/// How long a time series must have no samples before it is stale. It equals the lookback delta of Prometheus.
+/// How long a time series must have no samples before its pending alerts end. It equals the lookback delta of Prometheus.
 const SERIES_STALE_AFTER_MS: u64 = 300_000;
 
-/// The same for a series that is pushed so rarely that its interval is unknown. It allows for a daily job.
+/// The same for a firing alert, and for a series that is pushed so rarely that its interval is unknown. It allows for a
+/// daily job.
 const RARE_SERIES_STALE_AFTER_MS: u64 = 25 * 3_600_000;
 
 impl RuleEvaluator {
@@ -50,47 +45,15 @@ impl RuleEvaluator {
         transitions: &mut Vec<AlertTransition>,
     ) {
         let is_stale = |state: &mut AlertInstanceState| {
-            let after_ms = if state.irregular {
+            let after_ms = if state.irregular || state.is_firing() {
                 RARE_SERIES_STALE_AFTER_MS
             } else {
                 SERIES_STALE_AFTER_MS
             };
             state.is_absent(after_ms, now_ms, receiving_since_ms)
         };
-        self.resolve_thresholds(series::PREFIX, |_| true, is_stale, now_ms, transitions);
-    }
-
-    /// Ends the threshold alerts of topics that no longer receive samples. This applies only to the topics of a host or
-    /// container for which an alert about missing samples is firing.
-    pub(super) fn resolve_absent_sources(
-        &mut self,
-        now_ms: u64,
-        receiving_since_ms: u64,
-        transitions: &mut Vec<AlertTransition>,
-    ) {
-        let firing = self.topics.iter().filter(|(_, states)| {
-            states
-                .iter()
-                .any(|(rule, state)| rule.is_absence() && state.is_firing())
-        });
-        let absent_sources: BTreeSet<_> = firing
-            .map(|(topic, _)| source_prefix(topic).to_owned())
-            .collect();
-        if absent_sources.is_empty() {
-            return;
-        }
-
-        let is_absent = |topic: &Topic| {
-            let mut levels = topic
-                .as_str()
-                .match_indices('/')
-                .map(|(index, _)| &topic.as_str()[..index]);
-            absent_sources.contains(topic.as_str())
-                || levels.any(|prefix| absent_sources.contains(prefix))
-        };
-        let is_stale =
-            |state: &mut AlertInstanceState| state.is_absent(0, now_ms, receiving_since_ms);
-        self.resolve_thresholds("", is_absent, is_stale, now_ms, transitions);
+        let reason = "it has no data, and is no longer monitored";
+        self.resolve_thresholds(series::PREFIX, reason, is_stale, now_ms, transitions);
     }
 
     /// Called when `topic` receives a sample. If a related topic no longer receives samples, ends that topic's
@@ -104,17 +67,21 @@ impl RuleEvaluator {
                 state.missed >= MISSED_SAMPLES_MIN
                     && state.is_absent(DEPENDENT_STALE_AFTER_MS, now_ms, 0)
             };
-            self.resolve_thresholds(&prefix, |_| true, is_stale, now_ms, &mut transitions);
-            self.inhibit(&mut transitions);
+            let reason = if prefix.ends_with("/disk/fs/") {
+                "it is no longer mounted"
+            } else {
+                "it is no longer running"
+            };
+            self.resolve_thresholds(&prefix, reason, is_stale, now_ms, &mut transitions);
         }
         transitions
     }
 
-    /// Ends the threshold alerts that are stale, in the topics that begin with `prefix` and pass `filter`.
+    /// Ends the threshold alerts that are stale, in the topics that begin with `prefix`.
     fn resolve_thresholds(
         &mut self,
         prefix: &str,
-        filter: impl Fn(&Topic) -> bool,
+        reason: &'static str,
         is_stale: impl Fn(&mut AlertInstanceState) -> bool,
         now_ms: u64,
         transitions: &mut Vec<AlertTransition>,
@@ -123,13 +90,12 @@ impl RuleEvaluator {
             .topics
             .range_mut::<str, _>((Bound::Included(prefix), Bound::Unbounded));
         let topics = topics.take_while(|(topic, _)| topic.as_str().starts_with(prefix));
-        for (topic, states) in topics.filter(|(topic, _)| filter(topic)) {
+        for (topic, states) in topics {
             for (rule, state) in states.iter_mut().filter(|(rule, _)| !rule.is_absence()) {
                 if is_stale(state) {
-                    let change = end_alert(state, STALE_REASON, now_ms);
+                    let change = end_alert(state, reason, now_ms);
                     // The last value no longer holds either, so time alone cannot fire the rule again.
                     state.phase = AlertPhase::Ok;
-                    state.firing_notified = false;
                     state.irregular = false;
                     if let Some(change) = change {
                         transitions.push(AlertTransition::new(rule, topic, change));

@@ -5,13 +5,14 @@
 //!                                    ├─ subscribe, scan, …  records out: live, latest, retained, by offset or time
 //!                                    ├─ queue, queues       work queues
 //!                                    ├─ transaction         one transactional id
+//!                                    ├─ checks              the states of checks and heartbeats
 //!                                    ├─ accounts()          users, keys and sessions
 //!                                    ├─ client_states()     sessions and groups of Kafka and MQTT clients
 //!                                    ├─ cluster()           the brokers, and backups
 //!                                    ├─ consumers()         the consumers of all protocols: positions and lag
 //!                                    ├─ partitions()        leaders, replicas and offsets
 //!                                    ├─ series()            queries of the series stores; samples with labels in
-//!                                    ├─ settings()          channels, rules, scrape targets, retention
+//!                                    ├─ settings()          channels, rules, scrape targets, checks, retention
 //!                                    ├─ streams()           partitions, retention and compaction of topics
 //!                                    ├─ topics()            created and deleted topics
 //!                                    └─ transactions()      transactions of Kafka producers
@@ -23,6 +24,7 @@
 
 mod accounts;
 mod backup;
+mod checks;
 mod client_state;
 mod cluster;
 mod consumer_lag;
@@ -53,6 +55,7 @@ use crate::store::Store;
 use crate::writer::{self, BatchWriter};
 
 pub use accounts::AccountsHandle;
+pub use checks::HeartbeatHandle;
 pub use client_state::{ClientStateHandle, ClientStateWatch, ClientStatesHandle, StateOwnerGuard};
 pub use cluster::ClusterHandle;
 pub use consumers::{ConsumersHandle, RegisteredConsumer};

@@ -6,6 +6,7 @@
 //! | rules | `read #` | `read #` and `write actions/alerts` | the same as to list |
 //! | charts | `read #` | the same as for rules | |
 //! | targets | `read #` | `admin #` | the permission to report as the target's host |
+//! | checks | `read #` | `admin #` | the permission to report as one of the check's hosts |
 //! | retention | `read #` | `admin #` | |
 //!
 //! A rule needs `read #`, because a consumer evaluates it with its own permissions.
@@ -24,6 +25,7 @@ use aklight_tsdb::DAY_MS;
 use serde_json::{Map, Value};
 
 use super::StoreHandle;
+use crate::store::Store;
 
 /// The limits on the settings of one kind, and on the JSON of one setting. Every checkpoint of the metadata holds all.
 const SETTINGS_MAX: usize = 500;
@@ -56,8 +58,85 @@ impl StoreHandle {
     }
 }
 
+impl Store {
+    /// Returns a setting with its secrets in `value`, or without them and with an `error`.
+    fn decrypted(&self, kind: SettingKind, name: String, stored: StoredSetting) -> SettingView {
+        let StoredSetting {
+            mut fields,
+            ciphertext,
+            revision,
+            by,
+        } = stored;
+        let secrets = match ciphertext {
+            Some(ciphertext) => self
+                .authenticator
+                .decrypt(&setting_key(kind, &name), &ciphertext)
+                .and_then(|json| serde_json::from_slice(&json).ok()),
+            None => Some(Map::new()),
+        };
+        let error = secrets.is_none().then(|| UNDECRYPTABLE.to_owned());
+
+        let secrets: Map<String, Value> = secrets.unwrap_or_default();
+        let names = secrets
+            .keys()
+            .filter(|name| kind.secret_fields().contains(&name.as_str()))
+            .cloned()
+            .collect();
+        fields.extend(secrets);
+        SettingView {
+            name,
+            source: SettingView::STORED.to_owned(),
+            value: fields.into(),
+            secrets: names,
+            revision,
+            updated_by: by,
+            error,
+            ..SettingView::default()
+        }
+    }
+
+    /// Returns a setting with its secrets. The caller checks the permission.
+    pub(super) fn setting(&self, kind: SettingKind, name: &str) -> Option<SettingView> {
+        let key = setting_key(kind, name);
+        let stored = self
+            .metadata
+            .state()
+            .settings(|table| table.0.get(&key).cloned())?;
+        Some(self.decrypted(kind, name.to_owned(), stored))
+    }
+
+    /// Returns some settings of a kind with their secrets, ordered by name. The caller checks the permission.
+    pub(super) fn settings_where(
+        &self,
+        kind: SettingKind,
+        is_selected: impl Fn(&StoredSetting) -> bool,
+    ) -> Vec<SettingView> {
+        let stored: Vec<_> = self.metadata.state().settings(|table| {
+            table
+                .of_kind(kind)
+                .filter(|(_, setting)| is_selected(setting))
+                .map(|(name, setting)| (name.to_owned(), setting.clone()))
+                .collect()
+        });
+        stored
+            .into_iter()
+            .map(|(name, setting)| self.decrypted(kind, name, setting))
+            .collect()
+    }
+}
+
+/// Whether the agent of `host` applies a target or a check.
+fn is_for_host(setting: &StoredSetting, host: &str) -> bool {
+    let hosts = setting.fields.get("hosts").and_then(Value::as_array);
+    let mut names = hosts
+        .into_iter()
+        .flatten()
+        .chain(setting.fields.get("host"));
+    names.any(|name| name == host)
+}
+
 impl SettingsHandle<'_> {
-    fn authorize_all(
+    pub(super) fn authorize_all(
         &self,
         action: &str,
         permission: Permission,
@@ -85,56 +164,6 @@ impl SettingsHandle<'_> {
         self.authorize_all(&action, Permission::Admin, "#")
     }
 
-    /// Returns a setting with its secrets in `value`, or without them and with an `error`.
-    fn decrypted(&self, kind: SettingKind, name: String, stored: StoredSetting) -> SettingView {
-        let StoredSetting {
-            mut fields,
-            ciphertext,
-            revision,
-            by,
-        } = stored;
-        let secrets = match ciphertext {
-            Some(ciphertext) => self
-                .handle
-                .store
-                .authenticator
-                .decrypt(&setting_key(kind, &name), &ciphertext)
-                .and_then(|json| serde_json::from_slice(&json).ok()),
-            None => Some(Map::new()),
-        };
-        let error = secrets.is_none().then(|| UNDECRYPTABLE.to_owned());
-
-        let secrets: Map<String, Value> = secrets.unwrap_or_default();
-        let names = secrets
-            .keys()
-            .filter(|name| kind.secret_fields().contains(&name.as_str()))
-            .cloned()
-            .collect();
-        fields.extend(secrets);
-        SettingView {
-            name,
-            source: SettingView::STORED.to_owned(),
-            value: fields.into(),
-            secrets: names,
-            revision,
-            updated_by: by,
-            error,
-            ..SettingView::default()
-        }
-    }
-
-    fn decrypted_settings(&self, kind: SettingKind) -> impl Iterator<Item = SettingView> {
-        let stored = self
-            .handle
-            .store
-            .metadata
-            .state()
-            .settings(|table| table.of_kind(kind));
-        stored
-            .into_iter()
-            .map(move |(name, setting)| self.decrypted(kind, name, setting))
-    }
-
     /// Returns the settings of a kind without their secrets, ordered by name. If no majority of the brokers responds,
     /// they may be out of date.
     ///
@@ -150,7 +179,7 @@ impl SettingsHandle<'_> {
         self.authorize_all(&format!("list the {}", kind.as_str()), permission, "#")?;
         drop(self.handle.store.metadata.barrier(SHORT_READ_TIMEOUT).await);
 
-        let mut views: Vec<_> = self.decrypted_settings(kind).collect();
+        let mut views = self.handle.store.settings_where(kind, |_| true);
         let is_admin = self
             .handle
             .principal
@@ -169,7 +198,7 @@ impl SettingsHandle<'_> {
     }
 
     /// Returns the settings that a consumer or a producer applies, with their secrets. `scope` is `channels`, `rules`,
-    /// or `targets/HOST`.
+    /// `targets/HOST` or `checks/HOST`.
     ///
     /// # Errors
     /// When the principal lacks the permission, or it is not certain that the settings are current. The caller should
@@ -177,15 +206,18 @@ impl SettingsHandle<'_> {
     #[boxed]
     pub async fn list_to_apply(&self, scope: &str) -> Result<Vec<SettingView>, StoreError> {
         let action = format!("read the settings {scope}");
-        let host = scope.strip_prefix("targets/");
-        let (kind, permission, topics) = match (scope, host) {
-            ("channels", _) => (
+        let (kind_name, host) = match scope.split_once('/') {
+            Some((kind_name, host)) => (kind_name, Some(host)),
+            None => (scope, None),
+        };
+        let (kind, permission, topics) = match (kind_name, host) {
+            ("channels", None) => (
                 SettingKind::Channels,
                 Permission::Read,
                 "$SYS/settings/channels".to_owned(),
             ),
-            ("rules", _) => (SettingKind::Rules, Permission::Read, "#".to_owned()),
-            (_, Some(host)) => {
+            ("rules", None) => (SettingKind::Rules, Permission::Read, "#".to_owned()),
+            ("targets" | "checks", Some(host)) => {
                 // An application that may write all metrics must not learn the passwords of exporters.
                 self.handle.principal.authorize(
                     format_args!("{action}"),
@@ -196,28 +228,25 @@ impl SettingsHandle<'_> {
                     host,
                     metric: "cpu",
                 };
-                (SettingKind::Targets, Permission::Write, topic.to_string())
+                let kind = if kind_name == "checks" {
+                    SettingKind::Checks
+                } else {
+                    SettingKind::Targets
+                };
+                (kind, Permission::Write, topic.to_string())
             }
             _ => {
                 return Err(StoreError::Invalid(
-                    "write channels, rules or targets/HOST".to_owned(),
+                    "write channels, rules, targets/HOST or checks/HOST".to_owned(),
                 ));
             }
         };
         self.authorize_all(&action, permission, &topics)?;
 
         self.handle.store.metadata.barrier(READ_TIMEOUT).await?;
-        let mut stored = self
-            .handle
-            .store
-            .metadata
-            .state()
-            .settings(|table| table.of_kind(kind));
-        stored.retain(|(_, setting)| setting.fields.get("host").and_then(Value::as_str) == host);
-        Ok(stored
-            .into_iter()
-            .map(|(name, setting)| self.decrypted(kind, name, setting))
-            .collect())
+        let is_selected =
+            |setting: &StoredSetting| host.is_none_or(|host| is_for_host(setting, host));
+        Ok(self.handle.store.settings_where(kind, is_selected))
     }
 
     /// Returns a setting with its secrets, so that a change can keep them. The caller must not show them.
@@ -232,7 +261,7 @@ impl SettingsHandle<'_> {
     ) -> Result<Option<SettingView>, StoreError> {
         self.authorize_change(kind)?;
         self.handle.store.metadata.barrier(READ_TIMEOUT).await?;
-        Ok(self.decrypted_settings(kind).find(|view| view.name == name))
+        Ok(self.handle.store.setting(kind, name))
     }
 
     /// Stores a setting, or deletes it if `fields` is `None`. `replaces` is the revision that it has now, or 0.
@@ -252,7 +281,10 @@ impl SettingsHandle<'_> {
         let metadata = &self.handle.store.metadata;
         let key = setting_key(kind, name);
         if replaces == 0
-            && metadata.state().settings(|table| table.of_kind(kind).len()) >= SETTINGS_MAX
+            && metadata
+                .state()
+                .settings(|table| table.of_kind(kind).count())
+                >= SETTINGS_MAX
         {
             let text = format!(
                 "there are {SETTINGS_MAX} {} already: delete one",
@@ -261,6 +293,15 @@ impl SettingsHandle<'_> {
             return Err(StoreError::Refused(text));
         }
 
+        let is_heartbeat = |view: SettingView| view.value.get("created_ms").is_some();
+        let ends_heartbeat = self
+            .handle
+            .store
+            .setting(kind, name)
+            .is_some_and(is_heartbeat)
+            && fields
+                .as_ref()
+                .is_none_or(|fields| !fields.contains_key("created_ms"));
         let setting = fields
             .map(|fields| self.encrypted(kind, &key, fields, replaces))
             .transpose()?;
@@ -300,6 +341,11 @@ impl SettingsHandle<'_> {
             return Err(self.handle.principal.deny(&action, error).into());
         }
         metadata.request_checkpoint();
+
+        // Pings that remain take little space, and do not count for a later heartbeat of this name.
+        if ends_heartbeat && let Err(error) = self.handle.clear_pings(name).await {
+            tracing::warn!(%error, "the pings of the deleted heartbeat {name} are kept");
+        }
         Ok(())
     }
 

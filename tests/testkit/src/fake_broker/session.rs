@@ -258,12 +258,13 @@ impl BrokerState {
                 }
             }
             // The fake broker has no series and no settings, so every result is empty.
-            Command::Query { .. } | Command::History { .. } | Command::Settings { .. } => {
-                Reply::End {
-                    count: 0,
-                    next: None,
-                }
-            }
+            Command::Query { .. }
+            | Command::History { .. }
+            | Command::Settings { .. }
+            | Command::Checks => Reply::End {
+                count: 0,
+                next: None,
+            },
             Command::Timestamps => Reply::Ok,
             Command::Time => Reply::Time(SystemClock::new().wall_ms()),
             other => panic!("the fake broker does not know {other:?}"),

@@ -467,7 +467,7 @@ fn the_consumer_reports_a_rule_that_it_does_not_add() {
     assert!(
         consumer.engine.status().rule_warnings[0]
             .text
-            .contains("notifies nobody")
+            .contains("cannot notify webhook")
     );
 }
 

@@ -4,13 +4,14 @@ use std::path::Path;
 
 use aklight_client::Message;
 use aklight_common::{Offset, PartitionId, Topic};
-use aklight_consumer::alerts::{AlertEvent, ConsumerState, DeadLetterFile};
+use aklight_consumer::alerts::{AlertEvent, ConsumerState};
 use aklight_consumer::engine::{Engine, EngineParts, NotifierHandle};
 use aklight_notify::console::{Console, OutputFormat};
 use aklight_notify::render::format_lines;
 use aklight_notify::sender::{DeliveryEvent, SendRequest};
 use aklight_notify::{Destination, PendingNotification};
-use aklight_rules::{Channel, RuleEvaluator, file};
+use aklight_rules::routing::ChannelRoute;
+use aklight_rules::{Channel, file};
 use tokio::sync::mpsc;
 
 /// The time at which each test begins, in Unix milliseconds.
@@ -35,16 +36,14 @@ impl TestConsumer {
             to: "anna@example.org".to_owned(),
         }];
         let parts = EngineParts {
-            evaluator: RuleEvaluator::new(file::parse(Path::new("test"), rules).expect(rules).list),
-            quiet_hours: None,
+            rules: file::parse(Path::new("test"), rules).expect(rules),
             group_wait_ms,
             state: ConsumerState::new("c1", START_MS),
             store: None,
-            dead_letter_file: DeadLetterFile::new(Path::new("/nonexistent")),
             console: Console::new(Box::new(std::io::sink()), OutputFormat::Text, false),
             notifiers: vec![NotifierHandle {
-                name: "email".to_owned(),
-                channel: Channel::Email,
+                route: ChannelRoute::new("email", Channel::Email),
+                is_forwarding: false,
                 destinations,
                 requests: commands_tx,
             }],
@@ -82,7 +81,11 @@ impl TestConsumer {
     pub fn tick(&mut self, at_ms: u64) {
         let now_ms = START_MS + at_ms;
         self.engine.on_tick(now_ms);
-        if !self.engine.is_urgent() && !self.engine.has_due(now_ms) {
+        // Like the main loop, it also commits every five seconds.
+        if !self.engine.is_urgent()
+            && !self.engine.has_due(now_ms)
+            && !at_ms.is_multiple_of(5 * SECOND)
+        {
             return;
         }
 

@@ -21,6 +21,7 @@ fn alert_level(alert: &Value, now_ms: u64) -> StatusLevel {
         return StatusLevel::Off;
     }
     match alert.severity {
+        Some(Severity::None) => StatusLevel::Off,
         Some(Severity::Info) => StatusLevel::Info,
         Some(Severity::Warning) => StatusLevel::Warning,
         Some(Severity::Critical) | None => StatusLevel::Critical,

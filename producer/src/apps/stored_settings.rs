@@ -1,4 +1,4 @@
-//! Polls the brokers for the scrape targets that the cluster stores for this host.
+//! Polls the brokers for the scrape targets and the checks that the cluster stores for this host.
 
 use std::time::Duration;
 
@@ -10,9 +10,9 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::{debug, warn};
 
-use super::{AppsConfig, ScrapeArg, ScrapeTarget};
+use super::{AppsConfig, CheckTarget, ScrapeArg, ScrapeTarget};
 
-/// How often the targets are requested. A user who has added one waits this long for its first scrape.
+/// How often the settings are requested. A user who has added one waits this long for its first result.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The interval after a refused login. Brokers limit the rate of failed logins, and the samples need them more.
@@ -21,25 +21,43 @@ const LOGIN_BACKOFF: Duration = Duration::from_secs(30);
 /// The interval if the key lacks the permission.
 const REFUSED_INTERVAL: Duration = Duration::from_secs(300);
 
-/// Sends the producer's own targets and the stored ones to `targets` whenever they change. While no broker responds,
-/// the previous ones stay.
-pub(super) async fn poll(config: AppsConfig, targets: watch::Sender<Vec<ScrapeTarget>>) {
+/// What the cluster stores for this host.
+#[derive(Default, PartialEq)]
+pub(super) struct StoredSettings {
+    targets: Vec<SettingView>,
+    checks: Vec<SettingView>,
+}
+
+impl StoredSettings {
+    /// Returns the producer's own targets and the stored ones.
+    pub(super) fn scrape_targets(&self, config: &AppsConfig) -> Vec<ScrapeTarget> {
+        merge(config, &self.targets)
+    }
+
+    pub(super) fn check_targets(&self, config: &AppsConfig) -> Vec<CheckTarget> {
+        self.checks
+            .iter()
+            .map(|view| CheckTarget::from_setting(view, &config.producer))
+            .collect()
+    }
+}
+
+/// Sends the settings to `current` whenever they change. While no broker responds, the previous ones stay.
+pub(super) async fn poll(config: AppsConfig, current: watch::Sender<StoredSettings>) {
     let mut brokers = config.brokers.clone();
     let mut client = None;
-    let mut current = Vec::new();
-    let scope = format!("targets/{}", config.producer);
     let mut interval = POLL_INTERVAL;
     loop {
         sleep(interval).await;
-        interval = match fetch(&brokers, &mut client, &scope).await {
-            Ok(stored) if stored == current => POLL_INTERVAL,
+        interval = match fetch(&brokers, &mut client, &config.producer).await {
             Ok(stored) => {
-                targets.send_replace(merge(&config, &stored));
-                current = stored;
+                if stored != *current.borrow() {
+                    current.send_replace(stored);
+                }
                 POLL_INTERVAL
             }
             Err(error) => {
-                debug!(%error, "cannot read the stored scrape targets");
+                debug!(%error, "cannot read the stored scrape targets and checks");
                 client = None;
                 brokers.brokers.rotate_left(1);
                 match (error.code(), error) {
@@ -55,15 +73,16 @@ pub(super) async fn poll(config: AppsConfig, targets: watch::Sender<Vec<ScrapeTa
 async fn fetch(
     config: &ClientConfig,
     client: &mut Option<Client>,
-    scope: &str,
-) -> Result<Vec<SettingView>, ClientError> {
-    match client {
-        Some(client) => client.settings(scope).await,
-        None => {
-            let connected = Client::connect(config.clone()).await?;
-            client.insert(connected).settings(scope).await
-        }
-    }
+    host: &str,
+) -> Result<StoredSettings, ClientError> {
+    let client = match client {
+        Some(client) => client,
+        None => client.insert(Client::connect(config.clone()).await?),
+    };
+    Ok(StoredSettings {
+        targets: client.settings(&format!("targets/{host}")).await?,
+        checks: client.settings(&format!("checks/{host}")).await?,
+    })
 }
 
 fn merge(config: &AppsConfig, stored: &[SettingView]) -> Vec<ScrapeTarget> {

@@ -1,0 +1,144 @@
+//! Turns the states of checks into samples for the built-in rules. These samples are not stored.
+//!
+//! | topic | `state` |
+//! |---|---|
+//! | `cluster/checks/probe/{name}` | `up`, `down` or `unknown` |
+//! | `cluster/checks/heartbeat/{name}` | the same. A job that is still waited for is `up` |
+//! | `cluster/checks/certificate/{name}` | `valid` or `expiring`. `value` is the days that are left |
+
+use std::collections::HashSet;
+
+use aklight_app::format::format_time;
+use aklight_common::Topic;
+use aklight_protocol::api::{CertificateStatus, CheckState, CheckStatus, CheckType};
+use aklight_rules::container::CHECKS;
+use aklight_rules::sample::Sample;
+use serde::Serialize;
+use tracing::warn;
+
+use super::{BROKER_POLL_INTERVAL, Engine};
+
+/// A single failed request is normal during an election. After this many in a row, users are notified.
+const FAILURES_MAX: u32 = 5;
+
+#[derive(Serialize)]
+struct CheckSample<'a> {
+    value: f64,
+    state: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    error: Option<String>,
+    interval_ms: u128,
+}
+
+impl<'a> CheckSample<'a> {
+    const fn new(value: f64, state: &'a str, error: Option<String>) -> Self {
+        Self {
+            value,
+            state,
+            error,
+            interval_ms: BROKER_POLL_INTERVAL.as_millis(),
+        }
+    }
+
+    /// Returns `None` if all hosts of the check are down. That has alerts of its own, and those of the check keep their
+    /// state.
+    fn from_check(check: &CheckStatus) -> Option<Self> {
+        if !check.results.is_empty() && check.results.iter().all(|result| result.is_host_down) {
+            return None;
+        }
+        let state = match check.state {
+            CheckState::Waiting => CheckState::Up,
+            state => state,
+        };
+        let value = f64::from(state == CheckState::Up);
+        Some(Self::new(value, state.as_str(), check.reason.clone()))
+    }
+
+    fn from_certificate(certificate: CertificateStatus) -> Self {
+        let time = format_time(certificate.expires_ms);
+        let expiry = match certificate.days_left {
+            ..0 => format!("it expired at {time}"),
+            0 => format!("it expires within a day, at {time}"),
+            1 => format!("it expires in 1 day, at {time}"),
+            days => format!("it expires in {days} days, at {time}"),
+        };
+        let state = if certificate.is_expiring {
+            "expiring"
+        } else {
+            "valid"
+        };
+        Self::new(certificate.days_left as f64, state, Some(expiry))
+    }
+}
+
+/// The failures of the requests for the states.
+#[derive(Default)]
+pub(super) struct CheckPollFailures {
+    count: u32,
+    last_error: String,
+}
+
+impl CheckPollFailures {
+    /// Returns a text for users if the requests keep failing.
+    pub(super) fn warning(&self) -> Option<String> {
+        let error = &self.last_error;
+        (self.count >= FAILURES_MAX).then(|| format!("checks and heartbeats cannot alert: {error}"))
+    }
+}
+
+impl Engine {
+    /// Evaluates the rules for all checks, and ends the alerts of those that are gone. After an error, all alerts keep
+    /// their state.
+    pub fn on_checks(&mut self, checks: Result<&[CheckStatus], &str>, now_ms: u64) {
+        let failures = &mut self.evaluator.check_failures;
+        let checks = match checks {
+            Ok(checks) => checks,
+            Err(error) => {
+                failures.count = failures.count.saturating_add(1);
+                error.clone_into(&mut failures.last_error);
+                if failures.count == FAILURES_MAX {
+                    warn!(error, "the states of checks cannot be read");
+                }
+                return;
+            }
+        };
+        failures.count = 0;
+
+        let mut existing = HashSet::new();
+        for check in checks {
+            let kind = match check.r#type {
+                CheckType::Heartbeat => "heartbeat",
+                _ => "probe",
+            };
+            let mut samples = vec![(kind, CheckSample::from_check(check))];
+            // A probe that fails may not get as far as the certificate, which has not been renewed by that.
+            if check.certificate.is_some() || check.state != CheckState::Up {
+                samples.push((
+                    "certificate",
+                    check.certificate.map(CheckSample::from_certificate),
+                ));
+            }
+
+            for (kind, sample) in samples {
+                let Ok(topic) = Topic::new(&format!("{CHECKS}{kind}/{}", check.name)) else {
+                    continue;
+                };
+                if let Some(sample) = sample {
+                    self.evaluate_check(&topic, &sample, now_ms);
+                }
+                existing.insert(topic);
+            }
+        }
+
+        let ended = self.evaluator.remove_checks(&existing, now_ms);
+        self.on_transitions(&ended, now_ms);
+    }
+
+    fn evaluate_check(&mut self, topic: &Topic, sample: &CheckSample<'_>, now_ms: u64) {
+        let payload = serde_json::to_vec(sample).unwrap_or_default();
+        if let Ok(sample) = Sample::parse(&payload) {
+            self.evaluator.context.record_error(topic, Some(&sample));
+            self.evaluate(topic, &sample, now_ms);
+        }
+    }
+}

@@ -1,0 +1,225 @@
+//! Tests of who gets an alert: selectors of channels, silences, inhibition, reminders and channels that fail.
+
+use aklight_rules::routing::ChannelRoute;
+use serde_json::json;
+
+use super::*;
+
+const WEB_STATE: &str = "metrics/docker/p/web/state";
+
+pub fn route(name: &str, selector: Option<&str>) -> ChannelRoute {
+    ChannelRoute {
+        selector: selector.map(|text| text.parse().expect("a selector")),
+        ..ChannelRoute::new(name, Channel::Webhook)
+    }
+}
+
+fn start(rules: &str, routes: &[ChannelRoute]) -> TestEngine {
+    let mut harness = TestEngine::new(rules).connected();
+    harness.set_channels(routes);
+    harness
+}
+
+/// Advances the clock, and returns the channel, the rule and the kind of each alert that is delivered.
+fn delivered(harness: &mut TestEngine, now_ms: u64) -> Vec<String> {
+    harness.tick(now_ms);
+    let mut lines = Vec::new();
+    for SendRequest { notification, .. } in harness.take_unconfirmed() {
+        harness.confirm(notification.id, now_ms);
+        let channel = notification.destination.display_name();
+        lines.extend(
+            notification
+                .alerts()
+                .map(|alert| format!("{channel} {} {:?}", alert.rule, alert.kind)),
+        );
+    }
+    lines
+}
+
+#[test]
+fn a_new_channel_gets_what_fires_and_an_old_one_gets_its_resolution() {
+    let mut harness = start(
+        MEMORY_RULE,
+        &[
+            route("phone", Some(r#"project="shop""#)),
+            route("chat", Some(r#"host="q""#)),
+        ],
+    );
+    harness.payload(
+        "info/docker/p/web",
+        &info(r#","com.docker.compose.project":"shop""#),
+    );
+    harness.sample(WEB, 99.0);
+    assert_eq!(
+        delivered(&mut harness, NOW_MS),
+        ["phone container-memory Fired"]
+    );
+
+    harness.set_channels(&[
+        route("phone", Some(r#"project="blog""#)),
+        route("chat", Some(r#"container="web""#)),
+    ]);
+    assert_eq!(
+        delivered(&mut harness, NOW_MS),
+        ["chat container-memory Fired"]
+    );
+
+    harness.remove_web();
+    assert_eq!(
+        delivered(&mut harness, NOW_MS),
+        [
+            "phone container-memory Resolved",
+            "chat container-memory Resolved"
+        ]
+    );
+}
+
+#[test]
+fn a_critical_alert_is_repeated_until_it_is_acknowledged() {
+    let rules = format!("{MEMORY_RULE}{}", rule("hot", "+/cpu", "fire = '> 80'"));
+    let mut harness = start(&rules, &[route("phone", None)]);
+    harness.sample(WEB, 99.0);
+    harness.sample(CPU, 99.0);
+    assert_eq!(delivered(&mut harness, NOW_MS).len(), 2);
+
+    assert_eq!(delivered(&mut harness, NOW_MS + 12 * HOUR_MS - 1), [""; 0]);
+    assert_eq!(
+        delivered(&mut harness, NOW_MS + 12 * HOUR_MS),
+        ["phone container-memory Reminder"]
+    );
+
+    harness.send_action("acknowledge", "+", "#", 0);
+    assert_eq!(delivered(&mut harness, NOW_MS + 48 * HOUR_MS), [""; 0]);
+}
+
+#[test]
+fn a_failing_channel_is_reported_to_the_others_and_catches_up() {
+    let mut harness = start(
+        aklight_rules::DEFAULTS,
+        &[route("phone", None), route("chat", Some(r#"team="db""#))],
+    );
+    harness.payload(WEB_STATE, r#"{"value":0,"failed":1}"#);
+    harness.send_action("mute", "channel-failing", "#", NOW_MS + HOUR_MS);
+    harness.engine.commit(NOW_MS);
+    let id = harness.take_ids()[0];
+    harness.fail(id, "the webhook returned 401");
+    harness.engine.commit(NOW_MS);
+
+    let requests = harness.take_unconfirmed();
+    let texts: Vec<_> = requests
+        .iter()
+        .map(|request| describe(&request.notification.alert))
+        .collect();
+    assert_eq!(
+        texts,
+        ["channel phone is failing; the webhook returned 401; 1 alert has not arrived"; 2]
+    );
+    harness.fail(requests[0].notification.id, "the webhook returned 401");
+    assert!(!harness.engine.is_undeliverable());
+    harness.fail(requests[1].notification.id, "the webhook returned 404");
+    assert!(harness.engine.is_undeliverable());
+
+    // Both are repaired, and nobody tells the consumer.
+    let mut lines = Vec::new();
+    for minute in 1..10 {
+        lines.extend(delivered(&mut harness, NOW_MS + minute * 60_000));
+    }
+    let of_container: Vec<_> = lines
+        .iter()
+        .filter(|line| line.contains("container"))
+        .collect();
+    assert_eq!(of_container, ["phone container-failed Fired"]);
+    assert_eq!(harness.engine.status().channel_errors, []);
+    assert!(!harness.engine.is_undeliverable());
+}
+
+#[test]
+fn a_dead_host_inhibits_its_containers_until_it_is_back() {
+    let rules = format!(
+        "{}{}",
+        aklight_rules::DEFAULTS,
+        rule("full", "+/+/disk", "fire = '> 80'")
+    );
+    let mut harness = start(&rules, &[route("phone", None)]);
+    harness.sample("metrics/docker/p/cpu", 1.0);
+    let later_ms = NOW_MS + 180_000;
+    assert_eq!(
+        delivered(&mut harness, later_ms),
+        ["phone producer-silent Fired"]
+    );
+
+    harness.sample_at("metrics/docker/p/web/disk", later_ms, 99.0);
+    assert_eq!(delivered(&mut harness, later_ms), [""; 0]);
+    let record = harness.take_events("alerts/full/").pop().expect("a record");
+    assert_eq!(record["inhibited_by"], "producer-silent");
+    harness.sample_at("metrics/docker/q/web/disk", later_ms, 99.0);
+    assert_eq!(
+        delivered(&mut harness, later_ms),
+        ["phone full Fired"],
+        "another host"
+    );
+
+    harness.sample_at("metrics/docker/p/cpu", later_ms, 1.0);
+    assert_eq!(
+        delivered(&mut harness, later_ms),
+        ["phone full Fired", "phone producer-silent Resolved"]
+    );
+}
+
+#[test]
+fn an_alert_that_outlasts_the_window_of_a_silence_is_sent_when_that_ends() {
+    let rules = rule("hot", "+/cpu", "fire = '> 80'\nlabels = ['team=db']")
+        + &rule("warm", "+/cpu", "fire = '> 70'");
+    let mut harness = start(&rules, &[route("phone", None)]);
+    // `NOW_MS` is 02:52:07 UTC.
+    let schedule = json!({"cron": "50 2 * * *", "duration": "3m"});
+    let mute = json!({"action": "mute", "rule": "+", "match": "#", "selector": r#"{team="db"}"#, "schedule": schedule});
+    harness.payload("actions/alerts", &mute.to_string());
+    harness.sample(CPU, 99.0);
+
+    assert_eq!(
+        delivered(&mut harness, NOW_MS + 52_000),
+        ["phone warm Fired"]
+    );
+    assert_eq!(
+        delivered(&mut harness, NOW_MS + 53_000),
+        ["phone hot Fired"]
+    );
+    assert_eq!(
+        harness.engine.status().mutes.len(),
+        1,
+        "it applies again tomorrow"
+    );
+}
+
+#[test]
+fn an_alertmanager_gets_a_firing_alert_every_minute_and_nobody_one_without_severity() {
+    let rules = format!(
+        "{MEMORY_RULE}{}",
+        rule("hot", "+/cpu", "fire = '> 80'\nseverity = 'none'")
+    );
+    let mut harness = start(&rules, &[route("alertmanager", None)]);
+    harness.sample(WEB, 99.0);
+    harness.sample(CPU, 99.0);
+    assert_eq!(
+        delivered(&mut harness, NOW_MS),
+        ["alertmanager container-memory Fired"]
+    );
+    harness.send_action("acknowledge", "+", "#", 0);
+    harness.engine.commit(NOW_MS);
+    harness.take_events("");
+
+    for minute in [1, 2] {
+        let now_ms = NOW_MS + minute * 60_000;
+        assert_eq!(
+            delivered(&mut harness, now_ms),
+            ["alertmanager container-memory Reminder"]
+        );
+    }
+    harness.engine.commit(NOW_MS + 120_000);
+    assert_eq!(
+        harness.take_events(""),
+        [Value::Null; 0],
+        "repeats leave no records"
+    );
+}
