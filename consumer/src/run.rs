@@ -138,6 +138,7 @@ impl ConsumerSettings {
         };
         let instance = parts.state.producer.clone();
         let mut engine = Engine::new(parts, now_ms);
+        engine.set_unusable_channels(settings.unusable_channels());
         if args.has_custom_patterns() {
             engine.set_series_scope(args.patterns.clone());
         }
@@ -160,6 +161,7 @@ impl ConsumerSettings {
             lease_task,
             groups,
             group_runner: None,
+            recorded_results: rule_groups::RecordedResults::default(),
             subscription: None,
             subscribed: Vec::new(),
             buffered: VecDeque::new(),
@@ -316,6 +318,7 @@ struct MainLoop {
     /// The groups of PromQL rules, and the tasks that evaluate them while this consumer holds the lease.
     groups: Vec<RuleGroup>,
     group_runner: Option<GroupRunner>,
+    recorded_results: rule_groups::RecordedResults,
     /// The subscription to the topics. It is opened when this consumer acquires the lease.
     subscription: Option<Consumer>,
     /// The patterns of the topics that the consumer has subscribed to.

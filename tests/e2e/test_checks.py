@@ -296,7 +296,8 @@ def test_secrets_reach_only_their_own_server_and_no_lesser_role(system, site):
         assert broker.http("/settings/checks/own", method="PUT", json=moved, key=key, check=False).status == 403
         with Connection(broker.port, key) as connection:
             assert connection.request("SETTINGS|checks/web1").startswith("ERR|forbidden")
-    assert broker.request("PRODUCE|$SYS/pings/hidden/result|hidden|{}").startswith("ERR")
+    with Connection(broker.port, cluster.add_key("manager", "--role=admin")) as connection:
+        assert connection.request("PRODUCE|$SYS/pings/hidden/result|hidden|{}").startswith("ERR|forbidden")
     audit = str(broker.records("$SYS/audit"))
     assert "set the check leaky" in audit and SECRET not in audit and token not in audit
 

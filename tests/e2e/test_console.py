@@ -306,7 +306,7 @@ def test_an_alert_is_set_up_at_a_chart_and_silenced_by_its_project(page, system)
     open_view(page, "#/")
     expect(page.locator(".summary")).to_contain_text("2 alerts silenced.")
     open_view(page, "#/alerts/silences")
-    press(row(page, f'project="{PROJECT}"'), "End silence")
+    press(page.get_by_role("row").filter(has_text=f'project="{PROJECT}"'), "End silence")
 
     use_dialog(page, "New silence", "Silence", {"Scope": "Everything"})
     open_view(page, "#/")

@@ -62,8 +62,8 @@ EXPECTED_ROWS = {
 }
 # The rule, the container, and a pattern for the rest of the line in the consumer's log.
 EXPECTED_ALERTS = [
-    ("container-failed", "leaky", r"was OOM-killed.*memory [▁-█]{5,} \d+\.\d %"),
-    ("container-restarting", "leaky", r"was OOM-killed.*memory [▁-█]{5,} \d+\.\d %"),
+    ("container-failed", "leaky", r"was OOM-killed.*memory \d+\.\d %"),
+    ("container-restarting", "leaky", r"was OOM-killed.*memory \d+\.\d %"),
     ("container-failed", "flapping", r"stopped with exit code 1\b"),
     ("container-failed", "crashed", r"exit code 3"),
     ("container-unhealthy", "unhealthy", r"is unhealthy"),

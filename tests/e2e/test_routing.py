@@ -31,8 +31,9 @@ def receiver():
 
 def start_consumer(cluster, name, key, *flags, **env):
     """Starts a consumer with a directory of its own. It has only the stored channels."""
-    flags = [f"--brokers={cluster.addresses}", f"--offsets-dir={cluster.directory}/{name}", "--group-wait=0s", *flags]
-    return cluster.processes.start(name, cluster.program, "consumer", *flags, env={"AKLIGHT_KEY": key} | env)
+    flags = [f"--brokers={cluster.addresses}", f"--offsets-dir={cluster.directory}/{name}", *flags]
+    env = {"AKLIGHT_KEY": key, "AKLIGHT_GROUP_WAIT": "0s"} | env
+    return cluster.processes.start(name, cluster.program, "consumer", *flags, env=env)
 
 
 def add_channel(cluster, name, url, *flags):
@@ -91,7 +92,8 @@ def test_channels_get_the_alerts_that_alertmanager_routes_to_them_also_after_a_t
     add_channel(cluster, "rest", f"{receiver.url}/rest", "--default")
     key = cluster.add_key("alerts", "--role=consumer")
     first = start_consumer(cluster, "first", key, f"--rules={tmp_path}/rules.toml", "--group-wait=2s")
-    wait_for(lambda: len(consumer_status(cluster).get("channels", [])) == 5 and consumer_status(cluster)["evaluating"])
+    wait_for(lambda: len(consumer_status(cluster).get("channels", [])) == 5)
+    wait_for(lambda: consumer_status(cluster).get("evaluating") is not False)
 
     def received(state):
         return {channel: rules_of(delivered(receiver, channel, state)) for channel in expected}
@@ -216,7 +218,7 @@ def test_commands_silence_by_labels_and_name_rules_that_cannot_work(cluster, rec
         lambda: "rule typo has no data: no current series is called node_laod1" in cluster.admin("doctor", check=False)
     )
     assert "rule typo cannot notify phnoe" in cluster.admin("doctor", check=False)
-    assert "exists (built in)" in cluster.admin("rules", "add", "cpu-high", "--match=a", "--fire=> 1", status=1)
+    assert "exists (built in)" in cluster.admin("rules", "add", "cpu-high", "--match=a", "--fire=> 1", fails=True)
 
     silence = ['--selector={team="db"}', "--schedule=* * * * *", "--window=2m", "--zone=Europe/Berlin"]
     cluster.admin("alerts", "mute", *silence)
@@ -225,7 +227,7 @@ def test_commands_silence_by_labels_and_name_rules_that_cannot_work(cluster, rec
     assert rules_of(wait_for(lambda: delivered(receiver, "phone"))) == ["web"]
 
     assert "--schedule '* * * * *' --window '2m' --zone Europe/Berlin" in cluster.admin(
-        "alerts", "unmute", silence[0], status=1
+        "alerts", "unmute", silence[0], fails=True
     )
     cluster.admin("alerts", "unmute", *silence)
     wait_for(lambda: rules_of(delivered(receiver, "phone")) == ["db", "web"])

@@ -49,6 +49,19 @@ groups:
       - alert: RecordedHot
         expr: instance:temperature > 50 and timestamp(instance:temperature) > time() - 2
 """
+EDITED_RULES = """
+groups:
+  - name: edited
+    interval: 1s
+    rules:
+      - record: r
+        expr: vector(1)
+        labels: {team: a}
+      - alert: Used
+        expr: used > 90
+        annotations:
+          summary: 'at {{ $value }}, {{ with query "free" }}{{ . | first | value }}{{ end }} free'
+"""
 
 
 class Installation:
@@ -133,9 +146,8 @@ def test_a_rule_file_notifies_a_webhook_when_a_file_system_fills(installation, p
         assert (alert["severity"], alert["annotations"]["summary"]) == ("critical", f"{mount} has 2.344% left")
         assert alert["text"].endswith("; Delete files, or add a disk.")
         listed = installation.api("alerts")["data"]["alerts"]
-        assert [entry["labels"] for entry in listed if entry["labels"]["alertname"] == "FilesystemFull"] == [
-            alert["labels"]
-        ]
+        [labels] = [entry["labels"] for entry in listed if entry["labels"]["alertname"] == "FilesystemFull"]
+        assert alert["labels"] == labels | {"host": "here"}
         assert installation.rule("FilesystemFull")["state"] == "firing"
         assert results(installation.api("query", query='ALERTS{alertname="FilesystemFull", team="storage"}'))
         (mount / "large").unlink()
@@ -180,8 +192,41 @@ def test_an_alert_survives_failed_queries_a_reload_and_a_takeover_and_can_be_mut
     wait_for(lambda: "RecordedHot" in str(installation.broker.listing("LAST|consumers/+")).split("mutes")[1])
     write("sensor_info", "stale", model="old")
     write("temperature", 20)
-    assert installation.wait_for_alert("Hot", "ok")["labels"] == {"alertname": "Hot", "instance": "a"}
+    labels = {"alertname": "Hot", "instance": "a", "host": "a", "severity": "warning"}
+    assert installation.wait_for_alert("Hot", "ok")["labels"] == labels
     wait_for(lambda: installation.rule("RecordedHot").get("state") == "inactive")
+
+
+def test_a_firing_alert_has_current_values_and_an_edited_recording_rule_ends_its_series(installation):
+    def write(name, value):
+        samples = [(int(time.time() * 1000), value)]
+        remote_write(installation.broker.url, [({"__name__": name, "instance": "a"}, samples)], key)
+
+    def summaries():
+        alerts = installation.api("alerts")["data"]["alerts"]
+        return [(alert["value"], alert["annotations"]["summary"]) for alert in alerts]
+
+    def teams():
+        return [series["metric"]["team"] for series in installation.api("query", query="r")["data"]["result"]]
+
+    key = installation.cluster.key
+    (installation.rules / "rules.yml").write_text(EDITED_RULES)
+    write("used", 91)
+    write("free", 9)
+    consumer = installation.start_consumer()
+    assert installation.wait_for_alert("Used", "firing")["annotations"]["summary"] == "at 91, 9 free"
+    write("used", 99)
+
+    wait_for(lambda: teams() == ["a"])
+    (installation.rules / "rules.yml").write_text(EDITED_RULES.replace("team: a", "team: b"))
+    consumer.send_signal(signal.SIGHUP)
+    wait_for(lambda: teams() == ["b"])
+    highest = installation.api("query", query="max_over_time(sum(r)[1m:1s])")["data"]["result"]
+    assert highest[0]["value"][1] == "1"
+
+    wait_for(lambda: summaries() == [("99", "at 99, 9 free")], timeout=90)
+    assert len(installation.notified()) == 1
+    assert len(installation.broker.records("history/alerts/Used/#")) == 1
 
 
 def test_dead_letters_fire_a_built_in_rule_and_queues_have_a_history(installation):

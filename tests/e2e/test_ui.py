@@ -414,11 +414,11 @@ def test_the_cluster_view_names_streams_and_limits_its_rows(page, broker):
     broker.http("/streams", json={"name": "clicks", "topics": ["clicks/#"], "partitions": 60})
     open_view(page, "#/cluster")
     streams = page.locator(".partitions tbody td:nth-child(2)")
-    expect(streams).to_have_text(["–", "default", "default", "audit", "state", "series", *["clicks"] * 44])
-    expect(page.locator("main")).to_contain_text("metadata, 65 partitions")
-    expect(page.locator(".more")).to_contain_text("16 more")
-    page.get_by_label("Search partitions and streams").fill("clicks 63")
-    expect(page.locator(".partitions tbody th")).to_have_text(["partition 63"])
+    expect(streams).to_have_text(["–", "default", "default", "audit", "state", "history", "series", *["clicks"] * 43])
+    expect(page.locator("main")).to_contain_text("metadata, 66 partitions")
+    expect(page.locator(".more")).to_contain_text("17 more")
+    page.get_by_label("Search partitions and streams").fill("clicks 64")
+    expect(page.locator(".partitions tbody th")).to_have_text(["partition 64"])
     broker.http("/streams/clicks", method="DELETE")
     expect(page.locator("main")).to_contain_text("No matching partitions")
 
@@ -556,11 +556,12 @@ def malformed_records():
     now = now_ms()
     container = data.container("thing", "odd:1", 5, 10)
     event = dict(ts=now, value=1, event="die", exit_code=1, oom_killed=1, failed=1, restarts=1, last_ts=now)
+    event |= dict(last_cpu=[1, 2], last_memory=[1, 2], last_memory_bytes=[1, 2])
     valid = [
         *data.records_at(now, [container], "odd"),
         data.info(container, "odd"),
         ("metrics/docker/odd/__proto__", "", {"ts": now, "value": 1}),
-        ("events/docker/odd/thing", "", event | dict(last_cpu=[1, 2], last_memory=[1, 2], last_memory_bytes=[1, 2])),
+        *data.with_history([("events/docker/odd/thing", "", event)]),
         *data.alerts("odd"),
         ("actions/alerts", "", dict(ts=now, action="mute", rule="odd", match="odd/#", by="odd", until=now + 1000)),
         ("consumers/odd", "", {"ts": now, "until": now}),

@@ -119,7 +119,7 @@ function levelOf(alert) {
   if (isSilenced(alert) || alert.severity === 'none') {
     return 'off';
   }
-  return alert.state === 'pending' ? 'info' : severityOf(alert);
+  return alert.state === 'pending' || alert.recovering ? 'info' : severityOf(alert);
 }
 
 function describeValue({ value, unit, limit }) {
@@ -150,6 +150,9 @@ function notesOf(alert) {
   }
   if (pollConsumers().value?.some(({ id, isActive }) => id === consumer && !isActive)) {
     notes.push(`may be stale: consumer ${consumer} has stopped`);
+  }
+  if (alert.recovering) {
+    notes.push('recovering');
   }
   if (alert.no_data) {
     notes.push('no data');
@@ -196,7 +199,7 @@ export function entityAlerts({ alerts }) {
 
 /** Returns the marks for the times in a range at which an alert about one of these topics began. */
 export function alertMarks(patterns, range) {
-  const match = patterns.map((pattern) => `alerts/+/${pattern}`).join('|');
+  const match = patterns.map((pattern) => `history/alerts/+/${pattern}`).join('|');
   const load = ({ from }) => loadAlertHistory({ match, from, to: now() });
   const history = pollRange('alert marks', match, range, load, MARKS_INTERVAL_MS);
   const periods = history.value?.periods ?? [];

@@ -149,7 +149,8 @@ export function parseRecord({ topic, time, payload: raw }) {
     return null;
   }
   const valid = validFields(payload);
-  const required = REQUIRED_FIELDS.get(topic.split('/')[0]) ?? [];
+  const [tree] = topic.replace(/^history\//, '').split('/');
+  const required = REQUIRED_FIELDS.get(tree) ?? [];
   return required.every((name) => name in valid) ? { topic, time, payload: valid } : null;
 }
 

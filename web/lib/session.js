@@ -128,7 +128,10 @@ export const severityOf = ({ severity }) => (SEVERITIES.includes(severity) ? sev
 
 /** Returns a number that is lower for a more urgent alert. */
 function rankOf(alert) {
-  return SEVERITIES.indexOf(severityOf(alert)) + (isSilenced(alert) ? SEVERITIES.length : 0);
+  return (
+    SEVERITIES.indexOf(severityOf(alert)) +
+    (isSilenced(alert) || alert.acknowledged_by ? SEVERITIES.length : 0)
+  );
 }
 
 /** @param {string[]} forgotten The consumers whose alerts are omitted. */

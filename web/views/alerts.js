@@ -29,6 +29,7 @@ import { showMore, table } from '../components/table.js';
 import {
   boundsOf,
   LAST_DAY,
+  LAST_HOUR,
   pollRange,
   selectedRange,
   timeRangePicker,
@@ -47,13 +48,16 @@ import {
   silenceIdentity,
   silences,
 } from '../lib/session.js';
-import { decodeLevel } from '../lib/topics.js';
+import { decodeLevel, parseTopic } from '../lib/topics.js';
 import { currentParameters, linkTo, poll } from '../lib/view_state.js';
+import { containerHistory } from './container.js';
+import { hostHistory } from './host.js';
 import { ruleEditorView, rulesView } from './rules.js';
 
 const PAGE_ALERTS = 50;
 const MAX_DELIVERY_RECORDS = 500;
 const WEEK_MS = 7 * 86400000;
+const TEN_YEARS_MS = 3650 * 86400000;
 const DELIVERY_LEVELS = new Map([
   ['delivered', 'ok'],
   ['sent', 'ok'],
@@ -161,7 +165,7 @@ function historyView() {
   const range = selectedRange(LAST_DAY);
   const { before } = currentParameters();
   const history = pollRange('history', before, range, (bounds) =>
-    loadAlertHistory({ match: 'alerts/#', ...bounds, before }),
+    loadAlertHistory({ match: 'history/alerts/#', ...bounds, before }),
   );
   return card(
     ['Alerts that have fired', timeRangePicker(range)],
@@ -274,7 +278,7 @@ function deliveriesView() {
 }
 
 async function loadAlert(topic) {
-  const record = await loadLastRecord(topic);
+  const record = (await loadLastRecord(topic)) ?? (await loadLastRecord(`history/${topic}`));
   return record && { since: record.time, ...record.payload, until: record.payload.ts };
 }
 
@@ -299,19 +303,34 @@ function singleAlertCards(alert, history) {
   ];
 }
 
+/** Returns the button that silences all alerts of a container for as long as anybody can plan. */
+function ignoreContainerButton(host, container) {
+  return silenceFormButton('Ignore container', {
+    host: decodeLevel(host),
+    container: decodeLevel(container),
+    duration: TEN_YEARS_MS,
+  });
+}
+
 /** The view that a notification links to. Opening it changes nothing. */
 function singleAlertView(rule, topic) {
   const match = `alerts/${rule}/${topic}`;
   const latest = poll('alert', null, () => loadAlert(match));
-  const loadWeek = () => loadAlertHistory({ match, from: now() - WEEK_MS, to: now() });
+  const loadWeek = () =>
+    loadAlertHistory({ match: `history/${match}`, from: now() - WEEK_MS, to: now() });
   const history = poll('history', latest.value?.state, loadWeek, Infinity);
+  const { producer: host, container } = parseTopic(topic);
+  const range = selectedRange(LAST_HOUR);
   return [
     heading(
       rule,
       link('#/alerts', 'All alerts'),
       link(linkTo(['alerts', 'rules', 'edit', rule]), 'Rule'),
+      container && ignoreContainerButton(host, container),
+      host && timeRangePicker(range),
     ),
     whenLoaded(latest, (alert) => singleAlertCards(alert, history)),
+    host && (container ? containerHistory(host, container, range) : hostHistory(host, range)),
   ];
 }
 

@@ -57,7 +57,7 @@ const LABEL_TITLES = {
 async function loadEvents(key, range, clockOffset) {
   const bounds = range.last ? { from: Math.min(boundsOf(range).from, now() - DAY_MS) } : range;
   const { records, next } = await get('api/records', {
-    match: `events/docker/${key}`,
+    match: `history/events/docker/${key}`,
     ...bounds,
     limit: MAX_EVENTS,
   });
@@ -186,28 +186,36 @@ function containerDetails(key, entity, range, clockOffset) {
   );
   const marks = [...alertMarks([match], range), ...startMarks(events.value?.events ?? [])];
 
-  const summary = entity && [containerProperties(entity), entityAlerts(entity)];
   const charts = whenLoaded(history, (loaded) =>
     chartGrid(range, history.isOutdated, containerCharts(loaded, entity, marks)),
   );
   // The events say why a container does not run.
-  return entity?.isRunning
-    ? [summary, charts, eventsCard(events)]
-    : [summary, eventsCard(events), charts];
+  return entity?.isRunning ? [charts, eventsCard(events)] : [eventsCard(events), charts];
+}
+
+function pollContainer(host, container) {
+  return poll('overview', null, () => loadOverview({ host, container }));
+}
+
+/** The charts and the events of a container. */
+export function containerHistory(host, container, range) {
+  return whenLoaded(pollContainer(host, container), ({ hosts, containers }) => {
+    const [entity] = containers.items;
+    const clockOffset = (entity ?? hosts.items[0])?.clockOffset ?? 0;
+    return containerDetails(`${host}/${container}`, entity, range, clockOffset);
+  });
 }
 
 export function containerView(host = '', container = '') {
   const range = selectedRange();
-  const overview = poll('overview', null, () => loadOverview({ host, container }));
+  const overview = pollContainer(host, container);
   const entity = overview.value?.containers.items[0];
   const state = entity ? stateBadge(entity) : badge('off', 'removed or unknown');
   const actions = entity && [alertMeButton(entity, 'stopped'), silenceEntityButton(entity)];
 
   return [
     heading(decodeLevel(container), overview.value && state, actions, timeRangePicker(range)),
-    whenLoaded(overview, ({ hosts }) => {
-      const clockOffset = (entity ?? hosts.items[0])?.clockOffset ?? 0;
-      return containerDetails(`${host}/${container}`, entity, range, clockOffset);
-    }),
+    entity && [containerProperties(entity), entityAlerts(entity)],
+    containerHistory(host, container, range),
   ];
 }

@@ -407,6 +407,13 @@ function hostProperties(host) {
   ]);
 }
 
+/** The charts of a host, for the view of one of its alerts. */
+export function hostHistory(name, range) {
+  const overview = poll('overview', null, () => loadOverview({ host: name }));
+  const host = overview.value?.hosts.items[0];
+  return host && hostCharts(host, range);
+}
+
 export function hostView(name = '') {
   const range = selectedRange();
   const parameters = { host: name, ...containerParameters() };

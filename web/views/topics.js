@@ -40,7 +40,7 @@ const LIVE_REDRAW_DELAY_MS = 250;
 const MAX_PREVIEW_CHARS = 300;
 // The topics that AKLight writes itself. They would hide those of applications.
 const INTERNAL =
-  /^(\$|(alerts|actions|brokers|consumers|deliveries|jobs|workers)(\/|$)|(metrics\/series|(metrics|info|events)\/docker)(\/|$))/;
+  /^(\$|(alerts|actions|brokers|consumers|deliveries|jobs|workers)(\/|$)|(metrics\/series|history\/(alerts|events)|(metrics|info|events)\/docker)(\/|$))/;
 
 export const messagesLink = (match) => linkTo(['topics', 'messages'], { match });
 
@@ -149,7 +149,8 @@ function topicTable({ nodes, omitted }, { parent, search, showsInternal }) {
     return link(href, title, descendants > 0 && '/');
   }
 
-  const isInternal = ({ name }) => INTERNAL.test(name) || name === 'info' || name === 'events';
+  const isInternal = ({ name }) =>
+    INTERNAL.test(name) || ['events', 'history', 'info'].includes(name);
   return [
     table({
       name: 'topics',

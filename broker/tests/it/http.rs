@@ -592,6 +592,15 @@ fn the_web_ui_has_a_csp_and_an_etag() {
         "https://ntfy.sh/YOUR-SECRET-TOPIC",
         "http://192.168.1.20:9100/metrics",
         "http://aklight:7070",
+        "http://alertmanager:9093",
+        "https://api.pushover.net/",
+        "https://api.telegram.org/",
+        "https://discord.com/api/webhooks/…",
+        "https://example.org/",
+        "https://gotify.example.org",
+        "https://hooks.slack.com/services/…",
+        "https://matrix.org",
+        "https://…",
     ];
 
     for dir in ["", "components/", "lib/", "views/"] {

@@ -80,7 +80,7 @@ fn a_stream_is_created_changed_and_deleted() {
     let names = || column(&client.get("/streams")["streams"], "name");
     assert_eq!(
         names(),
-        json!(["default", "audit", "state", "series", "logs"])
+        json!(["default", "audit", "state", "history", "series", "logs"])
     );
 
     let patch = |patch: Value| client.request("PATCH /streams/logs", patch, 200);
@@ -108,7 +108,7 @@ fn a_stream_is_created_changed_and_deleted() {
     assert_eq!(column(&trimmed["partitions"], "start"), json!([2]));
     expect_numbers(&mut client.subscribe("logs/a?from=start"), 2..5);
     let grown = client.request("PUT /streams/logs/partitions", json!({"count": 3}), 200);
-    assert_eq!(column(&grown["partitions"], "id"), json!([5, 6, 7]));
+    assert_eq!(column(&grown["partitions"], "id"), json!([6, 7, 8]));
 
     let emptied = client.request("DELETE /streams/logs/records", Value::Null, 200);
     assert_eq!(column(&emptied["partitions"], "start"), json!([5, 0, 0]));
@@ -116,16 +116,19 @@ fn a_stream_is_created_changed_and_deleted() {
     let scrape = || client.raw("GET /metrics", "").1;
     for line in [
         "\naklight_partition_end_offset{partition=\"0\"} 0\n",
-        "\naklight_partition_start_offset{partition=\"5\"} 5\n",
-        "\naklight_partition_size_bytes{partition=\"5\"} ",
-        "\naklight_partition_info{partition=\"5\",stream=\"logs\"} 1\n",
+        "\naklight_partition_start_offset{partition=\"6\"} 5\n",
+        "\naklight_partition_size_bytes{partition=\"6\"} ",
+        "\naklight_partition_info{partition=\"6\",stream=\"logs\"} 1\n",
     ] {
         assert!(scrape().contains(line), "{line}");
     }
 
     delete(&client, "logs");
-    assert_eq!(names(), json!(["default", "audit", "state", "series"]));
-    assert!(!scrape().contains("aklight_partition_end_offset{partition=\"5\"}"));
+    assert_eq!(
+        names(),
+        json!(["default", "audit", "state", "history", "series"])
+    );
+    assert!(!scrape().contains("aklight_partition_end_offset{partition=\"6\"}"));
 }
 
 #[test]
@@ -143,7 +146,7 @@ fn a_refused_request_names_the_cause_and_changes_nothing() {
 
     let state = || {
         let streams = client.get("/streams")["streams"].clone();
-        let partitions = &streams[4]["partitions"];
+        let partitions = &streams[5]["partitions"];
         let offsets = [column(partitions, "start"), column(partitions, "end")];
         (
             column(&streams, "name"),
@@ -255,7 +258,7 @@ fn a_refused_request_names_the_cause_and_changes_nothing() {
             "built in",
         ),
         (
-            "DELETE /streams/logs?partition=5",
+            "DELETE /streams/logs?partition=6",
             Value::Null,
             400,
             "partition",
@@ -364,7 +367,7 @@ fn permissions_and_the_quota_apply_to_streams() {
     delete(&owner, "orders");
     assert_eq!(
         column(&root.get("/streams")["streams"], "name"),
-        json!(["default", "audit", "state", "series", "old"])
+        json!(["default", "audit", "state", "history", "series", "old"])
     );
 }
 
@@ -374,7 +377,7 @@ fn a_created_topic_has_a_stream_that_is_deleted_with_it() {
     client.request("POST /messages/topics", json!({"name": "shop/orders"}), 201);
     let stream = client.get("/streams/shop.orders");
     assert_eq!(stream["topics"], json!(["shop/orders"]));
-    assert_eq!(column(&stream["partitions"], "id"), json!([6, 7, 8]));
+    assert_eq!(column(&stream["partitions"], "id"), json!([7, 8, 9]));
 
     publish(&client, "shop/orders", 0..1);
     client.request("DELETE /messages/topics/shop/orders", Value::Null, 200);
@@ -467,7 +470,7 @@ fn an_event_id_names_no_partition_that_the_account_may_not_read() {
         expect_numbers(&mut events, number..number + 1);
     }
 
-    assert_eq!(partitions_of(&events.id), ["0", "1", "7"]);
+    assert_eq!(partitions_of(&events.id), ["0", "1", "8"]);
     // The deleted records of `earlier` cause no gap event.
     publish(&root, "shop/a", 2..3);
     expect_numbers(&mut resume(&shop, &events.id, "%23"), 2..3);

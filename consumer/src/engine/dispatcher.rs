@@ -23,6 +23,7 @@ use std::io;
 use aklight_common::Topic;
 use aklight_notify::Destination;
 use aklight_notify::console::Console;
+use aklight_protocol::monitoring::ChannelError;
 use aklight_rules::alert::Alert;
 use aklight_rules::inhibition::InhibitRule;
 use aklight_rules::routing::ChannelRoute;
@@ -88,6 +89,8 @@ pub(super) struct Dispatcher {
     pub(super) silences: Silences,
     pub(super) inhibit_rules: Vec<InhibitRule>,
     pub(super) events: AlertEventQueue,
+    /// The stored channels that have no sender task, for example because their secrets cannot be decrypted.
+    pub(super) unusable_channels: Vec<ChannelError>,
     /// The id of the consumer.
     consumer: String,
     console: Console,
@@ -108,6 +111,8 @@ pub(super) struct Dispatcher {
     undelivered: HashMap<String, reconcile::UndeliveredAlerts>,
     /// When time alone next makes something due, in Unix milliseconds.
     next_due_ms: u64,
+    /// When the descriptions of firing alerts are next brought up to date, in Unix milliseconds.
+    next_refresh_ms: u64,
     /// False while another consumer with the same id may be active. Nothing is sent then.
     is_active: bool,
     dirty: DirtyState,
@@ -127,6 +132,7 @@ impl Dispatcher {
         let mut dispatcher = Self {
             silences: Silences::new(std::mem::take(&mut state.mutes)),
             inhibit_rules: Vec::new(),
+            unusable_channels: Vec::new(),
             events: AlertEventQueue::new(outputs.alert_events, state),
             consumer: state.consumer.clone(),
             console: outputs.console,
@@ -142,6 +148,7 @@ impl Dispatcher {
             last_errors: HashMap::new(),
             undelivered: HashMap::new(),
             next_due_ms: 0,
+            next_refresh_ms: 0,
             is_active: false,
             dirty: DirtyState::Clean,
         };
@@ -253,10 +260,12 @@ impl Dispatcher {
             .unwrap_or_default();
         handling.muted_until_ms = self.silences.active(now_ms).until_ms(&alert);
         handling.has_no_data = false;
+        handling.is_recovering = false;
         self.record_alert(evaluator, &alert, &handling);
         self.mark_dirty(DirtyState::Dirty);
 
         if alert.kind.is_notifiable() {
+            self.record_history(&alert);
             if transition.rule.prints() {
                 self.unprinted.push(alert.clone());
             }
@@ -369,6 +378,7 @@ impl Dispatcher {
             outgoing.due_ms = outgoing.due_ms.saturating_add_signed(by_ms);
         }
         self.floods.clear();
+        self.next_refresh_ms = 0;
         self.next_due_ms = 0;
     }
 }

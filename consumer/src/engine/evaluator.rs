@@ -289,6 +289,21 @@ impl AlertEvaluator {
         self.state_of(alert).is_some_and(|state| state.late)
     }
 
+    /// Whether the condition that ends an alert holds, but not yet for long enough.
+    pub(super) fn is_recovering(&self, alert: &Alert) -> bool {
+        self.state_of(alert)
+            .is_some_and(|state| state.clear_since_ms > 0)
+    }
+
+    /// Whether an alert fires only because its problem has recurred before, and may do so again.
+    pub(super) fn has_recovered(&self, alert: &Alert) -> bool {
+        self.instance_of(alert)
+            .is_some_and(|AlertInstance { rule, state, .. }| {
+                let cleared_ms = state.sample_ms.saturating_sub(state.clear_since_ms);
+                state.clear_since_ms > 0 && cleared_ms > rule.clear_for_ms()
+            })
+    }
+
     pub(super) fn has_no_data(&self, alert: &Alert) -> bool {
         self.instance_of(alert)
             .is_some_and(|instance| instance.state.has_no_data(instance.rule))

@@ -246,6 +246,7 @@ impl RestoredAlert {
                 muted_until_ms: record.muted_until,
                 inhibited_by: record.inhibited_by,
                 has_no_data: record.no_data,
+                is_recovering: record.recovering,
             },
             details,
         })

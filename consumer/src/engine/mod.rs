@@ -33,7 +33,7 @@ use aklight_notify::Destination;
 use aklight_notify::console::Console;
 use aklight_notify::sender::{DeliveryEvent, SendRequest};
 use aklight_protocol::monitoring::topics::{ACTIONS, EVENTS_PREFIX, INFO_PREFIX, SAMPLES_PREFIX};
-use aklight_protocol::monitoring::{ConsumerStatus, LeaseState};
+use aklight_protocol::monitoring::{ChannelError, ConsumerStatus, LeaseState};
 use aklight_rules::container::{BROKERS, belongs_to_host};
 use aklight_rules::container_names::ContainerUpdate;
 use aklight_rules::query::RuleEvaluation;
@@ -85,12 +85,14 @@ pub struct EngineParts {
 }
 
 /// A handle to the sender task of a notification channel, with its recipients.
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 pub struct NotifierHandle {
     /// The channel's name and type, and the alerts that it selects.
     pub route: ChannelRoute,
     /// Whether it is an Alertmanager, which gets each firing alert every minute.
     pub is_forwarding: bool,
+    /// The URL of a stored webhook, and otherwise empty. When it changes, the receiver knows no alert.
+    pub url: String,
     /// The recipients. Each gets a notification of its own.
     pub destinations: Vec<Destination>,
     /// The queue to the sender task. It has capacity for `NOTIFICATIONS_MAX` notifications.
@@ -486,6 +488,11 @@ impl Engine {
     /// Replaces the channels. The sender task of a channel that is no longer among them must have ended.
     pub fn replace_notifiers(&mut self, notifiers: Vec<NotifierHandle>) {
         self.dispatcher.replace_notifiers(notifiers);
+    }
+
+    /// Sets the stored channels that cannot be used at all, which count as failing.
+    pub fn set_unusable_channels(&mut self, errors: Vec<ChannelError>) {
+        self.dispatcher.unusable_channels = errors;
     }
 
     /// Returns the status that this consumer reports about itself.

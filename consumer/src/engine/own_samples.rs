@@ -29,10 +29,20 @@ impl Engine {
     /// Evaluates the rules for each channel. Returns whether an alert has changed.
     pub(super) fn evaluate_channels(&mut self, now_ms: u64) -> bool {
         let errors = self.dispatcher.channel_errors();
-        let samples = self.dispatcher.routes().into_iter().map(|route| {
-            let error = errors.iter().find(|error| error.channel == route.name);
+        let usable = self
+            .dispatcher
+            .routes()
+            .into_iter()
+            .map(|route| &route.name);
+        let unusable = self
+            .dispatcher
+            .unusable_channels
+            .iter()
+            .map(|error| &error.channel);
+        let samples = usable.chain(unusable).map(|name| {
+            let error = errors.iter().find(|error| error.channel == *name);
             OwnSample {
-                name: route.name.clone(),
+                name: name.clone(),
                 value: error.map_or(0, |error| error.undelivered),
                 state: if error.is_some() { "failing" } else { "ok" },
                 error: error.map(ToString::to_string),

@@ -6,7 +6,7 @@
 //! Invariant: an alerting rule has a result only if its query has succeeded, and so have the recording rules that it
 //! reads. Otherwise its alerts keep their state.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use aklight_client::{ClientError, ConnectionPool};
 use aklight_common::budget::Budget;
 use aklight_common::clock::SharedClock;
 use aklight_common::labels::{AMBIGUOUS_MATCH_PHRASE, DUPLICATE_SERIES_PHRASE};
-use aklight_common::sample::STALE;
+use aklight_common::sample::{STALE, Value};
 use aklight_common::series::{self, RecordHeader, RecordWriter};
 use aklight_protocol::monitoring::{MonitoringTopic, RuleWarning};
 use aklight_protocol::rule_groups::{GroupStatus, rule_name};
@@ -22,11 +22,13 @@ use aklight_rules::query::{
     QueryRule, RULE_BYTES_MAX, RuleEvaluation, RuleGroup, RulePosition, limit_alerts,
     recording_dependencies,
 };
+use aklight_rules::template::QueryFunction;
 use parking_lot::Mutex;
 use serde_json::json;
+use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, timeout_at};
 use tracing::{debug, info, warn};
 
 use super::MainLoop;
@@ -44,6 +46,9 @@ const SLOW_GROUP_MS: u64 = 5_000;
 /// The time for the templates of one evaluation of a rule.
 const TEMPLATES_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The part of that time in which templates may run queries. Later ones fail, and the alerts are sent all the same.
+const TEMPLATE_QUERIES_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// A request is tried at each broker of a usual cluster, and then fails. Waiting for a repair or an election would
 /// delay the other rules, and the next evaluation tries again anyway.
 const RETRIES_MAX: u32 = 2;
@@ -59,6 +64,38 @@ const ERROR_AFTER_FAILURES: u32 = 3;
 
 /// How often it is checked that the metrics of a rule without alerts still exist, in milliseconds.
 const DATA_CHECK_INTERVAL_MS: u64 = 300_000;
+
+/// The last result of each recording rule. It outlives a [`GroupRunner`], so that the next one can end the series of the
+/// rules that were edited or removed.
+pub(super) type RecordedResults = Arc<Mutex<HashMap<RecordingRuleKey, RecordedResult>>>;
+
+#[derive(Clone, PartialEq, Eq, Hash)]
+pub(super) struct RecordingRuleKey {
+    group: String,
+    name: String,
+    labels: String,
+    expr: String,
+}
+
+impl RecordingRuleKey {
+    fn new(group: &RuleGroup, rule: &QueryRule) -> Self {
+        Self {
+            group: group.name.clone(),
+            name: rule.definition.name.clone(),
+            labels: rule.definition.labels.to_string(),
+            expr: rule.definition.expr.clone(),
+        }
+    }
+}
+
+#[derive(Clone)]
+pub(super) struct RecordedResult {
+    /// The time of the evaluation, in Unix milliseconds.
+    at_ms: u64,
+    interval_ms: u64,
+    /// The series, by the names of their fields.
+    fields: BTreeSet<String>,
+}
 
 /// The tasks that evaluate the groups. They end when this is dropped.
 pub(super) struct GroupRunner {
@@ -83,6 +120,7 @@ struct RunnerState {
     /// The time of the last evaluation of each alerting rule that has found data, or `None` if the last check has
     /// found none. The key is the id of the rule.
     data_seen_ms: Mutex<HashMap<String, Option<u64>>>,
+    recorded: RecordedResults,
 }
 
 #[derive(Clone, Default)]
@@ -114,6 +152,7 @@ impl MainLoop {
                         .collect(),
                 ),
                 data_seen_ms: Mutex::default(),
+                recorded: Arc::clone(&self.recorded_results),
                 version: crc32c::crc32c(format!("{groups:?}").as_bytes()),
                 groups,
                 consumer: self.args.id.clone(),
@@ -125,9 +164,15 @@ impl MainLoop {
                 evaluations: sender,
             });
 
-            let tasks = (0..shared.groups.len())
-                .map(|index| Arc::clone(&shared).run_group(index))
-                .collect();
+            let removed = shared.removed_results();
+            let mut tasks = JoinSet::new();
+            for (index, group) in shared.groups.iter().enumerate() {
+                // An edited rule must not add to the result that its earlier form has for the same time.
+                let own = removed.iter().filter(|(key, _)| key.group == group.name);
+                let last_ms = own.map(|(_, result)| result.at_ms).max();
+                tasks.spawn(Arc::clone(&shared).run_group(index, last_ms.unwrap_or_default()));
+            }
+            tasks.spawn(Arc::clone(&shared).end_series(removed));
             GroupRunner {
                 shared,
                 evaluations,
@@ -205,7 +250,48 @@ pub(super) async fn next_evaluation(runner: &mut Option<GroupRunner>) -> Option<
 }
 
 impl RunnerState {
-    async fn run_group(self: Arc<Self>, index: usize) {
+    /// Returns the last results of the recording rules that no longer exist.
+    fn removed_results(&self) -> HashMap<RecordingRuleKey, RecordedResult> {
+        let mut removed = self.recorded.lock().clone();
+        for group in self.groups.iter() {
+            for rule in &group.rules {
+                removed.remove(&RecordingRuleKey::new(group, rule));
+            }
+        }
+        removed
+    }
+
+    /// Stores a staleness marker for each series of these results.
+    async fn end_series(self: Arc<Self>, results: HashMap<RecordingRuleKey, RecordedResult>) {
+        for (key, result) in results {
+            let markers = result
+                .fields
+                .into_iter()
+                .map(|field| (field, STALE.into()))
+                .collect();
+            loop {
+                if let Ok(now_ms) = self.pool.time_ms().await {
+                    // The marker precedes the next evaluation, in which another rule may continue the series.
+                    let at_ms =
+                        now_ms.clamp(result.at_ms + 1, result.at_ms + result.interval_ms - 1);
+                    match self
+                        .store_samples(&key.group, at_ms, result.interval_ms, &markers)
+                        .await
+                    {
+                        Ok(()) | Err(ClientError::Rejected(_)) => break,
+                        Err(error) => {
+                            debug!(%error, rule = key.name, "cannot end the series of a rule yet")
+                        }
+                    }
+                }
+                sleep(RETRY_DELAY).await;
+            }
+            self.recorded.lock().remove(&key);
+        }
+    }
+
+    /// Evaluates a group for the times after `last_ms`.
+    async fn run_group(self: Arc<Self>, index: usize, mut last_ms: u64) {
         let group = &self.groups[index];
         let level = index.to_string();
         let topic = MonitoringTopic::RuleGroup {
@@ -224,8 +310,6 @@ impl RunnerState {
             .map(|rule| recording_dependencies(&self.groups, rule))
             .collect();
 
-        let mut recorded = vec![BTreeSet::new(); group.rules.len()];
-        let mut last_ms = 0;
         let mut published_ms = 0_u64;
         let mut is_slow = false;
         loop {
@@ -250,9 +334,7 @@ impl RunnerState {
             let at_ms = due_ms - due_ms % group.interval_ms;
             // Another broker's clock may be a little behind. A larger step back is a correction of the clock.
             if at_ms > last_ms || at_ms + group.interval_ms < last_ms {
-                let status = self
-                    .evaluate_group(index, &dependencies, &mut recorded, at_ms)
-                    .await;
+                let status = self.evaluate_group(index, &dependencies, at_ms).await;
 
                 let is_due = published_ms.abs_diff(at_ms) >= REPUBLISH_MS;
                 if is_due && self.publish(&topic, &group.definition(self.version)).await {
@@ -270,12 +352,11 @@ impl RunnerState {
         }
     }
 
-    /// Evaluates the rules of a group in order. `dependencies` and `recorded` have an element for each rule.
+    /// Evaluates the rules of a group in order. `dependencies` has an element for each rule.
     async fn evaluate_group(
-        &self,
+        self: &Arc<Self>,
         index: usize,
         dependencies: &[BTreeSet<RulePosition>],
-        recorded: &mut [BTreeSet<String>],
         at_ms: u64,
     ) -> GroupStatus {
         let group = &self.groups[index];
@@ -291,10 +372,7 @@ impl RunnerState {
                     self.evaluate_alerts(index, rule, &dependencies[position], at_ms)
                         .await
                 }
-                None => {
-                    self.record(group, rule, &mut recorded[position], at_ms)
-                        .await
-                }
+                None => self.record(group, rule, at_ms).await,
             };
 
             status
@@ -309,7 +387,7 @@ impl RunnerState {
     }
 
     async fn evaluate_alerts(
-        &self,
+        self: &Arc<Self>,
         group_index: usize,
         rule: &QueryRule,
         dependencies: &BTreeSet<RulePosition>,
@@ -345,7 +423,9 @@ impl RunnerState {
         let has_alerts = !result.is_empty();
         let groups = self.groups.clone();
         let own_rule = rule.clone();
-        let evaluate = move || own_rule.evaluate(&groups[group_index], at_ms, &result, &budget);
+        let query = self.query_function(at_ms);
+        let evaluate =
+            move || own_rule.evaluate(&groups[group_index], at_ms, &result, &budget, &query);
 
         // An idle consumer needs no further thread.
         let evaluation = if has_alerts {
@@ -362,6 +442,29 @@ impl RunnerState {
             self.check_data(rule, has_alerts, at_ms).await;
         }
         completeness
+    }
+
+    /// Returns the function `query` of templates. It blocks, so it must be called in a thread of its own.
+    fn query_function(self: &Arc<Self>, at_ms: u64) -> QueryFunction {
+        let state = Arc::clone(self);
+        let runtime = Handle::current();
+        let deadline = Instant::now() + TEMPLATE_QUERIES_TIMEOUT;
+        Arc::new(move |expr| {
+            let too_slow = || {
+                format!(
+                    "the queries of the rule's templates take over {TEMPLATE_QUERIES_TIMEOUT:?}"
+                )
+            };
+            if Instant::now() >= deadline {
+                return Err(too_slow());
+            }
+            let query =
+                async { timeout_at(deadline, state.pool.query(expr, at_ms..=at_ms, 1)).await };
+            runtime
+                .block_on(query)
+                .map_err(|_| too_slow())?
+                .map_err(describe)
+        })
     }
 
     /// Finds out whether any metric of an alerting rule has a series. An empty result may also mean a misspelled name.
@@ -387,45 +490,63 @@ impl RunnerState {
             .insert(id, has_data.then_some(at_ms));
     }
 
-    /// Evaluates a recording rule, and stores its samples before the next rule runs. `previous` holds the series of its
-    /// last result; those that have left it get a staleness marker.
-    async fn record(
-        &self,
-        group: &RuleGroup,
-        rule: &QueryRule,
-        previous: &mut BTreeSet<String>,
-        at_ms: u64,
-    ) -> Result<(), String> {
+    /// Evaluates a recording rule, and stores its samples before the next rule runs. The series that have left its result
+    /// get a staleness marker.
+    async fn record(&self, group: &RuleGroup, rule: &QueryRule, at_ms: u64) -> Result<(), String> {
         let result = self
             .pool
             .query(&rule.definition.expr, at_ms..=at_ms, 1)
             .await
             .map_err(describe)?;
-        let samples = rule.record(group, result)?;
+        let mut samples = rule.record(group, result)?;
+        let fields = samples.keys().cloned().collect();
 
+        let key = RecordingRuleKey::new(group, rule);
+        if let Some(previous) = self.recorded.lock().get(&key) {
+            for field in previous.fields.difference(&fields) {
+                samples.insert(field.clone(), STALE.into());
+            }
+        }
+
+        let interval_ms = group.interval_ms;
+        self.store_samples(&group.name, at_ms, interval_ms, &samples)
+            .await
+            .map_err(describe)?;
+        self.recorded.lock().insert(
+            key,
+            RecordedResult {
+                at_ms,
+                interval_ms,
+                fields,
+            },
+        );
+        Ok(())
+    }
+
+    /// Stores samples of a group, by the names of their fields.
+    async fn store_samples(
+        &self,
+        group: &str,
+        at_ms: u64,
+        interval_ms: u64,
+        samples: &BTreeMap<String, Value>,
+    ) -> Result<(), ClientError> {
         let header = RecordHeader {
             ts: Some(at_ms.cast_signed()),
-            interval_ms: Some(group.interval_ms),
+            interval_ms: Some(interval_ms),
             ..RecordHeader::default()
         };
         let mut writer = RecordWriter::new(header);
-        let stale = STALE.into();
-        let ended = previous
-            .iter()
-            .filter(|field| !samples.contains_key(*field))
-            .map(|field| (field, &stale));
-        for (field, value) in samples.iter().chain(ended) {
+        for (field, value) in samples {
             writer.push(field, value);
         }
 
-        let topic = series::rules_topic(&group.name);
+        let topic = series::rules_topic(group);
         for payload in writer.finish().1 {
             self.pool
                 .produce(&topic, topic.as_bytes(), &payload)
-                .await
-                .map_err(describe)?;
+                .await?;
         }
-        *previous = samples.into_keys().collect();
         Ok(())
     }
 

@@ -11,7 +11,7 @@ use aklight_client::{Client, ClientConfig, ClientError};
 use aklight_notify::sender::{DeliveryEvent, NotificationSender};
 use aklight_notify::{NOTIFICATIONS_MAX, Notifier, RetryPolicy};
 use aklight_protocol::api::{AppliedSettings, SettingKind, SettingView};
-use aklight_protocol::monitoring::{MonitoringTopic, RuleWarning};
+use aklight_protocol::monitoring::{ChannelError, MonitoringTopic, RuleWarning};
 use aklight_protocol::rule_groups::rule_name;
 use aklight_protocol::wire::ErrorCode;
 use aklight_rules::{RuleSet, stored};
@@ -153,7 +153,14 @@ impl EffectiveSettings {
             }
             let ConsumerContext { args, clock, .. } = &self.context;
             match ChannelClient::stored(args, view, &self.policy, clock) {
-                Ok(client) => channels.push(self.start(client, view.revision)),
+                Ok(client) => {
+                    let mut running = self.start(client, view.revision);
+                    view.value["url"]
+                        .as_str()
+                        .unwrap_or_default()
+                        .clone_into(&mut running.handle.url);
+                    channels.push(running);
+                }
                 Err(error) => {
                     errors.insert((SettingKind::Channels.noun(), view.name.clone()), error);
                 }
@@ -183,6 +190,7 @@ impl EffectiveSettings {
         let handle = NotifierHandle {
             route,
             is_forwarding: notifier.is_forwarding(),
+            url: String::new(),
             destinations: notifier.destinations(),
             requests,
         };
@@ -205,6 +213,21 @@ impl EffectiveSettings {
 
     pub(super) fn stop_channels(&mut self) {
         self.channels.clear();
+    }
+
+    /// Returns the stored channels that cannot be used.
+    pub(super) fn unusable_channels(&self) -> Vec<ChannelError> {
+        let of_channels = self
+            .errors
+            .iter()
+            .filter(|((noun, _), _)| *noun == SettingKind::Channels.noun());
+        of_channels
+            .map(|((_, name), error)| ChannelError {
+                channel: name.clone(),
+                reason: error.clone(),
+                undelivered: 0,
+            })
+            .collect()
     }
 
     /// Returns an error for each stored setting that has no effect.
@@ -455,6 +478,8 @@ impl MainLoop {
         let now_ms = self.now_ms();
         self.engine.replace_rules(rules, now_ms);
         self.engine.replace_notifiers(notifiers);
+        self.engine
+            .set_unusable_channels(self.settings.unusable_channels());
         self.resubscribe().await;
     }
 }

@@ -35,6 +35,7 @@ use aklight_notify::sender::{DeliveryEvent, NotificationSender, SendRequest};
 use aklight_notify::{Destination, NOTIFICATIONS_MAX, Notifier, RetryPolicy};
 use aklight_protocol::api::{SettingKind, SettingView};
 use aklight_protocol::monitoring::MonitoringTopic;
+use aklight_protocol::monitoring::topics::HISTORY_PREFIX;
 use aklight_protocol::wire::command::check_client_id;
 use aklight_rules::alert::{Alert, AlertHandlingState};
 use aklight_rules::{ChangeKind, Severity};
@@ -354,8 +355,10 @@ impl Watchdog {
         tokio::spawn(async move {
             let pool = ConnectionPool::new(config);
             let key = topic.as_str().as_bytes();
-            if let Err(error) = pool.produce(topic.as_str(), key, payload.as_bytes()).await {
-                error!(%error, "the outage cannot be added to the history of alerts");
+            for topic in [topic.to_string(), format!("{HISTORY_PREFIX}{topic}")] {
+                if let Err(error) = pool.produce(&topic, key, payload.as_bytes()).await {
+                    error!(%error, "the outage cannot be added to the history of alerts");
+                }
             }
         });
     }

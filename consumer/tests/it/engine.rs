@@ -488,7 +488,7 @@ fn clock_jumps_do_not_affect_durations() {
             harness.sample_at(CPU, now_ms, 90.0);
             harness.sample_at("metrics/docker/web/restarts", now_ms, 5.0);
             harness.tick(now_ms);
-            for record in harness.take_events("alerts/") {
+            for record in harness.take_events("history/alerts/") {
                 let text = |name: &str| record[name].as_str().expect("text").to_owned();
                 observed.push((second, format!("{} {}", text("rule"), text("state"))));
             }

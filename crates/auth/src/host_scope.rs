@@ -41,6 +41,7 @@ impl HostScope {
             format!("metrics/docker/{name}/#"),
             format!("info/docker/{name}/+"),
             format!("events/docker/{name}/+"),
+            format!("history/events/docker/{name}/+"),
         ];
         patterns.into_iter().flat_map(|text| Pattern::new(&text))
     }

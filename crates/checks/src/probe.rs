@@ -21,7 +21,8 @@ pub const CHECK_LABEL: &str = "aklight.check";
 pub const INTERVAL_DEFAULT: Duration = Duration::from_secs(30);
 
 /// The newest record of a check must outlive the interval, and the stream `series` keeps records for some hours.
-const INTERVAL_RANGE: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(3600);
+pub(crate) const INTERVAL_RANGE: RangeInclusive<Duration> =
+    Duration::from_secs(1)..=Duration::from_secs(3600);
 
 /// The default time for a probe. It is that of a scrape in Prometheus.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);

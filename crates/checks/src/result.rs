@@ -195,7 +195,9 @@ impl ReceivedResult {
             host: labels.get("host").to_owned(),
             is_container,
         };
-        if source.job() != header.job || source.instance() != header.instance {
+        // With one of these characters, one key could report in the names of many hosts.
+        let is_host_name = !source.host.contains(['@', ':']);
+        if !is_host_name || source.job() != header.job || source.instance() != header.instance {
             return None;
         }
 
@@ -225,7 +227,9 @@ impl ReceivedResult {
             source,
             result,
             ms,
-            interval_ms: header.interval_ms?,
+            interval_ms: header
+                .interval_ms?
+                .min(milliseconds(*crate::probe::INTERVAL_RANGE.end())),
         })
     }
 }

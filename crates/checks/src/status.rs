@@ -67,7 +67,15 @@ impl CheckRecords {
         } else if setting.r#type == CheckType::Heartbeat {
             self.update_heartbeat(&mut status, &setting, now_ms)
         } else {
-            self.update_probe(&mut status, &setting, view.revision / 1000, now_ms)
+            // A time in the future is from a clock that has since been corrected.
+            let changed_ms =
+                Some(view.revision / 1000).filter(|ms| *ms <= now_ms + RESULT_DELAY_MS_MAX);
+            self.update_probe(
+                &mut status,
+                &setting,
+                changed_ms.unwrap_or_default(),
+                now_ms,
+            )
         };
         if let Err(reason) = outcome {
             status.reason = Some(reason);

@@ -181,6 +181,9 @@ fn handling_status(alert: &AlertRecord, consumers: &[ConsumerInfo], now_ms: u64)
     if let Some(rule) = &alert.inhibited_by {
         notes.push(format!("inhibited by {rule}"));
     }
+    if alert.recovering {
+        notes.push("recovering".to_owned());
+    }
     if alert.no_data {
         notes.push("no data".to_owned());
     }

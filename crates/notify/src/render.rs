@@ -357,12 +357,12 @@ pub(crate) mod tests {
             value_kind: ValueKind::Equality,
             limit: "unhealthy".to_owned(),
             measure: "is unhealthy".to_owned(),
-            context: "memory ▁▇ 98.0 %".to_owned(),
+            context: "memory 98.0 %".to_owned(),
             ..fired()
         };
         assert_eq!(
             describe(&unhealthy),
-            "web is unhealthy, for 5s; memory ▁▇ 98.0 %"
+            "web is unhealthy, for 5s; memory 98.0 %"
         );
 
         let removed = Alert {

@@ -225,6 +225,7 @@ impl Alert {
             muted_until: handling.muted_until_ms,
             inhibited_by: handling.inhibited_by.clone(),
             no_data: handling.has_no_data,
+            recovering: handling.is_recovering,
         };
         record.to_json()
     }
@@ -375,6 +376,8 @@ pub struct AlertHandlingState {
     pub inhibited_by: Option<String>,
     /// Whether its samples have stopped.
     pub has_no_data: bool,
+    /// Whether the condition that ends it holds, but not yet for long enough.
+    pub is_recovering: bool,
 }
 
 /// Describes what happened, as in `web on nas: memory use is 93.1 %, limit > 80, for 5s`, followed by what is known

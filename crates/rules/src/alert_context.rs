@@ -19,7 +19,6 @@ use aklight_protocol::monitoring::{
 use crate::alert::Alert;
 use crate::fields::FAILED;
 use crate::sample::Sample;
-use crate::sparkline::sparkline;
 use crate::{ChangeKind, Container, TopicSubject};
 
 /// The maximum number of containers about which details are kept. Each takes a kilobyte of memory.
@@ -33,9 +32,9 @@ const SAMPLES_MAX: usize = 60;
 const OUTPUT_LINES_MAX: usize = 3;
 const OUTPUT_CHARS_MAX: usize = 240;
 
-/// The percentage that a container's CPU or memory use must reach before an alert shows a sparkline. Lower values do
-/// not help to explain the alert.
-const SPARKLINE_MIN_PERCENT: f64 = 10.0;
+/// The percentage that a container's CPU or memory use must reach before an alert mentions it. Lower values do not
+/// help to explain the alert.
+const USAGE_PERCENT_MIN: f64 = 10.0;
 
 /// The maximum age of an event that is added to an alert. Older events have nothing to do with the alert.
 const EVENT_AGE_MS_MAX: u64 = 600_000;
@@ -204,7 +203,7 @@ impl AlertContext {
     }
 
     /// Adds to an alert the details about its container: how it ended, and its CPU and memory use in the last minute
-    /// (`3 restarts; cpu ▁▂ 12.0 %, memory ▅█ 98.0 %`).
+    /// (`3 restarts; cpu 12.0 %, memory 98.0 %`).
     pub fn enrich(&self, alert: &mut Alert, now_ms: u64) {
         let Ok(topic) = Topic::new(&alert.topic) else {
             return;
@@ -317,25 +316,22 @@ impl AlertContext {
     }
 }
 
-/// Draws percentages of the container's limit or of one CPU, followed by the last value or by the peak. Returns `None`
-/// if they stay near zero, because that does not help to explain an alert.
+/// Formats the last or the highest of some percentages of the container's limit or of one CPU. Returns `None` if they
+/// stay near zero, because that does not help to explain an alert.
 fn format_usage(name: &str, series: &[f64], shown: UsageValue) -> Option<String> {
     let peak = series
         .iter()
         .copied()
         .reduce(f64::max)
-        .filter(|peak| *peak >= SPARKLINE_MIN_PERCENT)?;
+        .filter(|peak| *peak >= USAGE_PERCENT_MIN)?;
     let (value, suffix) = match shown {
         UsageValue::Peak => (peak, " (peak)"),
         UsageValue::Latest => (*series.last()?, ""),
     };
-    Some(format!(
-        "{name} {} {value:.1} %{suffix}",
-        sparkline(series, 100.0)
-    ))
+    Some(format!("{name} {value:.1} %{suffix}"))
 }
 
-/// The number that follows the sparkline of a usage.
+/// Which measurement of the last minute an alert mentions.
 #[derive(Clone, Copy)]
 enum UsageValue {
     Latest,
@@ -388,7 +384,7 @@ mod tests {
         let pair = |measure: &str, context: &str| (measure.to_owned(), context.to_owned());
         assert_eq!(enriched(&context, FAILED, 0), pair(FAILED, ""));
         context.record_sample(web(), "cpu", &sample(r#"{"value":50}"#));
-        assert_eq!(enriched(&context, FAILED, 0), pair(FAILED, "cpu ▅ 50.0 %"));
+        assert_eq!(enriched(&context, FAILED, 0), pair(FAILED, "cpu 50.0 %"));
 
         let die = r#"{"ts":2,"value":1,"event":"die","exit_code":7,"restarts":3,
             "last_cpu":[0,100],"last_memory":[50.5,98],"last_output":"a\nb\nloading\nno such file"}"#;
@@ -396,7 +392,7 @@ mod tests {
         let start = r#"{"ts":3,"value":1,"event":"start","restarts":3}"#;
         context.record_event(web(), &sample(start), 9);
 
-        let details = "3 restarts; last log lines: b / loading / no such file; cpu ▁█ 100.0 %, memory ▅█ 98.0 % (peak)";
+        let details = "3 restarts; last log lines: b / loading / no such file; cpu 100.0 %, memory 98.0 % (peak)";
         let exit = "stopped with exit code 7";
         assert_eq!(enriched(&context, FAILED, 9), pair(exit, details));
         assert_eq!(
@@ -405,7 +401,7 @@ mod tests {
         );
         assert_eq!(
             enriched(&context, FAILED, 700_000),
-            pair(FAILED, "cpu ▅ 50.0 %"),
+            pair(FAILED, "cpu 50.0 %"),
             "too long ago"
         );
         context.remove(|container| *container == web());

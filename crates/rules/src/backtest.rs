@@ -22,6 +22,7 @@ use crate::query::{QueryRule, RULE_BYTES_MAX, RuleGroup};
 use crate::sample::{Sample, SampleError};
 use crate::series::SeriesExpander;
 use crate::silence::Silence;
+use crate::template::no_queries;
 use crate::{AlertTransition, RuleEvaluator, RuleSet, Severity, TopicSubject};
 
 /// Between two records, the simulated clock advances in steps of this many milliseconds. The steps are larger if the
@@ -173,7 +174,13 @@ impl Backtest {
         for at_ms in times {
             self.now_ms = at_ms;
             let result = by_time.remove(&at_ms).unwrap_or_default();
-            let evaluation = rule.evaluate(group, at_ms, &result, &budget.child(RULE_BYTES_MAX))?;
+            let evaluation = rule.evaluate(
+                group,
+                at_ms,
+                &result,
+                &budget.child(RULE_BYTES_MAX),
+                &no_queries(),
+            )?;
             let mut transitions = self.evaluator.apply_evaluation(&evaluation, at_ms)?;
             transitions.extend(self.evaluator.tick(at_ms, 0));
 

@@ -46,7 +46,13 @@ pub const CONTAINERS_MAX: usize = TOPICS_MAX / 9;
 
 /// The prefixes of the topics that consumers and users write to. Rules do not evaluate these topics, because an alert
 /// about an alert would cause an endless chain of alerts.
-const INTERNAL_PREFIXES: [&str; 3] = [ALERTS_PREFIX, DELIVERIES_PREFIX, ACTIONS_PREFIX];
+const INTERNAL_PREFIXES: [&str; 5] = [
+    ALERTS_PREFIX,
+    DELIVERIES_PREFIX,
+    ACTIONS_PREFIX,
+    "history/alerts/",
+    "history/events/docker/",
+];
 
 // The reasons why an alert ends, as notifications show them.
 const RENAMED: &str = "the container was renamed";

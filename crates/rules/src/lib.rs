@@ -45,7 +45,6 @@ pub mod sample;
 pub mod selector;
 pub mod series;
 pub mod silence;
-mod sparkline;
 pub mod state_machine;
 pub mod stored;
 pub mod subject;
@@ -165,6 +164,14 @@ impl Rule {
         match &self.condition {
             Condition::Value(condition) => Some(&condition.field),
             Condition::Absent { .. } | Condition::Query(_) => None,
+        }
+    }
+
+    /// Returns how long the condition that ends an alert must hold, in milliseconds.
+    pub const fn clear_for_ms(&self) -> u64 {
+        match &self.condition {
+            Condition::Value(condition) | Condition::Query(condition) => condition.clear_for_ms,
+            Condition::Absent { .. } => 0,
         }
     }
 

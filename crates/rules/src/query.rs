@@ -19,7 +19,7 @@ use aklight_protocol::rule_groups::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::template::{Template, TemplateExpander};
+use crate::template::{QueryFunction, Template, TemplateExpander, number_of};
 use crate::{Comparison, Condition, Predicate, Rule, RuleSet, Severity, Threshold, ValueCondition};
 
 /// The maximum number of alerts of one rule, whatever the `limit` of its group. Each is in the state file.
@@ -184,6 +184,7 @@ impl QueryRule {
         at_ms: u64,
         result: &[QuerySample],
         budget: &Budget,
+        query: &QueryFunction,
     ) -> Result<RuleEvaluation, String> {
         let limit = if group.limit > 0 {
             group.limit.min(ALERTS_MAX)
@@ -194,13 +195,10 @@ impl QueryRule {
 
         let rule_id = self.definition.alert_id.clone().unwrap_or_default();
         let mut active = BTreeMap::new();
-        let label_templates = LazyCell::new(|| expanders(&self.labels, budget));
-        let annotation_templates = LazyCell::new(|| expanders(&self.annotations, budget));
+        let label_templates = LazyCell::new(|| expanders(&self.labels, budget, query));
+        let annotation_templates = LazyCell::new(|| expanders(&self.annotations, budget, query));
         for sample in result {
-            let value = match &sample.value {
-                Value::Float(value) => *value,
-                Value::Histogram(histogram) => histogram.count,
-            };
+            let value = number_of(sample);
             let expand = |mut labels: Labels, templates: &[(&str, TemplateExpander<'_>)]| {
                 for (name, template) in templates {
                     labels = labels.with(name, &template.expand(&sample.labels, value)?);
@@ -307,10 +305,11 @@ impl QueryRule {
 fn expanders<'a>(
     templates: &'a [(String, Template)],
     budget: &Budget,
+    query: &QueryFunction,
 ) -> Vec<(&'a str, TemplateExpander<'a>)> {
     templates
         .iter()
-        .map(|(name, template)| (name.as_str(), template.expander(budget)))
+        .map(|(name, template)| (name.as_str(), template.expander(budget, query)))
         .collect()
 }
 

@@ -45,6 +45,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::condition::{CounterIncrease, FieldValue, ValueCondition, WindowFunction, WindowMean};
+use crate::container::CHECKS;
 use crate::query::{AlertDetails, RuleEvaluation};
 use crate::sample::Sample;
 use crate::{Condition, Rule};
@@ -57,6 +58,10 @@ const REORDER_MS_MAX: u64 = 5_000;
 /// If a rule fires again within this many milliseconds after its alert ended, the new alert is treated as a recurrence
 /// of the same problem.
 const RECURRENCE_WINDOW_MS: u64 = 12 * 3_600_000;
+
+/// The longest time for which the alert of a check waits for a recurrence, in milliseconds. Users want to know of each
+/// outage of a site, and while the alert fires, a new one notifies nobody.
+const CHECK_RECURRENCE_CLEAR_MS_MAX: u64 = 600_000;
 
 /// If the topic of a firing alert receives no sample for this long, the alert has no data.
 const STALENESS_MS: u64 = 120_000;
@@ -495,6 +500,7 @@ pub fn on_sample(
                 event_ms,
                 value_condition,
                 gap_ms,
+                recurrence_clear_ms_max: recurrence_clear_ms_max(rule),
             };
             (step.apply_value(&mut after, field_value), started_ms)
         }
@@ -630,6 +636,7 @@ fn evaluate_last_value(
         event_ms: now_ms,
         value_condition,
         gap_ms: 0,
+        recurrence_clear_ms_max: recurrence_clear_ms_max(rule),
     };
 
     let mut after = before.clone();
@@ -663,6 +670,15 @@ struct EvalStep<'a> {
     event_ms: u64,
     value_condition: &'a ValueCondition,
     gap_ms: u64,
+    recurrence_clear_ms_max: u64,
+}
+
+fn recurrence_clear_ms_max(rule: &Rule) -> u64 {
+    if rule.pattern.as_str().starts_with(CHECKS) {
+        CHECK_RECURRENCE_CLEAR_MS_MAX
+    } else {
+        u64::MAX
+    }
 }
 
 impl EvalStep<'_> {
@@ -738,7 +754,7 @@ impl EvalStep<'_> {
 
         match kind {
             Some(ChangeKind::Fired) if state.ended_ms > 0 => {
-                state.recurrence_clear_ms = 2 * healthy_ms
+                state.recurrence_clear_ms = (2 * healthy_ms).min(self.recurrence_clear_ms_max)
             }
             Some(ChangeKind::Resolved) if clear_for_ms > 0 => {
                 state.ended_ms = state.clear_since_ms;

@@ -1,8 +1,8 @@
 //! The templates in the labels and annotations of PromQL rules.
 //!
-//! The language is Go's `text/template`, with the variables and the functions for text and numbers that
+//! The language is Go's `text/template`, with the variables and the functions for text, numbers and queries that
 //! <https://prometheus.io/docs/prometheus/latest/configuration/template_reference/> describes. A template that needs
-//! another function, such as `query`, is refused when it is loaded.
+//! another function, such as `graphLink`, is refused when it is loaded.
 //!
 //! The library has no limits on time or memory. So the syntax tree is rewritten to pass every argument and every result
 //! through a function that charges a [`Budget`].
@@ -11,8 +11,10 @@ use std::collections::HashMap;
 use std::fmt;
 use std::sync::{Arc, LazyLock};
 
+use aklight_client::QuerySample;
 use aklight_common::budget::{Budget, BudgetError, check_depth};
 use aklight_common::labels::Labels;
+use aklight_common::sample::Value as SampleValue;
 use aklight_common::text::shorten;
 use aklight_promql::BoundedRegex;
 use gotmpl::parse::{ActionNode, BranchNode, CommandNode, Expr, ListNode, Node, PipeNode, Pos};
@@ -45,8 +47,23 @@ const VALUE_BYTES: usize = 64;
 const CHARGE: &str = "charge value";
 const CHARGE_FORMAT: &str = "charge format";
 
-/// The functions that take a regular expression.
-const REGEX_FUNCTIONS: [&str; 2] = ["match", "reReplaceAll"];
+/// The functions whose work the series of one evaluation share: compiled regular expressions, and results of queries.
+const CACHING_FUNCTIONS: [&str; 3] = ["match", "query", "reReplaceAll"];
+
+/// The maximum size of the result of a query, in bytes. It leaves an expansion enough for a few uses of the result.
+const QUERY_RESULT_BYTES_MAX: usize = EXPANSION_BYTES_MAX / 8;
+
+/// The number of results that the series of one evaluation share.
+const CACHED_RESULTS_MAX: usize = 16;
+
+/// Evaluates a PromQL expression for the time of the rule's evaluation. Its error becomes the text of the template.
+pub type QueryFunction = Arc<dyn Fn(&str) -> Result<Vec<QuerySample>, String> + Send + Sync>;
+
+/// Returns a [`QueryFunction`] that always fails, for evaluations without a broker.
+#[must_use]
+pub fn no_queries() -> QueryFunction {
+    Arc::new(|_| Err("queries of templates run only in a consumer".to_owned()))
+}
 
 /// The functions of the language itself.
 const BUILT_IN_FUNCTIONS: [&str; 17] = [
@@ -57,7 +74,27 @@ const BUILT_IN_FUNCTIONS: [&str; 17] = [
 type Function = fn(&[Value]) -> Option<Value>;
 
 /// Each function returns `None` for arguments that it does not accept.
-const FUNCTIONS: [(&str, Function); 10] = [
+const FUNCTIONS: [(&str, Function); 14] = [
+    ("first", |args| match args {
+        [Value::List(samples)] => samples.first().cloned(),
+        _ => None,
+    }),
+    ("label", |args| match args {
+        [Value::String(name), sample] => Some(text(label_of(sample, name)?)),
+        _ => None,
+    }),
+    ("sortByLabel", |args| match args {
+        [Value::String(name), Value::List(samples)] => {
+            let mut sorted = samples.to_vec();
+            sorted.sort_by(|left, right| label_of(left, name).cmp(&label_of(right, name)));
+            Some(Value::List(sorted.into()))
+        }
+        _ => None,
+    }),
+    ("value", |args| match args {
+        [Value::Map(sample)] => sample.get("Value").cloned(),
+        _ => None,
+    }),
     ("humanize", |args| format_number(args, humanize)),
     ("humanize1024", |args| {
         format_number(args, |number| {
@@ -161,18 +198,20 @@ impl Template {
 
     /// Prepares the expansions of one evaluation of a rule, which has this budget.
     #[must_use]
-    pub fn expander(&self, budget: &Budget) -> TemplateExpander<'_> {
+    pub fn expander(&self, budget: &Budget, query: &QueryFunction) -> TemplateExpander<'_> {
         let state = Arc::new(Mutex::new(ExpansionState {
             evaluation: budget.clone(),
             expansion: budget.clone(),
             regexes: HashMap::new(),
+            query: query.clone(),
+            results: HashMap::new(),
             largest_value_bytes: 0,
             largest_map_len: 0,
             format: FormatSize::default(),
         }));
         let compiled = self.compiled.as_deref().map(|compiled| {
             let mut compiled = compiled.clone();
-            for name in [CHARGE, CHARGE_FORMAT].into_iter().chain(REGEX_FUNCTIONS) {
+            for name in [CHARGE, CHARGE_FORMAT].into_iter().chain(CACHING_FUNCTIONS) {
                 let state = state.clone();
                 compiled = compiled.func(name, move |args| state.lock().call(name, args));
             }
@@ -199,6 +238,9 @@ struct ExpansionState {
     expansion: Budget,
     /// Compiling takes far longer than matching, so all series share the expressions.
     regexes: HashMap<String, BoundedRegex>,
+    query: QueryFunction,
+    /// The result of each query so far.
+    results: HashMap<String, Result<Value, String>>,
     /// The largest value, map and format of the expansion so far. They limit what a call of `printf` can return.
     largest_value_bytes: usize,
     largest_map_len: usize,
@@ -250,6 +292,9 @@ impl ExpansionState {
                 self.charge(value)
             }
             (CHARGE | CHARGE_FORMAT, [value]) => self.charge(value),
+            ("query", [Value::String(expr)]) => {
+                return self.query(expr).map_err(TemplateError::Exec);
+            }
             ("match", [Value::String(pattern), Value::String(input)]) => {
                 self.regex(pattern)?.is_match(input).map(Value::Bool)
             }
@@ -287,6 +332,22 @@ impl ExpansionState {
                 .fail(BudgetError::Memory(EXPANSION_BYTES_MAX)));
         }
         Ok(value.clone())
+    }
+
+    /// Returns a list of samples. A failure does not exhaust the budget, so that the alert is still sent.
+    fn query(&mut self, expr: &str) -> Result<Value, String> {
+        let result = match self.results.get(expr) {
+            Some(result) => result.clone(),
+            None => (self.query)(expr).and_then(|samples| sample_list(&samples)),
+        };
+        if self.results.len() < CACHED_RESULTS_MAX {
+            self.results.insert(expr.to_owned(), result.clone());
+        }
+
+        // `printf` pads each label of the result.
+        let samples = result?;
+        self.largest_map_len = self.largest_map_len.max(entry_count(&samples));
+        Ok(samples)
     }
 
     fn regex(&mut self, pattern: &str) -> Result<&BoundedRegex, TemplateError> {
@@ -333,10 +394,7 @@ impl TemplateExpander<'_> {
         drop(state);
 
         let data = map([
-            (
-                "Labels",
-                map(labels.iter().map(|(name, value)| (name, text(value)))),
-            ),
+            ("Labels", label_map(labels)),
             ("Value", Value::Float(value)),
             ("ExternalLabels", map([])),
             ("ExternalURL", text("")),
@@ -458,7 +516,7 @@ fn prepare_expr(expr: &mut Expr, depth: usize) -> Result<(), String> {
 }
 
 fn check_function(name: &str) -> Result<(), String> {
-    let names = [&FUNCTIONS.map(|(name, _)| name)[..], &REGEX_FUNCTIONS].concat();
+    let names = [&FUNCTIONS.map(|(name, _)| name)[..], &CACHING_FUNCTIONS].concat();
     if BUILT_IN_FUNCTIONS.contains(&name) || names.contains(&name) {
         return Ok(());
     }
@@ -493,8 +551,61 @@ fn text_bytes(value: &Value) -> usize {
             .iter()
             .map(|(key, value)| key.len() + text_bytes(value))
             .sum(),
+        Value::List(list) => list.iter().map(|item| VALUE_BYTES + text_bytes(item)).sum(),
         _ => value.as_str().map_or(0, str::len),
     }
+}
+
+/// Returns the number of entries of all maps in a value.
+fn entry_count(value: &Value) -> usize {
+    match value {
+        Value::Map(map) => map.len() + map.values().map(entry_count).sum::<usize>(),
+        Value::List(list) => list.iter().map(entry_count).sum(),
+        _ => 0,
+    }
+}
+
+fn label_map(labels: &Labels) -> Value {
+    map(labels.iter().map(|(name, value)| (name, text(value))))
+}
+
+fn sample_list(samples: &[QuerySample]) -> Result<Value, String> {
+    let sizes = samples
+        .iter()
+        .map(|sample| VALUE_BYTES + sample.labels.encoded().len());
+    if sizes.sum::<usize>() > QUERY_RESULT_BYTES_MAX {
+        return Err(format!(
+            "the result of the query has {} series, which is too large for a template: use topk",
+            samples.len()
+        ));
+    }
+
+    let to_value = |sample: &QuerySample| {
+        map([
+            ("Labels", label_map(&sample.labels)),
+            ("Value", Value::Float(number_of(sample))),
+        ])
+    };
+    Ok(Value::List(samples.iter().map(to_value).collect()))
+}
+
+/// Returns the value of a sample, or the count of a histogram.
+pub(crate) fn number_of(sample: &QuerySample) -> f64 {
+    match &sample.value {
+        SampleValue::Float(value) => *value,
+        SampleValue::Histogram(histogram) => histogram.count,
+    }
+}
+
+/// Returns the value of a label of an element of [`sample_list`], which is empty if it has no such label.
+fn label_of<'a>(sample: &'a Value, name: &str) -> Option<&'a str> {
+    let Value::Map(sample) = sample else {
+        return None;
+    };
+    let Value::Map(labels) = sample.get("Labels")? else {
+        return None;
+    };
+    Some(labels.get(name).and_then(Value::as_str).unwrap_or_default())
 }
 
 fn map<'a>(entries: impl IntoIterator<Item = (&'a str, Value)>) -> Value {
@@ -686,7 +797,7 @@ mod tests {
         ] {
             let template = Template::parse(source).expect(source);
             let expanded = template
-                .expander(&Budget::unlimited())
+                .expander(&Budget::unlimited(), &no_queries())
                 .expand(&labels, value);
             assert_eq!(expanded.as_deref(), Ok(expected));
         }
@@ -694,18 +805,56 @@ mod tests {
 
     #[test]
     fn an_unsupported_function_is_refused_in_any_branch() {
-        let error = Template::parse(r#"{{ if $labels.a }}{{ (query "up") | first }}{{ end }}"#);
+        let error = Template::parse(r#"{{ if $labels.a }}{{ (graphLink "up") | first }}{{ end }}"#);
         assert!(
             error
                 .expect_err("refused")
-                .starts_with("the function 'query' is not supported")
+                .starts_with("the function 'graphLink' is not supported")
         );
         assert!(Template::parse("{{ if }").is_err());
     }
 
+    #[test]
+    fn a_template_reads_the_result_of_a_query_and_survives_its_failure() {
+        let sample = |mount: &str, value| QuerySample {
+            labels: Labels::new([("mount", mount)]),
+            ms: 0,
+            value: SampleValue::Float(value),
+        };
+        let query: QueryFunction = Arc::new(move |expr| match expr {
+            "free" => Ok(vec![sample("/var", 7.0), sample("/", 2.5)]),
+            "many" => Ok(vec![sample("/", 1.0); 10_000]),
+            "none" => Ok(Vec::new()),
+            _ => Err("no broker".to_owned()),
+        });
+
+        for (source, expected) in [
+            (
+                r#"{{ with query "free" }}{{ . | first | value }}{{ end }}"#,
+                "7",
+            ),
+            (
+                r#"{{ with query "none" }}a{{ else }}nothing{{ end }}"#,
+                "nothing",
+            ),
+            (r#"{{ query "free" | first | label "mount" }}"#, "/var"),
+            (
+                r#"{{ range query "free" | sortByLabel "mount" }}{{ .Labels.mount }}={{ .Value }} {{ end }}"#,
+                "/=2.5 /var=7 ",
+            ),
+            (r#"{{ query "other" }}"#, "no broker>"),
+            (r#"{{ query "many" }}"#, "use topk>"),
+        ] {
+            let template = Template::parse(source).expect(source);
+            let expander = template.expander(&Budget::unlimited(), &query);
+            let expanded = expander.expand(&Labels::default(), 0.0).expect(source);
+            assert!(expanded.ends_with(expected), "{source}: {expanded}");
+        }
+    }
+
     fn expand(source: &str) -> Result<String, String> {
         let expanded = Template::parse(source)?
-            .expander(&Budget::unlimited())
+            .expander(&Budget::unlimited(), &no_queries())
             .expand(&Labels::default(), 0.0);
         expanded.map_err(|error| error.to_string())
     }

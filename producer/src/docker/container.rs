@@ -8,6 +8,7 @@ use std::rc::Rc;
 
 use aklight_common::metrics::Metric;
 use aklight_protocol::monitoring::ContainerDescription;
+use aklight_protocol::monitoring::topics::HISTORY_PREFIX;
 use tracing::debug;
 
 use super::cgroup::{CgroupHierarchies, ContainerFiles, NetworkInodes, ReadScope};
@@ -263,10 +264,10 @@ impl Container {
         details: &ContainerDetails,
         out: &mut PipeBuffer,
     ) {
-        out.push_retained(
-            &self.topics.events(),
-            &kind.to_sample(ts_ms, details, &self.recent),
-        );
+        let topic = self.topics.events();
+        let event = kind.to_sample(ts_ms, details, &self.recent);
+        out.push_retained(&topic, &event);
+        out.push_retained(&format!("{HISTORY_PREFIX}{topic}"), &event);
     }
 
     /// Reports the exit of the container: writes the event and a state sample for it.

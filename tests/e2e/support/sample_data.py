@@ -184,6 +184,12 @@ def custom_metrics(minutes):
     ]
 
 
+def with_history(records):
+    """Adds the copies of alerts and container events that consumers and producers write."""
+    copied = [record for record in records if record[0].startswith(("alerts/", "events/"))]
+    return records + [(f"history/{topic}", key, payload) for topic, key, payload in copied]
+
+
 def events():
     """Returns the events of the container `report`, which was OOM-killed."""
     now = now_ms()
@@ -202,7 +208,8 @@ def events():
             **last,
         ),
     ]
-    return [(f"events/docker/{key}", key, dict(value=1, unit="event", **payload)) for payload in payloads]
+    records = [(f"events/docker/{key}", key, dict(value=1, unit="event", **payload)) for payload in payloads]
+    return with_history(records)
 
 
 def alerts(producer=PRODUCER):
@@ -222,8 +229,8 @@ def alerts(producer=PRODUCER):
         payload |= dict(topic=f"metrics/docker/{producer}/{name}/state", **fields)
         return f"deliveries/alerts/{channel}", f"deliveries/alerts/{channel}", payload
 
-    return [
-        alert("oom", "report/state", "firing", 10, 1, "state", 1, " was OOM-killed; 3 restarts; memory ▂▃▅▇█ 91.9%"),
+    records = [
+        alert("oom", "report/state", "firing", 10, 1, "state", 1, " was OOM-killed; 3 restarts; memory 91.9%"),
         alert("memory", "worker/memory", "firing", 4, 91.4, "percent", 90, ": memory use is 91.4%, limit > 90, for 2m"),
         alert("unhealthy", "mailer/state", "firing", 90, 1, "state", 1, " is unhealthy, for 1m"),
         alert("cpu", "api/cpu", "pending", 1, 93.1, "percent", 90, ": CPU use is 93.1%, limit > 90"),
@@ -232,6 +239,7 @@ def alerts(producer=PRODUCER):
         delivery(5390, "webhook", "failed", "container-unhealthy", "mailer", reason="ntfy returned 502"),
         delivery(5380, "email", "sent", "container-unhealthy", "mailer"),
     ]
+    return with_history(records)
 
 
 def consumer_status():

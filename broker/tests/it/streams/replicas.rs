@@ -62,7 +62,7 @@ fn every_broker_has_the_replicas_of_exactly_the_existing_streams() {
             .map(|mut view| view["groups"].take())
             .unwrap_or_default();
         let groups = groups.as_array().map(Vec::as_slice).unwrap_or_default();
-        // These are the metadata, and the partitions of `default`, `audit`, `state`, `series` and `kept`.
+        // These are the metadata, and the partitions of `default`, `audit`, `state`, `history`, `series` and `kept`.
         let count = |voters: usize| {
             groups
                 .iter()
@@ -74,7 +74,7 @@ fn every_broker_has_the_replicas_of_exactly_the_existing_streams() {
                 .as_array()
                 .is_some_and(|voters| voters.contains(&json!(4)))
         });
-        (count(4), count(3), held.count()) == (4, 4, 7)
+        (count(4), count(3), held.count()) == (4, 5, 8)
     });
     wait_until_removed(&mut cluster, 4, &deleted);
 
@@ -110,7 +110,7 @@ fn a_single_broker_keeps_its_streams_when_its_metadata_is_moved_away() {
     request(broker.http, "DELETE /streams/deleted", Value::Null);
     assert_eq!(
         create(broker.http, "kept", 2, json!({"retention_ms": 0})),
-        [6, 7]
+        [7, 8]
     );
 
     broker.connect().acked("PRODUCE|kept/a|d|before");
@@ -143,11 +143,11 @@ fn a_single_broker_keeps_its_streams_when_its_metadata_is_moved_away() {
     assert_eq!(definitions(&broker), before);
     let mut client = broker.connect();
     client.acked("PRODUCE|kept/a|d|after");
-    let records = ["MESSAGE|kept/a|0|7|d|before", "MESSAGE|kept/a|1|7|d|after"];
-    assert_eq!(fetch(&mut client, "kept/a", 7, 0), records);
+    let records = ["MESSAGE|kept/a|0|8|d|before", "MESSAGE|kept/a|1|8|d|after"];
+    assert_eq!(fetch(&mut client, "kept/a", 8, 0), records);
     assert_eq!(
         create(broker.http, "new", 1, json!({})),
-        [8],
+        [9],
         "no id is reused"
     );
 }
@@ -177,7 +177,7 @@ fn a_quiescent_partition_accepts_records_without_an_election_and_replaces_a_dead
             cluster
                 .running()
                 .iter()
-                .all(|id| quiescent_partitions(cluster, *id) == PARTITIONS + 3)
+                .all(|id| quiescent_partitions(cluster, *id) == PARTITIONS + 4)
         });
     };
 
@@ -204,7 +204,7 @@ fn a_quiescent_partition_accepts_records_without_an_election_and_replaces_a_dead
     assert_eq!(client.request("REGISTER_PRODUCER|p"), "OK");
     records(1).for_each(|record| client.acked(&record));
     wait_until("the partitions are active", || {
-        quiescent_partitions(&cluster, 1) < PARTITIONS + 3
+        quiescent_partitions(&cluster, 1) < PARTITIONS + 4
     });
     wait_until_quiescent(&cluster);
     assert_eq!(terms(&cluster), before);

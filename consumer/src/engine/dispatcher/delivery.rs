@@ -10,7 +10,7 @@ use aklight_rules::alert::{Alert, describe};
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 
-use super::{DirtyState, Dispatcher, recipients_of};
+use super::{DirtyState, Dispatcher, Recipient, recipients_of};
 use crate::alerts::notification_log::{AlertKey, Delivery, NotifiedState};
 use crate::engine::NotifierHandle;
 use crate::engine::evaluator::AlertEvaluator;
@@ -427,6 +427,16 @@ impl Dispatcher {
             .filter(|id| !is_unchanged(id))
             .collect();
 
+        let is_same_receiver = |old: &&Recipient| {
+            let new = recipients.iter().find(|new| new.id == old.id);
+            new.is_some_and(|new| notifiers[new.channel].url == self.notifiers[old.channel].url)
+        };
+        for gone in self.recipients.iter().filter(|old| !is_same_receiver(old)) {
+            for logged in self.log.values_mut() {
+                logged.is_unrecorded |= logged.deliveries.remove(&gone.id).is_some();
+            }
+        }
+
         self.outgoing
             .retain(|_, outgoing| !changed.contains(&outgoing.recipient));
         self.last_errors
@@ -439,7 +449,7 @@ impl Dispatcher {
 
     /// Returns the channels whose last notification has not arrived, or that lack an alert because of a failure.
     pub(in crate::engine) fn channel_errors(&self) -> Vec<ChannelError> {
-        let mut errors: Vec<ChannelError> = Vec::new();
+        let mut errors = self.unusable_channels.clone();
         for recipient in &self.recipients {
             let undelivered = self.undelivered.get(&recipient.id);
             let last_error = self.last_errors.get(&recipient.id);
@@ -459,7 +469,8 @@ impl Dispatcher {
 
     /// Whether there are channels, and the last notification to each of their recipients has not arrived.
     pub(in crate::engine) fn is_undeliverable(&self) -> bool {
-        let fails = |recipient: &super::Recipient| self.last_errors.contains_key(&recipient.id);
-        !self.recipients.is_empty() && self.recipients.iter().all(fails)
+        let fails = |recipient: &Recipient| self.last_errors.contains_key(&recipient.id);
+        let has_channels = !self.recipients.is_empty() || !self.unusable_channels.is_empty();
+        has_channels && self.recipients.iter().all(fails)
     }
 }

@@ -16,7 +16,7 @@ use aklight_rules::{ChangeKind, Severity};
 
 use super::Dispatcher;
 use super::reconcile::NeededUpdate;
-use crate::alerts::notification_log::{AlertKey, PendingDelivery};
+use crate::alerts::notification_log::{AlertKey, NotifiedState, PendingDelivery};
 use crate::engine::evaluator::AlertEvaluator;
 
 /// A notification is created this long before it is due, at most. Its record is then usually stored before it is sent,
@@ -86,7 +86,8 @@ impl Dispatcher {
                 _ => new.push(update),
             }
         }
-        for updates in resumed.values() {
+        for (id, updates) in &resumed {
+            self.detach_others(recipient, *id, updates);
             self.resume_notification(recipient, updates, now_ms);
         }
 
@@ -124,19 +125,33 @@ impl Dispatcher {
         update: &NeededUpdate,
         now_ms: u64,
     ) -> Alert {
-        let logged = self
-            .log
-            .get_mut(&update.key)
-            .expect("updates are for logged alerts");
+        let logged = &self.log[&update.key];
         let age_ms = now_ms.saturating_sub(logged.described_ms);
         let is_old = age_ms > self.group_wait_ms + DESCRIPTION_AGE_MS_MAX || logged.alert.late;
         if logged.is_firing() && (is_old || update.kind == ChangeKind::Reminder) {
-            logged.alert = evaluator.describe_now(&logged.alert, now_ms);
-            logged.described_ms = now_ms;
+            self.refresh(evaluator, &update.key, now_ms);
         }
         Alert {
             kind: update.kind,
-            ..logged.alert.clone()
+            ..self.log[&update.key].alert.clone()
+        }
+    }
+
+    /// Takes the alerts that are now held back out of an interrupted notification, whose arrival then says nothing about
+    /// them.
+    fn detach_others(&mut self, recipient: usize, id: u64, updates: &[NeededUpdate]) {
+        for (key, logged) in &mut self.log {
+            if let Some(delivery) = logged.deliveries.get_mut(&self.recipients[recipient].id)
+                && delivery
+                    .pending
+                    .as_ref()
+                    .is_some_and(|pending| pending.id == id)
+                && updates.iter().all(|update| update.key != *key)
+            {
+                delivery.pending = None;
+                delivery.notified = NotifiedState::Unknown;
+                logged.is_unrecorded = true;
+            }
         }
     }
 

@@ -20,6 +20,9 @@ const CRITICAL_REPEAT_MS: u64 = 12 * 3_600_000;
 /// How often Alertmanager gets a firing alert, which expires there. Prometheus has the same interval.
 const FORWARD_REPEAT_MS: u64 = 60_000;
 
+/// The shortest time between two notifications that only find out whether a channel works again.
+const PROBE_WAIT_MS: u64 = 60_000;
+
 /// How long a change that late samples have caused waits for a timely one. The spool of a host is read in less.
 const LATE_WAIT_MS: u64 = 60_000;
 
@@ -66,16 +69,24 @@ impl Dispatcher {
         self.remove_finished(evaluator, now_ms);
         self.update_handling(evaluator, now_ms);
         let mut differences = self.compare(evaluator, now_ms);
-        if self.withdraw(&differences.outdated, now_ms) {
+        let has_withdrawn = self.withdraw(&differences.outdated, now_ms);
+        let was_lacking = std::mem::replace(
+            &mut self.undelivered,
+            std::mem::take(&mut differences.undelivered),
+        );
+        // Both decide what else a recipient needs.
+        if has_withdrawn || was_lacking.len() != self.undelivered.len() {
             differences = self.compare(evaluator, now_ms);
+            self.undelivered = differences.undelivered;
         }
 
-        self.undelivered = differences.undelivered;
+        self.forget_failures();
         self.next_due_ms = differences.next_due_ms;
         for (recipient, updates) in differences.needed.into_iter().enumerate() {
             self.create_notifications(evaluator, recipient, updates, now_ms);
         }
         self.print_reminders(evaluator, now_ms);
+        self.refresh_due(evaluator, now_ms);
         self.record_log();
     }
 
@@ -105,8 +116,10 @@ impl Dispatcher {
 
     /// Finds the silence and the inhibition of each alert, and records a firing one again if they have changed.
     fn update_handling(&mut self, evaluator: &AlertEvaluator, now_ms: u64) {
-        let firing = self.log.values().filter(|logged| logged.is_firing());
-        let inhibitor = Inhibitor::new(&self.inhibit_rules, firing.map(|logged| &logged.alert));
+        let causes = (self.log.values())
+            .filter(|logged| logged.is_firing() && !evaluator.has_recovered(&logged.alert))
+            .map(|logged| &logged.alert);
+        let inhibitor = Inhibitor::new(&self.inhibit_rules, causes);
         let silences = self.silences.active(now_ms);
 
         let mut changed = Vec::new();
@@ -118,10 +131,10 @@ impl Dispatcher {
                 inhibitor.inhibited_by(&alert.labels)
             };
             let handling = AlertHandlingState {
-                acknowledged_by: logged.handling.acknowledged_by.clone(),
                 muted_until_ms: silences.until_ms(alert),
                 inhibited_by: inhibited_by.map(str::to_owned),
                 has_no_data: evaluator.has_no_data(alert),
+                ..logged.handling.clone()
             };
 
             // Readers of the record see for themselves that the end of a silence has passed.
@@ -164,7 +177,10 @@ impl Dispatcher {
                     .map(|delivery| delivery.notified)
                     .unwrap_or_default();
                 let mut update = None;
-                if !is_held && (selected[index] || !logged.is_firing()) {
+                // In Alertmanager, an alert that is not repeated would resolve.
+                let is_forwarded = self.notifiers[recipient.channel].is_forwarding
+                    && notified != NotifiedState::Ok;
+                if (!is_held || is_forwarded) && (selected[index] || !logged.is_firing()) {
                     let repeat_ms = self.repeat_ms(evaluator, logged, rule, recipient);
                     update = self.needed_update(logged, notified, recipient, repeat_ms);
                 }
@@ -191,12 +207,37 @@ impl Dispatcher {
         let is_acknowledged = logged.handling.acknowledged_by.is_some()
             && !self.notifiers[recipient.channel].is_forwarding;
         match notified {
+            NotifiedState::Firing(ms) if self.needs_probe(recipient, &logged.alert) => {
+                Some((ChangeKind::Reminder, ms.saturating_add(PROBE_WAIT_MS)))
+            }
             NotifiedState::Firing(ms) if !is_acknowledged => {
                 Some((ChangeKind::Reminder, ms.saturating_add(repeat_ms?)))
             }
             NotifiedState::Firing(_) => None,
             _ if is_acknowledged && !is_about_channel(&logged.alert) => None,
             NotifiedState::Ok | NotifiedState::Unknown => Some((ChangeKind::Fired, change_due_ms)),
+        }
+    }
+
+    /// Whether a recipient fails, and only the alert about that is left with which it can be tried.
+    fn needs_probe(&self, recipient: &Recipient, alert: &Alert) -> bool {
+        let name = &self.notifiers[recipient.channel].route.name;
+        is_about_channel(alert)
+            && alert.topic.rsplit('/').next() == Some(name)
+            && self.last_errors.contains_key(&recipient.id)
+            && !self.undelivered.contains_key(&recipient.id)
+    }
+
+    /// Forgets the failures of the recipients that work and lack nothing, so that a restart does not report them again.
+    fn forget_failures(&mut self) {
+        for logged in self.log.values_mut() {
+            for (id, delivery) in &mut logged.deliveries {
+                let is_working =
+                    !self.last_errors.contains_key(id) && !self.undelivered.contains_key(id);
+                if is_working && delivery.pending.is_none() && delivery.failure.take().is_some() {
+                    logged.is_unrecorded = true;
+                }
+            }
         }
     }
 

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use aklight_common::Topic;
+use aklight_protocol::monitoring::topics::HISTORY_PREFIX;
 use aklight_protocol::monitoring::{DeliveryRecord, DeliveryStatus, MonitoringTopic, Payload as _};
 use aklight_rules::alert::{Alert, AlertHandlingState};
 use tracing::warn;
@@ -12,6 +13,16 @@ use super::{DirtyState, Dispatcher};
 use crate::alerts::notification_log::{AlertKey, LogRecord, LoggedAlert};
 use crate::engine::evaluator::AlertEvaluator;
 use crate::engine::failover::{PredecessorState, RestoredAlert};
+
+/// The time between two updates of the descriptions of firing alerts, in milliseconds. With the usual interval of a
+/// PromQL rule, a new value shows within a minute.
+const REFRESH_INTERVAL_MS: u64 = 30_000;
+
+/// A younger description is left for the next update.
+const REFRESH_AGE_MS_MIN: u64 = 10_000;
+
+/// The number of alerts that one update describes. If more fire, they take turns.
+const REFRESHED_MAX: usize = 500;
 
 impl Dispatcher {
     /// Queues an alert event with the current state of an alert.
@@ -30,6 +41,64 @@ impl Dispatcher {
             Err(error) => {
                 warn!(rule = alert.rule, topic = alert.topic, %error, "this alert cannot be recorded")
             }
+        }
+    }
+
+    /// Queues the record of the history that says that an alert has fired or is resolved.
+    pub(super) fn record_history(&mut self, alert: &Alert) {
+        if let Ok(topic) = alert.record_topic() {
+            let payload =
+                alert.record_payload(&self.consumer, &AlertHandlingState::default(), None);
+            self.events
+                .push(format!("{HISTORY_PREFIX}{topic}"), payload);
+        }
+    }
+
+    /// Brings the descriptions of firing alerts up to date, if that is due.
+    pub(super) fn refresh_due(&mut self, evaluator: &AlertEvaluator, now_ms: u64) {
+        if now_ms >= self.next_refresh_ms {
+            self.next_refresh_ms = now_ms + REFRESH_INTERVAL_MS;
+
+            let age_ms = |logged: &LoggedAlert| now_ms.saturating_sub(logged.described_ms);
+            let mut old: Vec<_> = (self.log.iter())
+                .filter(|(_, logged)| logged.is_firing() && age_ms(logged) >= REFRESH_AGE_MS_MIN)
+                .collect();
+            old.sort_by_key(|(_, logged)| logged.described_ms);
+            old.truncate(REFRESHED_MAX.min(self.events.spare_capacity()));
+
+            let keys: Vec<_> = old.into_iter().map(|(key, _)| key.clone()).collect();
+            for key in &keys {
+                self.refresh(evaluator, key, now_ms);
+            }
+        }
+
+        if self.firing().next().is_some() {
+            self.next_due_ms = self.next_due_ms.min(self.next_refresh_ms);
+        }
+    }
+
+    /// Describes a firing alert as it is now, and records it again if more than its duration has changed.
+    pub(super) fn refresh(&mut self, evaluator: &AlertEvaluator, key: &AlertKey, now_ms: u64) {
+        let Some(logged) = self.log.get_mut(key) else {
+            return;
+        };
+        let current = evaluator.describe_now(&logged.alert, now_ms);
+        let previous = std::mem::replace(&mut logged.alert, current.clone());
+        let is_recovering = evaluator.is_recovering(&current);
+        let has_changed = is_recovering != logged.handling.is_recovering
+            || current
+                != Alert {
+                    at_ms: current.at_ms,
+                    kind: current.kind,
+                    ..previous
+                };
+        logged.described_ms = now_ms;
+        logged.handling.is_recovering = is_recovering;
+
+        if has_changed {
+            let handling = logged.handling.clone();
+            self.record_alert(evaluator, &current, &handling);
+            self.mark_dirty(DirtyState::Dirty);
         }
     }
 

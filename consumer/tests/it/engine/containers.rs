@@ -179,7 +179,7 @@ fn an_oom_kill_fires_with_restarts_and_recent_usage() {
     let state = r#"{"ts":1795229527000,"value":0,"unit":"state","state":"exited","health":"none","exit_code":137,"oom_killed":1,"failed":1}"#;
     harness.payload("metrics/docker/p/web/state", state);
     harness.engine.commit(NOW_MS);
-    let expect = "web on p was OOM-killed; 2 restarts; cpu ▁▅█ 99.0 %, memory ▂▅█ 99.6 % (peak)";
+    let expect = "web on p was OOM-killed; 2 restarts; cpu 99.0 %, memory 99.6 % (peak)";
     harness.assert_printed(expect);
     assert_eq!(harness.take_events("alerts/")[0]["text"], expect);
     assert_eq!(

@@ -44,7 +44,7 @@ fn a_successor_detects_absence_of_topics_seen_by_its_predecessor() {
     assert_eq!(harness.take_statuses("alerts/"), [""; 0]);
 
     harness.tick(NOW_MS + 31_000);
-    let recorded = harness.take_events("alerts/");
+    let recorded = harness.take_events("history/alerts/");
     let absent_topics: Vec<_> = recorded
         .iter()
         .map(|record| record["topic"].as_str())
@@ -257,10 +257,19 @@ fn a_returning_consumer_does_not_repeat_its_successors_notifications() {
 
     // `returned` is the first consumer after its restart. Its state file still holds records that are queued for the
     // broker. `returned` sends these records under their old sequence numbers, but updates them to the current status
-    // of each alert and e-mail.
+    // of each alert and e-mail. Only the history still says that the alerts have fired.
     assert_eq!(
         returned.take_statuses(""),
-        ["ok", "delivered", "ok", "ok", "withdrawn", "ok"]
+        [
+            "ok",
+            "firing",
+            "delivered",
+            "ok",
+            "ok",
+            "firing",
+            "withdrawn",
+            "ok"
+        ]
     );
 }
 

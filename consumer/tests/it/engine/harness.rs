@@ -86,6 +86,7 @@ impl EngineSetup {
         let notifiers = notifiers.map(|(channel, destinations)| NotifierHandle {
             route: ChannelRoute::new(channel.as_str(), channel),
             is_forwarding: false,
+            url: String::new(),
             destinations,
             requests: requests_tx.clone(),
         });
@@ -240,11 +241,17 @@ impl TestEngine {
 
     /// Replaces the channels by webhooks. What the old ones have not sent is lost, as when their tasks end.
     pub fn set_channels(&mut self, routes: &[ChannelRoute]) {
+        self.set_channels_at("", routes);
+    }
+
+    /// Like [`Self::set_channels`], for webhooks with this URL.
+    pub fn set_channels_at(&mut self, url: &str, routes: &[ChannelRoute]) {
         let (sender, requests) = mpsc::channel(256);
         self.requests = requests;
         let notifiers = routes.iter().map(|route| NotifierHandle {
             route: route.clone(),
             is_forwarding: route.name == "alertmanager",
+            url: url.to_owned(),
             destinations: vec![Destination::Webhook {
                 to: route.name.clone(),
             }],
@@ -395,6 +402,7 @@ impl TestEngine {
                     stored.deliveries.push(message);
                     continue;
                 }
+                Some("history") => continue,
                 Some("alerts") => &mut stored.alerts,
                 _ => &mut stored.notification_log,
             };

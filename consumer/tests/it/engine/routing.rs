@@ -1,5 +1,7 @@
 //! Tests of who gets an alert: selectors of channels, silences, inhibition, reminders and channels that fail.
 
+use aklight_protocol::api::{CheckState, CheckStatus};
+use aklight_protocol::monitoring::ChannelError;
 use aklight_rules::routing::ChannelRoute;
 use serde_json::json;
 
@@ -221,5 +223,157 @@ fn an_alertmanager_gets_a_firing_alert_every_minute_and_nobody_one_without_sever
         harness.take_events(""),
         [Value::Null; 0],
         "repeats leave no records"
+    );
+}
+
+#[test]
+fn an_alertmanager_keeps_an_alert_that_is_silenced_later() {
+    let mut harness = start(MEMORY_RULE, &[route("alertmanager", None)]);
+    harness.sample(WEB, 99.0);
+    assert_eq!(delivered(&mut harness, NOW_MS).len(), 1);
+
+    harness.send_action("mute", "+", "#", NOW_MS + HOUR_MS);
+    assert_eq!(
+        delivered(&mut harness, NOW_MS + 60_000),
+        ["alertmanager container-memory Reminder"]
+    );
+}
+
+#[test]
+fn a_webhook_with_a_new_url_gets_what_fires() {
+    let routes = [route("phone", None)];
+    let mut harness = start(MEMORY_RULE, &routes);
+    harness.sample(WEB, 99.0);
+    assert_eq!(delivered(&mut harness, NOW_MS).len(), 1);
+
+    harness.set_channels_at("https://example.org/corrected", &routes);
+    assert_eq!(
+        delivered(&mut harness, NOW_MS),
+        ["phone container-memory Fired"]
+    );
+}
+
+#[test]
+fn a_channel_that_cannot_be_used_counts_as_failing() {
+    let mut harness = start(aklight_rules::DEFAULTS, &[route("chat", None)]);
+    harness.engine.set_unusable_channels(vec![ChannelError {
+        channel: "phone".to_owned(),
+        reason: "its secrets cannot be decrypted".to_owned(),
+        undelivered: 0,
+    }]);
+    assert_eq!(
+        delivered(&mut harness, NOW_MS),
+        ["chat channel-failing Fired"]
+    );
+    assert!(!harness.engine.is_undeliverable());
+
+    harness.set_channels(&[]);
+    assert!(harness.engine.is_undeliverable());
+}
+
+#[test]
+fn an_alert_that_is_silenced_during_an_interrupted_notification_is_sent_afterwards() {
+    let routes = [route("phone", None)];
+    let mut harness = start(&rule("hot", "+/cpu", "fire = '> 80'"), &routes);
+    harness.sample("metrics/docker/a/cpu", 99.0);
+    harness.sample("metrics/docker/b/cpu", 99.0);
+    harness.engine.commit(NOW_MS);
+    assert_eq!(harness.take_ids().len(), 1);
+
+    harness.set_channels(&routes);
+    harness.send_action("mute", "+", "metrics/docker/b/#", NOW_MS + 10_000);
+    assert_eq!(delivered(&mut harness, NOW_MS), ["phone hot Fired"]);
+    assert_eq!(
+        delivered(&mut harness, NOW_MS + 10_000),
+        ["phone hot Fired"]
+    );
+}
+
+#[test]
+fn a_channel_that_refuses_only_one_alert_recovers_when_that_has_ended() {
+    let rules = format!(
+        "{}{}",
+        aklight_rules::DEFAULTS,
+        rule("full", "+/+/disk", "fire = '> 80'")
+    );
+    let mut harness = start(&rules, &[route("phone", None)]);
+    let topic = "metrics/docker/p/web/disk";
+    harness.sample(topic, 99.0);
+
+    // The refused alert is sent at once after `channel-failing` has arrived, and is refused again.
+    for _ in 0..4 {
+        harness.engine.commit(NOW_MS);
+        for SendRequest { notification, .. } in harness.take_unconfirmed() {
+            if notification.alerts().any(|alert| alert.rule == "full") {
+                harness.fail(notification.id, "the webhook returned 400");
+            } else {
+                harness.confirm(notification.id, NOW_MS);
+            }
+        }
+    }
+    assert!(harness.engine.is_undeliverable());
+
+    harness.sample_at(topic, NOW_MS + 1_000, 1.0);
+    for minute in 1..4 {
+        delivered(&mut harness, NOW_MS + minute * 60_000);
+    }
+    assert_eq!(harness.engine.status().channel_errors, []);
+}
+
+#[test]
+fn the_record_of_a_firing_alert_has_current_values_and_its_history_has_only_its_ends() {
+    let hot = rule("hot", "+/cpu", "fire = '> 80'\nclear_for = '2m'");
+    let mut harness = start(&hot, &[route("phone", None)]);
+    let mut records = Vec::new();
+    for (second, value) in (0..)
+        .step_by(30)
+        .zip([91.0, 91.0, 99.0, 5.0, 5.0, 5.0, 5.0, 5.0])
+    {
+        harness.feed_at(CPU, NOW_MS + second * 1000, value);
+        while let Ok(event) = harness.alert_events.try_recv() {
+            let record: Value = serde_json::from_str(&event.payload).expect("JSON");
+            if let Some((tree, _)) = event.topic.split_once("/hot/") {
+                records.push(format!(
+                    "{tree} {} {} {}",
+                    record["state"], record["value"], record["recovering"]
+                ));
+            }
+        }
+    }
+
+    assert_eq!(
+        records,
+        [
+            r#"alerts "firing" 91.0 null"#,
+            r#"history/alerts "firing" 91.0 null"#,
+            r#"alerts "firing" 99.0 null"#,
+            r#"alerts "firing" 5.0 true"#,
+            r#"alerts "ok" 5.0 null"#,
+            r#"history/alerts "ok" 5.0 null"#,
+        ]
+    );
+}
+
+#[test]
+fn each_outage_of_a_site_notifies_and_resolves_soon() {
+    let mut harness = start(aklight_rules::DEFAULTS, &[route("phone", None)]);
+    let mut lines = Vec::new();
+    for minute in 0..360 {
+        let check = CheckStatus {
+            name: "shop".to_owned(),
+            state: if minute % 120 < 3 {
+                CheckState::Down
+            } else {
+                CheckState::Up
+            },
+            ..CheckStatus::default()
+        };
+        let now_ms = NOW_MS + minute * 60_000;
+        harness.engine.on_checks(Ok(&[check]), now_ms);
+        lines.extend(delivered(&mut harness, now_ms));
+    }
+    assert_eq!(
+        lines,
+        ["phone check-down Fired", "phone check-down Resolved"].repeat(3)
     );
 }

@@ -164,12 +164,11 @@ fn an_alert_is_listed_acknowledged_muted_and_its_deliveries_shown() {
     });
     let lines = deliveries();
     assert!(
-        lines.contains("queued") && lines.contains("c1        webhook"),
+        lines.contains("queued") && lines.contains("c1        127.0.0.1"),
         "{lines}"
     );
 
-    let mail =
-        r#"{"ts":1,"id":"c1-0","status":"failed","to":"ben@example.org","reason":"unknown"}"#;
+    let mail = r#"{"ts":1,"id":"c1-0","channel":"email","status":"failed","to":"ben@example.org","reason":"unknown"}"#;
     broker.cli(&[
         "produce",
         "deliveries/c1/email",
@@ -179,7 +178,7 @@ fn an_alert_is_listed_acknowledged_muted_and_its_deliveries_shown() {
 
     let lines = deliveries();
     assert!(
-        lines.contains("email    ben@example.org  c1-0     failed"),
+        lines.contains("email      ben@example.org  c1-0     failed"),
         "{lines}"
     );
 

@@ -3,6 +3,7 @@
 //! A threshold rule is not PromQL. It is listed in the group `AKLight`, and its `query` is the selector of `ALERTS`
 //! that shows when it has fired.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use aklight_common::json::value_bytes;
@@ -145,7 +146,7 @@ struct AlertsResponse<'a> {
 struct AlertView<'a> {
     active_at: String,
     annotations: AlertAnnotations<'a>,
-    labels: AlertLabels<'a>,
+    labels: Cow<'a, Labels>,
     state: Option<AlertState>,
     value: String,
 }
@@ -155,17 +156,6 @@ struct AlertView<'a> {
 enum AlertAnnotations<'a> {
     Promql(&'a Labels),
     Threshold { summary: &'a str },
-}
-
-#[derive(Serialize)]
-#[serde(untagged)]
-enum AlertLabels<'a> {
-    Promql(&'a Labels),
-    Threshold {
-        alertname: &'a str,
-        severity: &'a str,
-        topic: &'a str,
-    },
 }
 
 #[derive(Serialize)]
@@ -295,18 +285,21 @@ impl ListedAlert {
             .next()
     }
 
+    fn threshold_labels(&self) -> Labels {
+        self.labels
+            .with("alertname", &self.rule)
+            .with("severity", self.severity.map_or("", Severity::as_str))
+            .with("topic", &self.topic)
+    }
+
     fn view(&self) -> AlertView<'_> {
         let (labels, annotations) = match self.rule_id() {
             Some(_) => (
-                AlertLabels::Promql(&self.labels),
+                Cow::Borrowed(&self.labels),
                 AlertAnnotations::Promql(&self.annotations),
             ),
             None => (
-                AlertLabels::Threshold {
-                    alertname: &self.rule,
-                    severity: self.severity.map_or("", Severity::as_str),
-                    topic: &self.topic,
-                },
+                Cow::Owned(self.threshold_labels()),
                 AlertAnnotations::Threshold {
                     summary: &self.text,
                 },

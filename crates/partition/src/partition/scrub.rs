@@ -216,6 +216,7 @@ mod tests {
         let streams = watch::channel(Arc::new(StreamTable::new(1))).1;
         let defaults = StreamDefaults {
             retention: Retention::default(),
+            series_retention_ms: 0,
             segment_bytes: 4096,
             disk_bytes: None,
             local_bytes: None,

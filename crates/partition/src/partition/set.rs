@@ -144,6 +144,9 @@ impl Partitions {
         if let Some(log_bytes) = stored.log_bytes {
             retention.bytes = Some(log_bytes);
         }
+        if let Some(series_ms) = stored.series_ms {
+            defaults.series_retention_ms = series_ms;
+        }
         defaults
     }
 

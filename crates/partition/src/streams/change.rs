@@ -12,9 +12,7 @@ use aklight_protocol::jobs::ORDERED_TOPICS;
 use aklight_raft::EntryId;
 use serde::{Deserialize, Serialize};
 
-use super::{
-    AUDIT_STREAM, Assignment, PartitionRange, STATE_STREAM, StoredStreams, Stream, StreamTable,
-};
+use super::{Assignment, PartitionRange, RESERVED_NAMES, StoredStreams, Stream, StreamTable};
 use crate::error::StoreError;
 
 /// The maximum number of partitions of a cluster. A replica keeps three files open.
@@ -326,7 +324,7 @@ impl StreamTable {
             .take(NAME_BYTES_MAX - 9)
             .collect();
         let is_free = |name: &String| {
-            self.check_name(name).is_ok() && ![AUDIT_STREAM, STATE_STREAM].contains(&name.as_str())
+            self.check_name(name).is_ok() && !RESERVED_NAMES.contains(&name.as_str())
         };
         let numbered = (2..).map(|number| format!("{name}-{number}"));
         std::iter::once(name.clone())

@@ -25,7 +25,8 @@ use aklight_common::tree::PatternTree;
 use aklight_common::{BrokerId, Offset, PartitionId, Pattern};
 use aklight_protocol::api::StreamSettings;
 use aklight_protocol::monitoring::topics::{
-    ALL_ACTIONS, ALL_ALERTS, ALL_PINGS, CONSUMER_STATUSES, NOTIFICATION_LOGS,
+    ALERT_HISTORY, ALL_ACTIONS, ALL_ALERTS, ALL_PINGS, CONSUMER_STATUSES, EVENT_HISTORY,
+    NOTIFICATION_LOGS,
 };
 use serde::{Deserialize, Serialize};
 
@@ -47,6 +48,15 @@ pub const AUDIT_STREAM: &str = "audit";
 
 /// The stream of [`STATE_TOPICS`].
 pub const STATE_STREAM: &str = "state";
+
+/// The stream of [`HISTORY_TOPICS`].
+pub const HISTORY_STREAM: &str = "history";
+
+/// The names of the built-in streams, except for that of series.
+const RESERVED_NAMES: [&str; 4] = [DEFAULT_STREAM, AUDIT_STREAM, STATE_STREAM, HISTORY_STREAM];
+
+/// The topics that are kept as long as the series, whose charts they explain.
+pub const HISTORY_TOPICS: [&str; 2] = [ALERT_HISTORY, EVENT_HISTORY];
 
 /// The id of the stream of [`SERIES_TOPICS`]. Its name does not identify it, because a user may have taken that name.
 pub const SERIES_STREAM_ID: u64 = 1;
@@ -190,8 +200,7 @@ impl Stream {
 
     /// Whether the brokers create this stream by themselves.
     pub fn is_built_in(&self) -> bool {
-        self.is_series()
-            || [DEFAULT_STREAM, AUDIT_STREAM, STATE_STREAM].contains(&self.name.as_str())
+        self.is_series() || RESERVED_NAMES.contains(&self.name.as_str())
     }
 
     /// Whether every broker has a replica, whatever their number. Each broker reads queues, alerts and the records

@@ -3,7 +3,7 @@
 use aklight_log::Retention;
 use aklight_protocol::api::{CleanupPolicy, StreamSettings};
 
-use super::{AUDIT_STREAM, Stream};
+use super::{AUDIT_STREAM, HISTORY_STREAM, Stream};
 use crate::error::StoreError;
 
 const HOUR_MS: u64 = 3_600_000;
@@ -21,8 +21,8 @@ const AUDIT_RETENTION_MS: u64 = 90 * 24 * HOUR_MS;
 const SERIES_RETENTION_MS: u64 = 6 * HOUR_MS;
 const SERIES_BYTES: u64 = 1 << 30;
 
-/// The default size limit of the streams `audit` and `state`. A lack of disk space never shortens them, so the limit
-/// is also at most `1 / BUILT_IN_DISK_DIVISOR` of the disk.
+/// The default size limit of the streams `audit`, `state` and `history`. A lack of disk space never shortens them, so
+/// the limit is also at most `1 / BUILT_IN_DISK_DIVISOR` of the disk.
 const BUILT_IN_BYTES: u64 = 256 << 20;
 const BUILT_IN_DISK_DIVISOR: u64 = 50;
 
@@ -37,6 +37,8 @@ const SEGMENTS_PER_LIMIT: u64 = 4;
 pub struct StreamDefaults {
     /// The limits on the age and the size of a partition's records.
     pub retention: Retention,
+    /// How long the samples of series are kept, in milliseconds; 0 for no limit.
+    pub series_retention_ms: u64,
     /// The size at which a segment is sealed.
     pub segment_bytes: u64,
     /// The size of the disk, or `None` if records may fill it.
@@ -96,6 +98,8 @@ impl Stream {
             age_ms
         } else if self.name == AUDIT_STREAM {
             AUDIT_RETENTION_MS
+        } else if self.name == HISTORY_STREAM {
+            defaults.series_retention_ms
         } else if self.is_series() {
             let default_ms = defaults
                 .retention

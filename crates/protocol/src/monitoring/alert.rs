@@ -121,6 +121,12 @@ pub struct AlertRecord {
         skip_serializing_if = "std::ops::Not::not"
     )]
     pub no_data: bool,
+    /// Whether the condition that ends the alert holds, but not yet for long enough.
+    #[serde(
+        deserialize_with = "or_default",
+        skip_serializing_if = "std::ops::Not::not"
+    )]
+    pub recovering: bool,
 }
 
 impl Payload for AlertRecord {}

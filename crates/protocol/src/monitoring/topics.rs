@@ -20,6 +20,9 @@ pub const ACTIONS_PREFIX: &str = "actions/";
 pub const DELIVERIES_PREFIX: &str = "deliveries/";
 /// The prefix of what consumers report about themselves.
 pub const CONSUMERS_PREFIX: &str = "consumers/";
+/// The prefix of the copies of alerts and container events that are kept as long as the series. The original topic
+/// follows it. The originals share their partitions with records that are soon deleted, and keep their order with them.
+pub const HISTORY_PREFIX: &str = "history/";
 /// The prefix of the pings of heartbeats.
 pub const PINGS_PREFIX: &str = "$SYS/pings/";
 
@@ -42,6 +45,10 @@ pub const HOST_INFOS: &str = "info/docker/+";
 pub const ALL_EVENTS: &str = "events/docker/#";
 /// The pattern of all alerts.
 pub const ALL_ALERTS: &str = "alerts/#";
+/// The pattern of the history of alerts.
+pub const ALERT_HISTORY: &str = "history/alerts/#";
+/// The pattern of the history of containers' events.
+pub const EVENT_HISTORY: &str = "history/events/docker/#";
 /// The pattern of all actions of users.
 pub const ALL_ACTIONS: &str = "actions/#";
 /// The pattern of all pings of heartbeats.

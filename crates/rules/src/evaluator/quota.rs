@@ -11,7 +11,7 @@ use aklight_common::{Topic, series};
 use serde_json::json;
 
 use super::{AlertTransition, EvalResult, RuleEvaluator};
-use crate::container::{host_of, with_prefix};
+use crate::container::{CHECKS, host_of, with_prefix};
 use crate::sample::Sample;
 
 /// The topics of the samples that report refusals, for the built-in rule `alert-state-quota`. They are not stored.
@@ -42,6 +42,14 @@ impl<'a> SampleSource<'a> {
         if let Some(host) = host_of(topic) {
             return Self::from_host(host);
         }
+        // The check of a container is called `CONTAINER@HOST`.
+        if let Some((_, host)) = topic
+            .strip_prefix(CHECKS)
+            .and_then(|name| name.rsplit_once('@'))
+        {
+            return Self::from_host(host);
+        }
+
         let prefix = |levels: usize| Some(&topic[..topic.match_indices('/').nth(levels - 1)?.0]);
         if let Some(rest) = topic.strip_prefix(series::PREFIX) {
             let instance = rest.split('/').nth(1).unwrap_or_default();

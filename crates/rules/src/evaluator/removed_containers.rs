@@ -15,7 +15,7 @@ use aklight_common::Topic;
 
 use super::{AlertTransition, RuleEvaluator};
 use crate::state_machine::{AlertInstanceState, end_alert};
-use crate::{Condition, Container, Rule};
+use crate::{Container, Rule};
 
 /// The reason why an alert ends when its container is removed.
 const REMOVED: &str = "the container was removed";
@@ -36,7 +36,7 @@ impl RuleEvaluator {
                 continue;
             };
             for (rule, state) in states.iter_mut() {
-                if clear_for_ms(rule) > 0 && (state.is_firing() || state.ended_ms > 0) {
+                if rule.clear_for_ms() > 0 && (state.is_firing() || state.ended_ms > 0) {
                     state.removed_ms = now_ms;
                 } else if let Some(change) = end_alert(&std::mem::take(state), REMOVED, now_ms) {
                     transitions.push(AlertTransition::new(rule, &topic, change));
@@ -67,7 +67,7 @@ pub(super) fn end_after_grace(
     for (rule, state) in states.iter_mut().filter(|(_, state)| state.removed_ms > 0) {
         let grace_ms = match state.since_ms(state.removed_ms) {
             _ if !state.is_firing() => 0,
-            _ if state.recurrence_clear_ms > 0 => clear_for_ms(rule),
+            _ if state.recurrence_clear_ms > 0 => rule.clear_for_ms(),
             Some(since_ms) if state.removed_ms.saturating_sub(since_ms) < RECREATE_GRACE_MS => 0,
             _ => RECREATE_GRACE_MS,
         };
@@ -92,11 +92,4 @@ pub(super) fn end_after_grace(
         }
     }
     is_needed
-}
-
-fn clear_for_ms(rule: &Rule) -> u64 {
-    match &rule.condition {
-        Condition::Value(condition) | Condition::Query(condition) => condition.clear_for_ms,
-        Condition::Absent { .. } => 0,
-    }
 }

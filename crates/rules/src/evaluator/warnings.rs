@@ -13,12 +13,14 @@ use super::RuleEvaluator;
 use crate::{Condition, Predicate, Rule, defaults};
 
 /// The topics to which no rule applies: the consumer's own output, and the descriptions and events of containers.
-const EXCLUDED: [&str; 5] = [
+const EXCLUDED: [&str; 7] = [
     topics::ALL_ALERTS,
     topics::ALL_DELIVERIES,
     topics::ALL_ACTIONS,
     topics::ALL_INFOS,
     topics::ALL_EVENTS,
+    topics::ALERT_HISTORY,
+    topics::EVENT_HISTORY,
 ];
 
 /// A topic that a rule could evaluate before is reported after this many consecutive samples without the rule's field.

@@ -12,8 +12,8 @@ use aklight_partition::StoreError;
 use aklight_partition::partition::Partition;
 use aklight_partition::read::barrier::{self, READ_TIMEOUT, ReadScope};
 use aklight_partition::streams::{
-    AUDIT_STREAM, SERIES_STREAM_ID, SERIES_TOPICS, STATE_STREAM, STATE_TOPICS, Stream,
-    StreamChange, StreamTable,
+    AUDIT_STREAM, HISTORY_STREAM, HISTORY_TOPICS, SERIES_STREAM_ID, SERIES_TOPICS, STATE_STREAM,
+    STATE_TOPICS, Stream, StreamChange, StreamTable,
 };
 use aklight_protocol::api::StreamSettings;
 use aklight_raft::{GroupId, Role};
@@ -177,6 +177,7 @@ pub async fn enable_streams(store: &Store) -> Result<(), StoreError> {
     for (name, topics) in [
         (AUDIT_STREAM, &[AUDIT_TOPIC][..]),
         (STATE_STREAM, &STATE_TOPICS),
+        (HISTORY_STREAM, &HISTORY_TOPICS),
     ] {
         let exists = || store.partitions.streams().get(name).is_some();
         if exists() {

@@ -193,19 +193,30 @@ impl StoreHandle {
         Ok(results)
     }
 
+    /// Returns when each host last sent a sample, unless a user has removed it since.
     async fn hosts_seen_ms(&self) -> Result<HashMap<String, u64>, StoreError> {
         let samples = MonitoringTopic::HostSample {
             host: "+",
             metric: "cpu",
         };
-        let latest = self
-            .latest(&parse_patterns(&[samples.to_string()])?)
+        let mut seen_ms = self.newest_ms_by_host(samples).await?;
+        let removed_ms = self
+            .newest_ms_by_host(MonitoringTopic::HostInfo { host: "+" })
             .await?;
-        let seen = latest.into_iter().filter_map(|newest| {
+        seen_ms.retain(|host, ms| removed_ms.get(host) < Some(ms));
+        Ok(seen_ms)
+    }
+
+    async fn newest_ms_by_host(
+        &self,
+        topics: MonitoringTopic<'_>,
+    ) -> Result<HashMap<String, u64>, StoreError> {
+        let latest = self.latest(&parse_patterns(&[topics.to_string()])?).await?;
+        let times = latest.into_iter().filter_map(|newest| {
             let host = MonitoringTopic::parse(&newest.topic)?.source()?;
             Some((host.to_owned(), newest.time_us / 1000))
         });
-        Ok(seen.collect())
+        Ok(times.collect())
     }
 
     async fn pings(&self) -> Result<HashMap<String, ReceivedPing>, StoreError> {

@@ -233,6 +233,10 @@ impl NodeContext {
         let is_tiered = self.remote_storage.is_some();
         StreamDefaults {
             retention: config.retention,
+            series_retention_ms: config
+                .series
+                .retention
+                .map_or(0, |age| age.as_millis() as u64),
             segment_bytes: config.log.segment_bytes,
             disk_bytes: config.disk_bytes,
             local_bytes: is_tiered.then_some(config.tiering.local_bytes),

@@ -133,7 +133,23 @@ impl Fixture {
         ))
     }
 
+    /// Checks that each event is followed by its copy for the history, and leaves that out.
     fn take_records(&mut self) -> Records {
+        let mut records = Records::new();
+        let mut written = self.take_lines().into_iter();
+        while let Some((topic, payload)) = written.next() {
+            if topic.starts_with("events/") {
+                assert_eq!(
+                    written.next(),
+                    Some((format!("history/{topic}"), payload.clone()))
+                );
+            }
+            records.push((topic, payload));
+        }
+        records
+    }
+
+    fn take_lines(&mut self) -> Records {
         let bytes = self.lines.take_all();
         let lines = bytes
             .split(|byte| *byte == b'\n')

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use aklight_common::labels::Labels;
-use aklight_rules::template::Template;
+use aklight_rules::template::{Template, no_queries};
 use aklight_rules::{file, prometheus_file};
 
 use crate::grammar::check_texts;
@@ -87,7 +87,11 @@ fn templates() {
             check_texts(&TEMPLATES, input, |text, budget| {
                 // This name has a symbol of the grammar.
                 if let Ok(template) = Template::parse(&text.replace('W', "humanizeTimestamp")) {
-                    drop(template.expander(budget).expand(&labels, value));
+                    drop(
+                        template
+                            .expander(budget, &no_queries())
+                            .expand(&labels, value),
+                    );
                 }
             });
         });

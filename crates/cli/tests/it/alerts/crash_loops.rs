@@ -369,7 +369,7 @@ fn an_oom_alert_shows_the_peak_before_the_kill() {
     pipeline.crash(137);
     pipeline.run_stable(MINUTE);
     let transcript = pipeline.consumer.transcript();
-    assert!(transcript.contains("▁ 99.0 % (peak)"), "{transcript}");
+    assert!(transcript.contains("memory 99.0 % (peak)"), "{transcript}");
 }
 
 #[test]

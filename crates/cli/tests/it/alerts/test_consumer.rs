@@ -44,6 +44,7 @@ impl TestConsumer {
             notifiers: vec![NotifierHandle {
                 route: ChannelRoute::new("email", Channel::Email),
                 is_forwarding: false,
+                url: String::new(),
                 destinations,
                 requests: commands_tx,
             }],

@@ -53,6 +53,19 @@ pub(super) fn evaluate(entity: &mut MonitoredEntity, now_ms: u64) {
         .first()
         .map(|alert| alert_level(alert, now_ms));
     entity.level = worst_alert.map_or(level, |worst| worst.min(level));
+    if is_dismissed(entity) {
+        entity.level = StatusLevel::Off;
+    }
+}
+
+/// Whether a container has exited, and a user has acknowledged all its alerts.
+fn is_dismissed(entity: &MonitoredEntity) -> bool {
+    let is_acknowledged =
+        |alert| AlertRecord::from_value(alert).is_some_and(|alert| alert.acknowledged_by.is_some());
+    !entity.container.is_empty()
+        && !is_running(entity)
+        && !entity.alerts.is_empty()
+        && entity.alerts.iter().all(is_acknowledged)
 }
 
 /// The state of a host or a container, apart from its alerts.
