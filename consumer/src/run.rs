@@ -181,7 +181,7 @@ impl ConsumerSettings {
             published: publisher.published,
             ticks: 0,
         };
-        main_loop.run(signals, keep_alive).await
+        Box::pin(main_loop.run(signals, keep_alive)).await
     }
 }
 

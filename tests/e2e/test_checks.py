@@ -9,6 +9,7 @@ import re
 import socket
 import sys
 import time
+from itertools import pairwise
 from pathlib import Path
 from types import SimpleNamespace
 from urllib.parse import urlencode
@@ -103,10 +104,11 @@ def silent_port():
         yield listener.getsockname()[1]
 
 
-def start_agent(processes, cluster, name, *flags):
+def start_agent(processes, cluster, name, *flags, program=None):
     token = cluster.admin("hosts", "add", name, "--token", f"--address={cluster.addresses}").strip()
     flags = [f"--spool-dir={processes.directory}/spool-{name}", *flags]
-    agent = processes.start(name, cluster.program, "producer", *flags, env={"AKLIGHT_JOIN": token})
+    command = [program] if program else [cluster.program, "producer"]
+    agent = processes.start(name, *command, *flags, env={"AKLIGHT_JOIN": token})
     wait_for(lambda: cluster[1].records(f"metrics/docker/{name}/cpu"))
     return agent
 
@@ -250,7 +252,7 @@ def test_a_site_that_goes_down_notifies_once_with_the_reason_and_again_when_it_i
     (site.directory / "broken").touch()
     [(rule, state, text)] = wait_for(lambda: alerts_about(system.receiver, "shop"))
     assert (rule, state) == ("check-down", "firing")
-    assert text == "check shop is down; from web1: HTTP status 503 Service Unavailable"
+    assert text == f"check shop is down; {site.url('plain', '/switch')} from web1: HTTP status 503 Service Unavailable"
     assert re.search(
         r"shop +http +\S+/switch +down +from web1: HTTP status 503", system.cluster.admin("checks", "list")
     )
@@ -415,11 +417,11 @@ def collector_cpu_seconds(agent):
 
 @pytest.mark.full
 @pytest.mark.exclusive
-def test_benchmark_500_checks_of_which_100_hang(start_cluster, processes, site, silent_port, scaled):
+def test_benchmark_500_checks_of_which_100_hang(start_cluster, processes, site, silent_port, scaled, program_prefix):
     """Prints the gaps between samples, and the CPU time of a probe beside that of blackbox_exporter."""
     cluster = start_cluster(auth=True)
     broker = cluster[1]
-    agent = start_agent(processes, cluster, "web1", "--docker=off")
+    agent = start_agent(processes, cluster, "web1", "--docker=off", program=program_prefix / "bin/aklight-agent")
     kinds = {
         "http": {"url": site.url("plain")},
         "https": {"url": site.url("valid")},
@@ -435,15 +437,19 @@ def test_benchmark_500_checks_of_which_100_hang(start_cluster, processes, site, 
     cpu_before = collector_cpu_seconds(agent) + agent.cpu_seconds()
     time.sleep(seconds)
     cpu_seconds = collector_cpu_seconds(agent) + agent.cpu_seconds() - cpu_before
+    end_ms = time.time() * 1000
     agent.stop()
 
     def longest_gap_ms(pattern):
+        """Compares the times of arrival, because the time in a record is that for which it was scheduled."""
         times = {}
-        for record in broker.records(pattern):
-            payload = json.loads(record.payload)
-            if payload["ts"] >= start_ms and "stale" not in payload.values():
-                times.setdefault(record.topic, []).append(payload["ts"])
-        return max(later - earlier for series in times.values() for earlier, later in zip(series, series[1:]))
+        query = {"match": pattern, "from": int(start_ms), "to": int(end_ms), "limit": 1000}
+        while query:
+            page = broker.http("/api/records?" + urlencode(query)).json()
+            for record in page["records"]:
+                times.setdefault(record["topic"], []).append(record["time"])
+            query = page.get("next") and query | {"before": page["next"]}
+        return max(later - earlier for series in times.values() for earlier, later in pairwise(sorted(series)))
 
     print(f"\nlongest gap of a check (10 s): {longest_gap_ms('metrics/series/check/+')} ms")
     print(f"longest gap of the host's CPU (1 s): {longest_gap_ms('metrics/docker/web1/cpu')} ms")

@@ -295,6 +295,10 @@ def test_an_alert_is_set_up_at_a_chart_and_silenced_by_its_project(page, system)
     use_dialog(page, "Alert me", "Save", {"Above": "4KiB", "For at least": "1s"}, within=chart)
     expect(chart).to_contain_text(f"{WEB}-memory")
     wait_for(lambda: any(f"{WEB} on web1: used memory is" in text for text in system.receiver.texts("/memory")))
+    open_view(page, f"#/alerts/of/{WEB}-memory/metrics/docker/web1/{WEB}/memory")
+    expect(chart).to_contain_text(f"{WEB}-memory")
+    expect(page.locator("main")).to_contain_text("It has not fired before.")
+    open_view(page, f"#/c/web1/{WEB}")
 
     use_dialog(
         page,

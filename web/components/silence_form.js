@@ -1,9 +1,9 @@
 // The dialog that creates a silence. Its scope is chosen from lists, and is stored as a selector.
 
-import { fieldError } from '../lib/api.js';
+import { fieldError, get } from '../lib/api.js';
 import { DURATION } from '../lib/format.js';
 import { loadOverview } from '../lib/overview.js';
-import { activeConsumers, mayChangeAlerts, now } from '../lib/session.js';
+import { activeConsumers, may, mayChangeAlerts, now } from '../lib/session.js';
 import { decodeLevel } from '../lib/topics.js';
 import { sendAlertAction } from './alert_list.js';
 import { formButton } from './dialog.js';
@@ -15,6 +15,7 @@ const SCOPES = [
   ['container', 'A container'],
   ['project', 'A Compose project'],
   ['host', 'A host and its containers'],
+  ['check', 'A check or a heartbeat'],
   ['selector', 'Alerts with certain labels'],
   ['match', 'Certain topics'],
   ['all', 'Everything'],
@@ -33,7 +34,9 @@ async function loadChoices() {
     hosts: MAX_ENTITIES,
     containers: MAX_ENTITIES,
   });
+  const { checks } = may('read', '#') ? await get('api/checks') : { checks: [] };
   return {
+    check: optionsOf(checks.map(({ name }) => name)),
     host: optionsOf(hosts.items.map(({ name }) => name)),
     container: optionsOf(containers.items.map(({ name }) => name)),
     project: optionsOf(containers.items.map(({ info }) => info[PROJECT_LABEL])),
@@ -48,6 +51,7 @@ function fieldsOf(choices, { scope, time }) {
     field('scope', 'Scope', { options: SCOPES }),
     scope === 'container' && list('container', 'Container'),
     scope === 'project' && list('project', 'Project'),
+    scope === 'check' && list('check', 'Check'),
     scope === 'host' && list('host', 'Host'),
     ['container', 'project'].includes(scope) &&
       field('host', 'Host', { options: [['', 'Every host'], ...choices.host] }),
@@ -71,7 +75,7 @@ function fieldsOf(choices, { scope, time }) {
 }
 
 function selectorOf(values) {
-  const matchers = ['host', 'project', 'container']
+  const matchers = ['host', 'project', 'container', 'check']
     .filter((label) => values[label])
     .map((label) => `${label}=${JSON.stringify(values[label])}`);
   return matchers.length > 0 ? `{${matchers.join(', ')}}` : values.selector;

@@ -318,7 +318,7 @@ function singleAlertView(rule, topic) {
   const latest = poll('alert', null, () => loadAlert(match));
   const loadWeek = () =>
     loadAlertHistory({ match: `history/${match}`, from: now() - WEEK_MS, to: now() });
-  const history = poll('history', latest.value?.state, loadWeek, Infinity);
+  const history = poll('earlier periods', latest.value?.state, loadWeek, Infinity);
   const { producer: host, container } = parseTopic(topic);
   const range = selectedRange(LAST_HOUR);
   return [

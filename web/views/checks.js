@@ -20,6 +20,7 @@ import {
   small,
   whenLoaded,
 } from '../components/layout.js';
+import { silenceFormButton } from '../components/silence_form.js';
 import { table } from '../components/table.js';
 import { LAST_DAY, pollRange, selectedRange, timeRangePicker } from '../components/time_range.js';
 import { changeSetting, get, loadSettings, urlOf } from '../lib/api.js';
@@ -299,7 +300,8 @@ function checkCards(check) {
 export function checksView(name) {
   if (name) {
     const draw = ({ checks }) => checkCards(checks.find((check) => check.name === name));
-    return [heading(name, link('#/checks', 'All checks')), whenLoaded(pollChecks(), draw)];
+    const silence = silenceFormButton('Silence', { scope: 'check', check: name });
+    return [heading(name, link('#/checks', 'All checks'), silence), whenLoaded(pollChecks(), draw)];
   }
 
   const draw = ({ checks }) => [

@@ -146,6 +146,13 @@ impl Delivery {
         };
     }
 
+    /// Records that it is no longer known what the recipient assumes, unless it was never sent anything.
+    pub(crate) fn mark_unknown(&mut self) {
+        if self.pending.take().is_some() || self.notified != NotifiedState::Ok {
+            self.notified = NotifiedState::Unknown;
+        }
+    }
+
     /// Records that the pending notification has not arrived yet, and is still tried.
     pub(crate) fn mark_delayed(&mut self, reason: &str) {
         self.failure = Some(DeliveryFailure {

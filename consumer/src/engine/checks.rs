@@ -51,7 +51,11 @@ impl<'a> CheckSample<'a> {
             state => state,
         };
         let value = f64::from(state == CheckState::Up);
-        Some(Self::new(value, state.as_str(), check.reason.clone()))
+        let error = check.reason.as_ref().map(|reason| match check.r#type {
+            CheckType::Heartbeat => reason.clone(),
+            _ => format!("{} {reason}", check.target),
+        });
+        Some(Self::new(value, state.as_str(), error))
     }
 
     fn from_certificate(certificate: CertificateStatus) -> Self {

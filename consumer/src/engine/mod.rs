@@ -91,7 +91,7 @@ pub struct NotifierHandle {
     pub route: ChannelRoute,
     /// Whether it is an Alertmanager, which gets each firing alert every minute.
     pub is_forwarding: bool,
-    /// The URL of a stored webhook, and otherwise empty. When it changes, the receiver knows no alert.
+    /// The URL of a stored webhook, and otherwise empty. When it changes, the firing alerts are sent again.
     pub url: String,
     /// The recipients. Each gets a notification of its own.
     pub destinations: Vec<Destination>,

@@ -199,6 +199,12 @@ impl Alert {
         state: Option<&AlertInstanceState>,
     ) -> String {
         let details = self.details.as_ref();
+        // A duration in the text of a firing alert would soon be wrong.
+        let since_ms = if self.state() == AlertState::Firing {
+            None
+        } else {
+            self.since_ms
+        };
         let record = AlertRecord {
             ts: Some(self.at_ms),
             state: Some(self.state()),
@@ -212,7 +218,10 @@ impl Alert {
             late: self.late,
             has_fired: self.kind.is_notifiable(),
             consumer: consumer.to_owned(),
-            text: describe(self),
+            text: describe(&Self {
+                since_ms,
+                ..self.clone()
+            }),
             sample_ts: state.map(|state| state.sample_ms).filter(|ms| *ms > 0),
             labels: Some(
                 details

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 
+use aklight_checks::probe::CHECK_LABEL;
 use aklight_common::text::shorten;
 use aklight_protocol::monitoring::{ContainerDescription, ContainerStateSample};
 use bollard::models::{ContainerInspectResponse, HostConfig};
@@ -116,7 +117,7 @@ pub struct ContainerDetails {
     pub stop_requested: Option<bool>,
     /// Whether the container was started with an interactive terminal (`docker run -it`).
     pub is_interactive: bool,
-    /// Whether the container has ports, and was started in the background.
+    /// Whether the container has ports or a check, and was started in the background.
     pub is_server: bool,
     /// The number of the signal that stops the container.
     pub stop_signal: i64,
@@ -192,8 +193,8 @@ impl ContainerDetails {
                 .trim_start_matches('/')
                 .to_owned(),
             image: config.image.unwrap_or_default(),
+            is_server: (has_ports || labels.contains_key(CHECK_LABEL)) && is_detached,
             labels,
-            is_server: has_ports && is_detached,
             created_ms: unix_ms(inspected.created).unwrap_or(0),
             started_ms: unix_ms(state.started_at),
             finished_ms: unix_ms(state.finished_at),

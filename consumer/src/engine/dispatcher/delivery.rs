@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::info;
 
 use super::{DirtyState, Dispatcher, Recipient, recipients_of};
-use crate::alerts::notification_log::{AlertKey, Delivery, NotifiedState};
+use crate::alerts::notification_log::{AlertKey, Delivery};
 use crate::engine::NotifierHandle;
 use crate::engine::evaluator::AlertEvaluator;
 
@@ -403,8 +403,7 @@ impl Dispatcher {
                         && (pending.kind == ChangeKind::Resolved) == is_firing
                 });
                 if is_obsolete {
-                    delivery.pending = None;
-                    delivery.notified = NotifiedState::Unknown;
+                    delivery.mark_unknown();
                     logged.is_unrecorded = true;
                 }
             }
@@ -427,13 +426,18 @@ impl Dispatcher {
             .filter(|id| !is_unchanged(id))
             .collect();
 
-        let is_same_receiver = |old: &&Recipient| {
+        for old in &self.recipients {
             let new = recipients.iter().find(|new| new.id == old.id);
-            new.is_some_and(|new| notifiers[new.channel].url == self.notifiers[old.channel].url)
-        };
-        for gone in self.recipients.iter().filter(|old| !is_same_receiver(old)) {
+            let is_moved = new
+                .is_some_and(|new| notifiers[new.channel].url != self.notifiers[old.channel].url);
             for logged in self.log.values_mut() {
-                logged.is_unrecorded |= logged.deliveries.remove(&gone.id).is_some();
+                if new.is_none() {
+                    logged.is_unrecorded |= logged.deliveries.remove(&old.id).is_some();
+                } else if is_moved && let Some(delivery) = logged.deliveries.get_mut(&old.id) {
+                    // The new URL may lead to the same people, or to others.
+                    delivery.mark_unknown();
+                    logged.is_unrecorded = true;
+                }
             }
         }
 

@@ -16,7 +16,7 @@ use aklight_rules::{ChangeKind, Severity};
 
 use super::Dispatcher;
 use super::reconcile::NeededUpdate;
-use crate::alerts::notification_log::{AlertKey, NotifiedState, PendingDelivery};
+use crate::alerts::notification_log::{AlertKey, PendingDelivery};
 use crate::engine::evaluator::AlertEvaluator;
 
 /// A notification is created this long before it is due, at most. Its record is then usually stored before it is sent,
@@ -148,8 +148,7 @@ impl Dispatcher {
                     .is_some_and(|pending| pending.id == id)
                 && updates.iter().all(|update| update.key != *key)
             {
-                delivery.pending = None;
-                delivery.notified = NotifiedState::Unknown;
+                delivery.mark_unknown();
                 logged.is_unrecorded = true;
             }
         }

@@ -204,6 +204,15 @@ impl Dispatcher {
                 .then_some((ChangeKind::Resolved, change_due_ms));
         }
 
+        // The alerts that it lacks show as well when it works again, and it should not first get one that is over.
+        let delivery = logged.deliveries.get(&recipient.id);
+        if self.is_about_recipient(&logged.alert, recipient)
+            && self.undelivered.contains_key(&recipient.id)
+            && delivery.is_some_and(|delivery| delivery.failure.is_some())
+        {
+            return None;
+        }
+
         let is_acknowledged = logged.handling.acknowledged_by.is_some()
             && !self.notifiers[recipient.channel].is_forwarding;
         match notified {
@@ -219,11 +228,15 @@ impl Dispatcher {
         }
     }
 
+    /// Whether this is the alert that the recipient's own channel fails.
+    fn is_about_recipient(&self, alert: &Alert, recipient: &Recipient) -> bool {
+        let name = &self.notifiers[recipient.channel].route.name;
+        is_about_channel(alert) && alert.topic.rsplit('/').next() == Some(name)
+    }
+
     /// Whether a recipient fails, and only the alert about that is left with which it can be tried.
     fn needs_probe(&self, recipient: &Recipient, alert: &Alert) -> bool {
-        let name = &self.notifiers[recipient.channel].route.name;
-        is_about_channel(alert)
-            && alert.topic.rsplit('/').next() == Some(name)
+        self.is_about_recipient(alert, recipient)
             && self.last_errors.contains_key(&recipient.id)
             && !self.undelivered.contains_key(&recipient.id)
     }

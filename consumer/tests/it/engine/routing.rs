@@ -126,11 +126,14 @@ fn a_failing_channel_is_reported_to_the_others_and_catches_up() {
     for minute in 1..10 {
         lines.extend(delivered(&mut harness, NOW_MS + minute * 60_000));
     }
-    let of_container: Vec<_> = lines
-        .iter()
-        .filter(|line| line.contains("container"))
-        .collect();
-    assert_eq!(of_container, ["phone container-failed Fired"]);
+    lines.retain(|line| line.starts_with("phone"));
+    assert_eq!(lines[0], "phone container-failed Fired");
+    assert!(
+        lines[1..]
+            .iter()
+            .all(|line| line.contains("channel-failing")),
+        "{lines:?}"
+    );
     assert_eq!(harness.engine.status().channel_errors, []);
     assert!(!harness.engine.is_undeliverable());
 }
@@ -240,7 +243,7 @@ fn an_alertmanager_keeps_an_alert_that_is_silenced_later() {
 }
 
 #[test]
-fn a_webhook_with_a_new_url_gets_what_fires() {
+fn a_webhook_with_a_new_url_gets_what_fires_and_the_resolutions_that_it_lacks() {
     let routes = [route("phone", None)];
     let mut harness = start(MEMORY_RULE, &routes);
     harness.sample(WEB, 99.0);
@@ -250,6 +253,16 @@ fn a_webhook_with_a_new_url_gets_what_fires() {
     assert_eq!(
         delivered(&mut harness, NOW_MS),
         ["phone container-memory Fired"]
+    );
+
+    harness.remove_web();
+    harness.engine.commit(NOW_MS);
+    let id = harness.take_ids()[0];
+    harness.fail(id, "the webhook returned 401");
+    harness.set_channels_at("https://example.org/renewed", &routes);
+    assert_eq!(
+        delivered(&mut harness, NOW_MS),
+        ["phone container-memory Resolved"]
     );
 }
 

@@ -73,7 +73,7 @@ pub(crate) struct PutQuery {
 #[serde(untagged)]
 #[expect(dead_code, reason = "only describes the body, which `validate` reads")]
 enum SettingFields {
-    Channel(ChannelSetting),
+    Channel(Box<ChannelSetting>),
     Target(TargetSetting),
     Check(Box<CheckSetting>),
     Chart(ChartSetting),

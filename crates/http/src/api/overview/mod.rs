@@ -369,12 +369,16 @@ fn add_alerts(
             continue;
         };
 
-        // The alert of a PromQL rule names its host and its container in labels. An exporter's instance has a port.
+        // The alert of a check or a PromQL rule names its host and its container in labels. An exporter's instance has
+        // a port.
         let instance = alert.label("instance");
-        let labelled = (
-            instance.split(':').next().unwrap_or_default(),
-            alert.label("name"),
-        );
+        let labelled = match alert.label("container") {
+            "" => (
+                instance.split(':').next().unwrap_or_default(),
+                alert.label("name"),
+            ),
+            container => (alert.label("host"), container),
+        };
         let (host, container) = match split_topic(&alert.topic) {
             Some(parts) => (parts.host, parts.container),
             None => labelled,
