@@ -24,6 +24,7 @@ pub mod apps;
 mod args;
 mod backlog;
 mod collector;
+mod crash_count;
 pub mod docker;
 mod glob;
 pub mod host;

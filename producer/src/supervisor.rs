@@ -45,6 +45,7 @@ use crate::backlog::Backlog;
 use crate::collector::{
     self, CollectorConfig, CollectorKind, CollectorProcess, FailureLogLimiter, ForkError,
 };
+use crate::crash_count::CrashCount;
 use crate::docker::NO_ENGINE;
 use crate::host::disk::DiskReader;
 use crate::host::network::NetworkReader;
@@ -113,6 +114,9 @@ pub struct Supervisor {
     pipeline: RecordPipeline,
     /// The name that distinguishes this process from others with the same producer name.
     instance: String,
+    crashes: CrashCount,
+    /// The count in the last `cost` sample.
+    reported_crashes: u64,
 }
 
 impl Supervisor {
@@ -168,6 +172,8 @@ impl Supervisor {
             keep_alive,
             slots,
             instance: outbox.producer_id().to_owned(),
+            crashes: CrashCount::open(&settings.spool_dir),
+            reported_crashes: 0,
             pipeline: RecordPipeline::new(&settings.id, settings.interval_us, outbox),
         })
     }
@@ -192,6 +198,7 @@ impl Supervisor {
             self.pipeline.outbox.drive();
         };
         info!("shutting down: stopping the collectors, then sending the remaining samples");
+        self.crashes.close();
         self.shutdown()?;
         Ok(signal)
     }
@@ -272,6 +279,7 @@ impl Supervisor {
                     slot.collector.name(),
                     describe_exit(status)
                 );
+                self.crashes.increment();
                 // The samples that the collector wrote before it died are still valid, so `drain_pipe` reads them.
                 drain_pipe(&mut self.pipeline, slot.collector, &mut child);
                 if slot.collector == CollectorKind::Docker {
@@ -342,7 +350,9 @@ impl Supervisor {
             self.pipeline.on_sample(Metric::Network, &sample);
         }
 
-        if self.self_usage_ticker.try_tick(now.monotonic_us) {
+        // A producer in a crash loop may not live until the next sample is due.
+        let has_crashed = self.crashes.get() != self.reported_crashes;
+        if self.self_usage_ticker.try_tick(now.monotonic_us) || has_crashed {
             self.measure_self_usage(now);
         }
     }
@@ -372,6 +382,8 @@ impl Supervisor {
         usage.containers = stats.containers;
         usage.dropped = stats.dropped;
         usage.refused = self.pipeline.outbox.rejected();
+        usage.crashes = self.crashes.get();
+        self.reported_crashes = usage.crashes;
         usage.instance = Some(self.instance.clone());
 
         let interval_us = round_up_to_ticks(SELF_USAGE_INTERVAL_US, self.config.interval_us);

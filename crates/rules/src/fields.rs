@@ -8,11 +8,12 @@
 
 /// The known fields, each with its description and its unit. The units are written in the form that
 /// [`aklight_app::format::format_value`] expects.
-const KNOWN_FIELDS: [(&str, &str, &str); 31] = [
+const KNOWN_FIELDS: [(&str, &str, &str); 32] = [
     ("bytes", "used memory", "bytes"),
     ("containers", "number of containers", ""),
     ("cpu", "CPU pressure", "percent"),
     ("cpus", "number of CPUs", ""),
+    ("crashes", "number of the agent's crashes", ""),
     ("dropped", "number of dropped samples", ""),
     ("exit_code", "exit code", ""),
     ("fs_inodes_percent", "used inodes", "percent"),

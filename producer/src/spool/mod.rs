@@ -85,8 +85,10 @@ pub enum SpoolError {
 /// Whether a producer creates files of this name in its spool directory.
 pub(crate) fn is_spool_file(name: &str) -> bool {
     let is_segment = |extension: &str| matches!(extension, EXTENSION | "damaged");
-    matches!(name, LOCK_FILE | state_file::FILE_NAME)
-        || name.rsplit('.').next().is_some_and(is_segment)
+    matches!(
+        name,
+        LOCK_FILE | state_file::FILE_NAME | crate::crash_count::FILE_NAME
+    ) || name.rsplit('.').next().is_some_and(is_segment)
 }
 
 fn is_segment_path(path: &Path) -> bool {

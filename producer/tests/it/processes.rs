@@ -39,6 +39,31 @@ fn a_killed_collector_is_restarted() {
     }
 }
 
+#[test]
+fn crashes_of_all_processes_are_counted_until_an_orderly_stop() {
+    let (dir, broker) = dir_and_broker();
+    let wait_for_count = |count: u64| {
+        wait_until("the count is reported", || {
+            let cost = broker.records_of("cost").pop()?;
+            (cost.sample["crashes"] == count).then_some(())
+        });
+    };
+
+    let mut first = ProducerProcess::start(&broker.name(), dir.path());
+    let collector = wait_until("a collector", || first.collector("cpu_collector"));
+    send(collector, Signal::SIGKILL);
+    wait_for_count(1);
+    first.kill();
+
+    let mut second = ProducerProcess::start(&broker.name(), dir.path());
+    wait_for_count(2);
+    second.signal(Signal::SIGTERM);
+    assert_eq!(second.wait().code(), Some(0));
+
+    let _third = ProducerProcess::start(&broker.name(), dir.path());
+    wait_for_count(0);
+}
+
 /// No measurement is due and no broker is reachable, and yet all other processes must show that they work.
 #[test]
 fn only_a_collector_that_hangs_is_restarted() {

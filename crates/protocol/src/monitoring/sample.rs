@@ -349,6 +349,9 @@ pub struct UsageSample {
     /// The number of records that a broker has refused.
     #[serde(deserialize_with = "scalar")]
     pub refused: u64,
+    /// How often a process of the producer has ended unexpectedly, since the producer was last stopped in order.
+    #[serde(deserialize_with = "scalar")]
+    pub crashes: u64,
     /// The id of the process, which tells producers of the same name apart.
     #[serde(deserialize_with = "scalar", skip_serializing_if = "Option::is_none")]
     pub instance: Option<String>,
