@@ -252,7 +252,9 @@ def test_a_site_that_goes_down_notifies_once_with_the_reason_and_again_when_it_i
     (site.directory / "broken").touch()
     [(rule, state, text)] = wait_for(lambda: alerts_about(system.receiver, "shop"))
     assert (rule, state) == ("check-down", "firing")
-    assert text == f"check shop is down; {site.url('plain', '/switch')} from web1: HTTP status 503 Service Unavailable"
+    # An invisible space keeps chat programs from turning any text of an alert into a link.
+    url = site.url("plain", "/switch").replace("://", ":\u200b//")
+    assert text == f"check shop is down; {url} from web1: HTTP status 503 Service Unavailable"
     assert re.search(
         r"shop +http +\S+/switch +down +from web1: HTTP status 503", system.cluster.admin("checks", "list")
     )
