@@ -3,6 +3,11 @@
 //! The count is in a file that a producer removes when it stops in order. So a producer that finds the file follows one
 //! that has crashed.
 
+#![expect(
+    clippy::disallowed_methods,
+    reason = "the producer does not run in the simulation"
+)]
+
 use std::fs;
 use std::path::{Path, PathBuf};
 
