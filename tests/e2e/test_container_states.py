@@ -315,7 +315,8 @@ def test_an_acknowledgement_in_the_web_ui_reaches_the_consumer(project, page, na
     topic = f"metrics/docker/producer1/{names['leaky']}/state"
     page.click("nav a[data-view=alerts]")
     firing = page.locator(".alerts").first.locator("> *")
-    alert = firing.filter(has_text="container-failed").filter(has_text=names["leaky"]).first
+    failed = firing.filter(has=page.get_by_role("link", name="container-failed", exact=True))
+    alert = failed.filter(has_text=names["leaky"]).first
     expect(alert).to_be_visible(timeout=ALERT_SECONDS * 1000)
     alert.locator(".buttons button").first.dispatch_event("click")
     expect(alert).to_contain_text("acknowledged by root")
