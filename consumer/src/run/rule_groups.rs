@@ -278,7 +278,11 @@ impl RunnerState {
                         .store_samples(&key.group, at_ms, result.interval_ms, &markers)
                         .await
                     {
-                        Ok(()) | Err(ClientError::Rejected(_)) => break,
+                        Ok(()) => break,
+                        Err(error @ ClientError::Rejected(_)) => {
+                            warn!(%error, rule = key.name, "the series of an edited rule cannot be ended: queries show them for five more minutes");
+                            break;
+                        }
                         Err(error) => {
                             debug!(%error, rule = key.name, "cannot end the series of a rule yet")
                         }

@@ -88,8 +88,9 @@ impl<'a> TlsFailure<'a> {
             Reason::UnknownIssuer => {
                 "has an unknown issuer, or the server does not send its whole chain"
             }
-            // The library of certificates is not a direct dependency, so its error is known only by name.
-            Reason::Other(error) if error.to_string().contains("CaUsedAsEndEntity") => {
+            Reason::Other(error)
+                if error.0.downcast_ref() == Some(&webpki::Error::CaUsedAsEndEntity) =>
+            {
                 "is self-signed"
             }
             other => return format!("the certificate is not trusted: {other}"),
