@@ -8,14 +8,13 @@ import json
 import os
 import re
 import signal
-import socket
 import subprocess
 import urllib.parse
 
 import pytest
 from playwright.sync_api import expect
 
-from support import ROOT, browser, connect, http, run, wait_for
+from support import ROOT, Processes, browser, connect, free_port, http, run, wait_for
 from support.compose import FIRING, HOST_TOPICS, RESOLVED, ClusterProject, Project
 from support.twilio import FakeTwilio
 
@@ -53,15 +52,15 @@ class Readme:
 
 
 @pytest.fixture(scope="module")
-def exporter_port(host_address):
+def exporter_port(host_address, tmp_path_factory):
     """Starts a node_exporter on this host."""
-    with socket.socket() as probe:
-        probe.bind((host_address, 0))
-        port = probe.getsockname()[1]
+    port = free_port(host_address)
     flags = [f"--web.listen-address={host_address}:{port}", "--collector.disable-defaults", "--collector.loadavg"]
-    with subprocess.Popen(["prometheus-node-exporter", *flags], stderr=subprocess.DEVNULL) as exporter:
+    with Processes(tmp_path_factory.mktemp("exporter")) as processes:
+        exporter = processes.start("exporter", "prometheus-node-exporter", *flags)
+        wait_for(lambda: http(f"http://{host_address}:{port}/metrics"), what=exporter.output)
         yield port
-        exporter.kill()
+        assert exporter.poll() is None, exporter.output()
 
 
 @pytest.fixture(scope="module")

@@ -13,10 +13,10 @@ from support.wait import TIMEOUT
 _reservations = []
 
 
-def free_port():
-    """Reserves a port of 127.0.0.1 until this process exits. crates/app/src/port_reservation.rs explains the method."""
+def free_port(address="127.0.0.1"):
+    """Reserves a port until this process exits. crates/app/src/port_reservation.rs explains the method."""
     reservation = socket.socket()
-    reservation.bind(("127.0.0.1", 0))
+    reservation.bind((address, 0))
     reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     _reservations.append(reservation)
     return reservation.getsockname()[1]
