@@ -169,6 +169,8 @@ pub struct Lease {
     /// The producer that sent this consumer's newest lease record, with its epoch. It is reused, because it knows the
     /// next sequence number, and so that all lease records are sent over one connection.
     producer: Option<(u64, Producer)>,
+    /// The connection of the last attempt, if that has succeeded.
+    client: Option<Client>,
     /// The last sequence number that was found taken, and the epoch in which it is.
     conflict: Option<SequenceConflict>,
     /// Whether the current attempt waits for the broker to store a record.
@@ -216,6 +218,7 @@ impl Lease {
             last_seen: None,
             sent_ms: None,
             producer: None,
+            client: None,
             conflict: None,
             is_storing: false,
             is_ready: true,
@@ -271,7 +274,13 @@ impl Lease {
     }
 
     async fn attempt(&mut self, kind: AttemptKind) -> Result<LeaseOutcome, LeaseError> {
-        let releasing = kind == AttemptKind::Release;
+        // The broker may have closed the connection since the last attempt, which is no failure of this one.
+        if let Some(mut client) = self.client.take()
+            && let Ok(mut newest) = client.last(&self.pattern).await
+        {
+            return self.continue_attempt(client, newest.pop(), kind).await;
+        }
+
         let mut client = Client::connect(self.config.clone()).await?;
         // The next attempt begins with the broker that has responded, and does not wait for the others again.
         let connected_index = self
@@ -283,7 +292,30 @@ impl Lease {
             .brokers
             .rotate_left(connected_index.unwrap_or(0));
 
-        let message = client.last(&self.pattern).await?.pop();
+        let newest = client.last(&self.pattern).await?.pop();
+        self.continue_attempt(client, newest, kind).await
+    }
+
+    /// Continues an attempt that has read the newest lease record, and keeps the connection if it succeeds.
+    async fn continue_attempt(
+        &mut self,
+        mut client: Client,
+        newest: Option<Message>,
+        kind: AttemptKind,
+    ) -> Result<LeaseOutcome, LeaseError> {
+        let outcome = self.compete(&mut client, newest, kind).await?;
+        self.client = Some(client);
+        Ok(outcome)
+    }
+
+    /// Stores the lease record that follows `message`, unless another consumer holds the lease.
+    async fn compete(
+        &mut self,
+        client: &mut Client,
+        message: Option<Message>,
+        kind: AttemptKind,
+    ) -> Result<LeaseOutcome, LeaseError> {
+        let releasing = kind == AttemptKind::Release;
         let newest = message.as_ref().map(parse_record);
         let now_ms = self.clock.monotonic_ms();
         if self.last_seen.as_ref().map(|(record, _)| record) != newest.as_ref() {
@@ -326,14 +358,7 @@ impl Lease {
         };
 
         let stored = self
-            .store(
-                &mut client,
-                sequence,
-                epoch,
-                attempt,
-                releasing,
-                predecessor,
-            )
+            .store(client, sequence, epoch, attempt, releasing, predecessor)
             .await?;
 
         // A competitor's record would be newer than the one that both have read. A topic moves to higher partition ids.

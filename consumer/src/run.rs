@@ -16,6 +16,7 @@ mod process;
 mod replies;
 mod rule_groups;
 mod settings_sync;
+mod subscription;
 
 use std::collections::VecDeque;
 use std::process::ExitCode;
@@ -51,7 +52,7 @@ use crate::ConsumerArgs;
 use crate::alert_events::publish_alert_events;
 use crate::alerts::state::ALERT_EVENTS_MAX;
 use crate::alerts::{AlertEvent, ConsumerState, StateFile, state_file};
-use crate::engine::{Engine, EngineParts, LaggingPartition, NotifierHandle};
+use crate::engine::{COMMIT_INTERVAL, Engine, EngineParts, LaggingPartition, NotifierHandle};
 use crate::lease::{Lease, LeaseStatus, run_lease_task};
 use crate::settings::ConsumerSettings;
 use crate::user_files::load_rules;
@@ -59,10 +60,7 @@ use crate::watchdog::EvalProgress;
 
 /// How often the consumer checks for missing samples and due notifications. It is the resolution of all durations in rules.
 const TICK: Duration = Duration::from_millis(500);
-/// The number of ticks between two writes of the state file while there is nothing to send. Writes are infrequent
-/// because each one also sends an acknowledgement to the brokers. In return, up to five seconds of records are
-/// processed again after a crash.
-const TICKS_PER_WRITE: u32 = 10;
+const TICKS_PER_COMMIT: u32 = (COMMIT_INTERVAL.as_millis() / TICK.as_millis()) as u32;
 /// Before a new alert is written to the state file, up to this many waiting records are processed. If they cause
 /// further alerts, one write stores all of them. Processing this many records takes about a millisecond.
 const BATCH_MAX: usize = 256;
@@ -409,8 +407,13 @@ impl MainLoop {
         match event {
             ConsumerEvent::Message(message) => {
                 let now_ms = self.now_ms();
+                let label_metrics = self.engine.label_metrics().len();
                 self.engine.on_message(&message, now_ms);
                 self.activity.has_evaluated = true;
+                // The new subscription continues after this record, so the label's rule misses no sample.
+                if self.engine.label_metrics().len() != label_metrics {
+                    self.resubscribe().await;
+                }
             }
             ConsumerEvent::Connected { broker, positions } => {
                 debug!(%broker, "connected");
@@ -535,9 +538,15 @@ impl MainLoop {
         }
         self.report_progress();
         self.report_status();
-        self.ticks = (self.ticks + 1) % TICKS_PER_WRITE;
-        if self.ticks == 0 || self.engine.has_due(now_ms) {
+        self.ticks = self.ticks.wrapping_add(1);
+        let is_interval = self.ticks.is_multiple_of(TICKS_PER_COMMIT);
+        // A printed sample would be printed again after a crash, so the offsets are written as soon as possible.
+        if self.engine.has_due(now_ms) || is_interval && self.args.samples {
             self.commit();
+        } else if is_interval {
+            for record in self.engine.commit_if_due(now_ms) {
+                self.ack(&record.topic, record.offset, record.partition);
+            }
         }
     }
 

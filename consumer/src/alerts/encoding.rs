@@ -25,6 +25,7 @@
 //!
 //! The watchdog's file holds some of the same types, so it has the same format version.
 
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use aklight_common::{Offset, PartitionId, Topic};
@@ -76,7 +77,7 @@ pub(super) fn encode(state: &ConsumerState) -> Vec<u8> {
     for (partition, next) in &state.next_offsets {
         let _ = writeln!(text, "partition|{partition}|{next}");
     }
-    for ((topic, partition), offset) in &state.processed {
+    for ((topic, partition), offset) in BTreeMap::from_iter(&state.processed) {
         let _ = writeln!(text, "topic|{topic}|{partition}|{offset}");
     }
     write_json_lines(&mut text, "labels", &state.labels);

@@ -4,7 +4,7 @@
 //! (`processed`). The alert events that wait for the broker (`alert_events`) have consecutive sequence numbers in
 //! ascending order, and the last one is `next_sequence` minus one.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 
 use aklight_common::{Offset, PartitionId, Topic};
 use aklight_rules::alert::Alert;
@@ -25,8 +25,8 @@ use super::notification_log::LoggedAlert;
 pub(crate) const ALERT_EVENTS_MAX: usize = 4_096;
 
 /// The maximum number of topics whose offsets are listed in the state file. The list is meant for humans who read the
-/// file. Without a limit, short-lived topics would fill the file, which is written every few seconds. The topics that
-/// were least recently written are evicted first.
+/// file. Without a limit, short-lived topics would fill the file. The topics that were least
+/// recently written are evicted first.
 pub(crate) const TOPICS_MAX: usize = 10_000;
 
 /// A record of an alert's change, kept until the broker has stored it.
@@ -63,7 +63,7 @@ pub struct ConsumerState {
     /// The next offset to be processed, for each partition.
     pub(crate) next_offsets: BTreeMap<PartitionId, Offset>,
     /// The last offset that was processed, for each topic and partition.
-    pub(crate) processed: BTreeMap<(Topic, PartitionId), Offset>,
+    pub(crate) processed: HashMap<(Topic, PartitionId), Offset>,
     /// The container labels that define alert rules.
     pub(crate) labels: Vec<ContainerLabels>,
     /// The last known name of each container.
@@ -92,7 +92,7 @@ impl ConsumerState {
             next_sequence: 1,
             next_notification_id: 1,
             next_offsets: BTreeMap::new(),
-            processed: BTreeMap::new(),
+            processed: HashMap::new(),
             labels: Vec::new(),
             names: Vec::new(),
             alert_states: Vec::new(),
@@ -121,7 +121,7 @@ impl ConsumerState {
         }
     }
 
-    /// Evicts the tenth of `processed` that lags furthest behind the read positions.
+    /// Evicts the half of `processed` that lags furthest behind the read positions.
     fn evict_stale_topics(&mut self) {
         let lag = |partition: &PartitionId, offset: &Offset| {
             self.next_offsets
@@ -133,7 +133,7 @@ impl ConsumerState {
             .iter()
             .map(|((_, partition), offset)| lag(partition, offset))
             .collect();
-        let (_, max_lag, _) = lags.select_nth_unstable(TOPICS_MAX / 10 * 9);
+        let (_, max_lag, _) = lags.select_nth_unstable(TOPICS_MAX / 2);
         self.processed
             .retain(|(_, partition), offset| lag(partition, offset) < *max_lag);
     }
@@ -174,7 +174,7 @@ mod tests {
             state.mark_processed(&topic(0), PartitionId(0), Offset(2 * n + 1));
         }
 
-        assert!((9_000..=TOPICS_MAX).contains(&state.processed.len()));
+        assert!((TOPICS_MAX / 2..=TOPICS_MAX).contains(&state.processed.len()));
         let listed = |n: u64| state.processed.contains_key(&(topic(n), PartitionId(0)));
         assert!(listed(0) && listed(24_999) && listed(20_000) && !listed(1) && !listed(10_000));
         assert!(

@@ -138,17 +138,19 @@ impl StateFile {
         }
     }
 
-    /// Replaces the state file, durably.
+    /// Replaces the state file, durably. Returns its size in bytes.
     ///
     /// # Errors
     /// If the file cannot be written. The old file is then still there.
-    pub fn write(&self, state: &ConsumerState) -> Result<(), StateFileError> {
-        aklight_app::atomic_file::write(&self.path, &encode(state)).map_err(|source| {
-            StateFileError::Write {
+    pub fn write(&self, state: &ConsumerState) -> Result<usize, StateFileError> {
+        let content = encode(state);
+        match aklight_app::atomic_file::write(&self.path, &content) {
+            Ok(()) => Ok(content.len()),
+            Err(source) => Err(StateFileError::Write {
                 path: self.path.clone(),
                 source,
-            }
-        })
+            }),
+        }
     }
 
     fn quarantine(self, cause: DecodeError, now_ms: u64) -> StateFileError {

@@ -2,15 +2,29 @@
 //!
 //! Invariant: a record is acknowledged only after the state file holds its effects and the broker has stored the alert
 //! events that it caused. Otherwise, a consumer that takes over could miss these alerts.
+//!
+//! While only the offsets advance, the file is written once a minute. The records since then are processed again after a
+//! crash, with the same result, and they have caused no alert. A large file is written less often.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use aklight_app::format::format_time;
 use aklight_common::{Offset, PartitionId, Topic};
 use tracing::{error, info};
 
-use super::ProcessedRecord;
+use super::{COMMIT_INTERVAL, ProcessedRecord};
 use crate::alerts::{ConsumerState, StateFile};
+
+/// How long a write is postponed if only the offsets have advanced, for a small file and for a large one.
+const PROGRESS_DELAY_MIN: Duration = Duration::from_secs(60);
+const PROGRESS_DELAY_MAX: Duration = Duration::from_secs(300);
+
+/// The average rate, in bytes per second, that such writes keep to within these limits.
+const PROGRESS_BYTES_PER_SECOND: usize = 16 << 10;
+
+/// Other changes that are not urgent, such as a pending alert, are written this many times sooner.
+const CHANGE_DELAY_DIVISOR: u32 = 12;
 
 /// The newest processed record of each partition.
 type LatestRecords = BTreeMap<PartitionId, (Topic, Offset)>;
@@ -22,6 +36,11 @@ pub(super) struct Checkpointer {
     /// The content of the state file. The offsets are current; the other components update the rest before each write.
     state: ConsumerState,
     is_dirty: bool,
+    /// Whether more than the offsets has changed since the last write.
+    has_changes: bool,
+    /// About how long ago the file was written, and its size in bytes.
+    file_age: Duration,
+    file_bytes: usize,
     /// Whether the last write has failed.
     is_failing: bool,
     /// The records that are processed, and not in `awaiting_publish` yet.
@@ -38,6 +57,9 @@ impl Checkpointer {
             store,
             state,
             is_dirty: false,
+            has_changes: false,
+            file_age: Duration::ZERO,
+            file_bytes: 0,
             is_failing: false,
             unacknowledged: BTreeMap::new(),
             awaiting_publish: None,
@@ -47,6 +69,20 @@ impl Checkpointer {
 
     pub(super) fn mark_dirty(&mut self) {
         self.is_dirty = true;
+        self.has_changes = true;
+    }
+
+    /// Called at each [`COMMIT_INTERVAL`]. Returns whether a write is due. `has_changes` says whether another component
+    /// has changed.
+    pub(super) fn on_interval(&mut self, has_changes: bool) -> bool {
+        self.file_age += COMMIT_INTERVAL;
+        let delay = Duration::from_secs((self.file_bytes / PROGRESS_BYTES_PER_SECOND) as u64)
+            .clamp(PROGRESS_DELAY_MIN, PROGRESS_DELAY_MAX);
+        if has_changes || self.has_changes || self.store.is_none() {
+            self.file_age >= delay / CHANGE_DELAY_DIVISOR
+        } else {
+            self.file_age >= delay
+        }
     }
 
     /// Marks a record as processed. Returns false if it was processed before.
@@ -63,7 +99,7 @@ impl Checkpointer {
         self.state.mark_processed(topic, partition, offset);
         self.unacknowledged
             .insert(partition, (topic.clone(), offset));
-        self.mark_dirty();
+        self.is_dirty = true;
         true
     }
 
@@ -132,10 +168,15 @@ impl Checkpointer {
         save(&mut self.state);
         let result = store.write(&self.state);
         self.is_dirty = result.is_err();
+        self.has_changes = result.is_err();
+        if let Ok(bytes) = result {
+            self.file_age = Duration::ZERO;
+            self.file_bytes = bytes;
+        }
 
         let was_failing = std::mem::replace(&mut self.is_failing, result.is_err());
         match (was_failing, result) {
-            (true, Ok(())) => info!("the state file can be written again"),
+            (true, Ok(_)) => info!("the state file can be written again"),
             // Alerts are still sent, because the most important alert may be about a full disk.
             (false, Err(cause)) => {
                 let source = std::error::Error::source(&cause).map(ToString::to_string);

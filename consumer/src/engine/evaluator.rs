@@ -156,11 +156,8 @@ impl AlertEvaluator {
         match self.rules.evaluate(topic, sample, now_ms) {
             EvalResult::NoRule | EvalResult::TooManyTopics => Vec::new(),
             EvalResult::Changed(transitions) => {
-                if self
-                    .units
-                    .get(topic)
-                    .is_none_or(|unit| *unit != sample.unit)
-                {
+                // Only an alert needs the unit. That of an irregular topic can also begin between two samples.
+                if !transitions.is_empty() || sample.irregular {
                     self.units.insert(topic.clone(), sample.unit.clone());
                 }
                 transitions

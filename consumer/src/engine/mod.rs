@@ -18,15 +18,17 @@ mod checks;
 mod dispatcher;
 mod evaluator;
 pub mod failover;
+mod lag;
 mod own_samples;
 mod removals;
 pub(crate) mod replies;
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_client::{BrokerInfo, Message};
+use aklight_common::metrics::Metric;
 use aklight_common::series::SeriesRecord;
 use aklight_common::{Offset, PartitionId, PartitionOffsets, Pattern, Topic};
 use aklight_notify::Destination;
@@ -47,6 +49,7 @@ use checkpointer::Checkpointer;
 use dispatcher::Dispatcher;
 use evaluator::AlertEvaluator;
 use failover::PredecessorState;
+use lag::LagTracker;
 use removals::RecentRemovals;
 use serde_json::json;
 use tokio::sync::mpsc;
@@ -65,6 +68,9 @@ pub(crate) const CLOCK_JUMP_MS_MIN: u64 = 1_000;
 /// How often the states of brokers and checks are sampled. This is also the progress of a consumer without a lease, so it is
 /// as frequent as a renewal.
 pub(crate) const BROKER_POLL_INTERVAL: Duration = Duration::from_secs(4);
+
+/// How often the engine finds out who must be notified while no alert changes.
+pub(crate) const COMMIT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The state, the settings and the outputs of the rule engine.
 pub struct EngineParts {
@@ -127,6 +133,7 @@ pub struct Engine {
     dispatcher: Dispatcher,
     checkpointer: Checkpointer,
     catch_up: CatchUpTracker,
+    lag: LagTracker,
     removals: RecentRemovals,
 }
 
@@ -150,6 +157,7 @@ impl Engine {
             dispatcher: Dispatcher::new(outputs, group_wait_ms, &mut state),
             checkpointer: Checkpointer::new(parts.store, state),
             catch_up: CatchUpTracker::default(),
+            lag: LagTracker::default(),
             removals: RecentRemovals::default(),
         };
 
@@ -370,13 +378,34 @@ impl Engine {
     /// Finds out who must be notified, and writes the state file if the state has changed. Then sends the due
     /// notifications, and the alert events to the broker. Returns the processed records that may now be acknowledged to the broker.
     pub fn commit(&mut self, now_ms: u64) -> Vec<ProcessedRecord> {
+        self.reconcile(now_ms);
+        self.write_and_dispatch(now_ms)
+    }
+
+    /// Like [`Self::commit`], for the call at each `COMMIT_INTERVAL`. It postpones a write for which nobody waits.
+    pub fn commit_if_due(&mut self, now_ms: u64) -> Vec<ProcessedRecord> {
+        self.reconcile(now_ms);
+        let is_awaited = self.is_urgent() || self.has_due(now_ms);
+        if is_awaited || self.checkpointer.on_interval(self.dispatcher.is_dirty()) {
+            return self.write_and_dispatch(now_ms);
+        }
+
+        if !self.dispatcher.is_dirty() {
+            self.dispatcher.dispatch(now_ms);
+        }
+        Vec::new()
+    }
+
+    fn reconcile(&mut self, now_ms: u64) {
         if self.dispatcher.is_active() && self.catch_up.is_caught_up() {
             self.dispatcher.reconcile(&self.evaluator, now_ms);
             if self.evaluate_channels(now_ms) {
                 self.dispatcher.reconcile(&self.evaluator, now_ms);
             }
         }
+    }
 
+    fn write_and_dispatch(&mut self, now_ms: u64) -> Vec<ProcessedRecord> {
         self.checkpoint(now_ms);
         self.dispatcher.dispatch(now_ms);
         // Notifications that were just printed on the console must no longer be listed as unsent.
@@ -462,6 +491,22 @@ impl Engine {
     /// Returns the patterns of the rules, except those that the consumer's key is known not to cover.
     pub(crate) fn readable_patterns(&self) -> impl Iterator<Item = Pattern> {
         self.evaluator.readable_patterns()
+    }
+
+    /// Returns the metrics of containers for which labels have defined a rule.
+    pub(crate) const fn label_metrics(&self) -> &BTreeSet<Metric> {
+        self.evaluator.rules.label_metrics()
+    }
+
+    /// Returns the number of topics that have a state. [`Self::status`] reads them all.
+    pub(crate) fn topic_count(&self) -> usize {
+        self.evaluator.rules.topic_count()
+    }
+
+    /// Whether the mutes or the errors of channels differ from those in a status.
+    pub(crate) fn has_changed_since(&self, status: &ConsumerStatus) -> bool {
+        status.mutes != mute_statuses(self.dispatcher.silences.mutes())
+            || status.channel_errors != self.dispatcher.channel_errors()
     }
 
     /// Returns the topic patterns of the rules that fire when samples are missing. Rules that are defined in

@@ -1,13 +1,15 @@
-//! Turns the states of a consumer's channels and supervised processes into samples for the built-in rules. These samples
-//! are not stored.
+//! Turns the states of a consumer, its channels and supervised processes into samples for the built-in rules. These
+//! samples are not stored.
 //!
 //! | topic | `value` | `state` |
 //! |---|---|---|
 //! | `cluster/channels/{consumer}/{name}` | the alerts that it lacks | `ok` or `failing` |
+//! | `cluster/consumers/{consumer}/lag` | how long records wait for it, in seconds | `working` |
 //! | `cluster/processes/{consumer}/{name}` | its restarts in ten minutes | `restarted` |
 
+use aklight_client::PartitionInfo;
 use aklight_common::Topic;
-use aklight_rules::container::{CHANNELS, PROCESSES};
+use aklight_rules::container::{CHANNELS, CONSUMERS, PROCESSES};
 use aklight_rules::sample::Sample;
 use serde::Serialize;
 
@@ -49,6 +51,19 @@ impl Engine {
             }
         });
         self.evaluate_all(CHANNELS, samples.collect(), "it was removed", now_ms)
+    }
+
+    /// Evaluates the rules for the lag of this consumer. `partitions` were polled at `polled_ms`, by the monotonic clock.
+    pub fn on_partitions(&mut self, partitions: &[PartitionInfo], polled_ms: u64, now_ms: u64) {
+        let next_offsets = self.checkpointer.next_offsets();
+        let lag_ms = self.lag.on_poll(partitions, next_offsets, polled_ms);
+        let sample = OwnSample {
+            name: "lag".to_owned(),
+            value: (lag_ms / 1000) as usize,
+            state: "working",
+            error: None,
+        };
+        self.evaluate_all(CONSUMERS, vec![sample], "it was removed", now_ms);
     }
 
     /// Evaluates the rules for the processes that the supervisor has recently restarted.

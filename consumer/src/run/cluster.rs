@@ -22,12 +22,12 @@ const LOGIN_BACKOFF: Duration = Duration::from_secs(30);
 
 /// What a broker has reported.
 pub(super) enum PolledState {
-    Brokers(Vec<BrokerInfo>),
+    Cluster(ClusterInfo),
     Checks(Result<Vec<CheckStatus>, String>),
 }
 
 impl MainLoop {
-    /// Evaluates the rules for the states of the brokers or of the checks.
+    /// Evaluates the rules for the states of the brokers and this consumer's lag, or for those of the checks.
     pub(super) fn on_polled_state(&mut self, state: &PolledState) {
         if !self.can_evaluate() {
             return;
@@ -40,14 +40,19 @@ impl MainLoop {
 
         let now_ms = self.now_ms();
         match state {
-            PolledState::Brokers(brokers) if self.evaluates(&format!("{BROKERS}1")) => {
-                self.engine.on_brokers(brokers, now_ms);
+            PolledState::Cluster(cluster) => {
+                let polled_ms = self.clock.monotonic_ms();
+                self.engine
+                    .on_partitions(&cluster.partitions, polled_ms, now_ms);
+                if self.evaluates(&format!("{BROKERS}1")) {
+                    self.engine.on_brokers(&cluster.brokers, now_ms);
+                }
             }
             PolledState::Checks(checks) if self.evaluates(&format!("{CHECKS}probe/name")) => {
                 self.engine
                     .on_checks(checks.as_deref().map_err(String::as_str), now_ms);
             }
-            _ => {}
+            PolledState::Checks(_) => {}
         }
     }
 
@@ -84,7 +89,7 @@ pub(super) async fn poll(
                         .any(|partition| partition.leader.is_some()) =>
                 {
                     // If the main loop has not taken the previous list yet, it gets the next one.
-                    let _ = states.try_send(PolledState::Brokers(cluster.brokers));
+                    let _ = states.try_send(PolledState::Cluster(cluster.clone()));
                     error = None;
                     is_refused = false;
                     if let Some(connection) = &mut client {

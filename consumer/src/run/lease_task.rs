@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use aklight_client::{Client, ClientError, Consumer, ConsumerMode, FetchRequest};
 use aklight_common::{Offset, Pattern, series};
+use aklight_protocol::monitoring::topics::SAMPLES_PREFIX;
 use aklight_protocol::monitoring::{ConsumerStatus, MonitoringTopic};
 use aklight_protocol::wire::ErrorCode;
 use aklight_rules::container::is_own_state;
@@ -15,6 +16,7 @@ use tokio::task::JoinHandle;
 use tracing::{error, info, warn};
 
 use super::MainLoop;
+use super::subscription::sample_patterns;
 use crate::lease::{LeaseStatus, TAKEOVER_TIMEOUT};
 use crate::takeover::read_predecessor_state;
 
@@ -25,6 +27,10 @@ const FIRST_STATUS_LOG_AFTER: Duration = Duration::from_secs(5);
 /// The minimum time between two status log lines. Containers start and stop often, and the log should not get a line
 /// for each of these changes.
 const STATUS_LOG_INTERVAL: Duration = Duration::from_secs(600);
+
+/// Computing the status reads the state of every topic. It is done one tick later for each so many topics, up to a limit.
+const STATUS_TOPICS_PER_TICK: usize = 2_000;
+const STATUS_TICKS_MAX: usize = 20;
 
 /// The end of the lease of a consumer that keeps no state, and is therefore always active.
 const NEVER_EXPIRES_MS: u64 = u64::MAX;
@@ -67,6 +73,15 @@ impl MainLoop {
     /// Updates the consumer's status, and logs a summary. The status is sent to the topic `consumers/{id}` at regular
     /// intervals, and at once if the mutes or the errors of channels have changed.
     pub(super) fn report_status(&mut self) {
+        let period = (1 + self.engine.topic_count() / STATUS_TOPICS_PER_TICK).min(STATUS_TICKS_MAX);
+        let has_changed = self.lease_task.as_ref().is_some_and(|task| {
+            let before = task.status_tx.borrow();
+            before.takeovers != self.takeovers || self.engine.has_changed_since(&before)
+        });
+        if !has_changed && !(self.ticks as usize).is_multiple_of(period) {
+            return;
+        }
+
         let mut status = ConsumerStatus {
             takeovers: self.takeovers,
             ..self.engine.status()
@@ -96,9 +111,6 @@ impl MainLoop {
 
         let Some(task) = &self.lease_task else { return };
         task.status_tx.send_if_modified(|before| {
-            let has_changed = before.mutes != status.mutes
-                || before.channel_errors != status.channel_errors
-                || before.takeovers != status.takeovers;
             *before = status;
             has_changed
         });
@@ -108,11 +120,24 @@ impl MainLoop {
         Duration::from_millis(self.clock.monotonic_ms().saturating_sub(self.started_ms))
     }
 
-    /// Returns the patterns of the topics to subscribe to. These are the topics that the user specified. If
-    /// the user specified none, they are the default topics plus the topics that the rules refer to. The consumer's own
-    /// lease records are always included, because they show that the subscription works.
+    /// Returns the patterns of the topics to subscribe to. Of the samples of containers, these are only the ones that are
+    /// needed, unless all are printed. A consumer without state reads all too, because it would miss records while it
+    /// changes its subscription for a new label.
     pub(super) fn subscription_patterns(&self) -> Vec<Pattern> {
         let mut patterns = self.args.patterns.clone();
+        if self.args.persistent && !self.args.samples && !self.args.has_custom_patterns() {
+            let rule_patterns: Vec<_> = self.engine.readable_patterns().collect();
+            if let Some(samples) = sample_patterns(&rule_patterns, self.engine.label_metrics()) {
+                patterns.retain(|pattern| !pattern.as_str().starts_with(SAMPLES_PREFIX));
+                patterns.extend(samples);
+            }
+        }
+        self.with_needed_patterns(patterns)
+    }
+
+    /// Adds the topics that the rules refer to, unless the user has chosen the topics. The consumer's own lease records
+    /// are always added, because they show that the subscription works.
+    fn with_needed_patterns(&self, mut patterns: Vec<Pattern>) -> Vec<Pattern> {
         let rule_patterns = self.engine.readable_patterns();
         // The samples that the consumer makes itself are not stored, and a key need not have permission to read their topics.
         let rule_patterns = rule_patterns
@@ -149,7 +174,7 @@ impl MainLoop {
             return;
         };
         for pattern in &self.subscribed {
-            if self.args.patterns.contains(pattern) {
+            if self.args.patterns.iter().any(|given| given.covers(pattern)) {
                 continue;
             }
 
@@ -278,7 +303,7 @@ impl MainLoop {
     async fn take_over(&mut self) -> bool {
         let absence_patterns = self.engine.absence_patterns();
         let id = &self.args.id;
-        let subscribed = self.subscription_patterns();
+        let subscribed = self.with_needed_patterns(self.args.patterns.clone());
         let read = read_predecessor_state(&self.config, id, absence_patterns, &subscribed).await;
         match read {
             Ok(predecessor) => {

@@ -8,6 +8,7 @@ mod invariant;
 mod routing;
 mod suppression;
 
+use aklight_client::PartitionInfo;
 use aklight_common::{Offset, PartitionId, Topic};
 use aklight_consumer::engine::failover::PredecessorState;
 use aklight_consumer::engine::{LaggingPartition, ProcessedRecord};
@@ -87,6 +88,53 @@ fn info(labels: &str) -> String {
 /// Returns a rule for the topics `metrics/docker/{pattern}`.
 fn rule(name: &str, pattern: &str, settings: &str) -> String {
     format!("[[rule]]\nname = '{name}'\nmatch = 'metrics/docker/{pattern}'\n{settings}\n")
+}
+
+#[test]
+fn offsets_alone_are_written_and_acknowledged_once_a_minute() {
+    let mut harness = TestEngine::new(RULES);
+    harness.engine.commit(NOW_MS);
+    let written = state_file(harness.setup.dir.path());
+    for _ in 0..11 {
+        harness.sample(CPU, 10.0);
+        assert_eq!(harness.engine.commit_if_due(NOW_MS), []);
+    }
+    assert_eq!(state_file(harness.setup.dir.path()), written);
+
+    assert_eq!(harness.engine.commit_if_due(NOW_MS).len(), 1);
+    assert!(state_file(harness.setup.dir.path()).contains("\npartition|0|11\n"));
+
+    harness.sample(CPU, 90.0);
+    harness.engine.commit_if_due(NOW_MS);
+    assert_eq!(harness.count_printed(FIRED), 1, "an alert does not wait");
+}
+
+#[test]
+fn a_consumer_that_falls_behind_reports_it() {
+    let mut harness = TestEngine::new(include_str!("../../../config/rules.toml"));
+    let poll = |harness: &mut TestEngine, second: u64, end: u64| {
+        let now_ms = NOW_MS + second * 1000;
+        let partition = PartitionInfo {
+            id: PartitionId(0),
+            leader: None,
+            start: Offset(0),
+            end: Offset(end),
+        };
+        harness.sample_at(CPU, now_ms, 10.0);
+        harness.engine.on_partitions(&[partition], now_ms, now_ms);
+        harness.engine.commit(now_ms);
+    };
+
+    // Ten records arrive for each one that is processed.
+    for step in 1..40 {
+        poll(&mut harness, step * 4, step * 10);
+    }
+    harness.assert_printed("consumer-lagging: alerting by ");
+    assert_eq!(harness.count_printed(RESOLVED), 0);
+
+    harness.setup.next_offset = 400;
+    poll(&mut harness, 160, 401);
+    assert_eq!(harness.count_printed(RESOLVED), 1);
 }
 
 #[test]

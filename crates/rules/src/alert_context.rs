@@ -11,18 +11,20 @@
 use std::collections::{HashMap, VecDeque};
 
 use aklight_common::Topic;
+use aklight_common::metrics::Metric;
 use aklight_common::text::shorten;
 use aklight_protocol::monitoring::{
     ContainerEventKind, ContainerEventRecord, ContainerStateSample, UNHEALTHY,
 };
 
 use crate::alert::Alert;
+use crate::evaluator::CONTAINERS_MAX;
 use crate::fields::FAILED;
 use crate::sample::Sample;
 use crate::{ChangeKind, Container, TopicSubject};
 
-/// The maximum number of containers about which details are kept. Each takes a kilobyte of memory.
-const CONTAINERS_MAX: usize = 10_000;
+/// The metrics of a container that the details are taken from.
+pub const METRICS: [Metric; 3] = [Metric::Cpu, Metric::Memory, Metric::State];
 
 /// The maximum number of samples that are kept of a container's CPU or memory use: a minute, at one sample a second.
 const SAMPLES_MAX: usize = 60;

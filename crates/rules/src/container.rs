@@ -28,10 +28,13 @@ pub const CHANNELS: &str = "cluster/channels/";
 /// The same for the restarts of supervised processes. The id of the consumer and the process's name follow.
 pub const PROCESSES: &str = "cluster/processes/";
 
+/// The same for the lag of a consumer. Its id and `lag` follow.
+pub const CONSUMERS: &str = "cluster/consumers/";
+
 /// Whether a topic, or each topic of a pattern, is one whose samples the consumer creates itself.
 #[must_use]
 pub fn is_own_state(topic: &str) -> bool {
-    [BROKERS, CHANNELS, CHECKS, PROCESSES]
+    [BROKERS, CHANNELS, CHECKS, CONSUMERS, PROCESSES]
         .iter()
         .any(|prefix| topic.starts_with(prefix))
 }

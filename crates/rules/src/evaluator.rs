@@ -16,9 +16,10 @@ mod removed_containers;
 mod staleness;
 pub mod warnings;
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 
+use aklight_common::metrics::Metric;
 use aklight_common::{Pattern, Topic};
 use aklight_protocol::monitoring::topics::{
     ACTIONS_PREFIX, ALERTS_PREFIX, DELIVERIES_PREFIX, SAMPLES_PREFIX,
@@ -36,13 +37,13 @@ use crate::state_machine::{
 };
 use crate::{Condition, Container, Rule, TopicSubject};
 
-/// The maximum number of topics for which rules are evaluated. It limits the memory use to some tens of megabytes, at a
-/// few hundred bytes per topic and rule. A typical installation has only thousands of topics.
-pub(crate) const TOPICS_MAX: usize = 100_000;
+/// The maximum number of topics for which rules are evaluated. It limits the memory use to about 200 MB, at a few
+/// hundred bytes per topic and rule. The built-in rules need about 130,000 for 1,000 hosts with 30 containers each.
+pub(crate) const TOPICS_MAX: usize = 250_000;
 
-/// The maximum number of containers whose labels define rules. It is derived from the limit on topics, assuming nine
-/// topics for each container.
-pub const CONTAINERS_MAX: usize = TOPICS_MAX / 9;
+/// The maximum number of containers whose labels and details are kept. It is derived from the limit on topics, assuming
+/// that rules match five topics of each container.
+pub const CONTAINERS_MAX: usize = TOPICS_MAX / 5;
 
 /// The prefixes of the topics that consumers and users write to. Rules do not evaluate these topics, because an alert
 /// about an alert would cause an endless chain of alerts.
@@ -133,6 +134,8 @@ pub struct RuleEvaluator {
     containers: BTreeMap<Container, ContainerRules>,
     topics: BTreeMap<Topic, Vec<(Arc<Rule>, AlertInstanceState)>>,
     duplicate_ids: DuplicateIdDetector,
+    /// The metrics for which labels have defined rules. None is removed, because a container often comes back.
+    label_metrics: BTreeSet<Metric>,
     topic_quota: quota::SourceQuota,
     label_quota: quota::SourceQuota,
     /// The next call of `tick` ends these alerts.
@@ -195,6 +198,16 @@ impl RuleEvaluator {
         &self.rules
     }
 
+    /// Returns the metrics for which the labels of a container have defined a rule at any time.
+    pub const fn label_metrics(&self) -> &BTreeSet<Metric> {
+        &self.label_metrics
+    }
+
+    /// Returns the number of topics that have a state. The cost of [`Self::tick`] and of [`Self::warnings`] depends on it.
+    pub fn topic_count(&self) -> usize {
+        self.topics.len()
+    }
+
     /// Whether any rule matches the topic.
     pub fn matches(&self, topic: &Topic) -> bool {
         !self.new_states(topic).is_empty()
@@ -202,7 +215,9 @@ impl RuleEvaluator {
 
     /// Evaluates a sample by every rule that matches its topic.
     pub fn evaluate(&mut self, topic: &Topic, sample: &Sample, now_ms: u64) -> EvalResult {
-        if !self.topics.contains_key(topic) {
+        let states = if let Some(states) = self.topics.get_mut(topic) {
+            states
+        } else {
             let states = self.new_states(topic);
             if states.is_empty() {
                 return EvalResult::NoRule;
@@ -220,13 +235,13 @@ impl RuleEvaluator {
             {
                 return EvalResult::TooManyTopics;
             }
-            self.topics.insert(topic.clone(), states);
-        }
+            self.topics.entry(topic.clone()).or_insert(states)
+        };
 
         let counted = self.duplicate_ids.count(topic, sample, now_ms);
         let sample = counted.as_ref().unwrap_or(sample);
         let mut transitions = Vec::new();
-        for (rule, state) in self.topics.get_mut(topic).into_iter().flatten() {
+        for (rule, state) in states {
             state.skipped = state.skipped.saturating_add(1);
             state.removed_ms = 0;
             let is_stopped = rule.name == labels::ABSENT_RULE
@@ -270,6 +285,11 @@ impl RuleEvaluator {
             for (rule, state) in states {
                 state.absent_ms = state.absent_ms(now_ms, receiving_since_ms);
                 state.checked_ms = now_ms;
+                // Only a sample can change the other states, which are nearly all.
+                if !rule.is_absence() && !state.irregular {
+                    continue;
+                }
+
                 let (after, change) = on_tick(rule, state, now_ms, receiving_since_ms);
                 *state = after;
                 if let Some(change) = change {
@@ -321,6 +341,11 @@ impl RuleEvaluator {
 
         let mut settings = labels::parse(&container, &labels);
         let errors = std::mem::take(&mut settings.errors);
+        let metrics = settings
+            .rules
+            .iter()
+            .filter_map(|rule| Metric::from_name(rule.pattern.levels().last()?));
+        self.label_metrics.extend(metrics);
         let rules = std::mem::take(&mut settings.rules)
             .into_iter()
             .map(Arc::new)

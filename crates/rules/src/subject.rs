@@ -8,7 +8,7 @@ use aklight_common::{Topic, series};
 use aklight_protocol::rule_groups::ALERT_TOPIC_PREFIX;
 
 use crate::TopicSubject;
-use crate::container::{BROKERS, CHANNELS, CHECKS, PROCESSES, host_of};
+use crate::container::{BROKERS, CHANNELS, CHECKS, CONSUMERS, PROCESSES, host_of};
 
 /// Names the container, file system, host, consumer or series that a topic is about, for example `web on host1`. Any
 /// other topic is returned unchanged.
@@ -23,6 +23,10 @@ pub fn describe_subject(topic: &str) -> String {
             "channel {}",
             text(levels.rsplit('/').next().unwrap_or_default())
         );
+    }
+    if let Some(levels) = topic.strip_prefix(CONSUMERS) {
+        let id = levels.split('/').next().unwrap_or_default();
+        return format!("alerting by {}", text(id));
     }
     if let Some(levels) = topic.strip_prefix(PROCESSES) {
         return format!(
@@ -87,6 +91,9 @@ pub fn describe_subject(topic: &str) -> String {
 pub(crate) fn value_description(topic: &str) -> &'static str {
     if topic.starts_with(PROCESSES) {
         return "number of restarts in 10 minutes";
+    }
+    if topic.starts_with(CONSUMERS) {
+        return "delay in seconds";
     }
     if host_of(topic).is_none() {
         return "";
