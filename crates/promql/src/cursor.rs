@@ -4,9 +4,9 @@
 
 use std::ops::Range;
 
-use aklight_common::sample::{ChunkInfo, Summary, Value};
+use aklight_common::sample::{ChunkInfo, Summary, Value, is_stale};
 
-use crate::data::{Error, Querier, Sample, SeriesChunks};
+use crate::data::{Error, FloatColumns, Querier, Sample, SeriesChunks};
 
 /// The decoded samples of consecutive chunks.
 #[derive(Default)]
@@ -23,6 +23,118 @@ pub struct CursorBuffers {
     window: ChunkBuffer,
     /// The first chunk of a window, and one of its other chunks.
     edges: [ChunkBuffer; 2],
+    floats: FloatBuffer,
+}
+
+/// The decoded samples of consecutive chunks of a series that has only numbers, without staleness markers.
+#[derive(Default)]
+struct FloatBuffer {
+    columns: FloatColumns,
+    /// The index of each sample that is lower than its predecessor, in ascending order.
+    resets: Vec<usize>,
+    chunks: Range<usize>,
+    /// The most memory that the buffer has taken, in bytes.
+    charged: usize,
+}
+
+/// The samples of a window in a series that has only numbers.
+pub struct FloatWindow<'a> {
+    pub times: &'a [i64],
+    pub values: &'a [f64],
+    /// The indexes of the samples after a counter reset. They count from `first_index` before the window.
+    resets: &'a [usize],
+    first_index: usize,
+}
+
+impl FloatWindow<'_> {
+    /// Returns the values that are followed by a lower one.
+    pub fn values_before_resets(&self) -> impl Iterator<Item = f64> {
+        let start = self
+            .resets
+            .partition_point(|index| *index <= self.first_index);
+        self.resets[start..]
+            .iter()
+            .map(|index| index - self.first_index)
+            .take_while(|index| *index < self.values.len())
+            .map(|index| self.values[index - 1])
+    }
+}
+
+impl FloatBuffer {
+    fn reset(&mut self, index: usize) {
+        self.remove_first(self.columns.times.len());
+        self.chunks = index..index;
+    }
+
+    fn remove_first(&mut self, count: usize) {
+        self.columns.times.drain(..count);
+        self.columns.values.drain(..count);
+        self.resets.retain(|index| *index > count);
+        for index in &mut self.resets {
+            *index -= count;
+        }
+    }
+
+    /// Makes the buffer hold at least these chunks, and drops the earlier ones.
+    #[inline]
+    fn load(
+        &mut self,
+        series: &dyn SeriesChunks,
+        chunks: Range<usize>,
+        querier: &dyn Querier,
+    ) -> Result<(), Error> {
+        if !self.chunks.contains(&chunks.start) {
+            self.reset(chunks.start);
+        } else if chunks.start > self.chunks.start {
+            let first_ms = series.infos()[chunks.start].first_ms;
+            self.remove_first(self.columns.times.partition_point(|ms| *ms < first_ms));
+            self.chunks.start = chunks.start;
+        }
+
+        while self.chunks.end < chunks.end {
+            let start = self.columns.times.len();
+            series.decode_floats(self.chunks.end, &mut self.columns)?;
+            self.index_from(start);
+            self.chunks.end += 1;
+
+            let bytes = 2
+                * (size_of_val(&self.columns.times[..])
+                    + size_of_val(&self.columns.values[..])
+                    + size_of_val(&self.resets[..]));
+            querier.charge(bytes.saturating_sub(self.charged))?;
+            self.charged = self.charged.max(bytes);
+        }
+        Ok(())
+    }
+
+    /// Removes the staleness markers among the samples from `start` on, and finds their resets.
+    fn index_from(&mut self, start: usize) {
+        let FloatColumns { times, values } = &mut self.columns;
+        // A staleness marker is a NaN, and so is not in order either.
+        let is_ordered = values[start.saturating_sub(1)..]
+            .array_windows()
+            .fold(true, |is_ordered, [previous, value]| {
+                is_ordered & (previous <= value)
+            });
+        if is_ordered && values.len() > 1 {
+            return;
+        }
+
+        let mut end = start;
+        for index in start..values.len() {
+            if is_stale(values[index]) {
+                continue;
+            }
+            if end > 0 && values[index] < values[end - 1] {
+                self.resets.push(end);
+            }
+            times[end] = times[index];
+            values[end] = values[index];
+            end += 1;
+        }
+        times.truncate(end);
+        values.truncate(end);
+    }
 }
 
 /// Reads one series. It is fast if the times that it is asked for do not decrease.
@@ -123,6 +235,7 @@ impl<'a> SeriesCursor<'a> {
             buffer.reset(0);
         }
         buffers.window.reset(0);
+        buffers.floats.reset(0);
 
         Self {
             series,
@@ -187,6 +300,35 @@ impl<'a> SeriesCursor<'a> {
         *end = seek(samples, *end, |sample| sample.ms <= end_ms);
         *start = seek(&samples[..*end], *start, |sample| sample.ms <= start_ms);
         Ok(&samples[*start..*end])
+    }
+
+    /// Like [`Self::window`], for a series that [has only numbers](SeriesChunks::has_floats).
+    #[inline]
+    pub fn float_window(&mut self, start_ms: i64, end_ms: i64) -> Result<FloatWindow<'_>, Error> {
+        let chunks = self.chunks(start_ms, end_ms);
+        let buffer = &mut self.buffers.floats;
+        if !chunks.is_empty() {
+            buffer.load(self.series, chunks, self.querier)?;
+        }
+
+        let FloatColumns { times, values } = &buffer.columns;
+        let Range { start, end } = &mut self.previous_samples;
+        *end = seek(times, *end, |ms| *ms <= end_ms);
+        *start = seek(&times[..*end], *start, |ms| *ms <= start_ms);
+        Ok(FloatWindow {
+            times: &times[*start..*end],
+            values: &values[*start..*end],
+            resets: &buffer.resets,
+            first_index: *start,
+        })
+    }
+
+    /// Returns the times at which a window of this length, or the lookback delta, can end and have a sample.
+    pub fn lifetime(&self, range_ms: i64) -> Range<i64> {
+        match (self.infos.first(), self.infos.last()) {
+            (Some(first), Some(last)) => first.first_ms..last.last_ms.saturating_add(range_ms),
+            _ => 0..0,
+        }
     }
 
     /// Whether a window of this length can contain a whole chunk that has a summary.

@@ -1,7 +1,7 @@
 //! The input and output types of the evaluator: samples, steps, result series and errors.
 
 use std::collections::BTreeSet;
-use std::ops::RangeInclusive;
+use std::ops::{Range, RangeInclusive};
 
 use aklight_common::budget::{Budget, BudgetError};
 use aklight_common::labels::Labels;
@@ -132,6 +132,27 @@ impl EvalSteps {
         (0..self.count).map(move |step| self.first_ms + step * self.step_ms)
     }
 
+    /// Returns the time of the step with this index.
+    pub(crate) const fn time(self, index: usize) -> i64 {
+        self.first_ms + index as i64 * self.step_ms
+    }
+
+    /// Returns the indexes of the steps whose times are in a range.
+    pub(crate) fn indexes_within(self, times: Range<i64>) -> Range<usize> {
+        let steps_before = |ms: i64| {
+            let distance_ms = ms.saturating_sub(self.first_ms);
+            if distance_ms <= 0 {
+                0
+            } else if self.step_ms == 0 {
+                self.count()
+            } else {
+                self.count()
+                    .min(((distance_ms - 1) / self.step_ms + 1) as usize)
+            }
+        };
+        steps_before(times.start)..steps_before(times.end)
+    }
+
     pub(crate) const fn count(self) -> usize {
         self.count as usize
     }
@@ -164,6 +185,15 @@ pub struct SelectRequest<'a> {
     pub is_last_only: bool,
 }
 
+/// Samples that are numbers, ordered by time.
+#[derive(Debug, Default)]
+pub struct FloatColumns {
+    /// The times in Unix milliseconds.
+    pub times: Vec<i64>,
+    /// The value at each of these times.
+    pub values: Vec<f64>,
+}
+
 /// The samples of one series, in chunks that are decoded only if they are needed.
 pub trait SeriesChunks {
     /// Describes the chunks. They are ordered by time, and do not overlap.
@@ -174,6 +204,19 @@ pub trait SeriesChunks {
     /// # Errors
     /// The error ends the query.
     fn decode(&self, index: usize, out: &mut Vec<Sample>) -> Result<(), Error>;
+
+    /// Whether all samples are numbers, and [`Self::decode_floats`] is implemented.
+    fn has_floats(&self) -> bool {
+        false
+    }
+
+    /// Like [`Self::decode`], but faster. It is called only if [`Self::has_floats`] returns true.
+    ///
+    /// # Errors
+    /// The error ends the query.
+    fn decode_floats(&self, _index: usize, _out: &mut FloatColumns) -> Result<(), Error> {
+        Ok(())
+    }
 
     /// Returns for how long an instant selector returns a sample. It is at most [`LOOKBACK_MS`].
     fn lookback_ms(&self) -> i64 {
@@ -214,6 +257,23 @@ impl SeriesChunks for DecodedChunk {
 
     fn decode(&self, _: usize, out: &mut Vec<Sample>) -> Result<(), Error> {
         out.extend_from_slice(&self.samples);
+        Ok(())
+    }
+
+    fn has_floats(&self) -> bool {
+        self.samples
+            .iter()
+            .all(|sample| sample.value.float().is_some())
+    }
+
+    fn decode_floats(&self, _: usize, out: &mut FloatColumns) -> Result<(), Error> {
+        out.times
+            .extend(self.samples.iter().map(|sample| sample.ms));
+        out.values.extend(
+            self.samples
+                .iter()
+                .filter_map(|sample| sample.value.float()),
+        );
         Ok(())
     }
 }

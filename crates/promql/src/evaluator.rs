@@ -22,6 +22,7 @@ use crate::functions::{self, Function, map, map_floats, values_at};
 use crate::histogram_functions::{self, HistogramEstimate};
 use crate::matcher::Matcher;
 use crate::range_functions::{RangeFunction, RangeWindow, seconds};
+use crate::running_aggregate::RunningAggregate;
 use crate::statistics::{Statistic, out_of_range};
 use crate::value_type::ValueType;
 
@@ -33,6 +34,10 @@ const READS_PER_CHECK: usize = 100_000;
 
 /// The names of counters end in one of these, by the conventions of Prometheus.
 const COUNTER_SUFFIXES: [&str; 4] = ["_total", "_sum", "_count", "_bucket"];
+
+/// Receives a computed series: its labels, the index of a step, and its values from that step on. It has none at the
+/// other steps.
+type ResultVisitor<'a> = &'a mut dyn FnMut(Labels, usize, &[Option<Value>]) -> Result<(), Error>;
 
 pub struct Evaluator<'a> {
     pub querier: &'a dyn Querier,
@@ -111,14 +116,49 @@ fn may_not_be_counter(name: &str, values: &[Option<Value>]) -> bool {
         && values.iter().flatten().any(|value| value.float().is_some())
 }
 
-fn histogram_bytes(series: &ResultSeries) -> usize {
-    series
-        .values
-        .iter()
-        .flatten()
-        .filter_map(Value::histogram)
-        .map(Histogram::memory_bytes)
-        .sum()
+/// Returns the series that `compute` passes to its visitor.
+fn collect_results(
+    querier: &dyn Querier,
+    steps: EvalSteps,
+    compute: impl FnOnce(ResultVisitor<'_>) -> Result<(), Error>,
+) -> Result<Vec<ResultSeries>, Error> {
+    let mut results = Vec::new();
+    compute(&mut |labels, first_step, present| {
+        if present.iter().all(Option::is_none) {
+            return Ok(());
+        }
+        charge(querier, &labels, steps)?;
+        let mut values = vec![None; steps.count()];
+        values[first_step..][..present.len()].clone_from_slice(present);
+        results.push(ResultSeries { labels, values });
+        Ok(())
+    })?;
+    Ok(results)
+}
+
+/// Adds a value to those of a series. A histogram counts against the query's memory at once, because it may be large.
+#[inline]
+fn push_value(
+    values: &mut Vec<Option<Value>>,
+    value: Option<Value>,
+    querier: &dyn Querier,
+) -> Result<(), Error> {
+    if let Some(Value::Histogram(histogram)) = &value {
+        querier.charge(histogram.memory_bytes())?;
+    }
+    values.push(value);
+    Ok(())
+}
+
+/// Whether a function of a range vector gives each of its series other labels. That is certain if they all have the same
+/// name, which is the only label that it removes.
+fn has_distinct_results(args: &[Expr]) -> bool {
+    args.iter().any(|arg| match arg {
+        Expr::Range(matchers, ..) => matchers
+            .iter()
+            .any(|matcher| matcher.name == NAME && matcher.only_value().is_some()),
+        _ => false,
+    })
 }
 
 impl Evaluator<'_> {
@@ -284,6 +324,20 @@ impl Evaluator<'_> {
         steps: EvalSteps,
         value: fn(Sample) -> Value,
     ) -> Result<Vec<ResultSeries>, Error> {
+        collect_results(self.querier, steps, |visit| {
+            self.visit_selected(matchers, modifiers, steps, value, visit)
+        })
+    }
+
+    /// Like [`Self::select`], but passes each series to `visit`.
+    fn visit_selected(
+        &self,
+        matchers: &[Matcher],
+        modifiers: &TimeModifiers,
+        steps: EvalSteps,
+        value: fn(Sample) -> Value,
+        visit: ResultVisitor<'_>,
+    ) -> Result<(), Error> {
         let querier = self.querier;
         let steps = self.modified_steps(modifiers, steps)?;
         let request = SelectRequest {
@@ -292,22 +346,19 @@ impl Evaluator<'_> {
             is_last_only: steps.first_ms() == steps.last_ms(),
         };
 
-        let mut results = Vec::new();
+        let mut values = Vec::new();
         let mut buffers = CursorBuffers::default();
         querier.select(&request, &mut |labels, chunks| {
-            charge(querier, &labels, steps)?;
+            querier.charge(0)?;
             let mut cursor = SeriesCursor::new(chunks, querier, &mut buffers);
-            let mut values = Vec::with_capacity(steps.count());
-            for ms in steps.times() {
-                values.push(cursor.latest(ms)?.map(value));
+            let indexes = steps.indexes_within(cursor.lifetime(LOOKBACK_MS));
+            values.clear();
+            for index in indexes.clone() {
+                let latest = cursor.latest(steps.time(index))?;
+                push_value(&mut values, latest.map(value), querier)?;
             }
-
-            let series = ResultSeries { labels, values };
-            querier.charge(histogram_bytes(&series))?;
-            results.push(series);
-            Ok(())
-        })?;
-        Ok(results)
+            visit(labels, indexes.start, &values)
+        })
     }
 
     /// Returns the end of a range vector's window at each step, and the length of the windows.
@@ -361,6 +412,19 @@ impl Evaluator<'_> {
         args: &[Expr],
         steps: EvalSteps,
     ) -> Result<Vec<ResultSeries>, Error> {
+        collect_results(self.querier, steps, |visit| {
+            self.visit_over_time(function, args, steps, visit)
+        })
+    }
+
+    /// Evaluates a function of a range vector, and passes each series to `visit`.
+    fn visit_over_time(
+        &mut self,
+        function: RangeFunction,
+        args: &[Expr],
+        steps: EvalSteps,
+        visit: ResultVisitor<'_>,
+    ) -> Result<(), Error> {
         // The scalar argument, if there is one, is on either side of the range vector.
         let range_arg = if args[0].kind() == ValueType::Range {
             0
@@ -375,41 +439,50 @@ impl Evaluator<'_> {
 
         let querier = self.querier;
         let (ends, range_ms) = self.windows(&args[range_arg], steps)?;
-        let mut results = Vec::new();
+        let mut values = Vec::new();
         let mut buffers = CursorBuffers::default();
         let mut floats = Vec::new();
         let mut annotations = Annotations::default();
         let mut reads = 0;
         self.visit_range(&args[range_arg], ends, range_ms, &mut |labels, chunks| {
-            charge(querier, &labels, steps)?;
+            querier.charge(0)?;
             let mut cursor = SeriesCursor::new(chunks, querier, &mut buffers);
-            let mut values = Vec::with_capacity(steps.count());
+            let indexes = ends.indexes_within(cursor.lifetime(range_ms));
             let uses_summaries = function.accepts_summary() && cursor.has_summaries(range_ms);
-            for ((now_ms, end_ms), parameter) in steps.times().zip(ends.times()).zip(&parameters) {
+            let uses_floats = function.accepts_floats() && chunks.has_floats();
+            values.clear();
+            for index in indexes.clone() {
+                let end_ms = ends.time(index);
                 let window = RangeWindow {
                     start_ms: end_ms - range_ms,
                     end_ms,
-                    now_ms,
+                    now_ms: steps.time(index),
                 };
                 let summary = if uses_summaries {
                     cursor.summary(window.start_ms, end_ms)?
                 } else {
                     None
                 };
+
                 if let Some(summary) = summary {
-                    values.push(function.of_summary(&summary, window).map(Value::Float));
                     reads += summary.count as usize;
+                    values.push(function.of_summary(&summary, window).map(Value::Float));
+                } else if uses_floats {
+                    let samples = cursor.float_window(window.start_ms, end_ms)?;
+                    reads += samples.times.len();
+                    values.push(function.of_floats(&samples, window).map(Value::Float));
                 } else {
                     let samples = cursor.window(window.start_ms, end_ms)?;
+                    reads += samples.len();
+                    let parameter = parameters[index];
                     let value = function.evaluate(
                         samples,
                         window,
-                        *parameter,
+                        parameter,
                         &mut floats,
                         &mut annotations,
                     );
-                    values.push(value);
-                    reads += samples.len();
+                    push_value(&mut values, value, querier)?;
                 }
 
                 if reads >= READS_PER_CHECK {
@@ -439,14 +512,11 @@ impl Evaluator<'_> {
             } else {
                 labels.with(NAME, "")
             };
-            let series = ResultSeries { labels, values };
-            querier.charge(histogram_bytes(&series))?;
-            results.push(series);
-            Ok(())
+            visit(labels, indexes.start, &values)
         })?;
 
         self.annotations.merge(&annotations);
-        Ok(results)
+        Ok(())
     }
 
     fn check_quantiles(&mut self, quantiles: &[f64]) {
@@ -560,7 +630,15 @@ impl Evaluator<'_> {
         steps: EvalSteps,
     ) -> Result<Vec<ResultSeries>, Error> {
         let querier = self.querier;
-        let results = self.vector(&args[args.len() - 1], steps)?;
+        let operand = &args[args.len() - 1];
+        if let Aggregation::Reduce(statistic) = aggregation
+            && let Some(running) = RunningAggregate::new(statistic, grouping, steps)
+            && let Some(results) = self.aggregate_while_reading(running, operand, steps)?
+        {
+            return Ok(results);
+        }
+
+        let results = self.vector(operand, steps)?;
         let parameter = args.first().filter(|arg| arg.kind() == ValueType::Scalar);
         let parameters = self.scalar(parameter.unwrap_or(&Expr::Number(0.0)), steps)?;
         match aggregation {
@@ -583,6 +661,28 @@ impl Evaluator<'_> {
                 })
             }
         }
+    }
+
+    /// Adds each series of `operand` to an aggregate as it is read. Returns `None` if all series are needed at once.
+    fn aggregate_while_reading(
+        &mut self,
+        mut running: RunningAggregate<'_>,
+        operand: &Expr,
+        steps: EvalSteps,
+    ) -> Result<Option<Vec<ResultSeries>>, Error> {
+        let querier = self.querier;
+        let visit: ResultVisitor<'_> =
+            &mut |labels, first_step, values| running.add(&labels, first_step, values, querier);
+        match operand {
+            Expr::Selector(matchers, modifiers) => {
+                self.visit_selected(matchers, modifiers, steps, |sample| sample.value, visit)?;
+            }
+            Expr::Call(Function::OverTime(function), args) if has_distinct_results(args) => {
+                self.visit_over_time(*function, args, steps, visit)?;
+            }
+            _ => return Ok(None),
+        }
+        Ok(running.finish())
     }
 
     fn binary(

@@ -32,6 +32,7 @@ mod lexer;
 mod matcher;
 mod parser;
 mod range_functions;
+mod running_aggregate;
 mod statistics;
 mod value_type;
 
@@ -43,8 +44,8 @@ use aklight_common::labels::NAME;
 use crate::ast::{Expr, TimeModifiers};
 pub use crate::bounded_regex::{BoundedRegex, RegexError};
 pub use crate::data::{
-    Annotations, DecodedChunk, Error, EvalSteps, LOOKBACK_MS, Querier, QueryResult, ResultSeries,
-    Sample, SelectRequest, Series, SeriesChunks, SeriesVisitor,
+    Annotations, DecodedChunk, Error, EvalSteps, FloatColumns, LOOKBACK_MS, Querier, QueryResult,
+    ResultSeries, Sample, SelectRequest, Series, SeriesChunks, SeriesVisitor,
 };
 use crate::evaluator::Evaluator;
 pub use crate::lexer::duration_ms;

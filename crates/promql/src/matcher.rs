@@ -16,6 +16,7 @@ pub struct Matcher {
     /// The name of the label.
     pub name: String,
     kind: MatchKind,
+    prefix: String,
     is_negated: bool,
     is_written_as_regex: bool,
 }
@@ -42,8 +43,13 @@ impl Matcher {
         } else {
             MatchKind::Equals(value.to_owned())
         };
+        let prefix = match &kind {
+            MatchKind::Matches(_) if !is_negated => literal_prefix(value),
+            _ => "",
+        };
         Ok(Self {
             name: name.to_owned(),
+            prefix: prefix.to_owned(),
             kind,
             is_negated,
             is_written_as_regex,
@@ -57,6 +63,12 @@ impl Matcher {
             MatchKind::Equals(value) if !self.is_negated => Some(value),
             _ => None,
         }
+    }
+
+    /// Returns a text with which all accepted values begin. It may be empty. An index need not test other values.
+    #[must_use]
+    pub fn prefix(&self) -> &str {
+        &self.prefix
     }
 
     /// Returns the matcher's value if it was written with a plain `=`.
@@ -101,6 +113,22 @@ impl MatchKind {
     }
 }
 
+/// Returns a text with which every match of a regular expression begins.
+fn literal_prefix(text: &str) -> &str {
+    if text.contains('|') {
+        return "";
+    }
+
+    let is_literal = |byte: &u8| byte.is_ascii_alphanumeric() || b"-_/:".contains(byte);
+    let length = text.bytes().take_while(is_literal).count();
+    // Whatever follows may make the last character optional, as in `ab?`. A dot cannot.
+    if text[length..].starts_with('.') {
+        &text[..length]
+    } else {
+        &text[..length.saturating_sub(1)]
+    }
+}
+
 /// Returns the texts that a regular expression matches, if it only lists them.
 fn literal_alternatives(text: &str) -> Option<BTreeSet<String>> {
     let in_group = text
@@ -122,4 +150,23 @@ fn literal_alternatives(text: &str) -> Option<BTreeSet<String>> {
     }
     values.insert(value);
     Some(values)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_prefix_of_an_expression_excludes_no_match() {
+        for (expression, prefix) in [
+            ("web-1.*", "web-1"),
+            ("web?.+", "we"),
+            ("web{0}x", "we"),
+            ("web.*|db", ""),
+            ("(?i)web.*", ""),
+            (".*web", ""),
+        ] {
+            assert_eq!(literal_prefix(expression), prefix, "{expression}");
+        }
+    }
 }

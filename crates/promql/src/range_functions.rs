@@ -3,6 +3,7 @@
 use aklight_common::histogram::{Histogram, ResetHint};
 use aklight_common::sample::{Summary, Value};
 
+use crate::cursor::FloatWindow;
 use crate::data::{Annotations, Sample};
 use crate::histogram_arithmetic::{MIXED_SCHEMAS, add};
 use crate::statistics::{IGNORED_HISTOGRAMS, MIXED_TYPES, Statistic, sum};
@@ -133,6 +134,40 @@ impl RangeFunction {
             Self::First => Some(summary.first),
             _ => Some(summary.last),
         }
+    }
+
+    /// Whether [`Self::of_floats`] computes the function.
+    pub const fn accepts_floats(self) -> bool {
+        matches!(self, Self::Delta { .. })
+    }
+
+    /// Computes the function like [`Self::evaluate`], but reads only the ends of the window and its resets.
+    #[inline]
+    pub fn of_floats(self, samples: &FloatWindow<'_>, window: RangeWindow) -> Option<f64> {
+        let Self::Delta {
+            is_counter,
+            is_per_second,
+        } = self
+        else {
+            return None;
+        };
+        let ([first_ms, .., last_ms], [first, .., last]) = (samples.times, samples.values) else {
+            return None;
+        };
+
+        let mut delta = last - first;
+        if is_counter {
+            delta = samples
+                .values_before_resets()
+                .fold(delta, |sum, value| sum + value);
+        }
+        let growth = is_counter.then_some(CounterGrowth {
+            first: *first,
+            increase: delta,
+        });
+        let factor =
+            window.extrapolation(*first_ms, *last_ms, samples.times.len() as u64, growth)?;
+        Some(delta * window.per_unit(factor, is_per_second))
     }
 
     /// Computes the function. `parameter` is its scalar argument, if it has one. `floats` is a reusable buffer.
