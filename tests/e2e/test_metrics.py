@@ -94,15 +94,9 @@ def test_queries_return_what_prometheus_returns(start_cluster, processes, pytest
     if pytestconfig.getoption("record_promql"):
         RECORDED_RESULTS.write_text(recording)
     assert recording == RECORDED_RESULTS.read_text()
-    # No window begins exactly at a sample, which only Prometheus 2 would include. It also extrapolates further back
-    # than Prometheus 3 where a counter begins just above zero, as those of the job "web" do.
-    queries = [
-        re.sub(r"\b(rate|increase)\((requests_total|wait_bucket)(\{.*?\})?", r'\1(\2{job="db"}', query)
-        for query in queries
-    ]
     differences = {
         query: compare(
-            prometheus, broker.url, query, FIRST_SAMPLE_SECONDS - 20.5, FIRST_SAMPLE_SECONDS + 650, 7
+            prometheus, broker.url, query, FIRST_SAMPLE_SECONDS - 20, FIRST_SAMPLE_SECONDS + 650, 7
         ).difference
         for query in [*queries, "temperature[1m]", "odd[1m:20s]", "'text'"]
     }

@@ -14,8 +14,7 @@ from support.prometheus import api, compare_responses, remote_write, start_prome
 
 HOUR = 3600
 DAY = 86400
-# The seconds between two samples. Queries are evaluated at whole seconds and samples never are, so the results do not
-# depend on whether a window includes its start, which has changed in Prometheus 3.
+# The seconds between two samples.
 INTERVAL = 240
 HOSTS = 12
 QUERIES = [
@@ -37,7 +36,6 @@ def generate(start, end):
     rng = random.Random(46)
     series = {}
     for host in range(HOSTS):
-        # Counters restart at 1000, because Prometheus has changed how it extrapolates a counter that is near 0.
         totals = [1000.0] * 6
         down_until = 0
         gap_until = 0

@@ -11,8 +11,10 @@ from typing import NamedTuple
 
 import snappy
 
-from support import free_port, http, wait_for
+from support import ROOT, free_port, http, wait_for
 
+# The programs of Debian unstable, which `.ci/run --call install_unstable PACKAGE` unpacks.
+UNSTABLE = ROOT / "target/ci/unstable/usr/bin"
 # The maximum relative difference between two values that count as equal.
 TOLERANCE = 1e-9
 STALE_MARKER = struct.pack("<Q", 0x7FF0000000000002)
@@ -142,7 +144,7 @@ def scrape_config(job, port, **settings):
 
 
 def start_prometheus(processes, scrape_configs=(), remote_url=None, port=None, extra_flags=()):
-    """Starts a Prometheus that scrapes once a second and writes all samples to `remote_url`. Returns its URL."""
+    """Starts a Prometheus 3 that scrapes once a second and writes all samples to `remote_url`. Returns its URL."""
     address = f"127.0.0.1:{port or free_port()}"
     config_file = processes.directory / "prometheus.yml"
     config = {"global": {"scrape_interval": "1s"}, "scrape_configs": scrape_configs}
@@ -152,7 +154,7 @@ def start_prometheus(processes, scrape_configs=(), remote_url=None, port=None, e
     config_file.write_text(json.dumps(config))
     flags = [f"--config.file={config_file}", f"--storage.tsdb.path={processes.directory}/prometheus"]
     flags += [f"--web.listen-address={address}", "--web.enable-remote-write-receiver", *extra_flags]
-    processes.start("prometheus", "prometheus", *flags)
+    processes.start("prometheus", UNSTABLE / "prometheus", *flags)
     wait_for(lambda: values(f"http://{address}", "1"), what="Prometheus is ready")
     return f"http://{address}"
 

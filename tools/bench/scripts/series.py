@@ -1,5 +1,7 @@
 #!/usr/bin/env python3
-"""Compares the series store with Prometheus and VictoriaMetrics (apt-get install prometheus victoria-metrics).
+"""Compares the series store with Prometheus and VictoriaMetrics.
+
+It needs those of Debian unstable: .ci/run --call install_unstable prometheus victoria-metrics
 
 The three run on loopback, and are sent the same samples. AKLight syncs each request before it
 responds; the other two do not. VictoriaMetrics runs without its cache of results.
@@ -29,7 +31,7 @@ import snappy
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[3] / "tests/e2e"))
 from support import ROOT, Cluster, Processes, free_port, http, sample_data, wait_for
-from support.prometheus import PROTOBUF, api, encode_field, encode_labels, encode_varint, results
+from support.prometheus import PROTOBUF, UNSTABLE, api, encode_field, encode_labels, encode_varint, results
 
 SYSTEMS = ["AKLight", "Prometheus", "VictoriaMetrics"]
 # The default of Prometheus's `max_samples_per_send`.
@@ -56,10 +58,10 @@ class Server:
         elif name == "Prometheus":
             flags = ["--config.file=/dev/null", f"--storage.tsdb.path={self.data}", f"--web.listen-address={address}"]
             flags += ["--web.enable-remote-write-receiver", "--web.enable-admin-api"]
-            self.process = processes.start(name, "prometheus", *flags)
+            self.process = processes.start(name, UNSTABLE / "prometheus", *flags)
         else:
             flags = [f"-storageDataPath={self.data}", f"-httpListenAddr={address}", "-search.disableCache"]
-            self.process = processes.start(name, "victoria-metrics", *flags, "-search.latencyOffset=0s")
+            self.process = processes.start(name, UNSTABLE / "victoria-metrics", *flags, "-search.latencyOffset=0s")
         wait_for(lambda: api(self.url, "query", query="1")["status"] == "success")
 
     def write(self, bodies):
