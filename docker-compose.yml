@@ -56,6 +56,8 @@ x-broker-environment: &broker-environment
   AKLIGHT_LISTEN_MQTT: "0.0.0.0:1883"
   # Raise it if leaders change on a busy host although no broker has failed.
   AKLIGHT_ELECTION_TIMEOUT: "${AKLIGHT_ELECTION_TIMEOUT:-250ms}"
+  # The samples go to the two partitions of the stream `default`, where they are easy to watch.
+  AKLIGHT_CONTAINER_STREAM: "false"
   AKLIGHT_CLI_COMMAND: docker compose exec broker1 aklight
   # `AKLIGHT_ALLOW_FAULTS=true docker-compose up` allows commands such as `aklight debug fault broker2 isolate`.
   AKLIGHT_ALLOW_FAULTS: "${AKLIGHT_ALLOW_FAULTS:-false}"

@@ -140,13 +140,18 @@ pub struct BrokerArgs {
     )]
     pub metric_names: MetricNamesArg,
 
+    /// Whether the records of hosts and containers get the stream `containers`, which spreads over the brokers.
+    /// Otherwise they go to the partitions of `default`. Once the stream exists, it stays
+    #[arg(long, env = "AKLIGHT_CONTAINER_STREAM", default_value_t = true, action = clap::ArgAction::Set, value_name = "BOOL")]
+    pub container_stream: bool,
+
     /// How long the samples of metrics are kept. 0 removes this limit
     #[arg(long, env = "AKLIGHT_SERIES_RETENTION", default_value = "400d", value_name = "DURATION", value_parser = parse_duration)]
     pub series_retention: Duration,
 
-    /// Maximum size on disk of the samples of metrics, at which the oldest day is deleted; they take at most two fifths
+    /// Maximum size on disk of the samples of metrics, at which the oldest day is deleted; they take at most three fifths
     /// of the disk. 0 leaves only that limit
-    #[arg(long, env = "AKLIGHT_SERIES_RETENTION_SIZE", default_value = "8GiB", value_name = "SIZE", value_parser = parse_size_limit)]
+    #[arg(long, env = "AKLIGHT_SERIES_RETENTION_SIZE", default_value = "16GiB", value_name = "SIZE", value_parser = parse_size_limit)]
     pub series_retention_size: ByteSize,
 
     /// How often the broker stores its own metrics, such as the depth of queues and the lag of consumers. 0 turns this
@@ -595,6 +600,7 @@ impl BrokerArgs {
             },
             election_timeout: self.election_timeout,
             inflight_bytes_max: to_usize(self.max_inflight),
+            has_container_stream: self.container_stream,
             series: self.series_config(),
             placement: PlacementConfig {
                 rack: self.rack.clone().unwrap_or_default(),

@@ -246,6 +246,7 @@ impl RecordBatchBuilder {
             first_time_us: self.first_time_us,
             last_time_us: self.last_time_us,
             bytes: Bytes::from(self.bytes),
+            compressed: None,
         }
     }
 }
@@ -261,6 +262,8 @@ pub struct RecordBatch {
     pub last_time_us: u64,
     /// The encoded records, or other content such as a command.
     pub bytes: Bytes,
+    /// The same records in the format of `aklight_compression`. If it is set, this form is stored and replicated.
+    pub compressed: Option<Bytes>,
 }
 
 impl RecordBatch {
@@ -270,6 +273,12 @@ impl RecordBatch {
             bytes: bytes.into(),
             ..Self::default()
         }
+    }
+
+    /// Returns the bytes that are stored and replicated.
+    #[must_use]
+    pub fn stored_bytes(&self) -> &Bytes {
+        self.compressed.as_ref().unwrap_or(&self.bytes)
     }
 
     /// The records in order.

@@ -112,11 +112,21 @@ pub struct CollectorConfig {
     pub root: FsRoot,
     pub groups: ProcessCgroups,
     pub interval_us: u64,
+    /// The monotonic time from which the ticks of all processes count, so that their samples form one batch.
+    pub origin_us: u64,
     /// The clock that schedules the measurements and gives their timestamps.
     pub clock: SharedClock,
     pub disks: DiskConfig,
     pub docker: Option<DockerConfig>,
     pub apps: AppsConfig,
+}
+
+impl CollectorConfig {
+    /// Returns the ticker of a collector that has just taken its first reading, and measures every `period_us`.
+    fn ticker(&self, period_us: u64) -> Ticker {
+        let now_us = self.clock.monotonic_us();
+        Ticker::aligned(self.origin_us, self.interval_us, period_us, now_us)
+    }
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -298,7 +308,7 @@ fn run_child(
             let Err(error) = docker::run(
                 settings,
                 &config.clock,
-                config.interval_us,
+                config.ticker(config.interval_us),
                 pipe,
                 keep_alive,
             );
@@ -395,7 +405,7 @@ fn collect(
     // later. By then, the parent process has usually connected to a broker.
     failure_log.observe(read(clock.wall_ms()));
 
-    let mut ticker = Ticker::new(clock.monotonic_us() + config.interval_us, period_us);
+    let mut ticker = config.ticker(period_us);
     let mut aligner = TimestampAligner::new(Duration::from_micros(period_us));
     let mut dropped = 0_u64;
     loop {
@@ -544,6 +554,7 @@ mod tests {
             root: FsRoot::system(),
             groups: ProcessCgroups::find(&FsRoot::system()),
             interval_us: 1,
+            origin_us: 0,
             clock: aklight_common::clock::SystemClock::shared(),
             disks: DiskConfig {
                 producer: "p".to_owned(),

@@ -99,11 +99,13 @@ pub fn run(args: ProducerArgs) -> anyhow::Result<ExitCode> {
         settings.brokers.join(","),
     );
 
+    let clock = SystemClock::shared();
     let config = CollectorConfig {
         root,
         groups,
         interval_us: settings.interval_us,
-        clock: SystemClock::shared(),
+        origin_us: clock.monotonic_us(),
+        clock,
         disks: settings.disks.clone(),
         docker: settings.docker.clone(),
         apps: settings.apps.clone(),

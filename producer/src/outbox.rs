@@ -127,7 +127,8 @@ impl Outbox {
                         self.replace_foreign_producer_id();
                     }
                 }
-                ProducerEvent::Stored { sequence, .. } => self.on_response(sequence),
+                ProducerEvent::Stored { sequence, .. }
+                | ProducerEvent::Acknowledged { sequence } => self.on_response(sequence),
                 ProducerEvent::Rejected { error, .. } if error.code == ErrorCode::BadSequence => {
                     self.rotate_producer_id();
                 }

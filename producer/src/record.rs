@@ -35,9 +35,11 @@ pub struct OutgoingRecord {
     pub payload: Vec<u8>,
 }
 
-/// The statistics of the container collector.
+/// The statistics of the container collector. They follow the samples of each measurement.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct CollectorStats {
+    /// When the measurement has begun, by the monotonic clock.
+    pub measured_us: u64,
     /// The number of containers that the collector watches.
     pub containers: u64,
     /// The number of samples that the collector has dropped since its start because the pipe to the parent
@@ -161,6 +163,7 @@ mod tests {
 
         let engine_error = "permission denied\n".to_owned();
         let stats = CollectorStats {
+            measured_us: 0,
             containers: 3,
             dropped: 7,
             engine_error,

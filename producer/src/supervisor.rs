@@ -76,6 +76,9 @@ const SELF_USAGE_INTERVAL_US: u64 = 10_000_000;
 /// takes less CPU to send, store, sync and deliver to consumers than separate samples do.
 const LINGER_MS: u16 = 20;
 
+/// How much longer the loop waits for the samples of containers, at most. Measuring a thousand takes about this long.
+const CONTAINERS_LINGER_US_MAX: u64 = 200_000;
+
 #[derive(Debug, thiserror::Error)]
 pub enum ProducerError {
     #[error(
@@ -165,8 +168,8 @@ impl Supervisor {
             disk_log: FailureLogLimiter::new("disk"),
             network_log: FailureLogLimiter::new("network"),
             self_usage_log: FailureLogLimiter::new("cost"),
-            ticker: Ticker::new(now_us, config.interval_us),
-            self_usage_ticker: Ticker::new(now_us, SELF_USAGE_INTERVAL_US),
+            ticker: Ticker::new(config.origin_us, config.interval_us),
+            self_usage_ticker: Ticker::new(config.origin_us, SELF_USAGE_INTERVAL_US),
             config,
             signals,
             keep_alive,
@@ -194,7 +197,11 @@ impl Supervisor {
             self.kill_hung_collectors();
             self.restart_collectors();
             self.read_pipes();
-            self.send_samples_if_due();
+            let now = ClockReading::now(&self.config.clock);
+            if self.ticker.try_tick(now.monotonic_us) {
+                self.measure(now);
+                self.wait_for_containers(now.monotonic_us)?;
+            }
             self.pipeline.outbox.drive();
         };
         info!("shutting down: stopping the collectors, then sending the remaining samples");
@@ -335,12 +342,35 @@ impl Supervisor {
         }
     }
 
-    fn send_samples_if_due(&mut self) {
-        let now = ClockReading::now(&self.config.clock);
-        if !self.ticker.try_tick(now.monotonic_us) {
-            return;
-        }
+    /// Waits until the container collector has finished the measurement of the current tick, which may take longer than
+    /// [`LINGER_MS`]. Its samples then go into the same batch as those of the host.
+    fn wait_for_containers(&mut self, now_us: u64) -> Result<(), Errno> {
+        let tick_us = self.ticker.last_us();
+        let deadline_us = now_us + CONTAINERS_LINGER_US_MAX.min(self.config.interval_us / 4);
+        while self.pipeline.collector_stats.containers > 0
+            && self.pipeline.collector_stats.measured_us < tick_us
+        {
+            let remaining_us = deadline_us.saturating_sub(self.config.clock.monotonic_us());
+            let pipe = self
+                .slots
+                .iter()
+                .filter(|slot| slot.collector == CollectorKind::Docker)
+                .find_map(|slot| slot.child.as_ref()?.pipe());
+            let Some(pipe) = pipe else { break };
+            if remaining_us == 0 {
+                break;
+            }
 
+            let wait =
+                PollTimeout::try_from(remaining_us.div_ceil(1000)).unwrap_or(PollTimeout::ZERO);
+            poll_fds(&mut [PollFd::new(pipe, PollFlags::POLLIN)], wait)?;
+            self.read_pipes();
+        }
+        Ok(())
+    }
+
+    /// Takes the measurements for which there is no collector.
+    fn measure(&mut self, now: ClockReading) {
         let disk = self.disk_log.observe(self.disk.read(now)).flatten();
         let network = self.network_log.observe(self.network.read(now)).flatten();
         if let Some(sample) = disk {
@@ -480,7 +510,7 @@ fn create_outbox(settings: &ProducerSettings, clock: &SharedClock) -> Result<Out
     };
 
     // The argument 1 is the connection's first sequence number. It is never used, because `Outbox` numbers the records.
-    let link = ProducerLink::new(config, 1, clock.clone());
+    let link = ProducerLink::new(config, 1, clock.clone()).with_compression();
     Ok(Outbox::new(
         link,
         &settings.id,

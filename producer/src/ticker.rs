@@ -73,6 +73,26 @@ impl Ticker {
         }
     }
 
+    /// Creates a ticker for a process that has taken its first reading at `now_us`. Its ticks are multiples of
+    /// `period_us` after the first one, which coincides with a tick of all other processes, and comes at least half
+    /// their interval later.
+    pub fn aligned(origin_us: u64, interval_us: u64, period_us: u64, now_us: u64) -> Self {
+        let elapsed_us = (now_us + interval_us / 2).saturating_sub(origin_us);
+        Self::new(
+            origin_us + round_up_to_ticks(elapsed_us, interval_us),
+            period_us,
+        )
+    }
+
+    pub const fn interval_us(&self) -> u64 {
+        self.interval_us
+    }
+
+    /// Returns the scheduled time of the tick that was consumed last.
+    pub const fn last_us(&self) -> u64 {
+        self.next_us.saturating_sub(self.interval_us)
+    }
+
     /// Consumes the next tick if its time has come, and returns whether it has.
     pub fn try_tick(&mut self, now_us: u64) -> bool {
         if now_us < self.next_us {
@@ -134,5 +154,15 @@ mod tests {
         assert!(!ticker.try_tick(10_999));
         assert!(ticker.try_tick(11_000));
         assert_eq!(ticker.wait_ms(11_000), 1);
+    }
+
+    #[test]
+    fn a_restarted_collector_measures_together_with_the_others() {
+        for (now_us, first_us) in [(1_005, 2_000), (7_400, 8_000), (7_600, 9_000)] {
+            let mut ticker = Ticker::aligned(1_000, 1_000, 5_000, now_us);
+            assert!(!ticker.try_tick(first_us - 1) && ticker.try_tick(first_us));
+            assert_eq!(ticker.last_us(), first_us);
+            assert!(!ticker.try_tick(first_us + 4_999) && ticker.try_tick(first_us + 5_000));
+        }
     }
 }

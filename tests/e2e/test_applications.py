@@ -16,6 +16,7 @@ from confluent_kafka import OFFSET_BEGINNING, TopicPartition
 
 from support import ROOT, TIMEOUT, kafka_clients, wait_for
 from support.flood import SMALL_RETENTION, SMALL_SEGMENTS, flood
+from support.kafka_clients import CODECS
 
 APPLICATIONS = ROOT / "tests/e2e/applications"
 # `.ci/run` installs applications/requirements.txt here.
@@ -88,23 +89,28 @@ class Counter:
         self.sent = 0
         self.results = {}
         self.received = 0
-        self.producer = kafka_clients.producer(cluster, settings | {"enable.idempotence": True})
         # It does not join the application's group, and only asks for its offsets.
         self.reader = kafka_clients.consumer(cluster, "counter", settings | {"enable.auto.commit": False})
+        settings = settings | {"enable.idempotence": True}
+        self.producers = [kafka_clients.producer(cluster, settings | {"compression.type": codec}) for codec in CODECS]
+        self.producer = self.producers[0]
 
     def send(self):
+        """Sends the next events, an equal part with each codec."""
         errors = []
-        for number in range(self.sent, self.sent + BATCH_SIZE):
-            self.producer.produce(
-                "events",
-                json.dumps({"number": number}),
-                str(number % KEYS),
-                partition=number % len(PARTITIONS),
-                timestamp=FIRST_EVENT_MS + number * EVENT_INTERVAL_MS,
-                on_delivery=lambda error, _: errors.append(error),
-            )
-        assert self.producer.flush(TIMEOUT) == 0 and not any(errors), errors
-        self.sent += BATCH_SIZE
+        for producer in self.producers:
+            first = self.sent
+            self.sent += BATCH_SIZE // len(CODECS)
+            for number in range(first, self.sent):
+                producer.produce(
+                    "events",
+                    json.dumps({"number": number, "note": "compressible " * 20}),
+                    str(number % KEYS),
+                    partition=number % len(PARTITIONS),
+                    timestamp=FIRST_EVENT_MS + number * EVENT_INTERVAL_MS,
+                    on_delivery=lambda error, _: errors.append(error),
+                )
+            assert producer.flush(TIMEOUT) == 0 and not any(errors), errors
 
     def read(self, *topics):
         """Waits until these topics and the input exist, and begins to read the results."""
@@ -180,7 +186,7 @@ def counter(cluster, key):
 def test_quix_streams_restores_its_counts_and_its_windows_of_event_time(
     cluster, start_application, counter, kills_brokers
 ):
-    first = start_application("quix_counter.py", "first", "at-least-once")
+    first = start_application("quix_counter.py", "first", "at-least-once", "zstd")
     counter.read("counts", "sums")
     counter.send_and_verify()
     if kills_brokers:
@@ -190,7 +196,7 @@ def test_quix_streams_restores_its_counts_and_its_windows_of_event_time(
     flood_and_compact(cluster)
     counter.send_and_verify()
     assert first.stop() == 0
-    start_application("quix_counter.py", "second", "at-least-once")
+    start_application("quix_counter.py", "second", "at-least-once", "snappy")
     counter.send_and_verify()
 
 
@@ -209,7 +215,7 @@ def test_quix_streams_with_exactly_once_repeats_nothing_when_it_is_killed(cluste
             cluster.admin("transactions", "abort", transaction["id"], "--yes")
         return not transactions
 
-    first = start_application("quix_counter.py", "first", "exactly-once")
+    first = start_application("quix_counter.py", "first", "exactly-once", "lz4")
     counter.read("counts", "sums")
     counter.send_and_verify()
     counter.kill_brokers()
@@ -217,7 +223,7 @@ def test_quix_streams_with_exactly_once_repeats_nothing_when_it_is_killed(cluste
     first.kill()
     # Quix Streams uses a new transactional id at each start, so the old transaction would be open for a minute.
     wait_for(abort_transactions, what="no transaction is open")
-    start_application("quix_counter.py", "second", "exactly-once")
+    start_application("quix_counter.py", "second", "exactly-once", "gzip")
     counter.send_and_verify()
     assert counter.received == sum(map(len, counter.results.values()))
 

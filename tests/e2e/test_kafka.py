@@ -19,9 +19,8 @@ import pytest
 from confluent_kafka import admin
 
 from support import ROOT, TIMEOUT, Cluster, free_port, run, wait_for
-from support.kafka_clients import admin_client, consume, consumer, create_topic, kcat, produce, producer
+from support.kafka_clients import CODECS, admin_client, consume, consumer, create_topic, kcat, produce, producer
 
-CODECS = ("none", "gzip", "snappy", "lz4", "zstd")
 # Clients send a batch uncompressed if compression does not make it smaller.
 VALUES = [f"{n:04} {'compressible ' * 8}" for n in range(500)]
 # docs/guides/kafka.md explains why these tests of librdkafka fail. 0041 does so only on an overloaded host.

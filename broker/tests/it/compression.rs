@@ -21,7 +21,7 @@ fn payload(n: u64) -> String {
 fn produce(client: &mut LineClient, numbers: std::ops::Range<u64>) {
     let lines = numbers.clone().map(|n| {
         format!(
-            "PRODUCE|metrics/docker/web{}/cpu|web{}|{}\n",
+            "PRODUCE|metrics/servers/web{}/cpu|web{}|{}\n",
             n % 50,
             n % 50,
             payload(n)
@@ -31,7 +31,7 @@ fn produce(client: &mut LineClient, numbers: std::ops::Range<u64>) {
     for n in numbers {
         assert_eq!(
             client.line(),
-            Some(format!("ACK|metrics/docker/web{}/cpu|{n}|0", n % 50))
+            Some(format!("ACK|metrics/servers/web{}/cpu|{n}|0", n % 50))
         );
     }
 }
@@ -83,7 +83,7 @@ fn history_takes_less_space_and_reads_as_before_across_kills() {
 
     assert_eq!(records(&mut client, "#"), stored);
     assert_eq!(
-        records(&mut client, "metrics/docker/web7/cpu"),
+        records(&mut client, "metrics/servers/web7/cpu"),
         web7_records
     );
 
@@ -92,7 +92,7 @@ fn history_takes_less_space_and_reads_as_before_across_kills() {
     let broker = BrokerProcess::start_with(dir.path(), &uncompressed);
     let mut client = broker.connect();
     assert_eq!(records(&mut client, "#"), stored);
-    assert_eq!(records(&mut client, "+/docker/web7/#"), web7_records);
+    assert_eq!(records(&mut client, "+/servers/web7/#"), web7_records);
     produce(&mut client, COUNT..COUNT + 10);
     broker.terminate();
 }

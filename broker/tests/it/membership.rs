@@ -20,7 +20,7 @@ fn wait_for_voters(cluster: &Cluster, broker_id: u64, voters: &[u64]) {
                     serde_json::from_value(group["voters"].clone()).expect("ids");
                 let is_placed = matches!(
                     group["stream"].as_str(),
-                    Some("audit" | "history" | "series")
+                    Some("audit" | "history" | "containers" | "series")
                 );
                 let count = if is_placed {
                     voters.len().min(3)

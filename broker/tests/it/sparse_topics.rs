@@ -9,12 +9,12 @@ const TOPICS: u64 = 1_000;
 fn produce(client: &mut LineClient) {
     for from in (0..COUNT).step_by(5_000) {
         let lines = (from..from + 5_000)
-            .map(|n| format!("PRODUCE|metrics/docker/web{}/cpu||{n:0>80}\n", n % TOPICS));
+            .map(|n| format!("PRODUCE|metrics/servers/web{}/cpu||{n:0>80}\n", n % TOPICS));
         client.send(&lines.collect::<String>());
         for n in from..from + 5_000 {
             assert_eq!(
                 client.line(),
-                Some(format!("ACK|metrics/docker/web{}/cpu|{n}|0", n % TOPICS))
+                Some(format!("ACK|metrics/servers/web{}/cpu|{n}|0", n % TOPICS))
             );
         }
     }
@@ -41,7 +41,7 @@ fn a_sparse_topic_is_read_completely_from_any_offset() {
     let mut client = broker.connect();
     produce(&mut client);
 
-    let topic = "metrics/docker/web700/cpu";
+    let topic = "metrics/servers/web700/cpu";
     let expect = |from: u64| {
         (0..COUNT)
             .filter(|n| n % TOPICS == 700 && *n >= from)
@@ -65,11 +65,11 @@ fn a_sparse_topic_is_read_completely_from_any_offset() {
         );
     }
 
-    assert!(offsets(&mut client, "metrics/docker/web1000/cpu", 0, 10).is_empty());
-    let sparse = client.listing("FETCH|metrics/docker/+/cpu|31234|0|4|0");
+    assert!(offsets(&mut client, "metrics/servers/web1000/cpu", 0, 10).is_empty());
+    let sparse = client.listing("FETCH|metrics/servers/+/cpu|31234|0|4|0");
     assert_eq!(sparse.len(), 5, "four records and an END: {sparse:?}");
     assert!(
-        sparse[0].starts_with("MESSAGE|metrics/docker/web234/cpu|31234|0|"),
+        sparse[0].starts_with("MESSAGE|metrics/servers/web234/cpu|31234|0|"),
         "{sparse:?}"
     );
 }

@@ -80,7 +80,15 @@ fn a_stream_is_created_changed_and_deleted() {
     let names = || column(&client.get("/streams")["streams"], "name");
     assert_eq!(
         names(),
-        json!(["default", "audit", "state", "history", "series", "logs"])
+        json!([
+            "default",
+            "audit",
+            "state",
+            "history",
+            "containers",
+            "series",
+            "logs"
+        ])
     );
 
     let patch = |patch: Value| client.request("PATCH /streams/logs", patch, 200);
@@ -108,7 +116,7 @@ fn a_stream_is_created_changed_and_deleted() {
     assert_eq!(column(&trimmed["partitions"], "start"), json!([2]));
     expect_numbers(&mut client.subscribe("logs/a?from=start"), 2..5);
     let grown = client.request("PUT /streams/logs/partitions", json!({"count": 3}), 200);
-    assert_eq!(column(&grown["partitions"], "id"), json!([6, 7, 8]));
+    assert_eq!(column(&grown["partitions"], "id"), json!([7, 8, 9]));
 
     let emptied = client.request("DELETE /streams/logs/records", Value::Null, 200);
     assert_eq!(column(&emptied["partitions"], "start"), json!([5, 0, 0]));
@@ -116,9 +124,9 @@ fn a_stream_is_created_changed_and_deleted() {
     let scrape = || client.raw("GET /metrics", "").1;
     for line in [
         "\naklight_partition_end_offset{partition=\"0\"} 0\n",
-        "\naklight_partition_start_offset{partition=\"6\"} 5\n",
-        "\naklight_partition_size_bytes{partition=\"6\"} ",
-        "\naklight_partition_info{partition=\"6\",stream=\"logs\"} 1\n",
+        "\naklight_partition_start_offset{partition=\"7\"} 5\n",
+        "\naklight_partition_size_bytes{partition=\"7\"} ",
+        "\naklight_partition_info{partition=\"7\",stream=\"logs\"} 1\n",
     ] {
         assert!(scrape().contains(line), "{line}");
     }
@@ -126,9 +134,16 @@ fn a_stream_is_created_changed_and_deleted() {
     delete(&client, "logs");
     assert_eq!(
         names(),
-        json!(["default", "audit", "state", "history", "series"])
+        json!([
+            "default",
+            "audit",
+            "state",
+            "history",
+            "containers",
+            "series"
+        ])
     );
-    assert!(!scrape().contains("aklight_partition_end_offset{partition=\"6\"}"));
+    assert!(!scrape().contains("aklight_partition_end_offset{partition=\"7\"}"));
 }
 
 #[test]
@@ -146,7 +161,7 @@ fn a_refused_request_names_the_cause_and_changes_nothing() {
 
     let state = || {
         let streams = client.get("/streams")["streams"].clone();
-        let partitions = &streams[5]["partitions"];
+        let partitions = &streams[6]["partitions"];
         let offsets = [column(partitions, "start"), column(partitions, "end")];
         (
             column(&streams, "name"),
@@ -367,7 +382,15 @@ fn permissions_and_the_quota_apply_to_streams() {
     delete(&owner, "orders");
     assert_eq!(
         column(&root.get("/streams")["streams"], "name"),
-        json!(["default", "audit", "state", "history", "series", "old"])
+        json!([
+            "default",
+            "audit",
+            "state",
+            "history",
+            "containers",
+            "series",
+            "old"
+        ])
     );
 }
 
@@ -377,7 +400,7 @@ fn a_created_topic_has_a_stream_that_is_deleted_with_it() {
     client.request("POST /messages/topics", json!({"name": "shop/orders"}), 201);
     let stream = client.get("/streams/shop.orders");
     assert_eq!(stream["topics"], json!(["shop/orders"]));
-    assert_eq!(column(&stream["partitions"], "id"), json!([7, 8, 9]));
+    assert_eq!(column(&stream["partitions"], "id"), json!([8, 9, 10]));
 
     publish(&client, "shop/orders", 0..1);
     client.request("DELETE /messages/topics/shop/orders", Value::Null, 200);
@@ -470,7 +493,7 @@ fn an_event_id_names_no_partition_that_the_account_may_not_read() {
         expect_numbers(&mut events, number..number + 1);
     }
 
-    assert_eq!(partitions_of(&events.id), ["0", "1", "8"]);
+    assert_eq!(partitions_of(&events.id), ["0", "1", "9"]);
     // The deleted records of `earlier` cause no gap event.
     publish(&root, "shop/a", 2..3);
     expect_numbers(&mut resume(&shop, &events.id, "%23"), 2..3);

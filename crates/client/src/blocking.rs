@@ -80,6 +80,11 @@ pub enum ProducerEvent {
         /// The partition of the record.
         partition: PartitionId,
     },
+    /// A record of a link [with compression](ProducerLink::with_compression) is stored durably.
+    Acknowledged {
+        /// The sequence number of the record.
+        sequence: u64,
+    },
     /// A record is rejected permanently; it will not be sent again.
     Rejected {
         /// The sequence number of the record.
@@ -167,6 +172,14 @@ impl ProducerLink {
     ) -> Result<(), WindowFull> {
         self.pipeline
             .add(sequence, topic, key, payload, RecordAttributes::NONE)
+    }
+
+    /// Makes the link send the records that wait at each `drive` as one compressed batch, which the brokers also store
+    /// compressed. It then reports [`ProducerEvent::Acknowledged`] in place of `Stored`, and so no offsets.
+    #[must_use]
+    pub fn with_compression(mut self) -> Self {
+        self.pipeline.enable_compression();
+        self
     }
 
     /// Changes the producer id under which records are sent. While there is a connection, call it only when no
@@ -276,6 +289,9 @@ impl ProducerLink {
     }
 
     fn collect_results(&mut self, events: &mut Vec<ProducerEvent>) {
+        for sequence in self.pipeline.take_acknowledged() {
+            events.push(ProducerEvent::Acknowledged { sequence });
+        }
         for (sequence, result) in self.pipeline.take_results() {
             events.push(match result {
                 Ok(RecordMetadata { offset, partition }) => ProducerEvent::Stored {

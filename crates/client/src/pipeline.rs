@@ -22,6 +22,9 @@
 //! [`SEQUENCE_WINDOW`]. Replies arrive in the order of `in_flight`. Removing a record always creates an event, so every
 //! record gets exactly one result.
 //!
+//! A producer that needs no offsets can compress. It then sends its waiting records as one BATCH, and gets cumulative
+//! acknowledgements. If a broker refuses a batch, the connection is closed, and the next one has plain commands.
+//!
 //! If the reply for a record is `unavailable` for [`STUCK_MS_MAX`], the connection is closed, because
 //! the broker may be partitioned from a leader that the next broker can reach.
 //!
@@ -37,7 +40,7 @@ use aklight_common::record::RecordAttributes;
 use aklight_common::topic::check_topic;
 use aklight_protocol::wire::command::check_client_id;
 use aklight_protocol::wire::{
-    Command, ErrorCode, Line, LineDecoder, ProduceOptions, ProducerMode, Reply, WireError,
+    Command, ErrorCode, Line, LineDecoder, ProduceOptions, ProducerMode, Reply, WireError, batch,
 };
 use bytes::{Bytes, BytesMut};
 
@@ -53,6 +56,9 @@ const UNACKED_BYTES_MAX: usize = 64 << 20;
 /// The size of the output buffer, in bytes, at which no more records are added to it. It is large enough to fill the
 /// socket's buffer with one write, and small enough that a pause after a temporary error takes effect soon.
 const OUT_BYTES_MAX: usize = 256 << 10;
+
+/// Commands below this total size in bytes are not compressed, because they would hardly shrink.
+const BATCH_BYTES_MIN: usize = 256;
 
 /// How long a broker may keep rejecting a record with `unavailable` before the client tries another broker. The time
 /// counts from the first such reply. It is longer than an election (a second or two), because during an election no
@@ -120,6 +126,12 @@ pub(crate) struct ProducerPipeline {
     /// Whether the broker has acknowledged or permanently rejected a record on this connection, which proves that it
     /// can serve requests.
     made_progress: bool,
+    mode: ProducerMode,
+    compresses: bool,
+    /// The first sequence number of each BATCH that has no reply yet.
+    batches: VecDeque<u64>,
+    /// The records that a broker has acknowledged cumulatively, and that the caller has not taken yet.
+    acknowledged: Vec<u64>,
 }
 
 impl ProducerPipeline {
@@ -143,7 +155,18 @@ impl ProducerPipeline {
             retryable_errors: 0,
             stuck: None,
             made_progress: false,
+            mode: ProducerMode::PerRecord,
+            compresses: false,
+            batches: VecDeque::new(),
+            acknowledged: Vec::new(),
         }
+    }
+
+    /// Makes the producer compress. Its stored records are then reported by [`Self::take_acknowledged`]. Call it before
+    /// the first connection.
+    pub(crate) fn enable_compression(&mut self) {
+        self.mode = ProducerMode::Cumulative;
+        self.compresses = true;
     }
 
     pub(crate) fn next_sequence(&self) -> u64 {
@@ -315,7 +338,7 @@ impl ProducerPipeline {
         let mut line = Vec::new();
         Command::RegisterProducer {
             id,
-            mode: ProducerMode::PerRecord,
+            mode: self.mode,
         }
         .encode(&mut line);
         self.out.extend_from_slice(&line);
@@ -329,6 +352,7 @@ impl ProducerPipeline {
         self.decoder = LineDecoder::new(LINE_BYTES_MAX);
         self.out.clear();
         self.unsent.extend(self.in_flight.drain(..));
+        self.batches.clear();
         self.waiting_since_ms = None;
         self.paused_until_ms = None;
         self.retryable_errors = 0;
@@ -353,6 +377,8 @@ impl ProducerPipeline {
     }
 
     fn handle_reply(&mut self, reply: Reply<'_>, now_ms: u64) -> Result<(), DisconnectReason> {
+        let is_reply_to_batch =
+            !self.batches.is_empty() && self.batches.front() == self.in_flight.front();
         match (self.phase, reply) {
             (ConnectionPhase::Registering | ConnectionPhase::ChangingId, Reply::Ok) => {
                 self.phase = ConnectionPhase::Ready
@@ -376,6 +402,27 @@ impl ProducerPipeline {
                 return Err(DisconnectReason::Other(format!(
                     "the broker rejected the registration: {error}"
                 )));
+            }
+            (ConnectionPhase::Ready, Reply::Ok) if is_reply_to_batch => {
+                self.batches.pop_front();
+            }
+            (ConnectionPhase::Ready, Reply::Err(error)) if is_reply_to_batch => {
+                // A temporary error is the last line of a connection that the broker closes.
+                self.compresses = error.code.is_retryable();
+                return Err(DisconnectReason::Ended(error));
+            }
+            (ConnectionPhase::Ready, Reply::Acks(count))
+                if self.mode == ProducerMode::Cumulative =>
+            {
+                for _ in 0..count {
+                    let sequence = self.in_flight.pop_front().ok_or_else(|| {
+                        DisconnectReason::other("the broker sent too many replies")
+                    })?;
+                    self.take(sequence);
+                    self.acknowledged.push(sequence);
+                }
+                self.made_progress = true;
+                self.retryable_errors = 0;
             }
             (
                 ConnectionPhase::Ready,
@@ -499,6 +546,8 @@ impl ProducerPipeline {
             return;
         }
 
+        let start = self.out.len();
+        let first = self.unsent.first().copied();
         while self.out.len() < OUT_BYTES_MAX {
             let Some(sequence) = self.unsent.pop_first() else {
                 break;
@@ -507,6 +556,17 @@ impl ProducerPipeline {
             self.out.extend_from_slice(&record.line);
             self.in_flight.push_back(sequence);
             self.waiting_since_ms.get_or_insert(now_ms);
+        }
+
+        let commands = &self.out[start..];
+        if self.compresses
+            && (BATCH_BYTES_MIN..=batch::COMMANDS_BYTES_MAX).contains(&commands.len())
+            && let Some(line) = batch::encode(commands)
+            && line.len() <= self.config.line_bytes_max
+        {
+            self.out.truncate(start);
+            self.out.extend_from_slice(&line);
+            self.batches.extend(first);
         }
     }
 
@@ -562,7 +622,12 @@ impl ProducerPipeline {
         timeout_to_ms(limit)
     }
 
-    /// Returns the result of each record that was completed since the last call.
+    /// Returns the sequence numbers that were acknowledged cumulatively since the last call.
+    pub(crate) fn take_acknowledged(&mut self) -> Vec<u64> {
+        std::mem::take(&mut self.acknowledged)
+    }
+
+    /// Returns the result of each other record that was completed since the last call.
     pub(crate) fn take_results(&mut self) -> Vec<DeliveryResult> {
         std::mem::take(&mut self.results)
     }

@@ -1,6 +1,7 @@
 //! Kafka's error codes, and the translation of the store's errors into them.
 
 use aklight_auth::AuthError;
+use aklight_compression::kafka::BatchError;
 use aklight_store::{StoreError, TransactionError};
 
 /// An error code of Kafka's protocol.
@@ -78,6 +79,22 @@ impl KafkaError {
             message: message.into(),
             records: Vec::new(),
             exceeds_request_limit: false,
+        }
+    }
+}
+
+impl From<BatchError> for KafkaError {
+    fn from(error: BatchError) -> Self {
+        let code = match error {
+            BatchError::OldFormat => UNSUPPORTED_FOR_MESSAGE_FORMAT,
+            BatchError::Checksum => CORRUPT_MESSAGE,
+            BatchError::UnknownCodec => UNSUPPORTED_COMPRESSION_TYPE,
+            BatchError::TooLarge | BatchError::RecordTooLarge => MESSAGE_TOO_LARGE,
+            BatchError::Invalid(_) => INVALID_RECORD,
+        };
+        Self {
+            exceeds_request_limit: error == BatchError::TooLarge,
+            ..Self::new(code, error.to_string())
         }
     }
 }

@@ -7,15 +7,21 @@
 //! The broker leaves out aborted records itself, and the end of a transaction takes no offset. So a client gets no list
 //! of aborted transactions, and a control batch only in place of aborted records at the end. A pattern is always read
 //! with the level `read_committed`.
+//!
+//! A batch that its producer has compressed is sent as it is stored. It is decoded only for a pattern, if the fetch begins
+//! within it, or after compaction, tiering or an abort has divided its log entry.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
 use std::time::Duration;
 
 use aklight_common::limits::FETCH_WAIT_MS_MAX;
+use aklight_common::record::RawRecord;
 use aklight_common::{Offset, PartitionId, Pattern};
+use aklight_compression::Codec;
+use aklight_compression::kafka::BatchHeader;
 use aklight_store::reading::{IsolationLevel, ReadScope};
-use aklight_store::{OffsetRange, PartitionView, StoreHandle};
+use aklight_store::{OffsetRange, PartitionView, RecordVisitor, StoreHandle};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::consume_budget;
 use tokio::time::{Instant, sleep_until, timeout_at};
@@ -33,6 +39,9 @@ const BYTES_MAX: usize = 4 << 20;
 
 /// The limit that replaces `BYTES_MAX` while other connections use all the memory for large responses.
 const BYTES_MIN: usize = 64 << 10;
+
+/// The first version of Fetch whose clients can decompress zstd (KIP-110).
+const ZSTD_VERSION_MIN: i16 = 10;
 
 /// The maximum number of (pattern, partition) pairs for which a connection remembers how far it has scanned.
 const SCANNED_MAX: usize = 4096;
@@ -53,6 +62,7 @@ pub(super) struct FetchScanState {
 /// One attempt to build a Fetch response.
 struct FetchAttempt<'a> {
     client: &'a KafkaClient,
+    version: i16,
     isolation: IsolationLevel,
     /// The end of each partition for its reader's level, before it was read.
     ends: BTreeMap<PartitionId, (IsolationLevel, Offset)>,
@@ -61,6 +71,61 @@ struct FetchAttempt<'a> {
     records: u64,
     /// Whether waiting would not improve the response.
     is_complete: bool,
+}
+
+/// Appends the records of one partition to a response.
+struct FetchedRecords<'a> {
+    out: &'a mut Vec<u8>,
+    batches: BatchEncoder,
+    /// The length of `out` before the first record, and the length that it should not reach.
+    initial_len: usize,
+    limit: usize,
+    is_pattern: bool,
+    version: i16,
+    count: u64,
+    /// The offset after the last record that was appended.
+    end: Offset,
+    is_truncated: bool,
+}
+
+impl FetchedRecords<'_> {
+    /// Whether this many more bytes fit. The first ones always do, so that the client makes progress.
+    #[inline]
+    fn try_reserve(&mut self, bytes: usize) -> bool {
+        self.is_truncated =
+            self.out.len() > self.initial_len && self.out.len() + bytes >= self.limit;
+        !self.is_truncated
+    }
+}
+
+impl RecordVisitor for FetchedRecords<'_> {
+    #[inline]
+    fn visit_record(&mut self, offset: Offset, record: &RawRecord<'_, &[u8]>) -> bool {
+        if !self.try_reserve(record.payload.len()) {
+            return false;
+        }
+        self.batches
+            .push(self.out, offset.0, record, self.is_pattern);
+        self.end = offset.next();
+        self.count += 1;
+        true
+    }
+
+    /// The records of a pattern need a header with their topic.
+    fn accepts_kafka_batch(&self, batch: &[u8]) -> bool {
+        let codec = BatchHeader::parse(batch).and_then(|header| header.codec());
+        !self.is_pattern && (self.version >= ZSTD_VERSION_MIN || codec != Some(Codec::Zstd))
+    }
+
+    fn visit_kafka_batch(&mut self, offsets: Range<Offset>, batch: &[u8]) -> bool {
+        if !self.try_reserve(batch.len()) {
+            return false;
+        }
+        self.batches.push_stored(self.out, offsets.start.0, batch);
+        self.end = offsets.end;
+        self.count += offsets.end.0 - offsets.start.0;
+        true
+    }
 }
 
 /// The offsets that a response reports for a partition.
@@ -149,6 +214,7 @@ impl FetchScanState {
             let mut resolved = resolved.into_iter();
             let mut attempt = FetchAttempt {
                 client,
+                version: out.version,
                 isolation: fetch.isolation,
                 ends: BTreeMap::new(),
                 remaining,
@@ -300,22 +366,23 @@ impl FetchScanState {
         let mut scanned_to = partition_end.max(from);
         let mut is_truncated = false;
         if from < range.end {
-            let mut batches = BatchEncoder::new(resolved.uses_log_append_time);
-            let limit = out.len() + remaining;
             let filter = handle.filter(pattern)?.with_isolation(isolation);
-            let initial_len = out.len();
-            let reading = handle.read_from(id, from, &filter, |offset, record| {
-                // The first record is sent whatever its size, so that the client makes progress.
-                is_truncated = out.len() > initial_len && out.len() + record.payload.len() >= limit;
-                if !is_truncated {
-                    batches.push(out, offset.0, record, is_pattern);
-                    end = offset.next();
-                    attempt.records += 1;
-                }
-                !is_truncated
-            });
-            scanned_to = reading.await?;
-            batches.close(out);
+            let mut records = FetchedRecords {
+                batches: BatchEncoder::new(resolved.uses_log_append_time),
+                initial_len: out.len(),
+                limit: out.len() + remaining,
+                out,
+                is_pattern,
+                version: attempt.version,
+                count: 0,
+                end,
+                is_truncated,
+            };
+            scanned_to = handle.read_into(id, from, &filter, &mut records).await?;
+            records.batches.close(records.out);
+            attempt.records += records.count;
+            end = records.end;
+            is_truncated = records.is_truncated;
 
             // The read skips records that retention has deleted in the meantime.
             if resolved.is_exclusive && local_replica(handle, id)?.start > offset {

@@ -8,6 +8,8 @@
 //! producer of its own in the store, which refuses gaps in its sequence numbers. `first_sequence` handles the producers
 //! that a partition may have evicted.
 //!
+//! A compressed batch is decompressed once, to check and index its records. The log stores the producer's bytes.
+//!
 //! The records of a transaction get its branch in their partition, by this broker's metadata. The partition's leader
 //! refuses them if that transaction has ended by the time they arrive.
 
@@ -15,8 +17,10 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use aklight_common::record::{ProducerSequence, Record};
+use aklight_common::record::ProducerSequence;
 use aklight_common::{PartitionId, Pattern};
+use aklight_compression::KafkaSection;
+use aklight_compression::kafka::{BatchError, BatchHeader, RecordContext, TRANSACTIONAL};
 use aklight_store::reading::ReadScope;
 use aklight_store::{
     AppendHandle, AppendOutcome, AppendResult, BatchWriter, ProducerEpoch, RETAIN_HEADER,
@@ -25,7 +29,6 @@ use aklight_store::{
 use tokio::task::consume_budget;
 
 use super::codec::batch::{BatchProducer, NO_TIMESTAMP, ProducedBatch};
-use super::codec::decompress::too_large;
 use super::codec::request::{ProducePartition, Request, TopicList};
 use super::codec::wire::Encoder;
 use super::error::{
@@ -92,8 +95,9 @@ impl<'a> ProduceRequest<'a> {
         let mut is_compressed = false;
         for (name, mut partitions) in topics.clone() {
             pending_bytes += name.len() + (1 + partitions.len()) * ITEM_BYTES;
-            is_compressed |=
-                partitions.any(|partition| ProducedBatch::is_compressed(partition.batch));
+            is_compressed |= partitions.any(|partition| {
+                BatchHeader::parse(partition.batch).is_some_and(|header| header.is_compressed())
+            });
         }
 
         Ok(Some(Self {
@@ -217,8 +221,6 @@ struct BatchAppender<'a> {
     client: &'a KafkaClient,
     cache: &'a mut ProduceCache,
     writer: BatchWriter,
-    /// The attributes of the last record: with its timestamp, and also with its branch.
-    attributes: [Vec<u8>; 2],
     /// The index of the current request, and what is left of its size limit.
     request: usize,
     remaining: usize,
@@ -264,7 +266,6 @@ pub(super) async fn begin(
         client,
         cache,
         writer: client.handle.writer().with_timeout(timeout),
-        attributes: Default::default(),
         request: 0,
         remaining: STORED_BYTES_MAX,
         bytes: 0,
@@ -357,7 +358,7 @@ async fn route<'a>(
                     destination = caught_up.and_then(|()| find_destination(&topic, index));
                 }
 
-                let producer = ProducedBatch::transactional_producer(batch);
+                let producer = transactional_producer(batch);
                 if transactional_id.is_some() || producer.is_some() {
                     let transaction = match (&transactional_id, producer) {
                         (Some(id), Some(producer)) => Some(BatchTransaction {
@@ -389,6 +390,15 @@ async fn route<'a>(
         }
     }
     batches
+}
+
+/// Returns the producer in the header of an encoded batch, if the batch belongs to a transaction.
+fn transactional_producer(batch: &[u8]) -> Option<ProducerEpoch> {
+    let header = BatchHeader::parse(batch)?;
+    (header.attributes & TRANSACTIONAL != 0).then_some(ProducerEpoch {
+        id: header.producer.id,
+        epoch: header.producer.epoch,
+    })
 }
 
 async fn with_transaction(
@@ -466,7 +476,7 @@ impl BatchAppender<'_> {
         let remaining = self
             .remaining
             .checked_sub(BATCH_COST)
-            .ok_or_else(too_large)?;
+            .ok_or(BatchError::TooLarge)?;
 
         // An invalid batch uses up the request's whole size limit, which prevents endless decompression.
         let batch = ProducedBatch::parse(bytes, remaining).inspect_err(|_| self.remaining = 0)?;
@@ -489,7 +499,7 @@ impl BatchAppender<'_> {
         self.remaining = remaining.saturating_sub(cost.max(batch.decompress_cost));
         checked?;
         if cost > remaining {
-            return Err(too_large());
+            return Err(BatchError::TooLarge.into());
         }
         if !without_key.is_empty() {
             let error = KafkaError::new(
@@ -522,40 +532,27 @@ impl BatchAppender<'_> {
             ));
         }
 
-        let mut sequence = batch
+        let sequence = batch
             .producer
             .map(|producer| self.producer_sequence(producer, topic, partition))
             .transpose()?;
         let first = self.writer.record_count(partition);
         self.writer.reserve(cost);
 
-        let added = batch.for_each(|entry| {
-            let sequence = sequence.as_mut().map(|(producer, next)| {
-                *next += 1;
-                ProducerSequence {
+        let context = RecordContext {
+            topic: topic.as_str(),
+            first_sequence: sequence
+                .as_ref()
+                .map(|(producer, before)| ProducerSequence {
                     producer,
-                    sequence: *next,
-                }
-            });
-            let [first_buffer, second_buffer] = &mut self.attributes;
-            let mut attributes = entry.attributes;
-            if !uses_log_append_time && let Some(time_ms) = entry.timestamp_ms {
-                attributes = attributes.with_timestamp(time_ms, first_buffer);
-            }
-            if let Some(branch) = branch {
-                attributes = attributes.with_branch(branch, second_buffer);
-            }
-
-            let record = Record::new(topic.as_str(), entry.key.unwrap_or_default(), entry.payload);
-            self.writer.add_to_partition(
-                partition,
-                &Record {
-                    sequence,
-                    attributes,
-                    ..record
-                },
-            )?;
-            Ok(())
+                    sequence: before + 1,
+                }),
+            branch,
+            uses_log_append_time,
+        };
+        let added = batch.convert(&context, |record| {
+            self.writer.add_to_partition(partition, record)?;
+            Ok::<_, KafkaError>(())
         });
 
         // The store can refuse any record, for example because of a quota.
@@ -565,13 +562,23 @@ impl BatchAppender<'_> {
             self.remaining = 0;
         }
 
-        added?;
+        if let Some(verbatim) = added?
+            && first == 0
+        {
+            let section = KafkaSection::new(&context, &verbatim);
+            self.writer
+                .set_kafka_section(partition, topic.as_str(), section);
+        }
+        if batch.is_compressed() {
+            self.writer.compress();
+        }
 
         Ok(BatchPosition {
             partition,
             first,
             count: batch.count,
-            producer: sequence,
+            producer: sequence
+                .map(|(producer, before)| (producer, before + u64::from(batch.count))),
             uses_log_append_time,
             transaction,
         })

@@ -393,6 +393,7 @@ impl CommandHandler {
                     }) => self.reply_error(error.clone()),
                     None => self.reply_error(unknown_outcome()),
                 },
+                ReplySlot::Accepted => self.out.push(&Reply::Ok),
                 ReplySlot::Refused => {
                     self.reply_error(errors.next().unwrap_or_else(unknown_outcome))
                 }

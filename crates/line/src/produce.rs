@@ -23,6 +23,8 @@ pub(super) enum ReplySlot {
     },
     /// The command was refused. The reply is the next error in `errors`.
     Refused,
+    /// The command is a BATCH that was accepted. The slots of its commands follow.
+    Accepted,
 }
 
 /// The received bytes that contain the PRODUCE lines of one socket read. Replies take their topic names from these
@@ -113,6 +115,11 @@ impl ProducePipelineBuilder {
     /// Returns how many bytes of the connection's memory budget the collected commands need.
     pub(super) fn bytes(&self) -> usize {
         self.bytes
+    }
+
+    /// Adds the reply to a BATCH. It is sent with those to its commands, which saves the client a wakeup.
+    pub(super) fn accept_batch(&mut self) {
+        self.slots.push(ReplySlot::Accepted);
     }
 
     /// Adds an error as the reply to the next command.

@@ -2,12 +2,13 @@
 //! another task handles these items in the same order.
 
 use std::io;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_common::queue::{QueueName, Receipt};
 use aklight_net::connection_limit::ConnectionPermit;
-use aklight_protocol::wire::{Command, ErrorCode, Line, LineDecoder, WireError};
+use aklight_protocol::wire::{Command, ErrorCode, Line, LineDecoder, Lines, WireError, batch};
 use aklight_store::{PERMIT_BYTES, StoreHandle, permits};
 use bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt};
@@ -67,6 +68,8 @@ pub(super) struct CommandReader {
     // The name of the producer that registered on this connection.
     producer: Option<Box<str>>,
     run: ProducePipelineBuilder,
+    // Whether the current commands have arrived compressed. Their records are then stored compressed too.
+    is_in_batch: bool,
     pub(super) retry_order: RetryOrderGuard,
     permit: Arc<ConnectionPermit>,
     // Cancelled when the broker stops sending replies on this connection, or when the client disconnects.
@@ -99,6 +102,7 @@ impl CommandReader {
             budget_permits,
             producer: None,
             run: ProducePipelineBuilder::new(store.writer().with_producer_order()),
+            is_in_batch: false,
             retry_order: RetryOrderGuard::default(),
             permit,
             closed,
@@ -143,7 +147,8 @@ impl CommandReader {
                 }
             }
 
-            if self.process_lines().await.is_err() {
+            let lines = self.decoder.lines();
+            if self.process_lines(&lines).await.is_err() {
                 return self.socket;
             }
         }
@@ -202,8 +207,7 @@ impl CommandReader {
         Ok(read)
     }
 
-    async fn process_lines(&mut self) -> Result<(), ConnectionClosed> {
-        let lines = self.decoder.lines();
+    async fn process_lines(&mut self, lines: &Lines) -> Result<(), ConnectionClosed> {
         if self.store.principal().is_rate_limited() {
             let count = memchr::memchr_iter(b'\n', lines.bytes()).count();
             let throttled = self
@@ -226,6 +230,10 @@ impl CommandReader {
                     ));
                     self.queue_error(error).await?;
                 }
+                Line::Complete(line) if batch::is_batch(line) => {
+                    self.process_batch(line).await?;
+                    self.run.read_from(lines.bytes());
+                }
                 Line::Complete(line) => match self.process_record(line) {
                     None => {}
                     Some(Ok(command)) => self.process_command(line, command).await?,
@@ -242,6 +250,27 @@ impl CommandReader {
         // connection does not keep that memory.
         self.run.read_from(&Bytes::new());
         Ok(())
+    }
+
+    /// Processes the commands of a BATCH, which become a run of their own. The future is boxed, because it contains that
+    /// of [`Self::process_lines`]. A batch cannot hold another.
+    fn process_batch<'a>(
+        &'a mut self,
+        line: &'a [u8],
+    ) -> Pin<Box<dyn Future<Output = Result<(), ConnectionClosed>> + Send + 'a>> {
+        Box::pin(async move {
+            self.end_run().await?;
+            let commands = match batch::decode(line, self.server.limits.line_bytes_max) {
+                Ok(commands) => commands,
+                Err(error) => return self.queue_error(error).await,
+            };
+
+            self.run.accept_batch();
+            self.is_in_batch = true;
+            let processed = self.process_lines(&commands).await;
+            self.is_in_batch = false;
+            processed
+        })
     }
 
     /// Decodes a line. If it is a PRODUCE or PRODUCE_ONCE, adds its record to `self.run`, which collects the records of
@@ -353,6 +382,9 @@ impl CommandReader {
     async fn end_run(&mut self) -> Result<(), ConnectionClosed> {
         if self.run.is_empty() {
             return Ok(());
+        }
+        if self.is_in_batch {
+            self.run.writer.compress();
         }
         let bytes = self.run.bytes();
         let run = self.run.dispatch().await;

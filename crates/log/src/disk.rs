@@ -143,6 +143,15 @@ pub trait DiskFile: Send + Sync {
     /// # Errors
     /// Returns the file system's error. Some file systems do not support this.
     fn preallocate(&self, from: u64, bytes: u64) -> io::Result<()>;
+
+    /// Writes zeros over preallocated space that has no data. This changes nothing that a reader sees, so a file that is
+    /// not on a real disk ignores it.
+    ///
+    /// # Errors
+    /// Returns the file system's error.
+    fn initialize(&self, _from: u64, _bytes: usize) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 /// Reads until `bytes` is full or the file ends. Returns the number of bytes read.

@@ -27,12 +27,15 @@
 //! come from a write that a power loss interrupted. After the last batch, the file may continue with zeros, because
 //! space is preallocated. So a header of zeros means that the log ends.
 //!
-//! The body of a batch of records is described in `aklight_common::record`. Other bodies are not interpreted here, and
-//! corrupt batches are not repaired. A sealed segment may be compressed as a whole (see `compressed`); its readers
-//! still see the format above.
+//! The body of a batch of records is described in `aklight_common::record`, or in `aklight_compression` if it is
+//! compressed. Other bodies are not interpreted here, and corrupt batches are not repaired. A sealed segment may be
+//! compressed as a whole (see `compressed`); its readers still see the format above.
+
+use std::sync::{Arc, OnceLock};
 
 use aklight_common::record::{RawRecords, RecordBatch, Records};
 use aklight_common::{Offset, RaftIndex, Term};
+use aklight_compression::{self as compression, StoredKafkaBatch};
 use bytes::Bytes;
 
 /// The length of a batch's header in bytes.
@@ -116,13 +119,23 @@ impl BatchHeader {
 }
 
 /// An entry of the log.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 pub struct Batch {
     /// The batch's header.
     pub header: BatchHeader,
-    /// The body. Its content depends on the kind.
+    /// The body as it is stored. Its content depends on the kind, and records may be compressed.
     pub body: Bytes,
+    /// Set if the body is compressed. The first reader of the records decompresses them for all clones of the batch.
+    decompressed: Option<Arc<OnceLock<Bytes>>>,
 }
+
+impl PartialEq for Batch {
+    fn eq(&self, other: &Self) -> bool {
+        self.header == other.header && self.body == other.body
+    }
+}
+
+impl Eq for Batch {}
 
 impl Batch {
     /// Creates a batch to be appended. Its offset is 0; the log assigns the real one.
@@ -141,12 +154,116 @@ impl Batch {
             last_time_us: body.last_time_us,
             // If the length does not fit into 32 bits, the maximum is stored instead. The log refuses to append such
             // a body anyway.
-            body_len: u32::try_from(body.bytes.len()).unwrap_or(u32::MAX),
+            body_len: u32::try_from(body.stored_bytes().len()).unwrap_or(u32::MAX),
         };
+        match body.compressed {
+            Some(compressed) => Self {
+                header,
+                body: compressed,
+                decompressed: Some(Arc::new(body.bytes.into())),
+            },
+            None => Self::from_stored(header, body.bytes),
+        }
+    }
+
+    /// Creates a batch from its body as it is stored, which may be compressed.
+    #[must_use]
+    pub fn from_stored(header: BatchHeader, body: Bytes) -> Self {
+        let is_compressed = header.kind == BatchKind::Records && compression::is_compressed(&body);
         Self {
             header,
-            body: body.bytes,
+            body,
+            decompressed: is_compressed.then(Arc::default),
         }
+    }
+
+    /// Whether the body holds compressed records.
+    #[must_use]
+    pub const fn is_compressed(&self) -> bool {
+        self.decompressed.is_some()
+    }
+
+    /// Returns the body without compression. A body that cannot be decompressed is returned as it is, so that reading
+    /// its first record fails.
+    #[inline]
+    #[must_use]
+    pub fn uncompressed(&self) -> &Bytes {
+        let Some(decompressed) = &self.decompressed else {
+            return &self.body;
+        };
+        decompressed.get_or_init(|| {
+            compression::decompress(&self.body, BODY_BYTES_MAX)
+                .unwrap_or_else(|_| self.body.clone())
+        })
+    }
+
+    /// Returns about the length of [`Self::uncompressed`] in bytes, without decompressing. The work of a reader depends
+    /// on this length.
+    #[inline]
+    #[must_use]
+    pub fn uncompressed_len(&self) -> usize {
+        if self.is_compressed() {
+            compression::uncompressed_len(&self.body).min(BODY_BYTES_MAX)
+        } else {
+            self.body.len()
+        }
+    }
+
+    /// Returns how many bytes of memory the body takes once its records were read.
+    #[must_use]
+    pub fn memory_bytes(&self) -> usize {
+        if self.is_compressed() {
+            self.body.len() + self.uncompressed_len()
+        } else {
+            self.body.len()
+        }
+    }
+
+    /// Divides a compressed batch into one for each of its sections. They keep its index and its term.
+    #[must_use]
+    pub fn into_sections(self) -> Vec<Self> {
+        if !self.is_compressed() {
+            return vec![self];
+        }
+
+        let mut sections = Vec::new();
+        let mut base_offset = self.header.base_offset;
+        let mut first_time_us = self.header.first_time_us;
+        for section in compression::sections(&self.body) {
+            let header = BatchHeader {
+                base_offset,
+                records: section.records,
+                first_time_us,
+                last_time_us: first_time_us.saturating_add(section.duration_us),
+                body_len: section.bytes.len() as u32,
+                ..self.header
+            };
+            base_offset = header.end_offset();
+            first_time_us = header.last_time_us.saturating_add(1);
+            sections.push(Self::from_stored(
+                header,
+                self.body.slice_ref(section.bytes),
+            ));
+        }
+
+        // The reader of an invalid body must get its error.
+        if sections.len() == 1 || base_offset != self.header.end_offset() {
+            return vec![self];
+        }
+        sections
+    }
+
+    /// Returns the batch of a Kafka producer, if the body consists of one.
+    #[must_use]
+    pub fn kafka_batch(&self) -> Option<StoredKafkaBatch<'_>> {
+        if !self.is_compressed() {
+            return None;
+        }
+        let section = compression::sections(&self.body).next()?;
+        if section.bytes.len() != self.body.len() {
+            return None;
+        }
+        section.kafka_batch()
     }
 
     /// Returns the records in order. There are none unless the kind is [`BatchKind::Records`].
@@ -155,7 +272,7 @@ impl Batch {
         Records::new(self.record_bytes(), self.header.first_time_us)
     }
 
-    /// Returns the records as they are stored, for callers that do not need each record's topic as a string.
+    /// Returns the raw records, for callers that do not need each record's topic as a string.
     #[must_use]
     pub fn stored_records<T: Copy>(&self) -> RawRecords<'_, T> {
         RawRecords::new(self.record_bytes(), self.header.first_time_us)
@@ -174,13 +291,14 @@ impl Batch {
             records,
             first_time_us,
             last_time_us,
-            bytes: self.body.clone(),
+            bytes: self.uncompressed().clone(),
+            compressed: self.is_compressed().then(|| self.body.clone()),
         }
     }
 
     fn record_bytes(&self) -> &[u8] {
         if self.header.kind == BatchKind::Records {
-            &self.body
+            self.uncompressed()
         } else {
             &[]
         }

@@ -297,8 +297,9 @@ impl SegmentIndex {
         let base = batch.header.base_offset.0;
         let body_position = position + HEADER_BYTES as u64;
         let mut block = self.blocks.len() - 1;
-        // The chunks of a large batch get separate index blocks only if the batch is the first one in its block.
-        let may_have_chunks = self.blocks[block].position == position;
+        // The chunks of a large batch get separate index blocks only if the batch is the first one in its block. A
+        // compressed batch can only be read whole.
+        let may_have_chunks = self.blocks[block].position == position && !batch.is_compressed();
 
         // The start of the current chunk: its position in the body, and the index of its first record in the batch.
         let mut chunk_start = 0;

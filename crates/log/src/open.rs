@@ -76,6 +76,7 @@ pub(crate) fn open_recovered(
         hint: recovered.hint,
         open,
         allocated: recovered.allocated,
+        initialized: 0,
         synced: recovered.synced,
         recovered_bytes: size,
         cannot_preallocate: false,

@@ -29,6 +29,10 @@ use crate::state::{LogState, SharedLog};
 /// segment's index.
 const READ_CHUNK_BYTES_MIN: usize = 16 << 10;
 
+/// The limit of a read applies to the stored bytes, because some readers pass them on as they are. Decompressed, the
+/// batches of one read have at most this many times the limit, unless there is only one.
+const EXPANSION_MAX: usize = 8;
+
 /// Where a read begins.
 #[derive(Clone, Copy)]
 enum ReadStart {
@@ -104,7 +108,8 @@ impl ReadBatches {
             return true;
         }
 
-        let bytes = self.bytes + batch.body.len();
+        let size = batch.uncompressed_len() / EXPANSION_MAX;
+        let bytes = self.bytes + size.max(batch.body.len());
         if !self.batches.is_empty() && bytes > self.limit.bytes_max {
             return false;
         }

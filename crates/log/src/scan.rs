@@ -143,10 +143,7 @@ impl<'a> BatchCursor<'a> {
             return Ok(ScanStep::Invalid);
         }
 
-        let batch = Batch {
-            header: raw.header,
-            body,
-        };
+        let batch = Batch::from_stored(raw.header, body);
         let position = self.position;
         self.synced_upto = position.saturating_sub(u64::from(raw.unsynced));
         self.position += len as u64;

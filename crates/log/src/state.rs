@@ -326,7 +326,7 @@ impl LogState {
     /// Checks that the batches are valid and continue the log.
     pub(crate) fn check(&self, batches: &[Batch]) -> Result<(), LogError> {
         let mut last = self.last;
-        for Batch { header, body } in batches {
+        for Batch { header, body, .. } in batches {
             let actual = header.index;
             if let Some((term, index)) = last {
                 if actual != index.next() {

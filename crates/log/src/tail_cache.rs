@@ -114,7 +114,7 @@ impl TailCache {
 }
 
 fn cached_size(batch: &Batch) -> usize {
-    batch.body.len() + HEADER_BYTES
+    batch.memory_bytes() + HEADER_BYTES
 }
 
 #[cfg(test)]

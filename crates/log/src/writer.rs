@@ -62,6 +62,10 @@ const GROUP_BYTES_MAX: u64 = 8 << 20;
 /// The first step of preallocation in bytes. A thousand quiet logs then take about 100 MiB of disk space.
 const PREALLOCATE_BYTES_MIN: u64 = 64 << 10;
 
+/// A write up to this size, in bytes, is followed by so many zeros. A larger one costs more than the journal does.
+const SMALL_WRITE_BYTES_MAX: u64 = 16 << 10;
+const INITIALIZED_BYTES: u64 = 128 << 10;
+
 /// A log's writer, which takes operations from the queue and performs them on the log's files.
 pub(crate) struct LogWriter {
     pub shared: Arc<SharedLog>,
@@ -74,6 +78,8 @@ pub(crate) struct LogWriter {
     pub open: Arc<Segment>,
     /// The length of the open segment's file.
     pub allocated: u64,
+    /// The position up to which zeros were written ahead of the batches: see [`Self::initialize_ahead`].
+    pub initialized: u64,
     /// The number of bytes of the open segment that are durable.
     pub synced: u64,
     /// The number of bytes that the open segment held when the log was opened. These bytes may not be durable, so they
@@ -383,10 +389,28 @@ impl LogWriter {
         let file = self.open.file().ok_or(io::ErrorKind::NotFound)?;
         write_all_at(&**file, &mut parts, position)?;
         self.allocated = self.allocated.max(end);
+        self.initialize_ahead(position, end);
         self.shared
             .preallocated_bytes
             .store(self.allocated - end, Ordering::Relaxed);
         Ok(())
+    }
+
+    /// Writes zeros after a small write from `start` to `end`, as PostgreSQL does with `wal_init_zero`. The first write to a
+    /// preallocated block changes the file's extents, so its sync also writes the journal of the file system. That is
+    /// several times the bytes of a small batch, and a second flush. With the zeros, it happens once for many batches.
+    fn initialize_ahead(&mut self, start: u64, end: u64) {
+        let is_synced_alone =
+            self.shared.options.fsync == Fsync::Always && end - start <= SMALL_WRITE_BYTES_MAX;
+        if !is_synced_alone || end <= self.initialized {
+            return;
+        }
+
+        self.initialized = self.allocated.min(end + INITIALIZED_BYTES);
+        if let Some(file) = self.open.file() {
+            // The zeros are not needed. If the disk fails, the sync reports that.
+            let _ = file.initialize(end, (self.initialized - end) as usize);
+        }
     }
 
     /// Preallocates space up to `end`. Each step doubles the file, until the steps reach `preallocate_bytes`. Does
@@ -477,6 +501,7 @@ impl LogWriter {
         next.set_file(file);
         self.open = next.clone();
         self.allocated = 0;
+        self.initialized = 0;
         self.synced = 0;
         self.recovered_bytes = 0;
         self.follows_full_segment = false;

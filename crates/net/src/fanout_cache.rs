@@ -211,7 +211,7 @@ impl FanoutCache {
         let is_shared = state.subscribers > 1
             && pending.from <= header.base_offset
             && pending.end.0.saturating_sub(header.base_offset.0) <= CACHE_LAG_MAX
-            && batch.body.len() <= SSE_BATCH_BYTES_MAX;
+            && batch.uncompressed_len() <= SSE_BATCH_BYTES_MAX;
         if !is_shared {
             return Ok(None);
         }
@@ -242,7 +242,7 @@ impl FanoutCache {
             shows_headers,
         };
         let is_near_end = end.0.saturating_sub(header.base_offset.0) <= CACHE_LAG_MAX;
-        if !is_near_end || batch.body.len() > BATCH_BYTES_MAX {
+        if !is_near_end || batch.uncompressed_len() > BATCH_BYTES_MAX {
             return own_ids.encode(cache_key, batch).map(Arc::new);
         }
 
@@ -360,10 +360,13 @@ impl TopicIds {
         }
         let count = batch.header.records as usize;
         let mut text = Vec::new();
-        reserve_aligned(&mut text, batch.body.len() + count * LINE_OVERHEAD_BYTES);
+        reserve_aligned(
+            &mut text,
+            batch.uncompressed_len() + count * LINE_OVERHEAD_BYTES,
+        );
 
         let start = text.len();
-        let mut lines = Vec::with_capacity(count.min(batch.body.len()));
+        let mut lines = Vec::with_capacity(count.min(batch.uncompressed_len()));
         let mut records = batch.stored_records();
         let base = batch.header.base_offset;
         let mut offset = base;

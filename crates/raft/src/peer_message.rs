@@ -8,6 +8,8 @@
 use std::io;
 
 use aklight_common::record::RecordBatch;
+use aklight_compression::{decompress, is_compressed};
+use aklight_log::BODY_BYTES_MAX;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 /// Returns a buffer for a message that starts with a checksum. [`seal`] fills in the checksum after the rest is
@@ -37,7 +39,7 @@ pub fn verify_checksum(mut message: Bytes) -> io::Result<Bytes> {
     Ok(message)
 }
 
-/// Writes a record batch: the record count, the first and the last timestamp, and the bytes.
+/// Writes a record batch: the record count, the first and the last timestamp, and the bytes as they are stored.
 #[inline]
 pub fn put_record_batch(out: &mut BytesMut, body: &RecordBatch) {
     out.put_u32_le(body.records);
@@ -49,7 +51,7 @@ pub fn put_record_batch(out: &mut BytesMut, body: &RecordBatch) {
 pub fn put_record_batch_tail(out: &mut BytesMut, body: &RecordBatch) {
     out.put_u64_le(body.first_time_us);
     out.put_u64_le(body.last_time_us);
-    put_bytes(out, &body.bytes);
+    put_bytes(out, body.stored_bytes());
 }
 
 /// Decodes a record batch that [`put_record_batch`] has written.
@@ -63,11 +65,20 @@ pub fn get_record_batch(message: &mut Bytes) -> io::Result<RecordBatch> {
 pub fn get_record_batch_tail(message: &mut Bytes, records: u32) -> io::Result<RecordBatch> {
     let first_time_us = get_u64(message)?;
     let last_time_us = get_u64(message)?;
+    let mut bytes = get_bytes(message)?;
+
+    let mut compressed = None;
+    if records > 0 && is_compressed(&bytes) {
+        let decompressed = decompress(&bytes, BODY_BYTES_MAX)
+            .map_err(|_| decode_error("its records cannot be decompressed"))?;
+        compressed = Some(std::mem::replace(&mut bytes, decompressed));
+    }
     Ok(RecordBatch {
         records,
         first_time_us,
         last_time_us,
-        bytes: get_bytes(message)?,
+        bytes,
+        compressed,
     })
 }
 

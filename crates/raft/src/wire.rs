@@ -395,6 +395,7 @@ mod tests {
             first_time_us: 10,
             last_time_us: 12,
             bytes,
+            compressed: None,
         };
         Entry {
             log_id: log_id(4, index),

@@ -5,7 +5,8 @@
 //!
 //! So each replica regularly compares its new samples with those of the related partitions. Whichever sample was
 //! committed later is compared after both were. If both are new, each side counts the conflict. Usually no topic is in
-//! two partitions, and only the indexes are read.
+//! two partitions, and only the indexes are read. The stream `containers` is left out, because it has many topics, and
+//! keeps all records of a host in one partition.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -69,7 +70,7 @@ fn span(ranges: impl Iterator<Item = RangeInclusive<i64>>) -> Option<RangeInclus
 /// Returns the series of these topics that may have new samples in a day, with their times in it.
 fn select_series(
     appended: &[AppendedSeries],
-    topics: &BTreeSet<String>,
+    topics: &foldhash::HashSet<String>,
     day: i64,
 ) -> Vec<AppendedSeries> {
     let mut selected = Vec::new();
@@ -174,7 +175,7 @@ impl SeriesTasks {
 
             let streams = self.partitions.streams();
             let mut delayed = std::mem::take(&mut pending_by_stream);
-            for stream in streams.iter() {
+            for stream in streams.iter().filter(|stream| !stream.is_containers()) {
                 let mut pending = delayed
                     .remove(&stream.id)
                     .unwrap_or_else(|| self.take_new_samples(stream));

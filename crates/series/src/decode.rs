@@ -21,7 +21,9 @@ use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 
-use crate::{ALERT_FIELD, CONTAINER_FIELD, METADATA_FIELD, kind, put_field_key, put_series_key};
+use crate::{
+    ALERT_FIELD, CONTAINER_FIELD, FieldKeys, METADATA_FIELD, kind, put_field_key, put_series_key,
+};
 
 /// How far the time of a sample may be before and after its arrival. Each day in between can cost a flush a file.
 pub const TIME_WINDOW_MS: RangeInclusive<i64> = -3650 * DAY_MS..=2 * DAY_MS;
@@ -279,6 +281,10 @@ impl<'a> PayloadFields<'a> {
 }
 
 fn number(json: &str) -> Option<f64> {
+    // Most values are integers, which are parsed much faster as such. The conversion rounds in the same way.
+    if let Ok(integer) = json.parse::<u64>() {
+        return Some(integer as f64);
+    }
     json.parse().ok().filter(|value: &f64| value.is_finite())
 }
 
@@ -414,11 +420,11 @@ impl<'a, S: SampleSink> SampleDecoder<'a, S> {
             self.decoded.has_exact_time = false;
         }
 
+        let keys = FieldKeys::new(&mut self.key, topic);
         if !self.decoded.has_exact_time {
             let stated_ms = ms;
             for (name, json) in stored.clone() {
-                let kind = field_kind(number(json));
-                put_field_key(&mut self.key, topic, name, kind);
+                keys.put(&mut self.key, name, field_kind(number(json)));
                 ms = ms.max(self.unused_ms(stated_ms));
             }
         }
@@ -429,7 +435,7 @@ impl<'a, S: SampleSink> SampleDecoder<'a, S> {
         }
         for (name, json) in stored {
             let value = number(json);
-            put_field_key(&mut self.key, topic, name, field_kind(value));
+            keys.put(&mut self.key, name, field_kind(value));
             match value {
                 Some(value) => self.sink.number(&self.key, ms, value),
                 None => self.sink.object(&self.key, ms, json.as_bytes()),

@@ -138,7 +138,7 @@ fn append(
     }
 
     appender.advance(offsets.end.0);
-    let bytes: usize = batches.iter().map(|batch| batch.body.len()).sum();
+    let bytes: usize = batches.iter().map(|batch| batch.uncompressed_len()).sum();
     series
         .lag_bytes
         .update(Ordering::Relaxed, Ordering::Relaxed, |lag| {

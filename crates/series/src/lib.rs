@@ -19,7 +19,8 @@
 //! | `metrics/series/…`, `$SYS/metrics/…` | those of the sender, and [`TOPIC`] |
 //! | other `metrics/…`, `info/docker/…`, `alerts/…` | [`TOPIC`] and `FIELD` |
 //!
-//! A series that does not hold plain numbers also has the label [`KIND`].
+//! A series that does not hold plain numbers also has the label [`KIND`]. Those of a container also have `HOST` and
+//! `CONTAINER`, so that the index finds them.
 
 mod conflicts;
 pub mod decode;
@@ -32,12 +33,15 @@ pub mod queries;
 mod recent_metadata;
 mod repair;
 
+use std::borrow::Cow;
 use std::time::Duration;
 
 use aklight_common::Pattern;
 use aklight_common::labels::encode;
 use aklight_common::series::PER_SOURCE_MAX;
+use aklight_common::topic::unescape;
 use aklight_partition::partition::series::SAMPLE_PREFIXES;
+use aklight_protocol::monitoring::topics::{INFO_PREFIX, SAMPLES_PREFIX};
 pub use aklight_tsdb::TOPIC;
 pub(crate) use follower::read_records;
 pub use follower::{catch_up, flush_before, save};
@@ -45,8 +49,14 @@ pub use maintenance::{SeriesTasks, compact};
 pub use recent_metadata::RecentMetadata;
 pub use repair::serve_blocks;
 
+use crate::history::container_metrics::{ContainerKey, INFO};
+
 /// The label with the name of a payload's field.
 pub(crate) const FIELD: &str = "__topic_field__";
+
+/// The labels with the host and the name of a container, as PromQL shows them.
+pub(crate) const HOST: &str = "__topic_host__";
+pub(crate) const CONTAINER: &str = "__topic_container__";
 
 /// The label that says what a series holds. It is one of [`kind`].
 pub const KIND: &str = "__topic_kind__";
@@ -91,7 +101,7 @@ impl Default for SeriesConfig {
         Self {
             // A year can be compared with the one before it, with a month to spare.
             retention: Some(Duration::from_hours(400 * 24)),
-            bytes_max: Some(8 << 30),
+            bytes_max: Some(16 << 30),
             // The share of one account is then above a million.
             series_max: 2_000_000,
             source_series_max: PER_SOURCE_MAX,
@@ -110,12 +120,77 @@ pub fn sample_patterns() -> Vec<Pattern> {
 }
 
 /// Replaces `key` by the encoded labels of the series that holds a field of a topic.
-#[inline]
 pub fn put_field_key(key: &mut String, topic: &str, field: &str, kind: &str) {
-    key.clear();
-    encode(key, TOPIC, topic);
-    encode(key, FIELD, field);
-    encode(key, KIND, kind);
+    FieldKeys::new(key, topic).put(key, field, kind);
+}
+
+/// Encodes the labels of several fields of one topic, which have the same beginning.
+pub(crate) struct FieldKeys<'a> {
+    prefix_len: usize,
+    host: &'a str,
+}
+
+impl<'a> FieldKeys<'a> {
+    /// Replaces `key` by what the fields share.
+    pub fn new(key: &mut String, topic: &'a str) -> Self {
+        key.clear();
+        encode(key, TOPIC, topic);
+        let container = ContainerTopic::parse(topic);
+        if let Some(container) = &container {
+            encode(key, CONTAINER, &container.name());
+        }
+        Self {
+            prefix_len: key.len(),
+            host: container.map_or("", |container| container.host),
+        }
+    }
+
+    /// Completes `key` for a field. Only this type may have changed it since [`Self::new`].
+    #[inline]
+    pub fn put(&self, key: &mut String, field: &str, kind: &str) {
+        key.truncate(self.prefix_len);
+        encode(key, FIELD, field);
+        encode(key, HOST, self.host);
+        encode(key, KIND, kind);
+    }
+}
+
+/// A topic with the samples or the descriptions of a container.
+pub(crate) struct ContainerTopic<'a> {
+    pub host: &'a str,
+    /// The level with the container's name, which may be escaped.
+    pub level: &'a str,
+    /// The last level of a topic with samples, or [`INFO`].
+    pub source: &'a str,
+}
+
+impl<'a> ContainerTopic<'a> {
+    pub fn parse(topic: &'a str) -> Option<Self> {
+        let (levels, source) = match topic.strip_prefix(SAMPLES_PREFIX) {
+            Some(levels) => levels.rsplit_once('/')?,
+            None => (topic.strip_prefix(INFO_PREFIX)?, INFO),
+        };
+        let (host, level) = levels.split_once('/')?;
+        (!level.contains('/')).then_some(Self {
+            host,
+            level,
+            source,
+        })
+    }
+
+    pub fn name(&self) -> Cow<'a, str> {
+        if self.level.contains('%') {
+            String::from_utf8_lossy(&unescape(self.level))
+                .into_owned()
+                .into()
+        } else {
+            self.level.into()
+        }
+    }
+
+    pub fn key(&self) -> ContainerKey {
+        (self.host.to_owned(), self.level.to_owned())
+    }
 }
 
 /// Replaces `key` by the encoded labels under which a sender's series is stored. Its `labels` are normalized.

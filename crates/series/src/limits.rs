@@ -13,6 +13,8 @@
 //!
 //! Invariant: no series store is locked while the limiter is.
 
+mod layouts;
+
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
 use std::hash::BuildHasher;
@@ -27,13 +29,14 @@ use aklight_partition::StoreError;
 use aklight_partition::blocking::run_blocking;
 use aklight_partition::partition::{Partition, Partitions};
 use aklight_partition::stats::Irregularity;
-use aklight_protocol::monitoring::topics::ALERTS_PREFIX;
+use aklight_protocol::monitoring::topics::{ALERTS_PREFIX, SAMPLES_PREFIX};
 use aklight_tsdb::{SampleValue, SeriesSize, Tsdb};
 use foldhash::HashMap;
 use foldhash::quality::RandomState;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+use self::layouts::AdmittedLayouts;
 use crate::decode::{FIELDS_MAX, SampleDecoder, SampleVisitor};
 use crate::{FIELD, FILESYSTEM_METRIC, METADATA_FIELD, SeriesConfig};
 
@@ -189,6 +192,7 @@ pub struct SeriesLimiter {
     pub config: SeriesConfig,
     hasher: RandomState,
     usage: Mutex<SeriesUsage>,
+    layouts: AdmittedLayouts,
     /// An account decodes one long payload at a time, because that takes many times its size.
     decoder_locks: [Mutex<()>; DECODERS_MAX],
 }
@@ -365,6 +369,7 @@ impl SeriesLimiter {
             config,
             hasher: RandomState::default(),
             usage: Mutex::default(),
+            layouts: AdmittedLayouts::default(),
             decoder_locks: Default::default(),
         }
     }
@@ -512,6 +517,7 @@ impl SeriesLimiter {
 
     /// Forgets the series that get no more samples. Call it once a minute, between refreshes.
     pub(crate) fn expire(&self, partitions: &[Arc<Partition>]) {
+        self.layouts.clear();
         self.recount(partitions);
         let usage = &mut *self.usage.lock();
         usage.last_samples.retain(|_, sample| {
@@ -558,10 +564,20 @@ impl SeriesLimiter {
         partitions: &Partitions,
         target: PartitionId,
     ) -> Result<(), StoreError> {
+        // Other topics are refused if they repeat a time with another value, so their digits matter.
+        let layout = if record.topic.starts_with(SAMPLES_PREFIX) {
+            self.layouts.layout(record.topic, record.payload)
+        } else {
+            None
+        };
+        if layout.is_some_and(|layout| self.layouts.contains(layout)) {
+            return Ok(());
+        }
+
         let mut reservation = SeriesReservation::new(self.clone(), principal.clone());
         reservation.has_headroom = true;
         let mut add = || reservation.add_record(record, partitions, target);
-        if record.payload.len() > INLINE_BYTES_MAX {
+        let has_current_samples = if record.payload.len() > INLINE_BYTES_MAX {
             let index = self.hasher.hash_one(principal.name()) as usize % DECODERS_MAX;
             run_blocking(|| {
                 let _guard = self.decoder_locks[index].lock();
@@ -569,8 +585,12 @@ impl SeriesLimiter {
             })?
         } else {
             add()?
-        }
+        };
         reservation.commit();
+
+        if has_current_samples && let Some(layout) = layout {
+            self.layouts.insert(layout);
+        }
         Ok(())
     }
 }
@@ -595,12 +615,13 @@ impl SeriesReservation {
         self.replaced.clear();
     }
 
+    /// Adds the samples of a record. Returns whether it has numbers that are within the retention.
     fn add_record(
         &mut self,
         record: &Record<'_>,
         partitions: &Partitions,
         target: PartitionId,
-    ) -> Result<(), StoreError> {
+    ) -> Result<bool, StoreError> {
         let related =
             LazyCell::new(|| partitions.related(partitions.streams().for_topic(record.topic)));
         let limiter = self.limiter.clone();
@@ -666,7 +687,7 @@ impl SeriesReservation {
                 record.topic
             )));
         }
-        Ok(())
+        Ok(newest_ms.is_some() && !is_expired && !decoded.has_only_text)
     }
 
     /// Adds a sample, and reserves its series if that is new. The functions are not called for the usual sample, which

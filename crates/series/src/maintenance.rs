@@ -47,7 +47,7 @@ const GRACE_DIVISOR: u32 = 10;
 const GRACE_MAX: Duration = Duration::from_hours(48);
 
 /// Blocks may take this percentage of the disk space for records.
-const BLOCKS_PERCENT: u64 = 50;
+const BLOCKS_PERCENT: u64 = 75;
 
 /// The heads are flushed before they exceed this part of the space for blocks, so that their owners can be charged.
 const UNFLUSHED_DIVISOR: u64 = 4;

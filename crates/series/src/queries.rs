@@ -22,6 +22,7 @@ use aklight_tsdb::{
     HashedSample, LabelMatcher, SampleValue, SelectRange, SeriesExporter, SeriesSet, SeriesSize,
     TOPIC, TsdbError,
 };
+use foldhash::HashSet;
 use serde::{Deserialize, Serialize};
 
 use crate::decode::{SampleDecoder, SampleVisitor};
@@ -106,9 +107,19 @@ pub(crate) fn select_readable(
     matchers: &[LabelMatcher<'_>],
     set: &mut SeriesSet,
 ) -> Result<(), TsdbError> {
-    let tsdb = &replica.series().tsdb;
+    with_permission(readable, matchers, |matchers| {
+        replica.series().tsdb.select(matchers, set)
+    })
+}
+
+/// Calls `search` with the matchers, and with one for the `readable` patterns if there are such.
+pub(crate) fn with_permission<T>(
+    readable: Option<&[Pattern]>,
+    matchers: &[LabelMatcher<'_>],
+    search: impl FnOnce(&[LabelMatcher<'_>]) -> T,
+) -> T {
     let Some(readable) = readable else {
-        return tsdb.select(matchers, set);
+        return search(matchers);
     };
 
     let prefix = match readable {
@@ -125,10 +136,10 @@ pub(crate) fn select_readable(
         is_permission: true,
         ..LabelMatcher::satisfies(TOPIC, prefix, &is_readable)
     };
-    tsdb.select(&[matchers, &[permission]].concat(), set)
+    search(&[matchers, &[permission]].concat())
 }
 
-pub(crate) fn insert_text(texts: &mut BTreeSet<String>, text: &str, budget: &Budget) {
+pub(crate) fn insert_text(texts: &mut HashSet<String>, text: &str, budget: &Budget) {
     if !texts.contains(text) && budget.charge(2 * size_of::<String>() + text.len()).is_ok() {
         texts.insert(text.to_owned());
     }
@@ -157,11 +168,11 @@ pub struct LabelTextsQuery {
 
 impl SeriesQuery for LabelTextsQuery {
     const NAME: &'static str = "label_texts";
-    type Output = BTreeSet<String>;
+    type Output = HashSet<String>;
 
     fn read(&self, replica: &Partition, budget: &Budget) -> Result<Self::Output, StoreError> {
         let budget = budget.child(self.bytes_max);
-        let mut texts = BTreeSet::new();
+        let mut texts = HashSet::default();
         let mut insert = |text: &str| insert_text(&mut texts, text, &budget);
         replica.series().tsdb.label_texts(
             self.name.as_deref(),
@@ -192,14 +203,14 @@ impl SeriesQuery for LabelValuesQuery {
         let mut set = SeriesSet::new(self.times.clone().into(), budget.clone());
         let mut values_by_label = Vec::new();
         for (name, prefix) in &self.labels {
-            let values = RefCell::default();
+            let values = RefCell::new(HashSet::default());
             let collect = |value: &str| {
                 insert_text(&mut values.borrow_mut(), value, &budget);
                 false
             };
             let matcher = LabelMatcher::satisfies(name, prefix, &collect);
             select_readable(replica, self.readable.as_deref(), &[matcher], &mut set)?;
-            values_by_label.push(values.into_inner());
+            values_by_label.push(BTreeSet::from_iter(values.into_inner()));
         }
         Ok(values_by_label)
     }

@@ -24,6 +24,8 @@ pub struct StoreConfig {
     pub election_timeout: ElectionTimeout,
     /// The number of partitions of a new cluster, if the user chose one.
     pub partitions: Option<u32>,
+    /// Whether the records of hosts and containers get a stream of their own. Once a broker has created it, it stays.
+    pub has_container_stream: bool,
     /// How logs are written.
     pub log: LogOptions,
     /// Whether sealed segments are compressed. Segments that are already compressed can be read in any case.

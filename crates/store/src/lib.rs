@@ -54,10 +54,10 @@ pub use control::{AlertingCheck, ClusterChange, CoordinatorEpoch, ReadinessFailu
 pub use handle::{
     AccountsHandle, ChangeMode, ClientStateHandle, ClientStateWatch, ClientStatesHandle,
     ClusterHandle, ConsumersHandle, CreateTimeRange, HeartbeatHandle, HistoryPolicy, OffsetRange,
-    OutgoingMessage, PartitionView, PartitionsHandle, QueueHandle, RegisteredConsumer,
-    SeriesHandle, SettingsHandle, StartPosition, StateOwnerGuard, StoreHandle, StreamsHandle,
-    TRANSACTION_TIMEOUT_MS_MAX, TimeRangeReader, TopicLayout, TopicsHandle, TransactionError,
-    TransactionHandle, TransactionsHandle,
+    OutgoingMessage, PartitionView, PartitionsHandle, QueueHandle, RecordVisitor,
+    RegisteredConsumer, SeriesHandle, SettingsHandle, StartPosition, StateOwnerGuard, StoreHandle,
+    StreamsHandle, TRANSACTION_TIMEOUT_MS_MAX, TimeRangeReader, TopicLayout, TopicsHandle,
+    TransactionError, TransactionHandle, TransactionsHandle,
 };
 pub use node::{AdvertisedAddresses, Node, NodeEnvironment, NodeError, OpenLogFn};
 pub use store::{PERMIT_BYTES, ShutdownReason, Store, permits};

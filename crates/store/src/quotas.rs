@@ -11,6 +11,7 @@ use aklight_partition::StoreError;
 use aklight_partition::partition::retained::retained_bytes;
 use aklight_partition::partition::topics::TOPICS_MAX;
 use aklight_partition::partition::{PRODUCE_TIMEOUT, Partition};
+use aklight_partition::streams::StreamTable;
 use aklight_queue::{CHECKPOINT_BYTES_MAX, DEDUP_BYTES, QUEUES_MAX, Queue};
 use foldhash::HashMap;
 use parking_lot::Mutex;
@@ -24,6 +25,13 @@ const PERIOD_MS: u64 = aklight_common::queue::DEDUP_MS;
 
 /// The minimum time between two recounts of an account's retained records, in milliseconds.
 const RECOUNT_INTERVAL_MS: u64 = 1000;
+
+/// Whether the bytes that accounts write to a partition count against their quotas, because they share it.
+pub fn limits_bytes(streams: &StreamTable, partition: PartitionId) -> bool {
+    streams
+        .for_partition(partition)
+        .is_some_and(|stream| stream.is_default() || stream.is_containers())
+}
 
 /// The retained records that one account has written.
 #[derive(Default)]
@@ -205,6 +213,7 @@ impl WriteQuotas {
         &self,
         principal: &Principal,
         partition: &Partition,
+        bytes_max: u64,
     ) -> Result<(), StoreError> {
         let mut partitions = self.partitions.lock();
         let now_ms = partition.queues.now().monotonic_ms;
@@ -217,7 +226,7 @@ impl WriteQuotas {
         let usage = QuotaUsage {
             own,
             used: own,
-            limit: partition.queues.retention_bytes(),
+            limit: bytes_max,
         };
         principal
             .check_quota(SharedResource::StoredBytes, usage, 1)

@@ -42,6 +42,8 @@ pub struct Store {
     pub(crate) inflight: Arc<Semaphore>,
     /// The total memory budget for records that are being written, in bytes.
     pub(crate) inflight_bytes_max: usize,
+    /// See [`crate::StoreConfig::has_container_stream`].
+    pub(crate) has_container_stream: bool,
     /// Limits how many queue workers of this broker long-poll a leader on another broker.
     pub(crate) remote_polls: Semaphore,
     pub(crate) watches: Arc<WatchRegistry>,

@@ -30,6 +30,7 @@ use aklight_auth::{Acl, Permission, Principal};
 use aklight_common::record::{ProducerSequence, Record, RecordBatchBuilder};
 use aklight_common::topic::check_topic;
 use aklight_common::{Offset, PartitionId, boxed};
+use aklight_compression::KafkaSection;
 use aklight_partition::StoreError;
 use aklight_partition::partition::{AppendOutcome, PRODUCE_TIMEOUT};
 use tokio::time::{Instant, timeout_at};
@@ -55,6 +56,8 @@ pub struct BatchWriter {
     principal: Option<Principal>,
     has_account: bool,
     is_series_checked: bool,
+    // Whether the records that wait for `submit` are stored compressed.
+    compresses: bool,
     // The principal's ACL. It is looked up once for the records that arrive together.
     acl: Acl,
     router: RecordRouter,
@@ -99,6 +102,8 @@ struct OpenBatch {
     has_messages: bool,
     has_samples: bool,
     dedup_ids: u64,
+    // The form in which a Kafka producer has sent all records of the batch.
+    kafka_section: Option<KafkaSection>,
     // The topics that this batch adds to the partition. It is `None` unless the partition has many topics, which is
     // checked once for each batch.
     new_topics: Option<foldhash::HashSet<String>>,
@@ -115,6 +120,7 @@ impl BatchWriter {
                 .is_some(),
             principal,
             is_series_checked: false,
+            compresses: false,
             acl: Acl::UNLIMITED,
             timeout: PRODUCE_TIMEOUT,
             order: None,
@@ -177,6 +183,27 @@ impl BatchWriter {
     /// Sets how many bytes of records are about to be added, so that memory is reserved only once.
     pub fn reserve(&mut self, bytes: usize) {
         self.expected_bytes = bytes;
+    }
+
+    /// Makes the next [`Self::submit`] compress its batches, unless they are small. This is for records that have arrived
+    /// compressed, and for samples that the broker has decoded.
+    pub const fn compress(&mut self) {
+        self.compresses = true;
+    }
+
+    /// Stores the compressed bytes of a Kafka producer in place of their records, which must have been added to a
+    /// partition. This has no effect if the partition's batch has other records too, or if the writer may have changed
+    /// them.
+    pub fn set_kafka_section(
+        &mut self,
+        partition: PartitionId,
+        topic: &str,
+        section: KafkaSection,
+    ) {
+        if SpecialTopic::classify(topic, self.has_account).is_none() {
+            let index = self.batch_index(partition);
+            self.batches[index].kafka_section = Some(section);
+        }
     }
 
     /// Adds a record. Returns the partition that its key selects.

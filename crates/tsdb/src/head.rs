@@ -23,8 +23,8 @@ use crate::{DAY_MS, TOPIC};
 /// A series is active for this many minutes after a sample has arrived.
 const ACTIVE_MINUTES: u32 = 60;
 
-/// A query decodes whole chunks, and copies the open one.
-const CHUNK_SAMPLES_MAX: u32 = 2048;
+/// A query decodes whole chunks, and copies the open one. Shorter chunks would take noticeably more memory.
+const CHUNK_SAMPLES_MAX: u32 = 512;
 
 /// The memory of a series besides its labels and its samples, in bytes.
 const SERIES_OVERHEAD_BYTES: usize = size_of::<HeadSeries>() + 100;
@@ -35,7 +35,7 @@ const FILE_BYTES_MIN: usize = 4096;
 
 /// The number of chunks in which an earlier sample with the same time is searched. Samples in random order make all
 /// chunks overlap. The flush finds the other conflicts.
-const SEARCHED_CHUNKS_MAX: usize = 2;
+const SEARCHED_CHUNKS_MAX: usize = 8;
 
 /// A number of series, and the memory that counts against their quota.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -149,6 +149,8 @@ pub struct Head {
     pub generation: u64,
     ids: HashTable<u32>,
     hasher: RandomState,
+    /// The id after that of the series which has had the last sample.
+    expected_id: u32,
     postings: BTreeMap<IndexKey, Vec<u32>>,
     pub active_by_topic: HashMap<Box<str>, SeriesSize>,
     pub active: SeriesSize,
@@ -278,13 +280,26 @@ impl Head {
         id
     }
 
+    /// Returns the id of a series, and creates it if it is new. A source usually sends its series in the same order each
+    /// time, which is that of their ids. Trying the next id first avoids a search, which would miss the CPU's cache.
+    #[inline]
+    fn id_for_append(&mut self, encoded: &str) -> u32 {
+        let expected = self.series.get(self.expected_id as usize);
+        let id = if expected.is_some_and(|series| series.labels.encoded() == encoded) {
+            self.expected_id
+        } else {
+            let hash = self.hasher.hash_one(encoded);
+            self.id(hash, encoded)
+                .unwrap_or_else(|| self.insert(hash, encoded))
+        };
+        self.expected_id = id + 1;
+        id
+    }
+
     /// Adds a sample that has arrived at `now_ms`. Returns false if the newest sample has this time and another value.
     #[inline]
     pub fn append(&mut self, encoded: &str, ms: i64, now_ms: i64, value: SampleValue<'_>) -> bool {
-        let hash = self.hasher.hash_one(encoded);
-        let id = self
-            .id(hash, encoded)
-            .unwrap_or_else(|| self.insert(hash, encoded));
+        let id = self.id_for_append(encoded);
         let series = &mut self.series[id as usize];
 
         let was_active = series.is_active();
@@ -439,6 +454,11 @@ impl Head {
     /// Returns the entries of the index from a key on.
     pub fn postings(&self, from: Bound<&IndexKey>) -> impl Iterator<Item = (&IndexKey, &Vec<u32>)> {
         self.postings.range((from, Bound::Unbounded))
+    }
+
+    /// Returns the number of series that have a label with a value.
+    pub fn postings_len(&self, key: &IndexKey) -> usize {
+        self.postings.get(key).map_or(0, Vec::len)
     }
 
     /// Whether one of these series has a chunk in a range.

@@ -147,11 +147,17 @@ impl HeadChunk {
 
             let length = usize::from(header & 15);
             let trailing = header >> 4 & 7;
-            let xor_bytes = reader.take(length).unwrap_or_default();
-            let xor = xor_bytes
-                .iter()
-                .rev()
-                .fold(0, |xor, byte| xor << 8 | u64::from(*byte));
+            // Reading a whole word needs no loop, and is possible except at the end of the chunk.
+            let xor = match reader.remaining().first_chunk() {
+                Some(word) if length > 0 => {
+                    u64::from_le_bytes(*word) & u64::MAX >> (64 - 8 * length)
+                }
+                _ => {
+                    let xor_bytes = reader.remaining().iter().take(length).rev();
+                    xor_bytes.fold(0, |xor, byte| xor << 8 | u64::from(*byte))
+                }
+            };
+            reader.take(length);
             bits ^= xor << (8 * trailing);
 
             out.times.push(ms);

@@ -1,13 +1,18 @@
 //! Finds series by their labels. The head and each block have an inverted index, which maps a label's name and value to
 //! its *postings*: the ordered ids of the series that have the label.
 
-use aklight_common::budget::Budget;
+use std::collections::BTreeSet;
+
+use aklight_common::budget::{Budget, BudgetError};
 use aklight_common::labels;
 
 use crate::TsdbError;
 
 /// Up to this many candidates are tested one by one, instead of testing all values of a further label.
-const FEW_CANDIDATES: usize = 1000;
+pub const FEW_CANDIDATES: usize = 1000;
+
+/// Testing the labels of one series takes about as long as copying and searching this many postings.
+const POSTINGS_PER_LABEL_TEST: usize = 200;
 
 /// A condition on a label. A missing label counts as an empty one.
 #[derive(Clone, Copy)]
@@ -50,6 +55,18 @@ impl<'a> LabelMatcher<'a> {
         }
     }
 
+    /// Returns a matcher that tests the encoded labels of each series which the other matchers select. It uses no index.
+    #[must_use]
+    pub const fn of_series(predicate: &'a dyn Fn(&str) -> bool) -> Self {
+        Self::satisfies("", "", predicate)
+    }
+
+    /// Whether the matcher was created by [`Self::of_series`].
+    #[must_use]
+    pub const fn is_of_series(&self) -> bool {
+        self.name.is_empty()
+    }
+
     /// Whether a label with this value matches.
     #[must_use]
     pub fn accepts(&self, value: &str) -> bool {
@@ -69,7 +86,7 @@ impl<'a> LabelMatcher<'a> {
 pub type PostingsVisitor<'a> = &'a mut dyn FnMut(&str, &[u32]) -> bool;
 
 /// Returns the ids that two ordered lists share.
-fn intersection<'a>(one: &'a [u32], other: &'a [u32]) -> impl Iterator<Item = &'a u32> {
+pub fn intersection<'a>(one: &'a [u32], other: &'a [u32]) -> impl Iterator<Item = &'a u32> {
     let (shorter, longer) = if one.len() < other.len() {
         (one, other)
     } else {
@@ -86,17 +103,24 @@ pub struct CandidateSeries<'a> {
 
 impl<'a> CandidateSeries<'a> {
     /// Searches an index of `count` series. `scan` visits the values of a matcher's label that the matcher may accept.
+    /// `postings_len` returns how many series have a label with a value, if that is known without reading them.
     pub fn find(
         matchers: &[LabelMatcher<'a>],
         count: u32,
         budget: &Budget,
+        postings_len: impl Fn(&str, &str) -> Option<usize>,
         mut scan: impl FnMut(&LabelMatcher<'_>, PostingsVisitor<'_>) -> Result<(), TsdbError>,
     ) -> Result<Self, TsdbError> {
+        let known_len = |matcher: &LabelMatcher<'_>| match matcher.predicate {
+            None if !matcher.accepts("") => postings_len(matcher.name, matcher.prefix),
+            _ => None,
+        };
         let mut matchers = matchers.to_vec();
-        matchers.sort_by_key(|matcher| {
+        matchers.sort_by_cached_key(|matcher| {
             (
                 !matcher.is_permission,
                 matcher.predicate.is_some(),
+                known_len(matcher),
                 matcher.name != labels::NAME,
             )
         });
@@ -107,10 +131,11 @@ impl<'a> CandidateSeries<'a> {
             let limit = if matcher.predicate.is_some() {
                 FEW_CANDIDATES
             } else {
-                1
+                known_len(&matcher).map_or(1, |len| (len / POSTINGS_PER_LABEL_TEST).max(1))
             };
-            let accepts_missing = !matcher.is_permission && matcher.accepts("");
-            if accepts_missing || ids.as_ref().is_some_and(|ids| ids.len() <= limit) {
+            let needs_labels =
+                matcher.is_of_series() || !matcher.is_permission && matcher.accepts("");
+            if needs_labels || ids.as_ref().is_some_and(|ids| ids.len() <= limit) {
                 untested.push(matcher);
                 continue;
             }
@@ -140,8 +165,55 @@ impl<'a> CandidateSeries<'a> {
 
     /// Whether a candidate with these encoded labels matches.
     pub fn matches(&self, encoded: &str) -> bool {
-        self.untested
-            .iter()
-            .all(|matcher| matcher.accepts(labels::value(encoded, matcher.name)))
+        self.untested.iter().all(|matcher| {
+            if matcher.is_of_series() {
+                matcher.accepts(encoded)
+            } else {
+                matcher.accepts(labels::value(encoded, matcher.name))
+            }
+        })
+    }
+}
+
+/// The distinct values of a label that were found so far.
+pub struct LabelValues {
+    values: BTreeSet<String>,
+    budget: Budget,
+}
+
+impl LabelValues {
+    /// Creates an empty set, whose memory and whose searches use a budget.
+    #[must_use]
+    pub const fn new(budget: Budget) -> Self {
+        Self {
+            values: BTreeSet::new(),
+            budget,
+        }
+    }
+
+    pub(crate) const fn budget(&self) -> &Budget {
+        &self.budget
+    }
+
+    pub(crate) fn contains(&self, value: &str) -> bool {
+        self.values.contains(value)
+    }
+
+    /// Adds a value, unless it is empty.
+    ///
+    /// # Errors
+    /// When the budget is exhausted.
+    pub fn insert(&mut self, value: &str) -> Result<(), BudgetError> {
+        if !value.is_empty() && !self.contains(value) {
+            self.budget.charge(2 * size_of::<String>() + value.len())?;
+            self.values.insert(value.to_owned());
+        }
+        Ok(())
+    }
+
+    /// Returns the values.
+    #[must_use]
+    pub fn into_set(self) -> BTreeSet<String> {
+        self.values
     }
 }

@@ -35,7 +35,7 @@ pub use crate::block::{BLOCK_SUFFIX, BlockCache, BlockMeta};
 pub use crate::compaction::{CompactedBlock, Compaction};
 pub use crate::export::SeriesExporter;
 pub use crate::head::{AppendedSeries, SeriesSize};
-pub use crate::index::LabelMatcher;
+pub use crate::index::{LabelMatcher, LabelValues};
 pub use crate::samples::{HashedSample, SampleValue, Samples};
 pub use crate::select::{DECODED_BYTES_MAX, SelectRange, SelectedSeries, SeriesChunks, SeriesSet};
 pub use crate::tsdb::{Appender, Manifest, Tsdb, TsdbStats};

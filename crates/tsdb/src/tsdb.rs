@@ -5,11 +5,12 @@
 //! crash at any moment leaves the files that the saved manifest names.
 
 mod appender;
+mod search;
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::ops::{Bound, RangeInclusive};
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
@@ -22,12 +23,12 @@ use parking_lot::{RwLock, RwLockReadGuard};
 use serde::{Deserialize, Serialize};
 
 pub use self::appender::Appender;
-use crate::block::{BLOCK_SUFFIX, Block, BlockCache, BlockDir, BlockMeta, BlockWriter, ChunkMeta};
+use crate::block::{BLOCK_SUFFIX, Block, BlockCache, BlockDir, BlockMeta, BlockWriter};
 use crate::compaction::{CompactedBlock, Compaction, check_cancelled, due_blocks};
 use crate::conflicts::ConflictCounts;
-use crate::head::{AppendedSeries, FrozenSeries, Head, IndexKey, SeriesSize};
+use crate::head::{AppendedSeries, FrozenSeries, Head, SeriesSize};
 use crate::head_chunk::HeadChunk;
-use crate::index::{CandidateSeries, LabelMatcher};
+use crate::index::LabelMatcher;
 use crate::samples::{HashedSample, SampleValue, Samples};
 use crate::select::{SelectRange, SelectedSeries, SeriesPart, SeriesSet, days};
 use crate::{DAY_MS, TsdbError};
@@ -35,9 +36,9 @@ use crate::{DAY_MS, TsdbError};
 /// The head is flushed when its oldest sample arrived this long ago. That limits what a start must append again.
 const FLUSH_INTERVAL_MS: i64 = 2 * 3_600_000;
 
-/// It is flushed earlier at this many samples, if the average series has `FLUSH_SERIES_SAMPLES`. Shorter chunks would
-/// compress badly.
-const FLUSH_SAMPLES: usize = 8_000_000;
+/// It is flushed earlier at this many samples, if the average series has `FLUSH_SERIES_SAMPLES`. A start appends that
+/// many again in about a second, and shorter chunks would compress badly.
+const FLUSH_SAMPLES: usize = 3_000_000;
 const FLUSH_SERIES_SAMPLES: usize = 120;
 
 /// It is flushed in any case when it has grown by this many bytes.
@@ -45,9 +46,6 @@ const FLUSH_BYTES: usize = 512 << 20;
 
 /// A flush writes the blocks of this many days in one pass over the head. Each takes a file and some buffers.
 const DAYS_AT_ONCE: i64 = 8;
-
-/// A query copies this many entries of the head at a time, and tests them after it has released the lock.
-const PAGE_ENTRIES: usize = 512;
 
 const FLUSH_SUFFIX: &str = ".flush";
 
@@ -496,15 +494,8 @@ impl Tsdb {
             set.add(labels.encoded(), SeriesPart::Head(chunk))?;
         }
         for block in blocks {
-            let is_within = range.times.contains(&block.meta.min_ms)
-                && range.times.contains(&block.meta.max_ms);
             block.select(matchers, &budget, |id, labels, chunks| {
-                let may_overlap = |chunk: Result<ChunkMeta, _>| match chunk {
-                    Ok(chunk) => range.overlaps(chunk.info.first_ms, chunk.info.last_ms),
-                    // The error is reported when the series is read.
-                    Err(_) => true,
-                };
-                if is_within || block.chunks(chunks).any(may_overlap) {
+                if block.may_overlap(chunks, &range) {
                     set.add(labels, SeriesPart::Block(block.clone(), id))?;
                 }
                 Ok(())
@@ -513,113 +504,12 @@ impl Tsdb {
         Ok(budget.check()?)
     }
 
-    /// Returns the ids of the head's series that satisfy all matchers. No predicate runs under the lock, so the result
-    /// is valid only if the head's generation has not changed meanwhile.
-    fn match_head(
-        &self,
-        matchers: &[LabelMatcher<'_>],
-        budget: &Budget,
-    ) -> Result<Vec<u32>, TsdbError> {
-        let count = self.read_briefly().head.series.len() as u32;
-        let candidates = CandidateSeries::find(matchers, count, budget, |matcher, visit| {
-            let is_needed = |key: &IndexKey| {
-                *key.name == *matcher.name
-                    && (*key.value == *matcher.prefix || matcher.may_accept_after(&key.value))
-            };
-            let from = IndexKey::new(matcher.name, matcher.prefix);
-            for (key, ids) in self.head_postings(from, is_needed, |_, ids| ids.to_vec()) {
-                if !visit(&key.value, &ids) {
-                    break;
-                }
-            }
-            Ok(())
-        })?;
-
-        let mut matching = Vec::new();
-        for ids in candidates.ids.chunks(PAGE_ENTRIES) {
-            let state = self.state.read();
-            let series = ids
-                .iter()
-                .map_while(|id| state.head.series.get(*id as usize));
-            let page: Vec<_> = series.map(|series| series.labels.clone()).collect();
-            drop(state);
-
-            for (id, labels) in ids.iter().zip(page) {
-                budget.check()?;
-                if candidates.matches(labels.encoded()) {
-                    matching.push(*id);
-                }
-            }
-        }
-        Ok(matching)
-    }
-
-    /// Returns the keys of the head's index from `from` on while they are needed, each with what `read` returns for its
-    /// postings. The lock is held only while a page is copied.
-    fn head_postings<T>(
-        &self,
-        from: IndexKey,
-        is_needed: impl Fn(&IndexKey) -> bool,
-        read: impl Fn(&Head, &[u32]) -> T,
-    ) -> impl Iterator<Item = (IndexKey, T)> {
-        let mut from = Bound::Included(from);
-        let pages = std::iter::from_fn(move || {
-            let head = &self.state.read().head;
-            let entries = head
-                .postings(from.as_ref())
-                .take_while(|(key, _)| is_needed(key));
-            let page: Vec<_> = entries
-                .take(PAGE_ENTRIES)
-                .map(|(key, ids)| (key.clone(), read(head, ids)))
-                .collect();
-            let (last_key, _) = page.last()?;
-            from = Bound::Excluded(last_key.clone());
-            Some(page)
-        });
-        pages.flatten()
-    }
-
     /// Returns the days that may have samples, counted from the Unix epoch.
     pub fn days(&self) -> BTreeSet<i64> {
         let state = self.state.read();
         let head_days = state.head.day_ranges().into_iter().flatten();
         let block_days = state.blocks.iter().map(|block| block.meta.day());
         head_days.chain(block_days).collect()
-    }
-
-    /// Passes the values of a label to `visit`, or the names of all labels if there is no `name`. Only the indexes are
-    /// read, so a text is passed once for the head and once for each block that overlaps `times`.
-    ///
-    /// # Errors
-    /// When a block cannot be read.
-    pub fn label_texts(
-        &self,
-        name: Option<&str>,
-        times: RangeInclusive<i64>,
-        budget: &Budget,
-        visit: &mut dyn FnMut(&str),
-    ) -> Result<(), TsdbError> {
-        let range = times.into();
-        let from = IndexKey::new(name.unwrap_or_default(), "");
-        let is_needed = |key: &IndexKey| name.is_none_or(|name| *key.name == *name);
-        let mut previous = None;
-        for (key, has_samples) in
-            self.head_postings(from, is_needed, |head, ids| head.has_samples(ids, &range))
-        {
-            budget.check()?;
-            let text = if name.is_some() { key.value } else { key.name };
-            if has_samples && previous.as_ref() != Some(&text) {
-                visit(previous.insert(text));
-            }
-        }
-
-        // The blocks come second, so they have whatever a flush has taken from the head meanwhile.
-        let blocks: Vec<_> = self.read_briefly().blocks_in(&range).cloned().collect();
-        for block in blocks {
-            block.label_texts(name, visit)?;
-            budget.check()?;
-        }
-        Ok(budget.check()?)
     }
 
     /// Whether the head is large or old enough to be flushed at the time `now_ms`.

@@ -70,10 +70,6 @@ use crate::ticker::{Ticker, TimestampAligner};
 /// The capacity of the channel from the [`watcher`]. If it is full, the watcher waits.
 const UPDATES_MAX: usize = 64;
 
-/// How often this process sends its statistics, such as the number of containers, to its parent process. It sends them
-/// twice as often as the parent reports them to the broker.
-const STATS_INTERVAL_US: u64 = 5_000_000;
-
 /// How often the collector looks for sockets. An engine may be installed or started later.
 const DISCOVERY_INTERVAL_US: u64 = 10_000_000;
 
@@ -106,7 +102,7 @@ pub struct DockerConfig {
 pub(crate) fn run(
     config: &DockerConfig,
     clock: &SharedClock,
-    interval_us: u64,
+    ticker: Ticker,
     pipe: &OwnedFd,
     keep_alive: KeepAlive,
 ) -> io::Result<Infallible> {
@@ -114,7 +110,7 @@ pub(crate) fn run(
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
-    Ok(runtime.block_on(collect(config, clock, interval_us, pipe, keep_alive))?)
+    Ok(runtime.block_on(collect(config, clock, ticker, pipe, keep_alive))?)
 }
 
 /// The error of a collector that has found no engine.
@@ -125,10 +121,11 @@ pub(crate) const NO_ENGINE: &str = "no Docker or Podman socket was found";
 async fn collect(
     config: &DockerConfig,
     clock: &SharedClock,
-    interval_us: u64,
+    mut ticker: Ticker,
     pipe: &OwnedFd,
     mut keep_alive: KeepAlive,
 ) -> Result<Infallible, Errno> {
+    let interval_us = ticker.interval_us();
     let hierarchies = CgroupHierarchies::find(config.host.clone());
     let mut containers = ContainerRegistry::new(config, hierarchies, interval_us);
     let mut lines = PipeBuffer::default();
@@ -144,9 +141,7 @@ async fn collect(
         );
     }
 
-    let mut ticker = Ticker::new(clock.monotonic_us() + interval_us, interval_us);
     let mut aligner = TimestampAligner::new(interval);
-    let mut stats_ticker = Ticker::new(clock.monotonic_us(), STATS_INTERVAL_US);
     loop {
         if discovery_ticker.try_tick(clock.monotonic_us()) {
             let addresses = if config.addresses.is_empty() {
@@ -188,10 +183,9 @@ async fn collect(
             let mut now = ClockReading::now(clock);
             now.wall_ms = aligner.align(now.wall_ms);
             containers.tick(now, &mut lines);
-        }
 
-        if stats_ticker.try_tick(clock.monotonic_us()) {
             let stats = CollectorStats {
+                measured_us: now.monotonic_us,
                 containers: containers.count() as u64,
                 dropped: lines.dropped(),
                 engine_error: containers.engine_error().to_owned(),

@@ -17,8 +17,12 @@ SETTINGS = json.loads(os.environ["SETTINGS"]) | {"socket.timeout.ms": 3000, "rec
 READER_SETTINGS = SETTINGS | {"enable.auto.commit": False, "auto.offset.reset": "earliest", "fetch.wait.max.ms": 50}
 PARTITIONS = 4
 BATCH_RECORDS = 200
+# Each start of an instance may write with another codec.
+CODEC = ("gzip", "snappy", "lz4", "zstd")[os.getpid() % 4]
 
-producer = Producer(SETTINGS | {"transactional.id": sys.argv[1], "transaction.timeout.ms": 6000})
+producer = Producer(
+    SETTINGS | {"transactional.id": sys.argv[1], "transaction.timeout.ms": 6000, "compression.type": CODEC}
+)
 consumer = Consumer(READER_SETTINGS | {"group.id": "bank", "session.timeout.ms": 6000, "heartbeat.interval.ms": 500})
 restorer = Consumer(READER_SETTINGS | {"group.id": "bank-restore", "enable.partition.eof": True})
 uncommitted = Consumer(READER_SETTINGS | {"group.id": "bank-restore", "isolation.level": "read_uncommitted"})

@@ -11,6 +11,7 @@ app = faust.App(
     topic_partitions=2,
     topic_replication_factor=3,
     broker_commit_interval=1,
+    producer_compression_type="gzip",
 )
 events = app.topic("events", key_type=str)
 counts = app.topic("counts", key_type=str)

@@ -1,6 +1,6 @@
 """A Quix Streams application that counts the events of each key, and sums them in tumbling windows of a minute.
 
-Its argument is the processing guarantee: `at-least-once` or `exactly-once`.
+Its arguments are the processing guarantee, `at-least-once` or `exactly-once`, and the codec with which it writes.
 """
 
 import os
@@ -25,6 +25,7 @@ app = Application(
     auto_offset_reset="earliest",
     commit_interval=1,
     processing_guarantee=sys.argv[1],
+    producer_extra_config={"compression.type": sys.argv[2]},
     # The default of 45 seconds only delays the successor of a killed instance.
     consumer_extra_config={"session.timeout.ms": 6000, "heartbeat.interval.ms": 1000},
 )

@@ -1,9 +1,14 @@
 """Kafka clients of a `Cluster`: confluent-kafka and kcat."""
 
+import json
+import random
+
 import confluent_kafka
 from confluent_kafka import admin
 
 from support import TIMEOUT, run, wait_for
+
+CODECS = ("none", "gzip", "snappy", "lz4", "zstd")
 
 
 def login(key):
@@ -72,6 +77,18 @@ def produce(cluster, topic, values, settings=None):
     for n, value in enumerate(values):
         writer.produce(topic, value, partition=n % 2, on_delivery=lambda error, _: errors.append(error))
     assert writer.flush(TIMEOUT) == 0 and not any(errors), set(map(str, errors))
+
+
+def json_records(count):
+    """Returns values of about 1 kB, which zstd shrinks to a sixth or so, as it does the events of an application."""
+    rng = random.Random(1)
+    words = ["pending", "shipped", "returned", "express", "standard", "warehouse", "discount", "gift"]
+
+    def item():
+        return {"sku": f"item-{rng.randrange(300)}", "quantity": rng.randint(1, 3), "status": rng.choice(words)}
+
+    orders = ({"id": n, "user": f"{rng.getrandbits(64):x}", "items": [item() for _ in range(16)]} for n in range(count))
+    return [json.dumps(order).encode() for order in orders]
 
 
 def consume(reader, count):

@@ -313,6 +313,7 @@ impl SimHost {
             self.sim.retention_us
         };
         StoreConfig {
+            has_container_stream: false,
             broker: BrokerId(self.id),
             data_dir: PathBuf::from(DATA_DIR),
             peers: self.peers.clone(),

@@ -41,8 +41,5 @@ pub fn batch(index: u64, term: u64, base: u64, records: &[(String, Vec<u8>, Vec<
         last_time_us: body.last_time_us,
         body_len: u32::try_from(body.bytes.len()).expect("short"),
     };
-    Batch {
-        header,
-        body: body.bytes,
-    }
+    Batch::from_stored(header, body.bytes)
 }

@@ -5,7 +5,9 @@ use std::io;
 
 use aklight_common::{BrokerId, Offset, PartitionId};
 use aklight_oracle::{Event, ObservedRecord};
-use aklight_protocol::wire::{Command, Line, LineDecoder, ProducerMode, Reply};
+use aklight_protocol::wire::{
+    Command, Line, LineDecoder, ProduceOptions, ProducerMode, Reply, batch,
+};
 use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::{Duration, timeout};
@@ -76,11 +78,50 @@ pub struct FetchResult {
     pub next: Option<Offset>,
 }
 
+/// The value of the header that makes a record compressible.
+pub const PADDING: [u8; 256] = [b'-'; 256];
+
+/// Adds [`PADDING`] to the record of a command.
+fn with_padding(command: Command<'_>) -> Command<'_> {
+    let sequence = match command {
+        Command::ProduceOnce { sequence, .. } => Some(sequence),
+        _ => None,
+    };
+    let (Command::Produce {
+        topic,
+        key,
+        payload,
+    }
+    | Command::ProduceOnce {
+        topic,
+        key,
+        payload,
+        ..
+    }) = command
+    else {
+        return command;
+    };
+
+    let mut options = Box::new(ProduceOptions {
+        sequence,
+        ..ProduceOptions::default()
+    });
+    options.attributes.push("padding", &PADDING);
+    Command::ProduceWith {
+        options,
+        topic,
+        key,
+        payload,
+    }
+}
+
 /// A connection to one broker.
 pub struct Connection {
     stream: Box<dyn Transport>,
     decoder: LineDecoder,
     lines: VecDeque<Bytes>,
+    /// The number of BATCH commands whose OK has not arrived.
+    batches: usize,
     info: ConnectionInfo,
 }
 
@@ -94,6 +135,7 @@ impl Connection {
             stream: Box::new(stream),
             decoder: LineDecoder::new(info.line_bytes_max),
             lines: VecDeque::new(),
+            batches: 0,
             info,
         }
     }
@@ -124,9 +166,33 @@ impl Connection {
         for command in commands {
             command.encode(&mut lines);
         }
+        self.write(&lines).await
+    }
 
+    /// Sends commands that produce records. Every second connection sends them as one compressed batch, and gives each
+    /// record a header that makes compression worthwhile for the broker too.
+    pub async fn send_records(
+        &mut self,
+        commands: Vec<Command<'_>>,
+    ) -> Result<(), ConnectionError> {
+        if self.info.number.is_multiple_of(2) {
+            return self.send(&commands).await;
+        }
+
+        let mut lines = Vec::new();
+        for command in commands {
+            with_padding(command).encode(&mut lines);
+        }
+        if let Some(line) = batch::encode(&lines) {
+            self.batches += 1;
+            lines = line;
+        }
+        self.write(&lines).await
+    }
+
+    async fn write(&mut self, lines: &[u8]) -> Result<(), ConnectionError> {
         let limit = self.info.response_timeout;
-        match timeout(limit, self.stream.write_all(&lines)).await {
+        match timeout(limit, self.stream.write_all(lines)).await {
             Ok(written) => Ok(written?),
             Err(_) => Err(ConnectionError::TimedOut(limit)),
         }
@@ -140,6 +206,7 @@ impl Connection {
             }
             while let Some(line) = self.decoder.next_line() {
                 match line {
+                    Line::Complete(line) if self.batches > 0 && line == "OK" => self.batches -= 1,
                     Line::Complete(line) => self.lines.push_back(line),
                     Line::TooLong => return Err(ConnectionError::LineTooLong),
                 }

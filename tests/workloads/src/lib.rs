@@ -18,7 +18,9 @@ pub mod streams;
 
 use std::str::FromStr;
 
-pub use connection::{Connection, ConnectionError, ConnectionInfo, FetchResult, OffsetRange};
+pub use connection::{
+    Connection, ConnectionError, ConnectionInfo, FetchResult, OffsetRange, PADDING,
+};
 pub use harness::{ClientHarness, EventRecorder, RunPhase};
 
 /// The number of different record keys, not counting the empty key.

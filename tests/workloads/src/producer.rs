@@ -213,7 +213,7 @@ impl<H: ClientHarness> ProducerState<H> {
                 sequence,
             ));
         }
-        connection.send(&commands).await
+        connection.send_records(commands).await
     }
 
     /// Receives and processes one response of the broker.

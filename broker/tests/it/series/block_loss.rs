@@ -12,7 +12,7 @@ const DAY_MS: u64 = 24 * HOUR_MS;
 
 /// Returns the blocks of the stream `series`, the oldest first.
 fn blocks(dir: &Path) -> Vec<PathBuf> {
-    let files = fs::read_dir(dir.join("partition_5.log"))
+    let files = fs::read_dir(dir.join("partition_6.log"))
         .expect("a directory")
         .flatten();
     let mut blocks: Vec<_> = files.map(|file| file.path()).collect();

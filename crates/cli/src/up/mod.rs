@@ -167,6 +167,8 @@ fn core_services(args: &UpArgs, layout: &ClusterLayout, rules: &Path) -> Vec<Chi
     let mut services = Vec::new();
     for broker in &layout.brokers {
         let mut command = layout.command_for(broker);
+        // The samples go to the two partitions of `default`, as with the root Compose file.
+        command.push("--container-stream=false".to_owned());
         if args.allow_faults {
             command.push("--allow-faults".to_owned());
         }

@@ -136,7 +136,15 @@ fn a_stream_is_added_changed_emptied_and_removed() {
     cli.text("stream add logs logs/# traces/+ --retention=1d --retention-size=2GiB --replicas=1");
     assert_eq!(
         cli.stream_names(),
-        ["default", "audit", "state", "history", "series", "logs"]
+        [
+            "default",
+            "audit",
+            "state",
+            "history",
+            "containers",
+            "series",
+            "logs"
+        ]
     );
 
     let listed = cli.text("streams");
@@ -145,12 +153,12 @@ fn a_stream_is_added_changed_emptied_and_removed() {
         "{listed}"
     );
     assert!(
-        listed.contains("\nlogs logs/# traces/+ 6 delete 1 day 2.0 GiB "),
+        listed.contains("\nlogs logs/# traces/+ 7 delete 1 day 2.0 GiB "),
         "{listed}"
     );
 
     let status = cli.text("cluster");
-    assert!(status.contains("\npartition 6 logs "), "{status}");
+    assert!(status.contains("\npartition 7 logs "), "{status}");
 
     let changed = cli.json("stream set logs --retention=default --cleanup=compact,delete");
     assert_eq!(
@@ -171,22 +179,22 @@ fn a_stream_is_added_changed_emptied_and_removed() {
     for payload in ["one", "two", "three"] {
         cli.text(&format!("produce logs/web k {payload}"));
     }
-    let shortened = cli.json("stream delete-records logs --partition=6 --before=2");
+    let shortened = cli.json("stream delete-records logs --partition=7 --before=2");
     assert_eq!(shortened["partitions"][0]["start"], 2);
     assert_eq!(
-        cli.fetch("logs/web --partition=6 --offset=2"),
-        ["p6@2 three"]
+        cli.fetch("logs/web --partition=7 --offset=2"),
+        ["p7@2 three"]
     );
     assert_eq!(
         cli.json("stream set logs --partitions=3")["partitions"][2]["id"],
-        8
+        9
     );
     assert_eq!(cli.json("stream purge logs")["partitions"][0]["start"], 3);
 
     cli.text("stream remove logs");
     cli.assert_refused("stream show logs", "there is no stream logs");
     wait_until("the disk space is free", || {
-        !dir.path().join("partition_6.log").exists()
+        !dir.path().join("partition_7.log").exists()
     });
     assert!(
         cli.text("produce logs/web key four").starts_with("p0@0 "),
@@ -220,7 +228,15 @@ fn a_refused_change_names_its_cause_and_changes_nothing() {
 
     assert_eq!(
         cli.stream_names(),
-        ["default", "audit", "state", "history", "series", "web"]
+        [
+            "default",
+            "audit",
+            "state",
+            "history",
+            "containers",
+            "series",
+            "web"
+        ]
     );
     assert_eq!(
         cli.json("stream show web")["effective"],
@@ -276,7 +292,7 @@ fn a_compacted_stream_is_backed_up_restored_and_verified() {
     for key in ["apples", "pears"] {
         stdout_with_input(cli.command(&format!("produce prices {key} -")), &lines);
     }
-    let log = old.join("partition_7.log");
+    let log = old.join("partition_8.log");
     wait_until("the records are only in the base", || {
         let has_records = |segment: &PathBuf| {
             fs::read(segment).is_ok_and(|bytes| bytes.windows(6).any(|part| part == b"price "))
@@ -284,13 +300,13 @@ fn a_compacted_stream_is_backed_up_restored_and_verified() {
         !files_with_extension(&log, "log").iter().any(has_records)
     });
 
-    let survivors = ["p7@99 price 99", "p7@199 price 99"];
+    let survivors = ["p8@99 price 99", "p8@199 price 99"];
     assert_eq!(cli.fetch("prices"), survivors);
     fs::write(log.join("unfinished.partial"), "not a part of the base").expect("written");
     cli.back_up(&file);
 
     stdout_of(&["restore", path_text(&file), "--dir", path_text(&new)]);
-    let log = new.join("partition_7.log");
+    let log = new.join("partition_8.log");
     assert!(new.join("streams.json").exists() && files_with_extension(&log, "partial").is_empty());
     let (broker, restored) = start_broker(&new);
     assert_eq!(restored.fetch("prices"), survivors);

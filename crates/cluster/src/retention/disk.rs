@@ -10,8 +10,8 @@
 //! When space is short, the stream that uses most loses its oldest records. The streams of one account count as one, so
 //! that more streams give an account no larger share. The streams `audit` and `state` are never shortened, and neither
 //! is a stream without limits or with tiered storage. Such a stream refuses records instead, before other streams lose
-//! theirs. The blocks of the series stores count as used space, and crate `aklight-series` keeps them within half of
-//! it. The records after an open transaction cannot be deleted either, so a partition with too many of them also
+//! theirs. The blocks of the series stores count as used space, and crate `aklight-series` keeps them within three
+//! quarters of it. The records after an open transaction cannot be deleted either, so a partition with too many of them also
 //! refuses records when space is short.
 
 use std::cmp::Reverse;
@@ -163,7 +163,7 @@ impl RetentionTask {
             let Some(stream) = streams.for_partition(partition.id) else {
                 continue;
             };
-            let has_share = stream.is_default() || stream.is_series() || !stream.is_built_in();
+            let has_share = stream.is_default() || stream.holds_samples() || !stream.is_built_in();
             if !has_share {
                 continue;
             }

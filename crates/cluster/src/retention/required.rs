@@ -16,6 +16,9 @@ use aklight_partition::read::queries::{ReleaseRetainedQuery, RetainedQuery};
 use aklight_partition::read::reader;
 use aklight_partition::streams::{STATE_STREAM, STATE_TOPICS};
 
+/// The topics of a host's main sample, and of its removal.
+const HOST_TOPICS: [&str; 2] = ["metrics/docker/+/cpu", "info/docker/+"];
+
 /// The maximum number of retained records that one command releases.
 const RELEASED_MAX: usize = 1000;
 
@@ -28,6 +31,7 @@ pub(super) fn required_records(
     let now_us = partition.now_us();
     let is_clock_steady = partition.has_steady_clock();
     let mut offsets = state_records(partitions, partition, below)?;
+    offsets.extend(host_records(partitions, partition, below, now_us));
     for (_, entry) in partition.retained().before(below) {
         if entry.is_required(now_us, is_clock_steady)
             && entry.offset >= partition.deleted_before().0
@@ -95,6 +99,33 @@ fn state_records(
         }
     })?;
     Ok(required)
+}
+
+/// Returns the offsets before `below` of the newest records that show a host, or its removal. The stream `containers`
+/// may keep only hours, but a host that has stopped sending stays in the overview for the retention of `default`.
+fn host_records(
+    partitions: &Partitions,
+    partition: &Partition,
+    below: Offset,
+    now_us: u64,
+) -> Vec<u64> {
+    let streams = partitions.streams();
+    let stream = streams.for_partition(partition.id);
+    if !stream.is_some_and(|stream| stream.is_containers()) {
+        return Vec::new();
+    }
+
+    let age_us_max = partitions.stream_defaults().retention.age_us;
+    HOST_TOPICS
+        .iter()
+        .filter_map(|text| Pattern::new(text).ok())
+        .flat_map(|pattern| partition.topics.matching(&pattern))
+        .filter(|(_, stats)| {
+            let age_us = now_us.saturating_sub(stats.last_time_us);
+            stats.last < below.0 && age_us_max.is_none_or(|age_us_max| age_us < age_us_max)
+        })
+        .map(|(_, stats)| stats.last)
+        .collect()
 }
 
 /// Whether a record clears its state topic: it is empty, it ends an alert, or it marks a consumer as forgotten.

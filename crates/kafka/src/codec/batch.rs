@@ -1,290 +1,14 @@
-//! Converts between Kafka's record batches (magic byte 2) and AKLight's records.
-//!
-//! Most Kafka records have a null key, so a null key is stored as the empty key, which takes no extra bytes. The
-//! headers `EMPTY_KEY` and `NULL_HEADER` mark an empty key and a null header value. Kafka clients never see them.
+//! Encodes AKLight's records as Kafka's record batches (magic byte 2). `aklight_compression::kafka` reads them.
 
-use std::borrow::Cow;
-
-use aklight_common::limits::{HEADER_NAME_BYTES_MAX, HEADERS_MAX, LINE_BYTES_MAX};
-use aklight_common::record::{RawRecord, RecordAttributes, RecordAttributesBuf};
+use aklight_common::record::RawRecord;
 use aklight_common::varint::put_varint;
-use aklight_store::ProducerEpoch;
-
-use super::decompress::{decompress, decompress_cost};
-use super::wire::{Decoder, Encoder};
-use crate::error::{
-    CORRUPT_MESSAGE, INVALID_RECORD, KafkaError, MESSAGE_TOO_LARGE, UNSUPPORTED_FOR_MESSAGE_FORMAT,
+use aklight_compression::kafka::{
+    BatchHeader, CONTROL, EMPTY_KEY, HEADER_BYTES, LOG_APPEND_TIME, NULL_HEADER, TRANSACTIONAL,
 };
-
-/// The header of a record whose key is empty, but not null.
-pub(crate) const EMPTY_KEY: &str = "aklight.empty-key";
-
-/// A Kafka header with a null value is stored as a header with this name. The stored value is the original name.
-pub(crate) const NULL_HEADER: &str = "aklight.null";
+pub use aklight_compression::kafka::{BatchProducer, NO_TIMESTAMP, ProducedBatch};
 
 /// The header that names the topic of a record that is read through a pattern.
 pub(crate) const TOPIC_HEADER: &str = "aklight.topic";
-
-/// The size of a batch's header, the position of its magic byte, and the position of the first byte that its checksum
-/// covers.
-const HEADER_BYTES: usize = 61;
-const MAGIC_POSITION: usize = 16;
-const CRC_START: usize = 21;
-
-/// The position of the producer id, which the epoch follows.
-const PRODUCER_POSITION: usize = 43;
-
-/// Bits of a batch's attributes.
-const CODEC_MASK: i16 = 0b111;
-const LOG_APPEND_TIME: i16 = 1 << 3;
-const TRANSACTIONAL: i16 = 1 << 4;
-const CONTROL: i16 = 1 << 5;
-
-/// The value that stands for the absence of a timestamp.
-pub(crate) const NO_TIMESTAMP: i64 = -1;
-
-/// The producer of a batch, if it is idempotent.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct BatchProducer {
-    /// The id that InitProducerId has returned.
-    pub id: i64,
-    /// The epoch. A new one starts the sequence numbers again.
-    pub epoch: i16,
-    /// The base sequence: the sequence number of the batch's first record.
-    pub sequence: i32,
-}
-
-/// A batch that a producer has sent.
-#[derive(Debug)]
-pub struct ProducedBatch<'a> {
-    /// The producer, if it is idempotent.
-    pub producer: Option<BatchProducer>,
-    /// The number of records, at least 1.
-    pub count: u32,
-    /// The cost of starting the decompressor, in bytes. The batch counts at least this much towards the size limit.
-    pub(crate) decompress_cost: usize,
-    base_time_ms: i64,
-    records: Cow<'a, [u8]>,
-}
-
-/// A record of a batch.
-#[derive(Debug)]
-pub struct KafkaRecord<'a> {
-    /// The key, unless it is null.
-    pub key: Option<&'a [u8]>,
-    /// The value.
-    pub payload: &'a [u8],
-    /// The headers.
-    pub attributes: RecordAttributes<'a>,
-    /// The producer's timestamp in Unix milliseconds, if it gave one.
-    pub timestamp_ms: Option<i64>,
-}
-
-/// The fields of a batch's header that the broker uses.
-struct BatchHeader {
-    crc: i32,
-    attributes: i16,
-    base_time_ms: i64,
-    producer: BatchProducer,
-    count: u32,
-}
-
-impl BatchHeader {
-    /// Reads the header of a batch. Returns `None` unless `r` holds exactly one batch, which has records.
-    fn parse(r: &mut Decoder<'_>) -> Option<Self> {
-        let _offset = r.i64()?;
-        let length = r.i32()?;
-        if usize::try_from(length) != Ok(r.rest.len()) {
-            return None;
-        }
-
-        let _epoch = r.i32()?;
-        let _magic = r.i8()?;
-        let crc = r.i32()?;
-        let attributes = r.i16()?;
-        let _last_offset = r.i32()?;
-        let base_time_ms = r.i64()?;
-        let _time_ms_max = r.i64()?;
-        let producer = BatchProducer {
-            id: r.i64()?,
-            epoch: r.i16()?,
-            sequence: r.i32()?,
-        };
-        let count = u32::try_from(r.i32()?).ok().filter(|count| *count > 0)?;
-        Some(Self {
-            crc,
-            attributes,
-            base_time_ms,
-            producer,
-            count,
-        })
-    }
-}
-
-fn invalid(text: &str) -> KafkaError {
-    KafkaError::new(INVALID_RECORD, text)
-}
-
-fn malformed() -> KafkaError {
-    invalid("the records of a partition must be one complete batch")
-}
-
-impl<'a> ProducedBatch<'a> {
-    /// Whether the header of an encoded batch names a compression codec.
-    pub(crate) fn is_compressed(bytes: &[u8]) -> bool {
-        // The attributes are the first two bytes that the checksum covers, and the codec is in the second.
-        bytes
-            .get(CRC_START + 1)
-            .is_some_and(|attributes| i16::from(*attributes) & CODEC_MASK != 0)
-    }
-
-    /// Returns the producer in the header of an encoded batch, if the batch belongs to a transaction.
-    pub(crate) fn transactional_producer(bytes: &[u8]) -> Option<ProducerEpoch> {
-        let attributes = Decoder::new(bytes.get(CRC_START..)?).i16()?;
-        let mut r = Decoder::new(bytes.get(PRODUCER_POSITION..)?);
-        if bytes[MAGIC_POSITION] != 2 || attributes & TRANSACTIONAL == 0 {
-            return None;
-        }
-        Some(ProducerEpoch {
-            id: r.i64()?,
-            epoch: r.i16()?,
-        })
-    }
-
-    /// Checks and decompresses a batch, to at most `bytes_max` bytes.
-    ///
-    /// # Errors
-    /// When the bytes are not one valid batch of a producer.
-    pub fn parse(bytes: &'a [u8], bytes_max: usize) -> Result<Self, KafkaError> {
-        if bytes.get(MAGIC_POSITION).is_some_and(|magic| *magic != 2) {
-            let text = "these records have the format of Kafka 0.10 or older: set the client's Kafka version to 0.11 or later";
-            return Err(KafkaError::new(UNSUPPORTED_FOR_MESSAGE_FORMAT, text));
-        }
-
-        let mut r = Decoder::new(bytes);
-        let BatchHeader {
-            crc,
-            attributes,
-            base_time_ms,
-            producer,
-            count,
-        } = BatchHeader::parse(&mut r).ok_or_else(malformed)?;
-        if crc32c::crc32c(&bytes[CRC_START..]) != crc.cast_unsigned() {
-            return Err(KafkaError::new(
-                CORRUPT_MESSAGE,
-                "the checksum of the batch is wrong",
-            ));
-        }
-        if attributes & CONTROL != 0 {
-            return Err(invalid("a producer cannot send a control batch"));
-        }
-        let producer = (producer.id >= 0 && producer.sequence >= 0).then_some(producer);
-        if attributes & TRANSACTIONAL != 0 && producer.is_none() {
-            return Err(invalid(
-                "the batch of a transaction must have a producer id and a sequence number",
-            ));
-        }
-
-        let codec = attributes & CODEC_MASK;
-        let records = decompress(codec, r.rest, bytes_max)?;
-        let decompress_cost = decompress_cost(codec, r.rest);
-        Ok(Self {
-            producer,
-            count,
-            decompress_cost,
-            base_time_ms,
-            records,
-        })
-    }
-
-    /// Returns the size of the uncompressed records, in bytes.
-    pub(crate) fn size(&self) -> usize {
-        self.records.len()
-    }
-
-    /// Calls `visit` with each record.
-    ///
-    /// # Errors
-    /// When a record is not valid or too large, or `visit` fails.
-    pub fn for_each(
-        &self,
-        mut visit: impl FnMut(&KafkaRecord<'_>) -> Result<(), KafkaError>,
-    ) -> Result<(), KafkaError> {
-        let mut r = Decoder::new(&self.records);
-        let mut attributes = RecordAttributesBuf::default();
-        for _ in 0..self.count {
-            let rest = r.var_bytes().flatten().ok_or_else(malformed)?;
-            if rest.len() > LINE_BYTES_MAX {
-                let text = format!("a record must have at most {LINE_BYTES_MAX} bytes");
-                return Err(KafkaError::new(MESSAGE_TOO_LARGE, text));
-            }
-            let record = Decoder::new(rest);
-            let record = parse_record(record, self.base_time_ms, &mut attributes);
-            visit(&record.ok_or_else(malformed)??)?;
-        }
-
-        if r.rest.is_empty() {
-            Ok(())
-        } else {
-            Err(malformed())
-        }
-    }
-}
-
-#[inline]
-fn parse_record<'a>(
-    mut r: Decoder<'a>,
-    base_time_ms: i64,
-    attributes: &'a mut RecordAttributesBuf,
-) -> Option<Result<KafkaRecord<'a>, KafkaError>> {
-    let _attributes = r.i8()?;
-    let delta_ms = r.varint()?;
-    let _offset = r.varint()?;
-    let key = r.var_bytes()?;
-    let payload = r.var_bytes()?;
-    let headers = r.varint()?;
-    attributes.clear();
-
-    let has_empty_key = key.is_some_and(<[u8]>::is_empty);
-    if has_empty_key {
-        attributes.push(EMPTY_KEY, b"");
-    }
-    if headers.saturating_add(has_empty_key.into()) > HEADERS_MAX as i64 {
-        return Some(Err(invalid(&format!(
-            "a record must have at most {HEADERS_MAX} headers"
-        ))));
-    }
-
-    for _ in 0..headers {
-        let name = r.var_bytes()??;
-        let value = r.var_bytes()?;
-        let name = std::str::from_utf8(name)
-            .ok()
-            .filter(|name| (1..=HEADER_NAME_BYTES_MAX).contains(&name.len()));
-        match (name, value) {
-            (Some(name), Some(value)) => attributes.push(name, value),
-            (Some(name), None) => attributes.push(NULL_HEADER, name.as_bytes()),
-            (None, _) => {
-                let text =
-                    format!("a header name must be text of 1 to {HEADER_NAME_BYTES_MAX} bytes");
-                return Some(Err(invalid(&text)));
-            }
-        }
-    }
-
-    attributes.set_nulls(false, payload.is_none());
-    // A client's subtraction of the base timestamp wraps around in the same way.
-    let time_ms = base_time_ms.wrapping_add(delta_ms);
-    let timestamp_ms = (time_ms != NO_TIMESTAMP).then_some(time_ms);
-    let payload = payload.unwrap_or_default();
-    let attributes = attributes.get();
-    Some(Ok(KafkaRecord {
-        key,
-        payload,
-        attributes,
-        timestamp_ms,
-    }))
-}
 
 /// Appends records to a buffer as batches.
 #[derive(Debug, Default)]
@@ -331,32 +55,29 @@ pub(crate) fn put_gap_batch(out: &mut Vec<u8>, offset: u64, is_control: bool) {
     const KEY: [u8; 4] = [0, 0, 0, 1];
     const VALUE: [u8; 6] = [0; 6];
 
-    let mut header = Encoder::new(0);
-    let mut body = Encoder::new(0);
-    let attributes = if is_control {
-        TRANSACTIONAL | CONTROL
-    } else {
-        0
-    };
-    // The attributes and the last offset delta, no timestamps, no producer, and the number of records.
-    body.i16(attributes).i32(0).i64(-1).i64(-1);
-    body.i64(-1).i16(-1).i32(-1).count(is_control.into());
-
+    let start = out.len();
+    out.resize(start + HEADER_BYTES, 0);
+    let mut attributes = 0;
     if is_control {
+        attributes = TRANSACTIONAL | CONTROL;
         // The attributes, and the deltas of the timestamp and the offset.
         let mut record = vec![0; 3];
         put_nullable(&mut record, Some(&KEY));
         put_nullable(&mut record, Some(&VALUE));
         put_length(&mut record, 0);
-        put_nullable(&mut body.bytes, Some(&record));
+        put_nullable(out, Some(&record));
     }
 
-    let body = &body.bytes[4..];
-    // The length includes the three fields after it: the leader epoch, the magic byte and the checksum.
-    header.i64(offset.cast_signed()).count(9 + body.len());
-    header.i32(-1).i8(2).i32(crc32c::crc32c(body).cast_signed());
-    out.extend_from_slice(&header.bytes[4..]);
-    out.extend_from_slice(body);
+    let header = BatchHeader {
+        base_offset: offset,
+        attributes,
+        last_offset_delta: 0,
+        base_time_ms: NO_TIMESTAMP,
+        time_ms_max: NO_TIMESTAMP,
+        producer: BatchProducer::NONE,
+        count: is_control.into(),
+    };
+    header.write(&mut out[start..]);
 }
 
 impl BatchEncoder {
@@ -447,6 +168,13 @@ impl BatchEncoder {
         out.extend_from_slice(bytes);
     }
 
+    /// Appends a batch that is stored in Kafka's format. Its checksum does not cover the base offset.
+    pub(crate) fn push_stored(&mut self, out: &mut Vec<u8>, base_offset: u64, batch: &[u8]) {
+        self.close(out);
+        out.extend_from_slice(&base_offset.to_be_bytes());
+        out.extend_from_slice(batch.get(size_of::<u64>()..).unwrap_or_default());
+    }
+
     /// Completes the last batch.
     pub fn close(&mut self, out: &mut [u8]) {
         let Some(open) = self.open.take() else { return };
@@ -468,41 +196,26 @@ impl BatchEncoder {
             attributes |= TRANSACTIONAL;
         }
 
-        let batch = &mut out[position..];
-        let producer = self.producer.unwrap_or(BatchProducer {
-            id: -1,
-            epoch: -1,
-            sequence: -1,
-        });
-        let fields: [&[u8]; 13] = [
-            &first.to_be_bytes(),
-            &(batch.len() as u32 - 12).to_be_bytes(),
-            &(-1_i32).to_be_bytes(),
-            &[2],
-            &[0; 4],
-            &attributes.to_be_bytes(),
-            &((last - first) as u32).to_be_bytes(),
-            &base_time_ms.to_be_bytes(),
-            &time_ms_max.to_be_bytes(),
-            &producer.id.to_be_bytes(),
-            &producer.epoch.to_be_bytes(),
-            &producer.sequence.to_be_bytes(),
-            &count.to_be_bytes(),
-        ];
-
-        let mut filled = 0;
-        for field in fields {
-            batch[filled..filled + field.len()].copy_from_slice(field);
-            filled += field.len();
-        }
-        let crc = crc32c::crc32c(&batch[CRC_START..]);
-        batch[CRC_START - 4..CRC_START].copy_from_slice(&crc.to_be_bytes());
+        let header = BatchHeader {
+            base_offset: first,
+            attributes,
+            last_offset_delta: (last - first) as u32,
+            base_time_ms,
+            time_ms_max,
+            producer: self.producer.unwrap_or(BatchProducer::NONE),
+            count,
+        };
+        header.write(&mut out[position..]);
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use aklight_common::record::RecordAttributes;
+    use aklight_compression::kafka::BatchError;
+
     use super::*;
+    use crate::codec::wire::Decoder;
 
     /// Whether a batch has `LogAppendTime`, its highest timestamp, and the timestamp of each record.
     type BatchTimes = (bool, i64, Vec<Option<i64>>);
@@ -542,12 +255,12 @@ mod tests {
                 times.push(record.timestamp_ms);
                 Ok(())
             });
-            assert_eq!(visited, Ok(()));
+            assert_eq!(visited, Ok::<_, BatchError>(()));
 
-            let is_log_append_time = field(CRC_START).i16() == Some(LOG_APPEND_TIME);
+            let header = BatchHeader::parse(batch).expect("valid");
             batches.push((
-                is_log_append_time,
-                field(35).i64().expect("a timestamp"),
+                header.attributes == LOG_APPEND_TIME,
+                header.time_ms_max,
                 times,
             ));
             rest = later;

@@ -4,6 +4,5 @@
 
 pub mod api;
 pub mod batch;
-pub(crate) mod decompress;
 pub mod request;
 pub mod wire;

@@ -140,13 +140,6 @@ impl<'a> Decoder<'a> {
         self.take(length)
     }
 
-    /// Reads a zigzag-encoded varint.
-    #[inline]
-    pub(crate) fn varint(&mut self) -> Option<i64> {
-        self.unsigned_varint()
-            .map(|value| (value >> 1).cast_signed() ^ -(value & 1).cast_signed())
-    }
-
     #[inline]
     fn unsigned_varint(&mut self) -> Option<u64> {
         let mut value = 0_u64;
@@ -158,15 +151,6 @@ impl<'a> Decoder<'a> {
             }
         }
         None
-    }
-
-    /// Reads bytes whose length is a varint. A negative length stands for null.
-    #[inline]
-    pub(crate) fn var_bytes(&mut self) -> Option<Option<&'a [u8]>> {
-        let Ok(length) = usize::try_from(self.varint()?) else {
-            return Some(None);
-        };
-        self.take(length).map(Some)
     }
 
     /// Reads a field that was added in a given version. Returns its default in older versions.

@@ -174,6 +174,10 @@ impl DiskFile for RealFile {
         nix::fcntl::fallocate(&self.0, FallocateFlags::empty(), from, bytes)?;
         Ok(())
     }
+
+    fn initialize(&self, from: u64, bytes: usize) -> io::Result<()> {
+        self.0.write_all_at(&vec![0; bytes], from)
+    }
 }
 
 #[cfg(test)]

@@ -241,7 +241,7 @@ fn split_by_segment<'a>(
 /// Checks that the entries are valid and contiguous.
 fn check_run(run: &[Batch]) -> Result<(), RepairError> {
     let mut before: Option<BatchHeader> = None;
-    for Batch { header, body } in run {
+    for Batch { header, body, .. } in run {
         if let Some(before) = before {
             if header.index != before.index.next() {
                 return mismatch(header, format!("it comes after entry {}", before.index));

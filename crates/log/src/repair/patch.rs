@@ -142,7 +142,7 @@ impl FileCopier<'_> {
     }
 
     fn write_batches(&mut self, run: &[Batch]) -> io::Result<()> {
-        for Batch { header, body } in run {
+        for Batch { header, body, .. } in run {
             // A header records how many bytes before its batch were not yet synced. Here that is 0, because the whole
             // file is synced before it becomes part of the log.
             let header_bytes = encode_header(header, 0, body);

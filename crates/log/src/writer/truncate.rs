@@ -93,6 +93,7 @@ impl LogWriter {
         disk.sync_dir(&self.shared.dir)?;
         file.set_size(size)?;
         self.allocated = size;
+        self.initialized = 0;
         self.shared.preallocated_bytes.store(0, Ordering::Relaxed);
         self.is_dirty = true;
         self.sync()

@@ -46,6 +46,7 @@ impl ScriptRunner {
             first_time_us: 1,
             last_time_us: 1,
             bytes,
+            compressed: None,
         };
         Batch::new(
             RaftIndex(next_index(self.log()) + index_delta),

@@ -97,7 +97,8 @@ impl AdmissionControl {
             batch
         };
 
-        let take = |quota: &AtomicI64| quota.fetch_sub(batch.len() as i64, Ordering::Relaxed) > 0;
+        let bytes = batch.stored_len() as i64;
+        let take = |quota: &AtomicI64| quota.fetch_sub(bytes, Ordering::Relaxed) > 0;
         if take(&self.quota_bytes) || take(&self.shared_quota_bytes) || batch.is_command {
             return Some(batch);
         }

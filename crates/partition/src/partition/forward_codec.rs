@@ -69,7 +69,7 @@ impl ForwardRequest {
     pub(super) fn encode(&self) -> Bytes {
         let length = match self {
             Self::Handshake => 0,
-            Self::Batch { body, .. } => body.bytes.len(),
+            Self::Batch { body, .. } => body.stored_bytes().len(),
         };
         let mut out = with_checksum(HEADER_BYTES + length);
         match self {

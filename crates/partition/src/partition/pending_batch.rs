@@ -198,9 +198,14 @@ impl PendingBatch {
         self
     }
 
-    /// Returns the size of the records in bytes.
+    /// Returns the size of the records in bytes, without compression.
     pub(super) fn len(&self) -> usize {
         self.body.bytes.len()
+    }
+
+    /// Returns the size of the records on disk, in bytes.
+    pub(super) fn stored_len(&self) -> usize {
+        self.body.stored_bytes().len()
     }
 
     /// Returns the earliest deadline of the waiters that have no result yet.
@@ -229,6 +234,7 @@ impl PendingBatch {
 
         let has_messages = batches.iter().any(|batch| batch.has_messages);
         let streams_version = batches.iter().map(|batch| batch.streams_version).min()?;
+        let compressed = aklight_compression::concatenate(batches.iter().map(|batch| &batch.body));
         let mut builder = MergeBuilder::default();
         let mut sequenced = 0;
         let mut waiters = Vec::with_capacity(batches.len());
@@ -254,8 +260,13 @@ impl PendingBatch {
             waiters.extend(batch.waiters.into_iter().map(shift));
         }
 
+        let mut body = builder.body.finish();
+        // The compressed form has the original times.
+        if !builder.has_raised_time {
+            body.compressed = compressed;
+        }
         Some(Self {
-            body: builder.body.finish(),
+            body,
             sequenced,
             has_messages,
             streams_version,
@@ -387,12 +398,14 @@ struct MergeBuilder {
     body: RecordBatchBuilder,
     sequenced: u32,
     last_us: Option<u64>,
+    has_raised_time: bool,
 }
 
 impl MergeBuilder {
     fn push(&mut self, record: RawRecord<'_, &[u8]>) {
         let after = self.last_us.map_or(0, |last| last.saturating_add(1));
         let time_us = record.time_us.max(after);
+        self.has_raised_time |= time_us != record.time_us;
         self.last_us = Some(time_us);
         if record.sequence.is_some() {
             self.sequenced += 1;

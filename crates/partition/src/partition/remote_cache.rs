@@ -42,7 +42,7 @@ impl CachedRange {
         let batch_bytes = match &self.batches {
             Ok(batches) => batches
                 .iter()
-                .map(|batch| batch.body.len() + size_of::<Batch>())
+                .map(|batch| batch.memory_bytes() + size_of::<Batch>())
                 .sum::<usize>(),
             Err(_) => 0,
         };

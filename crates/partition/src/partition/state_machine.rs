@@ -405,7 +405,7 @@ impl PartitionStateMachine {
         self.applied_state.transactions.add(
             entry.index,
             entry.base_offset,
-            entry.body.bytes.len() as u64,
+            entry.body.stored_bytes().len() as u64,
             branches,
         );
         self.observe_timestamp(latest_us);

@@ -5,9 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_common::RaftIndex;
-use aklight_common::record::RecordBatch;
 use aklight_log::disk::read_exact_at;
-use aklight_log::{Batch, BatchKind};
+use aklight_log::{Batch, BatchHeader, BatchKind};
 use aklight_raft::blocking::spawn_blocking_io;
 use serde::{Deserialize, Serialize};
 
@@ -92,7 +91,7 @@ impl BackupEntry {
 }
 
 impl From<Batch> for BackupEntry {
-    fn from(Batch { header, body }: Batch) -> Self {
+    fn from(Batch { header, body, .. }: Batch) -> Self {
         let (kind, body) = match header.kind {
             BatchKind::Records => (EntryKind::Records, body),
             BatchKind::Membership => (EntryKind::Membership, body),
@@ -128,13 +127,17 @@ impl From<BackupEntry> for Batch {
             EntryKind::Command => BatchKind::Command,
             EntryKind::Records => BatchKind::Records,
         };
-        let body = RecordBatch {
+        let header = BatchHeader {
+            index: RaftIndex(index),
+            term: aklight_common::Term(term),
+            kind,
+            base_offset: aklight_common::Offset(0),
             records,
             first_time_us,
             last_time_us,
-            bytes: body.0,
+            body_len: body.0.len() as u32,
         };
-        Self::new(RaftIndex(index), aklight_common::Term(term), kind, body)
+        Self::from_stored(header, body.0)
     }
 }
 

@@ -4,9 +4,9 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use aklight_common::record::{Record, RecordBatch, RecordBatchBuilder};
+use aklight_common::record::{Record, RecordBatchBuilder};
 use aklight_common::{Offset, Pattern, RaftIndex, Term};
-use aklight_log::{Batch, BatchKind};
+use aklight_log::{Batch, BatchHeader, BatchKind};
 use serde::{Deserialize, Serialize};
 use tokio::task::yield_now;
 use tokio::time::timeout;
@@ -41,45 +41,40 @@ pub struct EncodedBatch {
 }
 
 impl EncodedBatch {
-    fn new(index: RaftIndex, term: Term, base_offset: Offset, body: RecordBatch) -> Self {
-        Self {
-            index: index.0,
-            term: term.0,
-            base_offset: base_offset.0,
-            records: body.records,
-            first_time_us: body.first_time_us,
-            last_time_us: body.last_time_us,
-            body: ByteString(body.bytes),
-        }
-    }
-
     fn from_batch(batch: &Batch) -> Self {
         let header = &batch.header;
-        Self::new(header.index, header.term, header.base_offset, batch.body())
+        Self {
+            index: header.index.0,
+            term: header.term.0,
+            base_offset: header.base_offset.0,
+            records: header.records,
+            first_time_us: header.first_time_us,
+            last_time_us: header.last_time_us,
+            body: ByteString(batch.body.clone()),
+        }
     }
 
     fn from_record(offset: Offset, record: &Record<'_>) -> Self {
         let mut body = RecordBatchBuilder::new();
         body.push(record);
-        Self::new(RaftIndex(0), Term(0), offset, body.finish())
+        let mut batch = Batch::new(RaftIndex(0), Term(0), BatchKind::Records, body.finish());
+        batch.header.base_offset = offset;
+        Self::from_batch(&batch)
     }
 
     /// Restores the batch that was encoded.
     pub fn into_batch(self) -> Batch {
-        let body = RecordBatch {
+        let header = BatchHeader {
+            index: RaftIndex(self.index),
+            term: Term(self.term),
+            kind: BatchKind::Records,
+            base_offset: Offset(self.base_offset),
             records: self.records,
             first_time_us: self.first_time_us,
             last_time_us: self.last_time_us,
-            bytes: self.body.0,
+            body_len: self.body.0.len() as u32,
         };
-        let mut batch = Batch::new(
-            RaftIndex(self.index),
-            Term(self.term),
-            BatchKind::Records,
-            body,
-        );
-        batch.header.base_offset = Offset(self.base_offset);
-        batch
+        Batch::from_stored(header, self.body.0)
     }
 }
 
@@ -206,9 +201,9 @@ impl PartitionQuery for BatchesQuery {
                 .map_or(end, |last| last.header.end_offset().min(end));
 
             for batch in batches {
-                scanned_bytes += batch.body.len();
+                scanned_bytes += batch.uncompressed_len();
                 if has_match(&batch) {
-                    found_bytes += batch.body.len();
+                    found_bytes += batch.uncompressed_len();
                     encoded_batches.push(EncodedBatch::from_batch(&batch));
                 }
             }

@@ -142,6 +142,25 @@ impl ScanChunk {
         }
     }
 
+    /// Returns the offset after the last record.
+    #[must_use]
+    pub const fn end_offset(&self) -> Offset {
+        match &self.data {
+            ChunkData::Batch(batch) => batch.header.end_offset(),
+            ChunkData::Part(part) => part.end_offset,
+        }
+    }
+
+    /// Returns the records as their Kafka producer has compressed them, if they are stored so. They all match the
+    /// filter of the scan.
+    #[must_use]
+    pub fn kafka_batch(&self) -> Option<&[u8]> {
+        match &self.data {
+            ChunkData::Batch(batch) => batch.kafka_batch().map(|stored| stored.bytes),
+            ChunkData::Part(_) => None,
+        }
+    }
+
     /// Returns the records, in order.
     #[must_use]
     pub fn records<T: Copy>(&self) -> RawRecords<'_, T> {
@@ -160,6 +179,7 @@ pub struct TopicScan<'a> {
     filter: &'a TopicFilter,
     executor: &'a BlockingExecutor,
     timestamps: ChunkTimestamps,
+    splits_sections: bool,
     read_ahead: ReadAheadSize,
     /// Where the last read began.
     from: Offset,
@@ -201,6 +221,7 @@ impl<'a> TopicScan<'a> {
             filter,
             executor,
             timestamps: ChunkTimestamps::Relative,
+            splits_sections: false,
             read_ahead: ReadAheadSize::default(),
             from,
             next: from,
@@ -212,6 +233,13 @@ impl<'a> TopicScan<'a> {
     /// Makes the scan return the records' timestamps. They are otherwise not valid, which saves reads.
     pub const fn with_timestamps(mut self) -> Self {
         self.timestamps = ChunkTimestamps::Absolute;
+        self
+    }
+
+    /// Makes the scan return each compressed batch of a Kafka producer as a chunk of its own, even if the log has merged
+    /// it with others.
+    pub const fn with_kafka_batches(mut self) -> Self {
+        self.splits_sections = true;
         self
     }
 
@@ -230,8 +258,12 @@ impl<'a> TopicScan<'a> {
         loop {
             if let Some(batch) = self.batches.next() {
                 self.next = batch.header.end_offset().min(self.end).max(self.next);
-                self.bytes_since_yield += batch.body.len();
-                if self.filter.may_match_batch(&batch.body) {
+                self.bytes_since_yield += batch.uncompressed_len();
+                let may_match = match batch.kafka_batch() {
+                    Some(stored) => self.filter.matches(stored.context.topic.as_bytes()),
+                    None => self.filter.may_match_batch(batch.uncompressed()),
+                };
+                if may_match {
                     return Ok(Some(ScanChunk {
                         from: self.from,
                         data: ChunkData::Batch(batch),
@@ -305,7 +337,7 @@ impl<'a> TopicScan<'a> {
         if batches.is_empty() {
             *next = *end;
         }
-        self.batches = batches.into_iter();
+        self.set_batches(batches);
         Ok(None)
     }
 
@@ -343,7 +375,14 @@ impl<'a> TopicScan<'a> {
 
         self.from = self.next;
         self.scanned = scanned;
-        self.batches = batches.into_iter();
+        self.set_batches(batches);
         Ok(())
+    }
+
+    fn set_batches(&mut self, mut batches: Vec<Batch>) {
+        if self.splits_sections && batches.iter().any(Batch::is_compressed) {
+            batches = batches.into_iter().flat_map(Batch::into_sections).collect();
+        }
+        self.batches = batches.into_iter();
     }
 }

@@ -66,7 +66,7 @@ impl TopicSet {
     /// topics, so its bytes can be searched without decoding them. The search may miss a name in a corrupt batch, but
     /// the records of such a batch could not be returned anyway.
     fn may_match_batch(&self, batch: &Batch) -> bool {
-        self.prefix.find(&batch.body).is_some()
+        self.prefix.find(batch.uncompressed()).is_some()
     }
 }
 
@@ -207,7 +207,7 @@ fn scan_monotonic_range(
                 return Ok(true);
             }
 
-            read += batch.body.len();
+            read += batch.uncompressed_len();
             next = batch.header.end_offset().max(next);
             if !names.may_match_batch(batch) {
                 continue;

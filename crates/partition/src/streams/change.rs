@@ -200,7 +200,7 @@ impl StreamTable {
                 replicas,
             } => {
                 let old = self.by_id(*stream).ok_or_else(deleted_error)?;
-                if !old.is_series() {
+                if !old.holds_samples() {
                     refuse_built_in(old, "get more partitions")?;
                 }
                 let count = old.partition_count();
@@ -391,7 +391,8 @@ impl StreamTable {
     fn check_claim_conflicts(&self, claim: &Pattern) -> Result<(), StoreError> {
         for stream in self.iter() {
             let name = &stream.name;
-            let is_exclusive = stream.is_built_in() && !stream.is_default() && !stream.is_series();
+            let is_exclusive =
+                stream.is_built_in() && !stream.is_default() && !stream.holds_samples();
             for other in &stream.topics {
                 let reason = match (other.covers(claim), claim.covers(other)) {
                     (true, true) => format!("the stream {name} already claims {other}"),

@@ -25,8 +25,8 @@ use aklight_common::tree::PatternTree;
 use aklight_common::{BrokerId, Offset, PartitionId, Pattern};
 use aklight_protocol::api::StreamSettings;
 use aklight_protocol::monitoring::topics::{
-    ALERT_HISTORY, ALL_ACTIONS, ALL_ALERTS, ALL_PINGS, CONSUMER_STATUSES, EVENT_HISTORY,
-    NOTIFICATION_LOGS,
+    ALERT_HISTORY, ALL_ACTIONS, ALL_ALERTS, ALL_EVENTS, ALL_INFOS, ALL_PINGS, ALL_SAMPLES,
+    CONSUMER_STATUSES, EVENT_HISTORY, NOTIFICATION_LOGS,
 };
 use serde::{Deserialize, Serialize};
 
@@ -52,8 +52,21 @@ pub const STATE_STREAM: &str = "state";
 /// The stream of [`HISTORY_TOPICS`].
 pub const HISTORY_STREAM: &str = "history";
 
+/// The stream of [`CONTAINER_TOPICS`]. A cluster can be configured to leave these in `default`.
+pub const CONTAINERS_STREAM: &str = "containers";
+
 /// The names of the built-in streams, except for that of series.
-const RESERVED_NAMES: [&str; 4] = [DEFAULT_STREAM, AUDIT_STREAM, STATE_STREAM, HISTORY_STREAM];
+const RESERVED_NAMES: [&str; 5] = [
+    DEFAULT_STREAM,
+    AUDIT_STREAM,
+    STATE_STREAM,
+    HISTORY_STREAM,
+    CONTAINERS_STREAM,
+];
+
+/// The topics of hosts and their containers. All records of a host go to one partition, whatever their keys. So they
+/// keep their order, and one measurement takes one sync.
+pub const CONTAINER_TOPICS: [&str; 3] = [ALL_SAMPLES, ALL_INFOS, ALL_EVENTS];
 
 /// The topics that are kept as long as the series, whose charts they explain.
 pub const HISTORY_TOPICS: [&str; 2] = [ALERT_HISTORY, EVENT_HISTORY];
@@ -196,6 +209,17 @@ impl Stream {
     /// Whether this is the built-in stream of series.
     pub const fn is_series(&self) -> bool {
         self.id == SERIES_STREAM_ID
+    }
+
+    /// Whether this is the built-in stream of hosts and containers.
+    pub fn is_containers(&self) -> bool {
+        self.name == CONTAINERS_STREAM
+    }
+
+    /// Whether this is a built-in stream of samples. Such a stream grows with what is monitored, and the series stores
+    /// have its history.
+    pub fn holds_samples(&self) -> bool {
+        self.is_series() || self.is_containers()
     }
 
     /// Whether the brokers create this stream by themselves.

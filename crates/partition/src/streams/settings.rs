@@ -17,9 +17,11 @@ const COMPACTION_LAG_MS: u64 = HOUR_MS;
 /// The default retention of the audit log. Incidents are often investigated weeks later.
 const AUDIT_RETENTION_MS: u64 = 90 * 24 * HOUR_MS;
 
-/// The default limits of the stream `series`. A subscriber that is away for longer finds the samples only by queries.
+/// The default limits of the streams `series` and `containers`. A subscriber that is away for longer finds the samples
+/// only by queries.
 const SERIES_RETENTION_MS: u64 = 6 * HOUR_MS;
-const SERIES_BYTES: u64 = 1 << 30;
+const CONTAINERS_RETENTION_MS: u64 = 24 * HOUR_MS;
+const SAMPLES_BYTES: u64 = 1 << 30;
 
 /// The default size limit of the streams `audit`, `state` and `history`. A lack of disk space never shortens them, so
 /// the limit is also at most `1 / BUILT_IN_DISK_DIVISOR` of the disk.
@@ -100,12 +102,16 @@ impl Stream {
             AUDIT_RETENTION_MS
         } else if self.name == HISTORY_STREAM {
             defaults.series_retention_ms
-        } else if self.is_series() {
+        } else if self.holds_samples() {
             let default_ms = defaults
                 .retention
                 .age_us
                 .map_or(u64::MAX, |us| us.div_ceil(1000));
-            SERIES_RETENTION_MS.min(default_ms)
+            if self.is_series() {
+                SERIES_RETENTION_MS.min(default_ms)
+            } else {
+                CONTAINERS_RETENTION_MS.min(default_ms)
+            }
         } else {
             return defaults.retention.age_us.filter(|us| *us > 0);
         };
@@ -117,8 +123,8 @@ impl Stream {
     fn retention_bytes(&self, defaults: &StreamDefaults) -> Option<u64> {
         let bytes = if self.settings.retention_bytes.is_some() {
             self.settings.retention_bytes
-        } else if self.is_series() {
-            Some(SERIES_BYTES.min(defaults.retention.bytes.unwrap_or(u64::MAX)))
+        } else if self.holds_samples() {
+            Some(SAMPLES_BYTES.min(defaults.retention.bytes.unwrap_or(u64::MAX)))
         } else if self.is_built_in() && !self.is_default() {
             let share = defaults
                 .disk_bytes

@@ -31,6 +31,14 @@ pub struct Lines {
 }
 
 impl Lines {
+    pub(super) const fn new(bytes: Bytes, line_bytes_max: usize) -> Self {
+        Self {
+            bytes,
+            line_bytes_max,
+            starts_in_overlong_line: false,
+        }
+    }
+
     /// Returns the buffer that holds the lines.
     #[must_use]
     pub fn bytes(&self) -> &Bytes {

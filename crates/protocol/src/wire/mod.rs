@@ -1,11 +1,12 @@
 //! The line protocol, version 1, between a broker and its clients.
 //!
 //! [`line_decoder`] splits a stream of bytes into lines, [`escape`] replaces the four bytes that a field
-//! must not contain, [`command`] has the commands of clients and [`reply`] the replies of brokers. None of
-//! these modules does I/O: they only convert between bytes and values.
+//! must not contain, [`command`] has the commands of clients, [`batch`] compresses them, and [`reply`] has the replies
+//! of brokers. None of these modules does I/O: they only convert between bytes and values.
 //!
 //! Decoding borrows from the line and allocates only if a field holds an escape.
 
+pub mod batch;
 pub mod command;
 mod error;
 pub mod escape;

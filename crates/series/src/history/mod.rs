@@ -26,11 +26,11 @@ use aklight_partition::partition::query::{PartitionQuery, query_all};
 use aklight_partition::partition::{Partition, PartitionProxy, Partitions};
 use aklight_partition::read::barrier::{self, ReadScope};
 use aklight_partition::timestamp::TimestampGenerator;
-use aklight_tsdb::{LabelMatcher, Samples, SelectRange, SelectedSeries, SeriesSet};
+use aklight_tsdb::{LabelMatcher, LabelValues, Samples, SelectRange, SelectedSeries, SeriesSet};
 use tokio_util::sync::CancellationToken;
 
 use crate::TOPIC;
-use crate::queries::{DaysQuery, LabelValuesQuery, SelectQuery, select_readable};
+use crate::queries::{DaysQuery, LabelValuesQuery, SelectQuery, select_readable, with_permission};
 
 pub use chart::{Chart, ChartLine, ChartRequest};
 pub use rows::{RowReader, RowSink};
@@ -198,8 +198,10 @@ impl HistoryReader {
         matchers: &[LabelMatcher<'_>],
         range: &SelectRange,
     ) -> Result<Option<SelectQuery>, StoreError> {
+        // A test of whole series cannot be sent. `select_in` applies it to the result.
+        let matchers = matchers.iter().filter(|matcher| !matcher.is_of_series());
         let labels = matchers
-            .iter()
+            .clone()
             .filter(|matcher| matcher.predicate.is_some())
             .map(|matcher| (matcher.name.to_owned(), matcher.prefix.to_owned()))
             .collect();
@@ -375,6 +377,46 @@ impl HistoryReader {
         }
 
         self.budget.check()?;
-        Ok(set.into_series())
+        let mut selected = set.into_series();
+        if has_remote {
+            for matcher in matchers.iter().filter(|matcher| matcher.is_of_series()) {
+                selected.retain(|series| matcher.accepts(series.labels.encoded()));
+            }
+        }
+        Ok(selected)
+    }
+
+    /// Returns the values that a label has in the series which [`Self::select_in`] would return.
+    fn stored_label_values(
+        &self,
+        topics: &[Pattern],
+        name: &str,
+        matchers: &[LabelMatcher<'_>],
+        times: &RangeInclusive<i64>,
+    ) -> Result<BTreeSet<String>, StoreError> {
+        let mut values = LabelValues::new(self.budget.clone());
+        let replicas: Option<Vec<_>> = self
+            .partitions(topics)?
+            .into_iter()
+            .map(|partition| partition.local)
+            .collect();
+
+        if let Some(replicas) = replicas {
+            for replica in replicas {
+                let tsdb = &replica.series().tsdb;
+                with_permission(self.readable.as_deref(), matchers, |matchers| {
+                    tsdb.label_values(name, matchers, times.clone(), &mut values)
+                })?;
+            }
+        } else {
+            let range = SelectRange {
+                times: times.clone(),
+                is_last_only: true,
+            };
+            for series in self.select_in(topics, matchers, range)? {
+                values.insert(series.labels.get(name))?;
+            }
+        }
+        Ok(values.into_set())
     }
 }

@@ -23,11 +23,12 @@ use aklight_common::sample::{ChunkInfo, STALE, Summary, Value};
 use aklight_common::series::{self, MetricMetadata, MetricType, RESERVED_PREFIX};
 use aklight_partition::StoreError;
 use aklight_promql::{
-    DecodedChunk, Error, LOOKBACK_MS, Matcher, Querier, Sample, SelectRequest, SeriesChunks,
-    SeriesVisitor,
+    DecodedChunk, Error, FloatColumns, LOOKBACK_MS, Matcher, Querier, Sample, SelectRequest,
+    SeriesChunks, SeriesVisitor,
 };
 use aklight_protocol::monitoring::topics::{ALERTS_PREFIX, METRICS_PREFIX, SAMPLES_PREFIX};
 use aklight_tsdb::{LabelMatcher, Samples, SelectRange, SelectedSeries, TsdbError};
+use foldhash::HashSet;
 
 use self::containers::{ContainerView, is_container_topic};
 use super::HistoryReader;
@@ -65,6 +66,7 @@ const HISTOGRAM_EXPANSION: usize = 8;
 struct ViewChunks<'a> {
     stored: aklight_tsdb::SeriesChunks<'a>,
     container: Option<&'a ContainerView>,
+    is_numbers: bool,
     infos: Vec<ChunkInfo>,
     /// The index of each chunk in `stored`, or `None` for the staleness marker after a period.
     indexes: Vec<Option<usize>>,
@@ -141,6 +143,7 @@ impl<'a> ViewChunks<'a> {
         Ok(Self {
             stored,
             container,
+            is_numbers: series.labels.get(KIND) == kind::NUMBER,
             infos,
             indexes,
             buffer,
@@ -224,6 +227,38 @@ impl SeriesChunks for ViewChunks<'_> {
         Ok(())
     }
 
+    fn has_floats(&self) -> bool {
+        self.is_numbers
+            && !matches!(
+                self.container.map(|container| container.value),
+                Some(ValueSource::Computed(..))
+            )
+    }
+
+    fn decode_floats(&self, index: usize, out: &mut FloatColumns) -> Result<(), Error> {
+        let info = self.infos[index];
+        let Some(index) = self.indexes[index] else {
+            out.times.push(info.first_ms);
+            out.values.push(STALE);
+            return Ok(());
+        };
+
+        let samples = &mut *self.buffer.borrow_mut();
+        self.stored.decode(index, samples).map_err(read_error)?;
+        samples.retain(&(info.first_ms..=info.last_ms));
+        if let Some(ValueSource::Field(_, divisor)) =
+            self.container.map(|container| container.value)
+        {
+            for value in &mut samples.values {
+                *value /= divisor;
+            }
+        }
+
+        out.times.extend_from_slice(&samples.times);
+        out.values.extend_from_slice(&samples.values);
+        Ok(())
+    }
+
     fn lookback_ms(&self) -> i64 {
         self.container
             .map_or(LOOKBACK_MS, |container| container.lookback_ms)
@@ -300,6 +335,51 @@ fn select_range(request: &SelectRequest<'_>) -> SelectRange {
     }
 }
 
+/// Calls `search` with a matcher of the store for each matcher of PromQL, which applies to the stored label beside it.
+fn with_stored_matchers<T>(
+    matchers: &[(&str, &Matcher)],
+    search: impl FnOnce(&[LabelMatcher<'_>]) -> T,
+) -> T {
+    let predicates: Vec<_> = matchers
+        .iter()
+        .map(|(_, matcher)| |value: &str| matcher.accepts(value))
+        .collect();
+    let stored: Vec<_> = matchers
+        .iter()
+        .zip(&predicates)
+        .map(|((name, matcher), predicate)| match matcher.only_value() {
+            Some(value) => LabelMatcher::equals(name, value),
+            None => LabelMatcher::satisfies(name, matcher.prefix(), predicate),
+        })
+        .collect();
+    search(&stored)
+}
+
+/// Calls `search` with matchers for the senders' series that satisfy all `matchers`, unless there can be none.
+fn with_sender_matchers<T: Default>(
+    matchers: &[Matcher],
+    search: impl FnOnce(&[LabelMatcher<'_>]) -> Result<T, StoreError>,
+) -> Result<T, StoreError> {
+    // The reserved labels are not visible, so they count as missing. No series has a label without a name.
+    let (hidden, visible): (Vec<_>, Vec<_>) = matchers
+        .iter()
+        .map(|matcher| (matcher.name.as_str(), matcher))
+        .partition(|(name, _)| name.is_empty() || name.starts_with(RESERVED_PREFIX));
+    if !hidden.iter().all(|(_, matcher)| matcher.accepts("")) {
+        return Ok(T::default());
+    }
+
+    with_stored_matchers(&visible, |stored| {
+        let is_named = |name: &str| !name.is_empty();
+        let mut stored = stored.to_vec();
+        if visible.iter().all(|(_, matcher)| matcher.accepts("")) {
+            stored.push(LabelMatcher::satisfies(NAME, "", &is_named));
+        }
+        stored.push(LabelMatcher::satisfies(KIND, "", &is_sample_kind));
+        search(&stored)
+    })
+}
+
 /// Returns the topics that can hold senders' series which satisfy all matchers.
 fn sender_topics(matchers: &[Matcher]) -> Vec<Pattern> {
     let only_value = |name: &str| {
@@ -356,34 +436,10 @@ fn active_alert_labels(change: &[u8]) -> Option<Labels> {
 
 impl HistoryReader {
     fn sender_views(&self, request: &SelectRequest<'_>) -> Result<Vec<SeriesView>, StoreError> {
-        // The reserved labels are not visible, so they count as missing.
-        let (hidden, visible): (Vec<_>, Vec<_>) = request
-            .matchers
-            .iter()
-            .partition(|matcher| matcher.name.starts_with(RESERVED_PREFIX));
-        if !hidden.iter().all(|matcher| matcher.accepts("")) {
-            return Ok(Vec::new());
-        }
-
-        let predicates: Vec<_> = visible
-            .iter()
-            .map(|matcher| |value: &str| matcher.accepts(value))
-            .collect();
-        let is_named = |name: &str| !name.is_empty();
-        let mut matchers = Vec::with_capacity(visible.len() + 2);
-        for (matcher, predicate) in visible.iter().zip(&predicates) {
-            matchers.push(match matcher.only_value() {
-                Some(value) => LabelMatcher::equals(&matcher.name, value),
-                None => LabelMatcher::satisfies(&matcher.name, "", predicate),
-            });
-        }
-        if visible.iter().all(|matcher| matcher.accepts("")) {
-            matchers.push(LabelMatcher::satisfies(NAME, "", &is_named));
-        }
-        matchers.push(LabelMatcher::satisfies(KIND, "", &is_sample_kind));
-
         let topics = sender_topics(request.matchers);
-        let selected = self.select_in(&topics, &matchers, select_range(request))?;
+        let selected = with_sender_matchers(request.matchers, |matchers| {
+            self.select_in(&topics, matchers, select_range(request))
+        })?;
         let bytes = selected
             .iter()
             .map(|series| size_of::<SeriesView>() + series.labels.encoded().len())
@@ -557,21 +613,27 @@ impl HistoryReader {
             range,
             is_last_only: true,
         };
-        let mut texts = BTreeSet::new();
+        let mut texts = HashSet::default();
         let mut add = |text: &str| {
             if !text.is_empty() && !name.unwrap_or(text).starts_with(RESERVED_PREFIX) {
                 insert_text(&mut texts, text, &self.budget);
             }
         };
 
-        let mut views = if name == Some(NAME) && matchers.is_empty() {
-            for metric_name in self.container_metric_names(&request.range)? {
-                add(metric_name);
-            }
-            self.topic_views(&request)?
-        } else {
-            self.derived_views(&request)?
+        let mut views = self.topic_views(&request)?;
+        let indexed = match name {
+            Some(name) => self.container_label_values(name, &request)?,
+            None => None,
         };
+        match indexed {
+            Some(values) => {
+                for value in &values {
+                    add(value);
+                }
+            }
+            None => self.container_views(&request, &mut views)?,
+        }
+
         if matchers.is_empty() && self.readable.is_none() {
             let partitions = self.partitions(&sender_topics(&[]))?;
             let query = LabelTextsQuery {
@@ -590,6 +652,14 @@ impl HistoryReader {
                     add(&text);
                 }
             }
+        } else if let Some(name) = name {
+            let topics = sender_topics(matchers);
+            let values = with_sender_matchers(matchers, |stored| {
+                self.stored_label_values(&topics, name, stored, &request.range)
+            })?;
+            for value in &values {
+                add(value);
+            }
         } else {
             views.append(&mut self.sender_views(&request)?);
         }
@@ -606,7 +676,7 @@ impl HistoryReader {
         }
 
         self.charge(0)?;
-        Ok(texts)
+        Ok(texts.into_iter().collect())
     }
 
     /// Returns the metadata of the metrics that have had samples recently, by name.

@@ -9,8 +9,8 @@ use aklight_cluster::metadata::MetadataCommand;
 use aklight_common::BrokerId;
 use aklight_partition::StoreError;
 use aklight_partition::streams::{
-    Liveness, NEW_PARTITIONS_MAX, PlacementBroker, PlacementBrokers, PlacementPlanner, Stream,
-    StreamChange, StreamDefinition,
+    Liveness, NEW_PARTITIONS_MAX, PlacementBroker, PlacementBrokers, PlacementPlanner,
+    SERIES_STREAM_ID, Stream, StreamChange, StreamDefinition,
 };
 use aklight_raft::GroupId;
 use tokio::time::{sleep, timeout};
@@ -140,6 +140,11 @@ pub async fn run_placement(store: Arc<Store>) {
 }
 
 async fn update_assignments(store: &Store) -> Result<(), StoreError> {
+    // A new cluster first gets its built-in streams, in their order.
+    if store.partitions.streams().by_id(SERIES_STREAM_ID).is_some() {
+        super::streams::scale_container_stream(store).await?;
+    }
+
     let brokers = placement_brokers(store);
     let streams = store.partitions.streams();
     let groups = store

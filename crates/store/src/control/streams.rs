@@ -12,8 +12,9 @@ use aklight_partition::StoreError;
 use aklight_partition::partition::Partition;
 use aklight_partition::read::barrier::{self, READ_TIMEOUT, ReadScope};
 use aklight_partition::streams::{
-    AUDIT_STREAM, HISTORY_STREAM, HISTORY_TOPICS, SERIES_STREAM_ID, SERIES_TOPICS, STATE_STREAM,
-    STATE_TOPICS, Stream, StreamChange, StreamTable,
+    AUDIT_STREAM, CONTAINER_TOPICS, CONTAINERS_STREAM, HISTORY_STREAM, HISTORY_TOPICS,
+    REPLICAS_DEFAULT, SERIES_STREAM_ID, SERIES_TOPICS, STATE_STREAM, STATE_TOPICS, Stream,
+    StreamChange, StreamTable,
 };
 use aklight_protocol::api::StreamSettings;
 use aklight_raft::{GroupId, Role};
@@ -185,12 +186,7 @@ pub async fn enable_streams(store: &Store) -> Result<(), StoreError> {
         }
 
         store.metadata.barrier(READ_TIMEOUT).await?;
-        let creation = built_in_stream(
-            store,
-            rand::random::<u64>().max(SERIES_STREAM_ID + 1),
-            name,
-            topics,
-        );
+        let creation = super::creation(store, built_in_stream(random_id(), name, topics), 1);
 
         // Another broker may have created it.
         if let Err(error) = change_streams(store, creation).await
@@ -199,12 +195,69 @@ pub async fn enable_streams(store: &Store) -> Result<(), StoreError> {
             return Err(error);
         }
     }
+    scale_container_stream(store).await?;
     // Creating it here gives it the same partition in every new cluster.
     enable_series(store).await
 }
 
-fn built_in_stream(store: &Store, id: u64, name: &str, topics: &[&str]) -> StreamChange {
-    let stream = Stream {
+/// Creates the stream `containers` if this broker is configured to, and adds partitions when the cluster has grown.
+///
+/// # Errors
+/// When the metadata cannot be written.
+pub async fn scale_container_stream(store: &Store) -> Result<(), StoreError> {
+    if !store.has_container_stream || container_stream_change(store).is_none() {
+        return Ok(());
+    }
+
+    store.metadata.barrier(READ_TIMEOUT).await?;
+    let Some(change) = container_stream_change(store) else {
+        return Ok(());
+    };
+    match change_streams(store, change).await {
+        // Another broker may have made the change.
+        Err(_) if container_stream_change(store).is_none() => Ok(()),
+        result => result,
+    }
+}
+
+/// Returns the change that the stream `containers` needs, if the table accepts it. The claim of a user's stream may be
+/// in the way.
+fn container_stream_change(store: &Store) -> Option<StreamChange> {
+    // While each broker has a replica of every partition, more partitions would only cost more syncs.
+    let brokers = store.metadata.state().members().len();
+    let total = if brokers > REPLICAS_DEFAULT {
+        brokers as u32
+    } else {
+        1
+    };
+
+    let streams = store.partitions.streams();
+    let change = match streams.get(CONTAINERS_STREAM) {
+        None => {
+            let stream = built_in_stream(random_id(), CONTAINERS_STREAM, &CONTAINER_TOPICS);
+            super::creation(store, stream, total)
+        }
+        Some(stream) if stream.partition_count() >= total => return None,
+        Some(stream) => {
+            let placement =
+                super::place_partitions(store, stream, total - stream.partition_count());
+            StreamChange::AddPartitions {
+                stream: stream.id,
+                total,
+                members: placement.members,
+                replicas: placement.replicas,
+            }
+        }
+    };
+    streams.apply(&change).is_ok().then_some(change)
+}
+
+fn random_id() -> u64 {
+    rand::random::<u64>().max(SERIES_STREAM_ID + 1)
+}
+
+fn built_in_stream(id: u64, name: &str, topics: &[&str]) -> Stream {
+    Stream {
         id,
         name: name.to_owned(),
         topics: topics
@@ -216,8 +269,7 @@ fn built_in_stream(store: &Store, id: u64, name: &str, topics: &[&str]) -> Strea
         key_routing: Default::default(),
         settings: StreamSettings::default(),
         ranges: Vec::new(),
-    };
-    super::creation(store, stream, 1)
+    }
 }
 
 /// Creates the stream `series` unless it exists.
@@ -231,12 +283,8 @@ async fn enable_series(store: &Store) -> Result<(), StoreError> {
     let streams = store.partitions.streams();
     // If the claim of a user's stream is in the way, the series stay in the streams that they are in.
     let creations = [&SERIES_TOPICS[..], &SERIES_TOPICS[1..]].map(|topics| {
-        built_in_stream(
-            store,
-            SERIES_STREAM_ID,
-            &streams.name_for_topic("series"),
-            topics,
-        )
+        let stream = built_in_stream(SERIES_STREAM_ID, &streams.name_for_topic("series"), topics);
+        super::creation(store, stream, 1)
     });
     let accepted = creations
         .into_iter()

@@ -59,7 +59,7 @@ pub use checks::HeartbeatHandle;
 pub use client_state::{ClientStateHandle, ClientStateWatch, ClientStatesHandle, StateOwnerGuard};
 pub use cluster::ClusterHandle;
 pub use consumers::{ConsumersHandle, RegisteredConsumer};
-pub use offsets::{CreateTimeRange, OffsetRange};
+pub use offsets::{CreateTimeRange, OffsetRange, RecordVisitor};
 pub use partitions::{PartitionView, PartitionsHandle};
 pub use queues::{OutgoingMessage, QueueHandle};
 pub use read::TimeRangeReader;

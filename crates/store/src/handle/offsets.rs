@@ -3,6 +3,8 @@
 //! The topics of a stream share the offsets of its partitions, so the offsets of one topic have gaps. Such a topic ends
 //! after its own last record, not at the end of the partition. A topic with a stream of its own has all offsets.
 
+use std::ops::Range;
+
 use std::collections::BTreeMap;
 
 use aklight_common::record::{RawRecord, Record};
@@ -12,7 +14,7 @@ use aklight_partition::partition::query::query_all;
 use aklight_partition::read::queries::{RetainedPosition, RetainedQuery, TopicsQuery};
 use aklight_partition::read::reader;
 use aklight_partition::read::remote::read_at_positions;
-use aklight_partition::read::scan::{IsolationLevel, TopicFilter, TopicScan};
+use aklight_partition::read::scan::{IsolationLevel, TopicFilter};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 
 use super::StoreHandle;
@@ -47,6 +49,31 @@ struct RetainedCandidate {
     partition: PartitionId,
     /// `None` if the record is cleared, or too new to be sent.
     offset: Option<Offset>,
+}
+
+/// Receives the records of a partition. A `visit` method returns false to refuse its input and end the read.
+pub trait RecordVisitor {
+    /// Receives one record.
+    fn visit_record(&mut self, offset: Offset, record: &RawRecord<'_, &[u8]>) -> bool;
+
+    /// Whether this batch, in Kafka's format, should be passed whole instead of record by record.
+    fn accepts_kafka_batch(&self, _batch: &[u8]) -> bool {
+        false
+    }
+
+    /// Receives a batch that [`Self::accepts_kafka_batch`] has accepted. Its own base offset is zero.
+    fn visit_kafka_batch(&mut self, _offsets: Range<Offset>, _batch: &[u8]) -> bool {
+        false
+    }
+}
+
+struct VisitRecords<F>(F);
+
+impl<F: FnMut(Offset, &RawRecord<'_, &[u8]>) -> bool> RecordVisitor for VisitRecords<F> {
+    #[inline]
+    fn visit_record(&mut self, offset: Offset, record: &RawRecord<'_, &[u8]>) -> bool {
+        (self.0)(offset, record)
+    }
 }
 
 impl StoreHandle {
@@ -183,7 +210,7 @@ impl StoreHandle {
                 range.time_ms_max = range.time_ms_max.max(record?.create_time_ms());
             }
             range.end = batch.header.end_offset().min(end).max(from);
-            range.bytes += batch.body.len();
+            range.bytes += batch.uncompressed_len();
         }
         Ok(range)
     }
@@ -197,13 +224,28 @@ impl StoreHandle {
     pub async fn read_from(
         &self,
         partition: PartitionId,
+        from: Offset,
+        filter: &TopicFilter,
+        visit: impl FnMut(Offset, &RawRecord<'_, &[u8]>) -> bool,
+    ) -> Result<Offset, StoreError> {
+        self.read_into(partition, from, filter, &mut VisitRecords(visit))
+            .await
+    }
+
+    /// Like [`Self::read_from`], for a reader that may take the batches of Kafka's producers whole.
+    ///
+    /// # Errors
+    /// Fails in the same cases as [`Self::read_from`].
+    pub async fn read_into(
+        &self,
+        partition: PartitionId,
         mut from: Offset,
         filter: &TopicFilter,
-        mut visit: impl FnMut(Offset, &RawRecord<'_, &[u8]>) -> bool,
+        visitor: &mut impl RecordVisitor,
     ) -> Result<Offset, StoreError> {
         let scan_from = |from| {
             self.scan(partition, from, filter)
-                .map(TopicScan::with_timestamps)
+                .map(|scan| scan.with_timestamps().with_kafka_batches())
         };
         let mut scan = scan_from(from)?;
         loop {
@@ -217,6 +259,18 @@ impl StoreHandle {
                 }
                 Err(error) => return Err(error),
             };
+
+            // Earlier records of the batch may be deleted, so a batch is passed on only if all of it is requested.
+            if let Some(batch) = chunk.kafka_batch()
+                && chunk.base_offset() >= from
+                && visitor.accepts_kafka_batch(batch)
+            {
+                if !visitor.visit_kafka_batch(chunk.base_offset()..chunk.end_offset(), batch) {
+                    return Ok(chunk.base_offset());
+                }
+                from = chunk.end_offset();
+                continue;
+            }
 
             let mut records = chunk.records();
             let mut offset = chunk.base_offset();
@@ -241,7 +295,7 @@ impl StoreHandle {
                         sequence,
                         attributes,
                     };
-                    if !visit(offset, &record) {
+                    if !visitor.visit_record(offset, &record) {
                         return Ok(offset);
                     }
                 }

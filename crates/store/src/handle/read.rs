@@ -404,7 +404,7 @@ impl StoreHandle {
                     }
                 }
                 next = next.max(batch.header.end_offset().min(end));
-                budget = budget.saturating_sub(batch.body.len().max(1));
+                budget = budget.saturating_sub(batch.uncompressed_len().max(1));
             }
         }
         Ok(next)

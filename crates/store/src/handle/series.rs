@@ -272,10 +272,12 @@ impl SeriesHandle<'_> {
             chunk_bytes += payload.len();
             if chunk_bytes >= CHUNK_BYTES {
                 chunk_bytes = 0;
+                writer.compress();
                 writer.flush().await?;
             }
         }
 
+        writer.compress();
         writer.flush().await?;
         self.handle
             .store
@@ -352,6 +354,7 @@ impl Store {
         for payload in payloads {
             writer.add(&Record::new(&topic, b"", payload))?;
         }
+        writer.compress();
         writer.flush().await
     }
 }

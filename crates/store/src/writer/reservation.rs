@@ -65,13 +65,22 @@ impl BatchWriter {
             .principal
             .as_ref()
             .filter(|principal| principal.quota_account().is_some());
-        if is_default
-            && let Some(principal) = principal
+        if let Some(principal) = principal
             && let Some(partition) = &partition
+            && quotas::limits_bytes(&self.router.streams, partition.id)
         {
+            let bytes_max = if is_default {
+                partition.queues.retention_bytes()
+            } else {
+                let stream = self.router.streams.for_partition(partition.id);
+                let policy = stream.map(|stream| stream.policy(&partitions.stream_defaults()));
+                policy
+                    .and_then(|policy| policy.retention.bytes)
+                    .unwrap_or(u64::MAX)
+            };
             self.store
                 .write_quotas
-                .check_stored_bytes(principal, partition)?;
+                .check_stored_bytes(principal, partition, bytes_max)?;
         }
 
         // A client that sent many records to a partition usually continues to do so. The size of the new batch is

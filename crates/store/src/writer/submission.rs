@@ -6,6 +6,7 @@ use aklight_auth::Principal;
 use aklight_common::PartitionId;
 use aklight_common::record::RecordBatch;
 use aklight_partition::StoreError;
+use aklight_partition::blocking::run_blocking;
 use aklight_partition::partition::{
     AppendResult, FirstFailure, PartitionProxy, PendingBatch, ProduceError,
 };
@@ -14,7 +15,11 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::{Instant, timeout_at};
 
 use super::{APPEND_TIMEOUT, BatchWriter, OpenBatch, TIMEOUT_MARGIN};
+use crate::quotas;
 use crate::store::{Store, permits};
+
+/// A batch above this size in bytes is compressed outside the runtime's threads. This much takes about a millisecond.
+const INLINE_COMPRESSION_BYTES_MAX: usize = 512 << 10;
 
 /// A batch that was passed to a partition and may not be stored yet.
 pub struct AppendHandle {
@@ -92,6 +97,7 @@ impl BatchWriter {
         if let Some(last_us) = self.last_us.take() {
             store.timestamps.observe(last_us);
         }
+        let compresses = std::mem::take(&mut self.compresses);
         self.queue = None;
         self.retained_bytes_left = None;
         self.batches
@@ -112,7 +118,13 @@ impl BatchWriter {
         {
             let batch = batch.take();
             let id = batch.partition;
-            let body = batch.body.finish();
+            let mut body = batch.body.finish();
+            if let Some(section) = &batch.kafka_section {
+                section.apply(&mut body);
+            }
+            if compresses && body.compressed.is_none() {
+                compress(&mut body);
+            }
             inspect(&body);
             let order = match &mut self.order {
                 Some(order) if batch.sequenced > 0 => {
@@ -141,8 +153,14 @@ impl BatchWriter {
                 continue;
             };
 
-            if let Some(account) = self.principal.as_ref().and_then(Principal::quota_account) {
-                charge_write_quota(store, account, id, body.bytes.len(), batch.dedup_ids);
+            if let Some(account) = self.principal.as_ref().and_then(Principal::quota_account)
+                && quotas::limits_bytes(&self.router.streams, id)
+                && let Some(local) = partition.local()
+            {
+                let bytes = body.stored_bytes().len();
+                store
+                    .write_quotas
+                    .add_batch(account, &local, bytes, batch.dedup_ids);
             }
 
             if batch.has_samples
@@ -196,6 +214,14 @@ impl OpenBatch {
     }
 }
 
+fn compress(body: &mut RecordBatch) {
+    if body.bytes.len() > INLINE_COMPRESSION_BYTES_MAX {
+        run_blocking(|| aklight_compression::compress(body));
+    } else {
+        aklight_compression::compress(body);
+    }
+}
+
 /// Returns a partition if it accepts records without a wait: its range is fenced, and this broker has opened it.
 fn fenced_partition(
     store: &Store,
@@ -206,16 +232,6 @@ fn fenced_partition(
         store.partitions.get(id)
     } else {
         None
-    }
-}
-
-/// Counts a batch against the account's quota, if its partition belongs to the stream `default`.
-fn charge_write_quota(store: &Store, account: &str, id: PartitionId, bytes: usize, dedup_ids: u64) {
-    if store.partitions.is_default(id) {
-        let partition = &store.partitions.default[id.0 as usize];
-        store
-            .write_quotas
-            .add_batch(account, partition, bytes, dedup_ids);
     }
 }
 

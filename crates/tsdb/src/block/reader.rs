@@ -14,8 +14,11 @@ use aklight_log::disk::read_exact_at;
 use super::chunk::{ChunkMeta, ChunkValues, FrameRef};
 use super::{Block, MAGIC, PAGE_ENTRY_BYTES, PageKey, SEPARATOR, TRAILER_BYTES, frame_crc};
 use crate::codec::{get_integers, get_numbers};
-use crate::index::{CandidateSeries, LabelMatcher};
+use crate::index::{
+    CandidateSeries, FEW_CANDIDATES, LabelMatcher, LabelValues, PostingsVisitor, intersection,
+};
 use crate::samples::Samples;
+use crate::select::SelectRange;
 use crate::{TOPIC, TsdbError};
 
 /// The highest ratio that lz4 reaches. It limits the memory that a frame can claim.
@@ -254,6 +257,94 @@ impl Block {
         })
     }
 
+    /// Passes each value of a label and its postings to `visit`, from the value `from` on, while it returns true.
+    fn scan_postings(
+        &self,
+        name: &str,
+        from: &str,
+        visit: PostingsVisitor<'_>,
+    ) -> Result<(), TsdbError> {
+        let mut postings = Vec::new();
+        self.scan_values(name, from, |value, differences| {
+            let last_id = decode_postings(differences, &mut postings)?;
+            if last_id >= self.meta.series {
+                return None;
+            }
+            if visit(value, &postings) {
+                Some(ControlFlow::Continue(()))
+            } else {
+                Some(ControlFlow::Break(()))
+            }
+        })
+    }
+
+    fn candidates<'a>(
+        &self,
+        matchers: &[LabelMatcher<'a>],
+        budget: &Budget,
+    ) -> Result<CandidateSeries<'a>, TsdbError> {
+        CandidateSeries::find(
+            matchers,
+            self.meta.series,
+            budget,
+            |_, _| None,
+            |matcher, visit| self.scan_postings(matcher.name, matcher.prefix, visit),
+        )
+    }
+
+    /// Whether a series with these encoded chunks may have samples in a range.
+    pub fn may_overlap(&self, chunks: &[u8], range: &SelectRange) -> bool {
+        let is_within =
+            range.times.contains(&self.meta.min_ms) && range.times.contains(&self.meta.max_ms);
+        is_within
+            || self.chunks(chunks).any(|chunk| match chunk {
+                Ok(chunk) => range.overlaps(chunk.info.first_ms, chunk.info.last_ms),
+                // The error is reported when the series is read.
+                Err(_) => true,
+            })
+    }
+
+    /// Adds the values that a label has in the matching series with a chunk in a range.
+    pub fn label_values(
+        &self,
+        name: &str,
+        matchers: &[LabelMatcher<'_>],
+        range: &SelectRange,
+        values: &mut LabelValues,
+    ) -> Result<(), TsdbError> {
+        let candidates = self.candidates(matchers, values.budget())?;
+        let mut cursor = self.cursor()?;
+        let mut add_if_matching = |id: u32, values: &mut LabelValues| -> Result<bool, TsdbError> {
+            values.budget().check()?;
+            let (labels, chunks) = cursor.get(id)?;
+            let is_match = candidates.matches(labels) && self.may_overlap(chunks, range);
+            if is_match {
+                values.insert(labels::value(labels, name))?;
+            }
+            Ok(is_match)
+        };
+
+        if candidates.ids.len() <= FEW_CANDIDATES {
+            for id in &candidates.ids {
+                add_if_matching(*id, values)?;
+            }
+            return Ok(());
+        }
+
+        // One matching series is enough for each value.
+        let mut result = Ok(false);
+        self.scan_postings(name, "", &mut |value, postings| {
+            if !values.contains(value) {
+                result = intersection(&candidates.ids, postings)
+                    .map(|id| add_if_matching(*id, values))
+                    .find(|is_match| !matches!(is_match, Ok(false)))
+                    .unwrap_or(Ok(false));
+            }
+            result.is_ok()
+        })?;
+        result.map(drop)
+    }
+
     /// Passes the id, the encoded labels and the encoded chunks of each matching series to `visit`.
     pub fn select(
         &self,
@@ -261,22 +352,7 @@ impl Block {
         budget: &Budget,
         mut visit: impl FnMut(u32, &str, &[u8]) -> Result<(), TsdbError>,
     ) -> Result<(), TsdbError> {
-        let mut postings = Vec::new();
-        let candidates =
-            CandidateSeries::find(matchers, self.meta.series, budget, |matcher, visit| {
-                self.scan_values(matcher.name, matcher.prefix, |value, differences| {
-                    let last_id = decode_postings(differences, &mut postings)?;
-                    if last_id >= self.meta.series {
-                        return None;
-                    }
-                    if visit(value, &postings) {
-                        Some(ControlFlow::Continue(()))
-                    } else {
-                        Some(ControlFlow::Break(()))
-                    }
-                })
-            })?;
-
+        let candidates = self.candidates(matchers, budget)?;
         let mut cursor = self.cursor()?;
         for id in &candidates.ids {
             budget.check()?;

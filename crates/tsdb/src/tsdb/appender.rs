@@ -12,7 +12,7 @@ use crate::select::{SelectRange, SelectedSeries};
 
 /// The number of the head's chunks that one search of an [`Appender`] decodes. More overlap a time only if thousands of
 /// samples of the series have arrived out of order.
-const APPENDER_CHUNKS_MAX: usize = 2;
+const APPENDER_CHUNKS_MAX: usize = 8;
 
 /// Appends the samples of consecutive records. Queries wait until it is dropped, so they see whole records.
 pub struct Appender<'a> {

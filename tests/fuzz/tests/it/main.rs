@@ -2,6 +2,7 @@
 //! duration.
 
 mod block;
+mod compression;
 mod decode;
 mod grammar;
 mod limits;

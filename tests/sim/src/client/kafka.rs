@@ -5,13 +5,15 @@
 
 use std::collections::{HashSet, VecDeque};
 
-use aklight_common::record::{RawRecord, RecordAttributes};
+use aklight_common::record::{RawRecord, RecordAttributesBuf};
 use aklight_common::{Offset, PartitionId};
+use aklight_compression::Codec;
+use aklight_compression::kafka::{BatchError, compress_batch};
 use aklight_kafka::codec::api::ApiKey;
 use aklight_kafka::codec::batch::{BatchEncoder, BatchProducer, ProducedBatch};
 use aklight_kafka::codec::wire::{Decoder, Encoder, frame_length};
 use aklight_oracle::{ProduceOutcome, ProducerSequence, RecordId};
-use aklight_workloads::{ClientHarness, EventRecorder, UNKNOWN_PAYLOAD, parse_number};
+use aklight_workloads::{ClientHarness, EventRecorder, PADDING, UNKNOWN_PAYLOAD, parse_number};
 
 use super::ClientContext;
 use super::frames::{FramedConnection, SessionError, ensure, run_sessions};
@@ -57,7 +59,7 @@ pub async fn run(partition: i32, mut ctx: ClientContext) {
     .await;
 }
 
-/// Returns a batch with a record for each payload.
+/// Returns a batch with a record for each payload. Its codec depends on its sequence number.
 pub(super) fn encode_batch(
     producer: BatchProducer,
     is_transactional: bool,
@@ -66,11 +68,16 @@ pub(super) fn encode_batch(
 ) -> Vec<u8> {
     let mut batches = BatchEncoder::default();
     let mut bytes = Vec::new();
+    let codec = Codec::ALL[producer.sequence as usize % Codec::ALL.len()];
+    let mut attributes = RecordAttributesBuf::default();
+    if codec != Codec::None {
+        attributes.push("padding", &PADDING);
+    }
     batches.producer = Some(producer);
     batches.is_transactional = is_transactional;
     for (offset, payload) in (0..).zip(payloads) {
         let topic = &b""[..];
-        let attributes = RecordAttributes::NONE;
+        let attributes = attributes.get();
         batches.push(
             &mut bytes,
             offset,
@@ -86,7 +93,7 @@ pub(super) fn encode_batch(
         );
     }
     batches.close(&mut bytes);
-    bytes
+    compress_batch(&bytes, codec).expect("the batch is valid")
 }
 
 /// Returns the payloads in the batches of a Fetch response, and the offset after the last batch if there is one.
@@ -104,11 +111,11 @@ pub(super) fn decode_batches(mut rest: &[u8]) -> Option<(Vec<Vec<u8>>, Option<i6
 
         // An empty batch only moves the position, and so does a control batch.
         if count > 0 && attributes & 1 << 5 == 0 {
-            ProducedBatch::parse(batch, 0)
+            ProducedBatch::parse(batch, 1 << 20)
                 .ok()?
                 .for_each(|record| {
                     payloads.push(record.payload.to_vec());
-                    Ok(())
+                    Ok::<(), BatchError>(())
                 })
                 .ok()?;
         }

@@ -8,7 +8,7 @@ use aklight_common::clock::{Clock, SystemClock};
 use aklight_common::limits::SEQUENCE_WINDOW;
 use aklight_common::partitioner::Partitioner;
 use aklight_common::{BrokerId, Offset, PartitionId, PartitionOffsets, Pattern};
-use aklight_protocol::wire::{Command, ErrorCode, ProducerMode, Reply};
+use aklight_protocol::wire::{Command, ErrorCode, Line, ProducerMode, Reply, batch};
 
 use super::{
     BrokerState, DEFAULT_PARTITIONS, Fault, FaultPlan, LEASE_PARTITION, SharedState, StoredRecord,
@@ -120,6 +120,15 @@ impl BrokerState {
         session: &mut Session,
         out: &mut Vec<u8>,
     ) -> bool {
+        if batch::is_batch(line) {
+            let commands = batch::decode(line, usize::MAX).expect("the batch is valid");
+            Reply::Ok.encode(out);
+            return commands.iter().all(|command| match command {
+                Line::Complete(command) => self.handle(command, number, session, out),
+                Line::TooLong => false,
+            });
+        }
+
         let command = Command::decode(line).expect("the client speaks the protocol");
         match command {
             Command::ProduceOnce { sequence, .. } => {

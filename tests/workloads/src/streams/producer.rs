@@ -227,8 +227,7 @@ impl<H: ClientHarness> ProducerState<H> {
     /// Sends the pending records. Those that are not acknowledged remain pending.
     async fn send_pending(&mut self, connection: &mut Connection) -> Result<(), ConnectionError> {
         let commands: Vec<_> = self.pending.iter().map(PendingRecord::command).collect();
-        connection.send(&commands).await?;
-        drop(commands);
+        connection.send_records(commands).await?;
         for _ in 0..self.pending.len() {
             let line = connection.read_response().await?;
             let Some(pending) = self.pending.pop_front() else {

@@ -120,6 +120,8 @@ impl SystemDriver for Aklight {
         command
             .arg("--listen-http")
             .arg(config.own.service.to_string());
+        // The workloads choose the number of partitions, which is that of the stream `default`.
+        command.env("AKLIGHT_CONTAINER_STREAM", "false");
         command.args(["--log-level", "warn", "--fsync"]);
         command.arg(match config.durability {
             Durability::Synced => "always",

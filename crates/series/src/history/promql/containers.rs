@@ -3,26 +3,25 @@
 //! A container has the labels of the description that was valid at the time of each sample. So a container that was
 //! created again under the same name is a new series, as in cAdvisor.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::rc::Rc;
 
 use aklight_common::Pattern;
-use aklight_common::labels::{Labels, NAME};
+use aklight_common::labels::{Labels, NAME, value};
 use aklight_partition::StoreError;
 use aklight_promql::{LOOKBACK_MS, Matcher, SelectRequest};
-use aklight_protocol::monitoring::topics::{ALL_INFOS, ALL_SAMPLES, INFO_PREFIX, SAMPLES_PREFIX};
+use aklight_protocol::monitoring::topics::{ALL_INFOS, ALL_SAMPLES, INFO_PREFIX};
 use aklight_tsdb::{LabelMatcher, Samples, SelectRange, SelectedSeries};
 use foldhash::HashMap;
 
-use super::{SeriesView, ViewSource, accepts};
+use super::{SeriesView, ViewSource, accepts, select_range, with_stored_matchers};
 use crate::history::HistoryReader;
 use crate::history::container_metrics::MetricNamingScheme::{Cadvisor, Otel};
 use crate::history::container_metrics::{
-    CONTAINER_METRICS, ContainerInfo, ContainerKey, ContainerMetric, INFO, ValueSource,
-    container_of, labels,
+    CONTAINER_METRICS, ContainerInfo, ContainerKey, ContainerMetric, INFO, ValueSource, labels,
 };
-use crate::{CONTAINER_FIELD, FIELD, KIND, TOPIC, kind};
+use crate::{CONTAINER, CONTAINER_FIELD, ContainerTopic, FIELD, HOST, KIND, TOPIC, kind};
 
 /// The value of the label `job` in all series of containers. Their label `instance` names the producer.
 const JOB: &str = "containers";
@@ -38,20 +37,82 @@ const INTERVAL_MS: i64 = 1000;
 /// The descriptions of a container, each with the time from which it is valid.
 pub(crate) type ContainerVersions = Rc<[(i64, ContainerInfo)]>;
 
-/// Returns the container that a topic of samples or descriptions is about, and the source of metrics that it is.
-fn parse_topic(topic: &str) -> Option<(ContainerKey, &str)> {
-    let levels = topic.split('/').count();
-    let is_sample = topic.starts_with(SAMPLES_PREFIX) && levels == 5;
-    let is_description = topic.starts_with(INFO_PREFIX) && levels == 4;
-    if is_sample || is_description {
-        container_of(topic)
-    } else {
-        None
-    }
-}
+/// The labels of a container's series that name its host, and those that have its name.
+const HOST_LABELS: [&str; 3] = ["instance", "host", "host_name"];
+const NAME_LABELS: [&str; 2] = ["name", "container_name"];
 
 pub(crate) fn is_container_topic(topic: &str) -> bool {
-    parse_topic(topic).is_some()
+    ContainerTopic::parse(topic).is_some()
+}
+
+/// Calls `search` with matchers for the stored series of the containers that `matchers` may select.
+fn with_container_matchers<T>(
+    matchers: &[Matcher],
+    search: impl FnOnce(&[LabelMatcher<'_>]) -> T,
+) -> T {
+    let stored_name = |matcher: &Matcher| {
+        if HOST_LABELS.contains(&&*matcher.name) {
+            Some(HOST)
+        } else {
+            NAME_LABELS.contains(&&*matcher.name).then_some(CONTAINER)
+        }
+    };
+    let indexed: Vec<_> = matchers
+        .iter()
+        .filter_map(|matcher| Some((stored_name(matcher)?, matcher)))
+        .collect();
+    with_stored_matchers(&indexed, search)
+}
+
+/// Calls `search` with matchers for the stored series from which `metrics` are derived, of the given containers.
+fn with_metric_matchers<T>(
+    metrics: &[&ContainerMetric],
+    containers: &[LabelMatcher<'_>],
+    search: impl FnOnce(&[LabelMatcher<'_>]) -> T,
+) -> T {
+    let is_needed = |encoded: &str| {
+        metrics
+            .iter()
+            .any(|metric| is_derived_from(metric, encoded))
+    };
+    let mut matchers = containers.to_vec();
+    matchers.push(LabelMatcher::of_series(&is_needed));
+
+    let is_field = |field: &str| metrics.iter().any(|metric| metric.field() == field);
+    let first_field = metrics.first().map_or("", |metric| metric.field());
+    if metrics.iter().all(|metric| metric.field() == first_field) {
+        matchers.push(LabelMatcher::equals(FIELD, first_field));
+    } else if metrics.len() < CONTAINER_METRICS.len() / 2 {
+        // With most of the metrics, nearly every series has one of their fields, and the index would not help.
+        matchers.push(LabelMatcher::satisfies(FIELD, "", &is_field));
+    }
+    search(&matchers)
+}
+
+/// Returns the metrics of containers that the matchers may select.
+fn selected_metrics(matchers: &[Matcher]) -> Vec<&'static ContainerMetric> {
+    if !accepts(matchers, "job", JOB) {
+        return Vec::new();
+    }
+    CONTAINER_METRICS
+        .iter()
+        .filter(|metric| accepts(matchers, NAME, metric.name))
+        .collect()
+}
+
+/// Whether a series of a container can have a label.
+fn may_have_label(name: &str) -> bool {
+    let key = ContainerKey::default();
+    let info = ContainerInfo::default();
+    let of_container = [Otel, Cadvisor]
+        .into_iter()
+        .flat_map(|scheme| labels(scheme, &key, &info));
+    let of_metric = CONTAINER_METRICS.iter().filter_map(|metric| metric.label);
+    of_container
+        .map(|(label, _)| label)
+        .chain(of_metric.map(|(label, _)| label))
+        .chain([NAME, "job", "instance"])
+        .any(|label| label == name)
 }
 
 fn versions(
@@ -65,19 +126,19 @@ fn versions(
     for index in 0..chunks.infos.len() {
         chunks.decode(index, &mut samples)?;
         let mut previous = None;
-        for (ms, value) in samples.iter() {
-            if previous == Some(value) {
+        for (ms, index) in samples.iter() {
+            if previous == Some(index) {
                 continue;
             }
-            previous = Some(value);
+            previous = Some(index);
 
-            let info: ContainerInfo =
-                serde_json::from_slice(samples.object(value)).unwrap_or_default();
+            let json = samples.object(index);
+            let info: ContainerInfo = serde_json::from_slice(json).unwrap_or_default();
             if versions.last().is_some_and(|(_, last)| *last == info) {
                 continue;
             }
 
-            reader.charge(size_of::<ContainerInfo>() + samples.object(value).len())?;
+            reader.charge(size_of::<ContainerInfo>() + json.len())?;
             let valid_from_ms = match versions.last() {
                 // The first samples after a start may precede the description.
                 Some((from_ms, last)) if info.started > last.started => {
@@ -92,12 +153,21 @@ fn versions(
     Ok(versions.into())
 }
 
-/// Returns whether a metric is derived from the stored series with `labels`, whose topic ends in `source`.
-fn is_derived_from(metric: &ContainerMetric, source: &str, labels: &Labels) -> bool {
+/// Returns whether a metric is derived from the stored series with these encoded labels.
+fn is_derived_from(metric: &ContainerMetric, encoded: &str) -> bool {
     let needs_json = matches!(metric.value_source, ValueSource::Computed("health", _));
-    metric.source == source
-        && metric.field() == labels.get(FIELD)
-        && needs_json == (labels.get(KIND) == kind::JSON)
+    metric.field() == value(encoded, FIELD)
+        && source_of(encoded) == Some(metric.source)
+        && needs_json == (value(encoded, KIND) == kind::JSON)
+}
+
+/// Returns the [`ContainerMetric::source`] of a stored series, if it belongs to a container.
+fn source_of(encoded: &str) -> Option<&str> {
+    Some(ContainerTopic::parse(value(encoded, TOPIC))?.source)
+}
+
+fn container_of(encoded: &str) -> Option<ContainerKey> {
+    Some(ContainerTopic::parse(value(encoded, TOPIC))?.key())
 }
 
 /// Returns the times at which a container had each set of labels.
@@ -138,8 +208,10 @@ impl HistoryReader {
     fn container_versions(
         &self,
         containers: &[ContainerKey],
+        container_matchers: &[LabelMatcher<'_>],
         times: &RangeInclusive<i64>,
     ) -> Result<HashMap<ContainerKey, ContainerVersions>, StoreError> {
+        let topics = Vec::from_iter(Pattern::new(ALL_INFOS));
         let mut versions_by_container = HashMap::default();
         let margin_ms = 10 * INFO_INTERVAL_MS;
         for times in [
@@ -153,16 +225,19 @@ impl HistoryReader {
                 break;
             }
 
-            let is_needed =
-                |topic: &str| parse_topic(topic).is_some_and(|(key, _)| is_missing(&key));
-            let matchers = [
+            let is_needed = |encoded: &str| {
+                value(encoded, TOPIC).starts_with(INFO_PREFIX)
+                    && container_of(encoded).is_some_and(|key| is_missing(&key))
+            };
+            let own_matchers = [
                 LabelMatcher::equals(FIELD, CONTAINER_FIELD),
-                LabelMatcher::satisfies(TOPIC, INFO_PREFIX, &is_needed),
+                LabelMatcher::of_series(&is_needed),
             ];
-            for series in self.select(&matchers, times.clone().into())? {
+            let matchers = [container_matchers, &own_matchers].concat();
+            for series in self.select_in(&topics, &matchers, times.clone().into())? {
                 let versions = versions(self, &series, &times)?;
                 if !versions.is_empty()
-                    && let Some((key, _)) = parse_topic(series.labels.get(TOPIC))
+                    && let Some(key) = container_of(series.labels.encoded())
                 {
                     versions_by_container.insert(key, versions);
                 }
@@ -171,55 +246,99 @@ impl HistoryReader {
         Ok(versions_by_container)
     }
 
-    /// Selects the stored series from which `metrics` are derived.
-    fn container_series(
+    /// Returns the values that a stored label has in the series from which `metrics` are derived.
+    fn stored_container_values(
         &self,
+        name: &str,
         metrics: &[&ContainerMetric],
-        topic: LabelMatcher<'_>,
-        range: SelectRange,
-    ) -> Result<Vec<SelectedSeries>, StoreError> {
-        let is_field = |field: &str| metrics.iter().any(|metric| metric.field() == field);
-        self.select_in(
-            &container_topics(),
-            &[topic, LabelMatcher::satisfies(FIELD, "", &is_field)],
-            range,
-        )
+        request: &SelectRequest<'_>,
+    ) -> Result<BTreeSet<String>, StoreError> {
+        if metrics.is_empty() {
+            return Ok(BTreeSet::new());
+        }
+        with_container_matchers(request.matchers, |containers| {
+            with_metric_matchers(metrics, containers, |matchers| {
+                self.stored_label_values(&container_topics(), name, matchers, &request.range)
+            })
+        })
     }
 
-    /// Returns the names of the container metrics that have samples in `times`. Unlike [`Self::container_views`], it
-    /// does not read the descriptions of the containers, or build their labels.
-    pub(super) fn container_metric_names(
+    /// Returns the values of a label in the series of containers that a request selects, if the indexes have them.
+    /// Unlike [`Self::container_views`], it does not read the descriptions of the containers, or build their labels.
+    pub(super) fn container_label_values(
         &self,
-        times: &RangeInclusive<i64>,
-    ) -> Result<Vec<&'static str>, StoreError> {
-        let mut missing: Vec<_> = CONTAINER_METRICS.iter().collect();
-        let is_selected = |topic: &str| parse_topic(topic).is_some();
-        let range = SelectRange {
-            times: times.clone(),
-            is_last_only: true,
+        name: &str,
+        request: &SelectRequest<'_>,
+    ) -> Result<Option<BTreeSet<String>>, StoreError> {
+        if !may_have_label(name) {
+            return Ok(Some(BTreeSet::new()));
+        }
+        let is_indexed = |label: &str| {
+            [NAME, "job"].contains(&label)
+                || HOST_LABELS.contains(&label)
+                || NAME_LABELS.contains(&label)
         };
-        let topic = LabelMatcher::satisfies(TOPIC, "", &is_selected);
-        let selected = self.container_series(&missing, topic, range)?;
+        if !is_indexed(name)
+            || !request
+                .matchers
+                .iter()
+                .all(|matcher| is_indexed(&matcher.name))
+        {
+            return Ok(None);
+        }
 
-        let mut names = Vec::new();
-        for series in selected {
-            let Some((_, source)) = parse_topic(series.labels.get(TOPIC)) else {
-                continue;
-            };
-            let derived =
-                missing.extract_if(.., |metric| is_derived_from(metric, source, &series.labels));
-            names.extend(derived.map(|metric| metric.name));
+        let metrics = selected_metrics(request.matchers);
+        let values = match name {
+            NAME => self.container_metric_names(&metrics, request)?,
+            _ if NAME_LABELS.contains(&name) => {
+                self.stored_container_values(CONTAINER, &metrics, request)?
+            }
+            _ => self.stored_container_values(HOST, &metrics, request)?,
+        };
+        if name == "job" && !values.is_empty() {
+            return Ok(Some(BTreeSet::from([JOB.to_owned()])));
+        }
+        Ok(Some(values))
+    }
+
+    /// Returns the names of those `metrics` that a container of the request has.
+    fn container_metric_names(
+        &self,
+        metrics: &[&ContainerMetric],
+        request: &SelectRequest<'_>,
+    ) -> Result<BTreeSet<String>, StoreError> {
+        let mut by_source = BTreeMap::<_, Vec<_>>::new();
+        for metric in metrics {
+            by_source.entry(metric.source).or_default().push(*metric);
+        }
+
+        let mut names = BTreeSet::new();
+        for metrics in by_source.values() {
+            let fields = self.stored_container_values(FIELD, metrics, request)?;
+            let present = metrics
+                .iter()
+                .filter(|metric| fields.contains(metric.field()));
+            names.extend(present.map(|metric| metric.name.to_owned()));
         }
         Ok(names)
     }
 
-    /// Returns the last interval in a range of each topic that states one, in milliseconds.
+    /// Returns the last interval in a range of each topic of `metrics` that states one, in milliseconds.
     fn container_intervals(
         &self,
-        topic: LabelMatcher<'_>,
+        metrics: &[&ContainerMetric],
+        container_matchers: &[LabelMatcher<'_>],
         times: &RangeInclusive<i64>,
     ) -> Result<HashMap<String, i64>, StoreError> {
-        let matchers = [topic, LabelMatcher::equals(FIELD, "interval_ms")];
+        let is_needed = |encoded: &str| {
+            let source = source_of(encoded);
+            metrics.iter().any(|metric| Some(metric.source) == source)
+        };
+        let own_matchers = [
+            LabelMatcher::equals(FIELD, "interval_ms"),
+            LabelMatcher::of_series(&is_needed),
+        ];
+        let matchers = [container_matchers, &own_matchers].concat();
         let range = SelectRange {
             times: times.clone(),
             is_last_only: true,
@@ -240,40 +359,48 @@ impl HistoryReader {
         request: &SelectRequest<'_>,
         views: &mut Vec<SeriesView>,
     ) -> Result<(), StoreError> {
-        let matchers = request.matchers;
-        let metrics: Vec<_> = CONTAINER_METRICS
-            .iter()
-            .filter(|metric| accepts(matchers, NAME, metric.name))
-            .collect();
-        if metrics.is_empty() || !accepts(matchers, "job", JOB) {
+        let metrics = selected_metrics(request.matchers);
+        let needs_other_label =
+            |matcher: &Matcher| !matcher.accepts("") && !may_have_label(&matcher.name);
+        if metrics.is_empty() || request.matchers.iter().any(needs_other_label) {
             return Ok(());
         }
+        with_container_matchers(request.matchers, |container_matchers| {
+            self.add_container_views(request, &metrics, container_matchers, views)
+        })
+    }
 
-        let is_selected = |topic: &str| may_match(topic, &metrics, matchers);
-        let topic = LabelMatcher::satisfies(TOPIC, "", &is_selected);
-        let range = SelectRange {
-            times: request.range.clone(),
-            is_last_only: request.is_last_only,
-        };
-        let selected = self.container_series(&metrics, topic, range)?;
-        let intervals = self.container_intervals(topic, &request.range)?;
+    fn add_container_views(
+        &self,
+        request: &SelectRequest<'_>,
+        metrics: &[&ContainerMetric],
+        container_matchers: &[LabelMatcher<'_>],
+        views: &mut Vec<SeriesView>,
+    ) -> Result<(), StoreError> {
+        let matchers = request.matchers;
+        let selected = with_metric_matchers(metrics, container_matchers, |matchers| {
+            self.select_in(&container_topics(), matchers, select_range(request))
+        })?;
+        let intervals = self.container_intervals(metrics, container_matchers, &request.range)?;
 
         let mut containers: Vec<_> = selected
             .iter()
-            .filter_map(|series| Some(parse_topic(series.labels.get(TOPIC))?.0))
+            .filter_map(|series| container_of(series.labels.encoded()))
             .collect();
         containers.sort_unstable();
         containers.dedup();
-        let all_versions = self.container_versions(&containers, &request.range)?;
+        let all_versions =
+            self.container_versions(&containers, container_matchers, &request.range)?;
         let unknown = Rc::from([(i64::MIN, ContainerInfo::default())]);
 
         for series in &selected {
             let topic = series.labels.get(TOPIC);
-            let Some((key, source)) = parse_topic(topic) else {
+            let Some(container) = ContainerTopic::parse(topic) else {
                 continue;
             };
+            let key = container.key();
             let versions = all_versions.get(&key).unwrap_or(&unknown);
-            let default_ms = if source == INFO {
+            let default_ms = if container.source == INFO {
                 INFO_INTERVAL_MS
             } else {
                 INTERVAL_MS
@@ -284,8 +411,8 @@ impl HistoryReader {
                 .clamp(STALENESS_MS_MIN, LOOKBACK_MS);
             let periods = periods_by_labels(&key, versions);
 
-            for metric in &metrics {
-                if !is_derived_from(metric, source, &series.labels) {
+            for metric in metrics {
+                if !is_derived_from(metric, series.labels.encoded()) {
                     continue;
                 }
                 for (labels, periods) in &periods {
@@ -332,18 +459,4 @@ pub(crate) struct ContainerView {
     pub periods: Vec<RangeInclusive<i64>>,
     pub versions: ContainerVersions,
     pub lookback_ms: i64,
-}
-
-/// Whether a topic can yield one of `metrics` with labels that the matchers accept.
-fn may_match(topic: &str, metrics: &[&ContainerMetric], matchers: &[Matcher]) -> bool {
-    parse_topic(topic).is_some_and(|((producer, name), source)| {
-        metrics.iter().any(|metric| metric.source == source)
-            && ["instance", "host", "host_name"]
-                .iter()
-                .all(|label| accepts(matchers, label, &producer))
-            && (name.contains('%')
-                || ["name", "container_name"]
-                    .iter()
-                    .all(|label| accepts(matchers, label, &name)))
-    })
 }
