@@ -151,6 +151,7 @@ impl ConsumerSettings {
 
         let main_loop = MainLoop {
             started_ms: clock.monotonic_ms(),
+            reads_all_samples: args.samples || !args.persistent || args.has_custom_patterns(),
             args,
             config,
             clock_jumps: ClockJumpDetector::new(Arc::clone(&clock)),
@@ -321,6 +322,9 @@ struct MainLoop {
     subscription: Option<Consumer>,
     /// The patterns of the topics that the consumer has subscribed to.
     subscribed: Vec<Pattern>,
+    /// Whether the given patterns are not narrowed to the samples that rules need. That is so if all samples are printed,
+    /// and for a consumer without state, which would miss records while it changes its subscription for a new label.
+    reads_all_samples: bool,
     /// The events of the subscription that arrived while the consumer could not process records: a new connection, and
     /// at most one record.
     buffered: VecDeque<ConsumerEvent>,

@@ -15,7 +15,7 @@ import snappy
 import zstandard
 
 from support import Cluster, kafka_clients, wait_for
-from support.fleet import Agent, Host, batch_line
+from support.fleet import FAILED, Agent, Host, batch_line
 from support.flood import SMALL_RETENTION, SMALL_SEGMENTS
 from support.prometheus import remote_write
 
@@ -104,6 +104,30 @@ def test_a_bad_batch_is_refused_whole(cluster):
         ]
 
 
+def test_batches_that_wait_for_their_replies_take_little_memory(start_cluster):
+    cluster = start_cluster(auth=True)
+    cluster[1].limit_memory(1 << 30)
+    before = cluster[1].process.memory("VmHWM")
+    with cluster[1].connect(key=cluster.key_with("reader", "read x/#")) as connection:
+        connection.send("FETCH|x/#|0|0|1|1000")
+        connection.socket.sendall(batch_line(b"PRODUCE|x||" + b"x" * 2_000_000 + b"\n") * 100)
+        assert [connection.receive()[:3] for _ in range(201)] == ["END", *["OK", "ERR"] * 100]
+    assert cluster[1].process.memory("VmHWM") - before < 50 << 20
+
+
+@shares_cluster
+def test_a_batch_with_a_duplicate_is_still_stored_compressed(cluster):
+    cluster.add_stream("repeats", "repeats")
+    with cluster[1].connect() as connection:
+        assert connection.request("REGISTER_PRODUCER|repeater") == "OK"
+        for sequence in (2, 3):
+            commands = f"PRODUCE_ONCE|1|repeats||first\nPRODUCE_ONCE|{sequence}|repeats||{'x' * 100_000}\n"
+            connection.socket.sendall(batch_line(commands.encode()))
+            assert [connection.receive()[:3] for _ in range(3)] == ["OK", "ACK", "ACK"]
+        assert len(connection.records("repeats")) == 3
+    assert log_bytes(cluster, "repeats") < 1000
+
+
 @shares_cluster
 @pytest.mark.parametrize("codec", kafka_clients.CODECS[1:])
 def test_a_kafka_batch_is_stored_and_fetched_as_it_was_produced(cluster, codec):
@@ -186,6 +210,9 @@ def test_samples_of_containers_spread_over_the_brokers_and_evict_nothing_else(st
     cluster = start_cluster(3, *SMALL_SEGMENTS, SMALL_RETENTION)
     for topic in ("orders/first", "history/events/docker/host0/web"):
         assert cluster[1].request(f'PRODUCE|{topic}|key|{{"value":1}}').startswith("ACK")
+    # The last sample of a silent host outlives the retention, unless it is too large to be one.
+    for host, payload in (("silent", '{"value":1}'), ("large", "x" * 1000)):
+        assert cluster[1].request(f"PRODUCE|metrics/docker/{host}/cpu||{payload}").startswith("ACK")
     agents = [Agent(Host(n, 30, INTERVAL_MS), cluster[1].port, compresses=False) for n in range(12)]
 
     def has_deleted_samples():
@@ -195,6 +222,7 @@ def test_samples_of_containers_spread_over_the_brokers_and_evict_nothing_else(st
     cluster[1].http("/streams/containers", json={"retention_bytes": 2 << 20}, method="PATCH")
     wait_for(has_deleted_samples, interval=1)
     assert len(cluster[1].records("orders/#")) == 1
+    assert [len(cluster[1].listing(f"LAST|metrics/docker/{host}/cpu")) for host in ("silent", "large")] == [2, 1]
     assert len(cluster[1].records("history/events/docker/#")) == 1
 
     cluster.add(4)
@@ -221,3 +249,20 @@ def test_a_label_makes_the_consumer_read_a_further_metric(start_cluster, webhook
             'PRODUCE|metrics/docker/nas/web/pids|nas/web|{"value":500,"interval_ms":5000}',
         )
         wait_for(lambda: any("label-pids" in request.text for request in webhook.requests))
+
+
+def test_a_consumer_whose_key_covers_some_containers_alerts_for_them(start_cluster, processes, webhook):
+    cluster = start_cluster(auth=True)
+    readable = ("metrics/docker/+/web/#", "info/docker/#", "events/docker/#", "actions/#", "consumers/#", "alerts/#")
+    writable = ("consumers/#", "alerts/#", "deliveries/#", "history/alerts/#")
+    permissions = [*(f"read {pattern}" for pattern in readable), *(f"write {pattern}" for pattern in writable)]
+    key = cluster.key_with("team", *permissions, "consumer team", "producer *")
+    flags = [f"--brokers={cluster.addresses}", f"--offsets-dir={processes.directory}/offsets", "--group-wait=0s"]
+    environment = {"AKLIGHT_KEY": key, "AKLIGHT_WEBHOOK_URL": webhook.url}
+    processes.start("consumer", cluster.program, "consumer", "--id=team", *flags, env=environment)
+
+    def is_notified():
+        cluster[1].request(f"PRODUCE|metrics/docker/nas/web/state|nas/web|{{{FAILED}}}")
+        return any("container-failed" in request.text for request in webhook.requests)
+
+    wait_for(is_notified, interval=0.5)

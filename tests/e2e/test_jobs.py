@@ -162,7 +162,7 @@ def test_metrics_are_tables_and_late_samples_are_found(jobs):
     jobs.produce("metrics/shop/orders", [payload(value=3, town="Ipoh")])
     scrapes = [{'up{value="x"}': 7, "odd": "NaN"}, {"ts": now + 1, 'up{value="x"}': "stale"}]
     jobs.produce("metrics/series/shop/-", [payload(**scrape) for scrape in scrapes])
-    jobs.produce("events/docker/m1/web", [payload(value=1, event="die", exit_code=137)])
+    jobs.produce("history/events/docker/m1/web", [payload(value=1, event="die", exit_code=137)])
     jobs.produce("alerts/hot/metrics/docker/m1/web/cpu", [payload(rule="hot", state="firing", limit="> 9")])
     for query, expected in [
         (
@@ -386,7 +386,9 @@ def test_an_odd_field_of_a_built_in_table_is_null(jobs):
     now = int(time.time() * 1000)
     odd = ['"cpus":"many"', '"unit":{"a":1}', '"unit":"\\ud800"', '"usage_us":1e30']
     jobs.produce("metrics/docker/odd/c/cpu", [f'{{"ts":{now + n},"value":1,{field}}}' for n, field in enumerate(odd)])
-    jobs.produce("events/docker/odd/c", ['{"value":1,"exit_code":1e30}', '{"value":1,"ts":9223372036854775807}'])
+    jobs.produce(
+        "history/events/docker/odd/c", ['{"value":1,"exit_code":1e30}', '{"value":1,"ts":9223372036854775807}']
+    )
     for table, count in [("metrics.cpu", len(odd)), ("events", 2)]:
         assert [row["value"] for row in jobs.rows(f"select * from {table} where producer = 'odd'")] == [1] * count
 

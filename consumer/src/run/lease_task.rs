@@ -121,11 +121,10 @@ impl MainLoop {
     }
 
     /// Returns the patterns of the topics to subscribe to. Of the samples of containers, these are only the ones that are
-    /// needed, unless all are printed. A consumer without state reads all too, because it would miss records while it
-    /// changes its subscription for a new label.
+    /// needed, unless `reads_all_samples` is set.
     pub(super) fn subscription_patterns(&self) -> Vec<Pattern> {
         let mut patterns = self.args.patterns.clone();
-        if self.args.persistent && !self.args.samples && !self.args.has_custom_patterns() {
+        if !self.reads_all_samples {
             let rule_patterns: Vec<_> = self.engine.readable_patterns().collect();
             if let Some(samples) = sample_patterns(&rule_patterns, self.engine.label_metrics()) {
                 patterns.retain(|pattern| !pattern.as_str().starts_with(SAMPLES_PREFIX));
@@ -174,7 +173,7 @@ impl MainLoop {
             return;
         };
         for pattern in &self.subscribed {
-            if self.args.patterns.iter().any(|given| given.covers(pattern)) {
+            if self.args.patterns.contains(pattern) {
                 continue;
             }
 
@@ -189,7 +188,12 @@ impl MainLoop {
             if let Err(ClientError::Rejected(error)) = client.fetch(&request).await
                 && error.code == ErrorCode::Forbidden
             {
-                self.engine.mark_forbidden(request.pattern);
+                // A key for some containers may subscribe to all samples, and then gets those that it may read.
+                if self.args.patterns.iter().any(|given| given.covers(pattern)) {
+                    self.reads_all_samples = true;
+                } else {
+                    self.engine.mark_forbidden(request.pattern);
+                }
             }
         }
         self.resubscribe().await;

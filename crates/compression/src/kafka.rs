@@ -316,20 +316,20 @@ impl<'a> ProducedBatch<'a> {
         &self,
         mut visit: impl FnMut(&KafkaRecord<'_>) -> Result<(), E>,
     ) -> Result<(), E> {
-        let mut reader = VarintReader::new(&self.records);
+        let mut reader = RecordReader::new(&self.records);
         let mut attributes = RecordAttributesBuf::default();
         for index in 0..self.count {
-            let bytes = nullable_bytes(&mut reader)
-                .flatten()
-                .ok_or_else(malformed)?;
+            let bytes = reader.nullable_bytes().flatten().ok_or_else(malformed)?;
             if bytes.len() > LINE_BYTES_MAX {
                 return Err(BatchError::RecordTooLarge.into());
             }
             let record = parse_record(bytes, index, self.header.base_time_ms, &mut attributes);
-            visit(&record.ok_or_else(malformed)??)?;
+            let mut record = record.ok_or_else(malformed)??;
+            record.is_canonical &= reader.is_canonical;
+            visit(&record)?;
         }
 
-        if reader.is_empty() {
+        if reader.reader.is_empty() {
             Ok(())
         } else {
             Err(malformed().into())
@@ -395,17 +395,48 @@ impl<'a> ProducedBatch<'a> {
     }
 }
 
-/// Reads bytes whose length is a signed varint. A negative length stands for null.
-#[inline]
-#[expect(clippy::option_option, reason = "invalid input, or null")]
-fn nullable_bytes<'a>(reader: &mut VarintReader<'a>) -> Option<Option<&'a [u8]>> {
-    let Ok(length) = usize::try_from(reader.signed()?) else {
-        return Some(None);
-    };
-    reader.take(length).map(Some)
+/// Reads the fields of records, and notes whether they are encoded as a producer does it. Consumers fail on other forms.
+struct RecordReader<'a> {
+    reader: VarintReader<'a>,
+    is_canonical: bool,
 }
 
-/// Reads the record at position `index` of its batch. Returns `None` if it is truncated.
+impl<'a> RecordReader<'a> {
+    fn new(bytes: &'a [u8]) -> Self {
+        Self {
+            reader: VarintReader::new(bytes),
+            is_canonical: true,
+        }
+    }
+
+    #[inline]
+    fn signed(&mut self) -> Option<i64> {
+        let before = self.reader.remaining();
+        let value = self.reader.signed()?;
+        // A last byte of 0 is padding, and the tenth holds only one bit.
+        self.is_canonical &= match before[..before.len() - self.reader.remaining().len()] {
+            [_] => true,
+            [_, _, _, _, _, _, _, _, _, last] => last == 1,
+            [.., last] => last != 0,
+            [] => false,
+        };
+        Some(value)
+    }
+
+    /// Reads bytes whose length is a signed varint. A negative length stands for null.
+    #[inline]
+    #[expect(clippy::option_option, reason = "invalid input, or null")]
+    fn nullable_bytes(&mut self) -> Option<Option<&'a [u8]>> {
+        let length = self.signed()?;
+        self.is_canonical &= length >= -1;
+        match usize::try_from(length) {
+            Ok(length) => self.reader.take(length).map(Some),
+            Err(_) => Some(None),
+        }
+    }
+}
+
+/// Reads the record at position `index` of its batch, whose first byte is unused. Returns `None` if it is truncated.
 #[inline]
 fn parse_record<'a>(
     bytes: &'a [u8],
@@ -413,12 +444,11 @@ fn parse_record<'a>(
     base_time_ms: i64,
     attributes: &'a mut RecordAttributesBuf,
 ) -> Option<Result<KafkaRecord<'a>, BatchError>> {
-    let mut reader = VarintReader::new(bytes);
-    let _attributes = reader.take(1)?;
+    let mut reader = RecordReader::new(bytes.get(1..)?);
     let delta_ms = reader.signed()?;
     let offset_delta = reader.signed()?;
-    let key = nullable_bytes(&mut reader)?;
-    let payload = nullable_bytes(&mut reader)?;
+    let key = reader.nullable_bytes()?;
+    let payload = reader.nullable_bytes()?;
     let headers = reader.signed()?;
     attributes.clear();
 
@@ -432,8 +462,8 @@ fn parse_record<'a>(
     }
 
     for _ in 0..headers {
-        let name = nullable_bytes(&mut reader)??;
-        let value = nullable_bytes(&mut reader)?;
+        let name = reader.nullable_bytes()??;
+        let value = reader.nullable_bytes()?;
         let name = std::str::from_utf8(name)
             .ok()
             .filter(|name| (1..=HEADER_NAME_BYTES_MAX).contains(&name.len()));
@@ -456,6 +486,66 @@ fn parse_record<'a>(
         payload: payload.unwrap_or_default(),
         attributes: attributes.get(),
         timestamp_ms: (time_ms != NO_TIMESTAMP).then_some(time_ms),
-        is_canonical: offset_delta == i64::from(index) && headers >= 0 && reader.is_empty(),
+        is_canonical: reader.is_canonical
+            && offset_delta == i64::from(index)
+            && headers >= 0
+            && reader.reader.is_empty(),
     }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns whether a compressed batch of one record is passed on to consumers. The bytes begin with its length.
+    fn is_verbatim(record: &[u8]) -> bool {
+        let mut batch = [&[0; HEADER_BYTES], record].concat();
+        let header = BatchHeader {
+            base_offset: 0,
+            attributes: 0,
+            last_offset_delta: 0,
+            base_time_ms: 1,
+            time_ms_max: 1,
+            producer: BatchProducer::NONE,
+            count: 1,
+        };
+        header.write(&mut batch);
+        let batch = compress_batch(&batch, Codec::Gzip).expect("it has a header");
+
+        let context = RecordContext {
+            topic: "orders",
+            first_sequence: None,
+            branch: None,
+            uses_log_append_time: false,
+        };
+        let produced = ProducedBatch::parse(&batch, 100).expect("valid");
+        let converted = produced.convert(&context, |_| Ok::<(), BatchError>(()));
+        converted.expect("valid").is_some()
+    }
+
+    #[test]
+    fn a_record_that_only_this_parser_tolerates_is_encoded_again() {
+        assert!(is_verbatim(&[14, 0, 0, 0, 1, 2, b'v', 0]));
+
+        assert!(
+            !is_verbatim(&[14, 0, 0, 0, 3, 2, b'v', 0]),
+            "a key of length -2"
+        );
+        assert!(
+            !is_verbatim(&[14, 0, 0, 2, 1, 2, b'v', 0]),
+            "another offset"
+        );
+        assert!(
+            !is_verbatim(&[16, 0, 0, 0, 1, 130, 0, b'v', 0]),
+            "a padded length"
+        );
+        assert!(
+            !is_verbatim(&[142, 0, 0, 0, 0, 1, 2, b'v', 0]),
+            "a padded record length"
+        );
+        assert!(
+            !is_verbatim(&[16, 0, 0, 0, 1, 2, b'v', 0, 0]),
+            "a byte too many"
+        );
+    }
 }

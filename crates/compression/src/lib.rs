@@ -68,6 +68,16 @@ pub fn compress(batch: &mut RecordBatch) {
     }
 }
 
+/// Compresses a batch that has a part of the records of `original`, if that is compressed. Otherwise a client that was
+/// charged for the compressed size could have many times as much stored.
+#[must_use]
+pub fn compress_like(mut part: RecordBatch, original: &RecordBatch) -> RecordBatch {
+    if original.compressed.is_some() {
+        compress(&mut part);
+    }
+    part
+}
+
 /// The compressed bytes of a Kafka producer, with what is needed to derive the stored records from them.
 #[derive(Debug)]
 pub struct KafkaSection {

@@ -11,6 +11,7 @@ use aklight_store::{AppendHandle, BatchWriter};
 use bytes::Bytes;
 
 use super::errors;
+use crate::reader::READ_BYTES_MAX;
 
 /// Where the reply to one PRODUCE comes from. This type is kept small, because one read can contain
 /// thousands of these commands.
@@ -104,8 +105,13 @@ impl ProducePipelineBuilder {
 
     /// Sets the received bytes from which the next commands are parsed.
     pub(super) fn read_from(&mut self, text: &Bytes) {
-        self.writer.reserve(text.len());
+        self.writer.reserve(text.len().min(READ_BYTES_MAX));
         self.text = ReceivedBytes(text.clone());
+    }
+
+    /// Returns the size of the received bytes from which the commands are parsed.
+    pub(super) fn text_len(&self) -> usize {
+        self.text.0.len()
     }
 
     pub(super) fn is_empty(&self) -> bool {

@@ -26,7 +26,7 @@ const READ_BYTES: usize = 64 << 10;
 /// The maximum number of bytes in one read. The read buffer grows up to this size as long as every read fills it. Large
 /// reads are cheaper, because the records of one read become one entry in each partition's log. Fewer entries save much
 /// time, because the fixed cost of one entry equals the cost of a few hundred records.
-const READ_BYTES_MAX: usize = 256 << 10;
+pub(super) const READ_BYTES_MAX: usize = 256 << 10;
 
 /// The minimum size, in bytes, of a connection's memory budget for requests that have no reply yet. When the budget
 /// is used up, the broker stops reading, and TCP makes the client wait.
@@ -207,17 +207,22 @@ impl CommandReader {
         Ok(read)
     }
 
+    /// Waits until the rate limits of the account allow so many more commands and bytes.
+    async fn throttle(&self, commands: usize, bytes: usize) -> Result<(), ConnectionClosed> {
+        let throttled = self
+            .store
+            .principal()
+            .throttle(commands as u64, bytes as u64);
+        self.closed
+            .run_until_cancelled(throttled)
+            .await
+            .ok_or(ConnectionClosed)
+    }
+
     async fn process_lines(&mut self, lines: &Lines) -> Result<(), ConnectionClosed> {
         if self.store.principal().is_rate_limited() {
             let count = memchr::memchr_iter(b'\n', lines.bytes()).count();
-            let throttled = self
-                .store
-                .principal()
-                .throttle(count as u64, lines.bytes().len() as u64);
-            self.closed
-                .run_until_cancelled(throttled)
-                .await
-                .ok_or(ConnectionClosed)?;
+            self.throttle(count, lines.bytes().len()).await?;
         }
 
         self.run.read_from(lines.bytes());
@@ -262,13 +267,23 @@ impl CommandReader {
             self.end_run().await?;
             let commands = match batch::decode(line, self.server.limits.line_bytes_max) {
                 Ok(commands) => commands,
-                Err(error) => return self.queue_error(error).await,
+                Err(error) => {
+                    // The batch may have been decompressed before it was found to be invalid.
+                    self.throttle(0, batch::COMMANDS_BYTES_MAX).await?;
+                    tokio::task::yield_now().await;
+                    return self.queue_error(error).await;
+                }
             };
 
             self.run.accept_batch();
             self.is_in_batch = true;
             let processed = self.process_lines(&commands).await;
             self.is_in_batch = false;
+
+            // One read from the socket can hold thousands of batches.
+            if commands.bytes().len() > READ_BYTES_MAX {
+                tokio::task::yield_now().await;
+            }
             processed
         })
     }
@@ -383,10 +398,12 @@ impl CommandReader {
         if self.run.is_empty() {
             return Ok(());
         }
+        let mut bytes = self.run.bytes();
         if self.is_in_batch {
             self.run.writer.compress();
+            // The run keeps all commands of its batch in memory until it has its replies, also the refused ones.
+            bytes = bytes.max(self.run.text_len());
         }
-        let bytes = self.run.bytes();
         let run = self.run.dispatch().await;
         if !run.appends.is_empty() {
             self.permit.mark_producer();

@@ -31,6 +31,8 @@ pub struct Stats {
     pub slow_clients_disconnected: Counter,
     /// The number of bytes that records may take on the disk, or 0 if there is no limit.
     pub disk_bytes_max: Gauge,
+    /// How many of them are taken by the streams that never delete records. `/metrics` does not show it.
+    pub unlimited_bytes: Gauge,
     /// The free space on the disk of the data directory, in bytes.
     pub disk_free_bytes: Gauge,
     /// 1 while requests to the object store fail.

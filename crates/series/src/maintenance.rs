@@ -46,8 +46,10 @@ const EVICTION_BACKOFF: Duration = Duration::from_secs(30);
 const GRACE_DIVISOR: u32 = 10;
 const GRACE_MAX: Duration = Duration::from_hours(48);
 
-/// Blocks may take this percentage of the disk space for records.
+/// Blocks may take this percentage of the disk space for records. They give up what the streams that never delete records
+/// take beyond the rest, down to the minimum, because those are guaranteed the other half.
 const BLOCKS_PERCENT: u64 = 75;
+const BLOCKS_PERCENT_MIN: u64 = 50;
 
 /// The heads are flushed before they exceed this part of the space for blocks, so that their owners can be charged.
 const UNFLUSHED_DIVISOR: u64 = 4;
@@ -81,7 +83,13 @@ impl SeriesConfig {
         let disk_bytes = u64::try_from(stats.disk_bytes_max.get())
             .ok()
             .filter(|bytes| *bytes > 0 && !is_tiered);
-        let disk_share = disk_bytes.map(|bytes| bytes / 100 * BLOCKS_PERCENT);
+        let disk_share = disk_bytes.map(|bytes| {
+            let left = bytes.saturating_sub(stats.unlimited_bytes.get().cast_unsigned());
+            left.clamp(
+                bytes / 100 * BLOCKS_PERCENT_MIN,
+                bytes / 100 * BLOCKS_PERCENT,
+            )
+        });
         [self.bytes_max, disk_share].into_iter().flatten().min()
     }
 }

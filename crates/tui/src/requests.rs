@@ -291,7 +291,8 @@ impl RequestSender {
         now_ms: u64,
     ) -> Result<LatestRecords, ClientError> {
         let topic = format!(
-            "{}{}/{}",
+            "{}{}{}/{}",
+            topics::HISTORY_PREFIX,
             topics::EVENTS_PREFIX,
             key.producer,
             key.container

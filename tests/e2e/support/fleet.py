@@ -8,11 +8,13 @@ import json
 import random
 import re
 import struct
+import time
 
 import zstandard
 
 from support.network import Connection
 from support.prometheus import encode_field, encode_labels, encode_varint
+from support.wait import TIMEOUT
 
 # In these payloads, each `%d` and `%.2f` is a number that changes.
 CPU = '"value":%.2f,"unit":"percent","cpus":8,"limit_cpus":8,"limit_percent":%.2f,"usage_us":%d'
@@ -165,13 +167,15 @@ class Host:
 
 
 class Agent:
-    """The connection of a `Host` to a broker. `sent_bytes` counts its commands."""
+    """The connection of a `Host` to a broker. `sent_bytes` counts its commands, and `errors` has the temporary ones."""
 
     def __init__(self, host, port, key=None, compresses=True):
         self.host = host
         self.compresses = compresses
         self.sent_bytes = 0
-        self._unacknowledged = 0
+        self.errors = []
+        # The bytes and the number of the records that have no reply yet.
+        self._pending = None
         self._connection = Connection(port, key)
         assert self._connection.request(f"REGISTER_PRODUCER|{host.name}|cumulative") == "OK"
 
@@ -179,18 +183,35 @@ class Agent:
         """Sends the next measurement, after the previous one was acknowledged."""
         commands = self.host.commands(time_ms)
         self.wait()
-        self._unacknowledged = commands.count(b"\n")
-        data = batch_line(commands) if self.compresses else commands
+        self._pending = (batch_line(commands) if self.compresses else commands, commands.count(b"\n"))
+        self._write()
+
+    def _write(self):
+        data, _ = self._pending
         self._connection.socket.sendall(data)
         self.sent_bytes += len(data)
 
     def wait(self):
-        """Waits until every record is acknowledged."""
-        while self._unacknowledged:
-            response = self._connection.receive()
-            if response != "OK":
-                assert response.startswith("ACKS|"), response
-                self._unacknowledged -= int(response[5:])
+        """Waits until every record is acknowledged. After a temporary error, the measurement is sent again."""
+        deadline = time.monotonic() + TIMEOUT
+        while self._pending:
+            _, remaining = self._pending
+            error = None
+            while remaining:
+                response = self._connection.receive()
+                if response.startswith("ACKS|"):
+                    remaining -= int(response[5:])
+                elif response != "OK":
+                    assert response.startswith(("ERR|unavailable", "ERR|busy")) and time.monotonic() < deadline, (
+                        response
+                    )
+                    error = response
+                    remaining -= 1
+            if error:
+                self.errors.append(error)
+                self._write()
+            else:
+                self._pending = None
 
     def close(self):
         self._connection.close()

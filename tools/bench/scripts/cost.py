@@ -357,6 +357,7 @@ def sizing(stack, options):
         notifications = [request for request in receiver.requests if request.path == f"/{len(agents)}"]
         assert len(notifications) == 1 and "container-failed" in notifications[0].text, notifications
         series = system.query("query", query="count(container_memory_working_set_bytes)")[0]["value"][1]
+        print(f"{system.name}: {sum(len(agent.errors) for agent in agents)} measurements were sent again")
         print(f"{system.name}, {series} containers: notified {notifications[0].time - failed:.1f} s after the failure")
 
 

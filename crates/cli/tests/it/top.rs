@@ -141,7 +141,7 @@ fn it_shows_sorts_filters_opens_and_acknowledges() {
     terminal.wait_for(&["Containers 2 ─", "12.5"]);
 
     broker.store(&[(
-        "events/docker/web/db".to_owned(),
+        "history/events/docker/web/db".to_owned(),
         json!({ "event": "die", "exit_code": 137, "oom_killed": true, "last_cpu": [1, 50, 99] }),
     )]);
     terminal.press("n");

@@ -205,6 +205,9 @@ impl RetentionTask {
             .count()
             .max(1) as u64;
         let unlimited_bytes: u64 = shares.iter().map(|share| share.unlimited_bytes).sum();
+        self.stats
+            .unlimited_bytes
+            .set(unlimited_bytes.cast_signed());
 
         // Half of the space between the warning and the limit remains for the streams that delete records.
         let unlimited_max = warn_bytes.midpoint(bytes_max);

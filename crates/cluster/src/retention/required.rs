@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use aklight_common::record::Record;
+use aklight_common::record::{Record, RecordAttributes};
 use aklight_common::{Offset, PartitionId, Pattern, boxed};
 use aklight_partition::StoreError;
 use aklight_partition::partition::offset_ranges::OffsetRanges;
@@ -18,6 +18,11 @@ use aklight_partition::streams::{STATE_STREAM, STATE_TOPICS};
 
 /// The topics of a host's main sample, and of its removal.
 const HOST_TOPICS: [&str; 2] = ["metrics/docker/+/cpu", "info/docker/+"];
+
+/// The limits on those that a partition keeps beyond its retention: their number, and the size of each in bytes. A
+/// producer's have about 150 bytes.
+const HOST_RECORDS_MAX: usize = 10_000;
+const HOST_RECORD_BYTES_MAX: usize = 512;
 
 /// The maximum number of retained records that one command releases.
 const RELEASED_MAX: usize = 1000;
@@ -31,7 +36,7 @@ pub(super) fn required_records(
     let now_us = partition.now_us();
     let is_clock_steady = partition.has_steady_clock();
     let mut offsets = state_records(partitions, partition, below)?;
-    offsets.extend(host_records(partitions, partition, below, now_us));
+    offsets.extend(host_records(partitions, partition, below, now_us)?);
     for (_, entry) in partition.retained().before(below) {
         if entry.is_required(now_us, is_clock_steady)
             && entry.offset >= partition.deleted_before().0
@@ -108,15 +113,15 @@ fn host_records(
     partition: &Partition,
     below: Offset,
     now_us: u64,
-) -> Vec<u64> {
+) -> Result<Vec<u64>, StoreError> {
     let streams = partitions.streams();
     let stream = streams.for_partition(partition.id);
     if !stream.is_some_and(|stream| stream.is_containers()) {
-        return Vec::new();
+        return Ok(Vec::new());
     }
 
     let age_us_max = partitions.stream_defaults().retention.age_us;
-    HOST_TOPICS
+    let mut newest: Vec<_> = HOST_TOPICS
         .iter()
         .filter_map(|text| Pattern::new(text).ok())
         .flat_map(|pattern| partition.topics.matching(&pattern))
@@ -124,8 +129,20 @@ fn host_records(
             let age_us = now_us.saturating_sub(stats.last_time_us);
             stats.last < below.0 && age_us_max.is_none_or(|age_us_max| age_us < age_us_max)
         })
-        .map(|(_, stats)| stats.last)
-        .collect()
+        .map(|(_, stats)| Offset(stats.last))
+        .collect();
+    newest.sort_unstable();
+
+    let mut required = Vec::new();
+    let candidates = &newest[newest.len().saturating_sub(HOST_RECORDS_MAX)..];
+    reader::read_at_offsets(partition, candidates, &mut |_, offset, record| {
+        if record.key.len() + record.payload.len() <= HOST_RECORD_BYTES_MAX
+            && record.attributes == RecordAttributes::NONE
+        {
+            required.push(offset.0);
+        }
+    })?;
+    Ok(required)
 }
 
 /// Whether a record clears its state topic: it is empty, it ends an alert, or it marks a consumer as forgotten.

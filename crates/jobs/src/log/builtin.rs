@@ -38,7 +38,7 @@ const OTHER_TABLES: [OtherTable; 4] = [
     },
     OtherTable {
         name: "events",
-        pattern: "events/docker/+/+",
+        pattern: "history/events/docker/+/+",
         columns: "event image restarts exit_code oom_killed failed health last_output",
     },
     OtherTable {

@@ -345,7 +345,7 @@ impl<'a> TopicColumns<'a> {
             .strip_prefix("alerts/")
             .and_then(|rest| rest.split_once('/'));
         let topic = alert_topic.map_or(topic, |(_rule, sample)| sample);
-        let mut levels = topic.split('/');
+        let mut levels = topic.strip_prefix("history/").unwrap_or(topic).split('/');
         let (producer, container) = match [(); 6].map(|()| levels.next()) {
             [
                 Some("metrics"),
@@ -405,7 +405,7 @@ mod tests {
             ("metrics/docker/host/cpu", Some("host"), None),
             ("metrics/docker/host/web/cpu", Some("host"), Some("web")),
             ("metrics/docker/host/disk/fs/%2Fdata", Some("host"), None),
-            ("events/docker/host/web", Some("host"), Some("web")),
+            ("history/events/docker/host/web", Some("host"), Some("web")),
             (
                 "alerts/hot/metrics/docker/host/web/cpu",
                 Some("host"),

@@ -97,8 +97,8 @@ impl AdmissionControl {
             batch
         };
 
-        let bytes = batch.stored_len() as i64;
-        let take = |quota: &AtomicI64| quota.fetch_sub(bytes, Ordering::Relaxed) > 0;
+        // The batch counts without compression, because it is built again if it has a duplicate.
+        let take = |quota: &AtomicI64| quota.fetch_sub(batch.len() as i64, Ordering::Relaxed) > 0;
         if take(&self.quota_bytes) || take(&self.shared_quota_bytes) || batch.is_command {
             return Some(batch);
         }

@@ -245,7 +245,7 @@ fn new_records(
             builder.push(&record);
         }
     }
-    (!builder.is_empty()).then(|| builder.finish())
+    (!builder.is_empty()).then(|| aklight_compression::compress_like(builder.finish(), body))
 }
 
 /// Returns the offsets of a batch's records, once its Raft proposal is stored. A duplicate gets the offset of the

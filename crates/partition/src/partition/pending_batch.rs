@@ -203,11 +203,6 @@ impl PendingBatch {
         self.body.bytes.len()
     }
 
-    /// Returns the size of the records on disk, in bytes.
-    pub(super) fn stored_len(&self) -> usize {
-        self.body.stored_bytes().len()
-    }
-
     /// Returns the earliest deadline of the waiters that have no result yet.
     pub(super) fn deadline(&self) -> Option<Instant> {
         self.waiters
@@ -264,6 +259,8 @@ impl PendingBatch {
         // The compressed form has the original times.
         if !builder.has_raised_time {
             body.compressed = compressed;
+        } else if compressed.is_some() {
+            aklight_compression::compress(&mut body);
         }
         Some(Self {
             body,
@@ -322,7 +319,7 @@ impl PendingBatch {
         }
 
         Some(Self {
-            body: builder.body.finish(),
+            body: aklight_compression::compress_like(builder.body.finish(), &self.body),
             sequenced: builder.sequenced,
             waiters,
             ..self

@@ -157,7 +157,13 @@ impl BatchWriter {
                 && quotas::limits_bytes(&self.router.streams, id)
                 && let Some(local) = partition.local()
             {
-                let bytes = body.stored_bytes().len();
+                // If the batch has a duplicate, the others are compressed again. A Kafka producer may have used a much
+                // higher level than that.
+                let bytes = if batch.kafka_section.is_some() && batch.sequenced > 0 {
+                    body.bytes.len()
+                } else {
+                    body.stored_bytes().len()
+                };
                 store
                     .write_quotas
                     .add_batch(account, &local, bytes, batch.dedup_ids);
