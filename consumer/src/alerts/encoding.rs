@@ -4,7 +4,7 @@
 //! In some lines, a JSON object takes the whole rest of the line.
 //!
 //! ```text
-//! AKLIGHT-CONSUMER|5
+//! AKLIGHT-CONSUMER|6
 //! # …what the lines mean, for humans…
 //! consumer|consumer1
 //! producer|consumer1.alerts.1795229527000|next sequence number|next notification id
@@ -23,9 +23,13 @@
 //! A user can find the line of a topic with `grep 'topic|NAME'`. The last line holds a checksum, because a changed
 //! digit in an offset would otherwise make the consumer silently skip or repeat records.
 //!
+//! A large file is not replaced at each write. An *update* is appended instead, which ends with a further `end` line. It
+//! has the `labels`, `name` and `state` lines that are new, `removed|LINE` for each that is gone, the newest `topic` of
+//! each partition, and all lines of the other types. Whatever follows the last `end` line is an interrupted update.
+//!
 //! The watchdog's file holds some of the same types, so it has the same format version.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::fmt::Write as _;
 
 use aklight_common::{Offset, PartitionId, Topic};
@@ -34,7 +38,7 @@ use serde_json::{Value, json};
 use super::ConsumerState;
 
 /// The format version of a consumer's files. Files of any other version are refused, and left unchanged.
-const VERSION: u32 = 5;
+const VERSION: u32 = 6;
 /// The first line of the state file, without the version.
 const HEADER: &str = "AKLIGHT-CONSUMER|";
 const COMMENT: &str = "\
@@ -64,9 +68,87 @@ pub enum DecodeError {
     Line(usize),
 }
 
+/// The types of the lines that an update does not repeat. There are some for each container.
+const INCREMENTAL_KINDS: [&str; 3] = ["labels|", "name|", "state|"];
+const REMOVED: &str = "removed|";
+const END: &str = "end|";
+
+/// What a state file holds, as far as that is needed to append an update.
+#[derive(Debug)]
+pub(super) struct WrittenState {
+    incremental_lines: HashSet<String>,
+    /// The checksum of all its bytes.
+    checksum: u32,
+}
+
+/// The text that is appended to a state file.
+pub(super) struct Update {
+    pub(super) lines: String,
+    /// The last line, which makes the others valid.
+    pub(super) end: String,
+}
+
+impl WrittenState {
+    /// Describes a file with the result of [`encode`].
+    pub(super) fn new(content: &[u8]) -> Self {
+        let text = String::from_utf8_lossy(content);
+        let incremental = text.lines().filter(|line| is_incremental(line));
+        Self {
+            incremental_lines: incremental.map(str::to_owned).collect(),
+            checksum: crc32c::crc32c(content),
+        }
+    }
+
+    /// Returns the update that makes the file hold `state`, and assumes that it is appended.
+    pub(super) fn update(&mut self, state: &ConsumerState) -> Update {
+        let is_newest = |partition: &PartitionId, offset: &Offset| {
+            state.next_offsets.get(partition) == Some(&offset.next())
+        };
+        let mut lines = String::new();
+        write_repeated_lines(&mut lines, state, is_newest);
+
+        let mut incremental = String::new();
+        write_incremental_lines(&mut incremental, state);
+        let mut previous = std::mem::take(&mut self.incremental_lines);
+        for line in incremental.lines() {
+            let line = previous.take(line).unwrap_or_else(|| {
+                let _ = writeln!(lines, "{line}");
+                line.to_owned()
+            });
+            self.incremental_lines.insert(line);
+        }
+        for line in previous {
+            let _ = writeln!(lines, "{REMOVED}{line}");
+        }
+
+        self.checksum = crc32c::crc32c_append(self.checksum, lines.as_bytes());
+        let end = format!("{END}{:08x}\n", self.checksum);
+        self.checksum = crc32c::crc32c_append(self.checksum, end.as_bytes());
+        Update { lines, end }
+    }
+}
+
+fn is_incremental(line: &str) -> bool {
+    INCREMENTAL_KINDS.iter().any(|kind| line.starts_with(kind))
+}
+
 /// Returns the state of a consumer as the content of its state file.
 pub(super) fn encode(state: &ConsumerState) -> Vec<u8> {
     let mut text = format!("{HEADER}{VERSION}\n{COMMENT}");
+    write_repeated_lines(&mut text, state, |_, _| true);
+    write_incremental_lines(&mut text, state);
+
+    let checksum = crc32c::crc32c(text.as_bytes());
+    let _ = writeln!(text, "{END}{checksum:08x}");
+    text.into_bytes()
+}
+
+/// Writes the lines that are not incremental. `is_listed` selects topics by their partition and their offset.
+fn write_repeated_lines(
+    text: &mut String,
+    state: &ConsumerState,
+    is_listed: impl Fn(&PartitionId, &Offset) -> bool,
+) {
     // Writing to a string cannot fail.
     let _ = writeln!(text, "consumer|{}", state.consumer);
     let _ = writeln!(
@@ -77,20 +159,24 @@ pub(super) fn encode(state: &ConsumerState) -> Vec<u8> {
     for (partition, next) in &state.next_offsets {
         let _ = writeln!(text, "partition|{partition}|{next}");
     }
-    for ((topic, partition), offset) in BTreeMap::from_iter(&state.processed) {
+
+    let listed = state
+        .processed
+        .iter()
+        .filter(|((_, partition), offset)| is_listed(partition, offset));
+    for ((topic, partition), offset) in listed.collect::<BTreeMap<_, _>>() {
         let _ = writeln!(text, "topic|{topic}|{partition}|{offset}");
     }
-    write_json_lines(&mut text, "labels", &state.labels);
-    write_json_lines(&mut text, "name", &state.names);
-    write_json_lines(&mut text, "state", &state.alert_states);
-    write_json_lines(&mut text, "mute", &state.mutes);
-    write_json_lines(&mut text, "print", &state.unprinted);
-    write_json_lines(&mut text, "notified", &state.notification_log);
-    write_json_lines(&mut text, "event", &state.alert_events);
+    write_json_lines(text, "mute", &state.mutes);
+    write_json_lines(text, "print", &state.unprinted);
+    write_json_lines(text, "notified", &state.notification_log);
+    write_json_lines(text, "event", &state.alert_events);
+}
 
-    let checksum = crc32c::crc32c(text.as_bytes());
-    let _ = writeln!(text, "end|{checksum:08x}");
-    text.into_bytes()
+fn write_incremental_lines(text: &mut String, state: &ConsumerState) {
+    write_json_lines(text, "labels", &state.labels);
+    write_json_lines(text, "name", &state.names);
+    write_json_lines(text, "state", &state.alert_states);
 }
 
 fn write_json_lines<'a, T: serde::Serialize + 'a>(
@@ -107,7 +193,8 @@ fn write_json_lines<'a, T: serde::Serialize + 'a>(
 
 /// Reads the state of a consumer from the content of its state file.
 pub(super) fn decode(content: &[u8]) -> Result<ConsumerState, DecodeError> {
-    let text = std::str::from_utf8(content).map_err(|_| DecodeError::NotText)?;
+    let text = std::str::from_utf8(without_interrupted_update(content))
+        .map_err(|_| DecodeError::NotText)?;
     let version = text
         .lines()
         .next()
@@ -117,7 +204,7 @@ pub(super) fn decode(content: &[u8]) -> Result<ConsumerState, DecodeError> {
     let body_end = text.trim_end().rfind('\n').ok_or(DecodeError::Checksum)? + 1;
     let (body, end) = text.split_at(body_end);
     let checksum = format!("{:08x}", crc32c::crc32c(body.as_bytes()));
-    match end.trim_end().strip_prefix("end|") {
+    match end.trim_end().strip_prefix(END) {
         Some(EDITED) => {}
         Some(stored) if stored == checksum => {}
         _ => return Err(DecodeError::Checksum),
@@ -128,13 +215,52 @@ pub(super) fn decode(content: &[u8]) -> Result<ConsumerState, DecodeError> {
         return Err(DecodeError::Version(version));
     }
 
+    let lines: Vec<_> = body.lines().collect();
+    let last_update = lines.iter().rposition(|line| line.starts_with(END));
+    let mut present = HashSet::new();
+    for line in &lines {
+        match line.strip_prefix(REMOVED) {
+            Some(removed) => present.remove(removed),
+            None => present.insert(*line),
+        };
+    }
+
     let mut state = ConsumerState::new("", 0);
-    for (index, line) in body.lines().enumerate().skip(1) {
-        if !line.is_empty() && !line.starts_with('#') {
+    for (index, line) in lines.iter().enumerate().skip(1) {
+        let is_current = if is_incremental(line) {
+            present.remove(line)
+        } else {
+            line.starts_with("topic|") || last_update.is_none_or(|end| index > end)
+        };
+        if is_current && !line.is_empty() && !line.starts_with('#') && !line.starts_with(REMOVED) {
             parse_line(&mut state, line).ok_or(DecodeError::Line(index + 1))?;
         }
     }
+
+    // An update may have moved the position in a partition back.
+    if last_update.is_some() {
+        let next_offsets = &state.next_offsets;
+        state.processed.retain(|(_, partition), offset| {
+            next_offsets
+                .get(partition)
+                .is_some_and(|next| *offset < *next)
+        });
+    }
     Ok(state)
+}
+
+/// Returns the content up to its last whole `end` line, or all of it if it has none.
+fn without_interrupted_update(content: &[u8]) -> &[u8] {
+    let mut position = 0;
+    let mut length = content.len();
+    for line in content.split_inclusive(|byte| *byte == b'\n') {
+        position += line.len();
+        let is_whole = line.ends_with(b"\n") || line.ends_with(EDITED.as_bytes());
+        if line.starts_with(END.as_bytes()) && is_whole {
+            length = position;
+        }
+    }
+    &content[..length]
 }
 
 fn parse_line(state: &mut ConsumerState, line: &str) -> Option<()> {

@@ -1,19 +1,22 @@
-//! The state file `DIR/{id}.offsets`, in which a consumer keeps its state between runs. Every write
-//! replaces the whole file.
+//! The state file `DIR/{id}.offsets`, in which a consumer keeps its state between runs. A write replaces a small
+//! file, and appends what has changed to a large one.
 //!
 //! If the file is corrupt, the consumer renames it and reports an error that says what to do. A corrupt file is never
 //! removed. At the next start, the consumer continues at the offsets that the broker has stored.
 #![expect(clippy::disallowed_methods, reason = "the consumer's state file")]
 
 use std::fs::{File, OpenOptions};
-use std::io;
+use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
 use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
 
 use super::ConsumerState;
-use super::encoding::{DecodeError, decode, encode};
+use super::encoding::{DecodeError, Update, WrittenState, decode, encode};
+
+/// A file below this size, in bytes, is always replaced. It has the state of about a thousand containers.
+const UPDATED_BYTES_MIN: usize = 256 << 10;
 
 /// Why the state file of a consumer cannot be opened or written.
 #[derive(Debug, thiserror::Error)]
@@ -87,6 +90,10 @@ pub struct StateFile {
     /// The lock, which is held until this value is dropped or the process ends. A separate file is locked, because each
     /// write replaces the state file with a new one.
     _lock: Flock<File>,
+    /// Set while updates can be appended.
+    written: Option<WrittenState>,
+    /// How many more bytes may be appended. After as many as the state has, the file is replaced.
+    update_bytes_left: usize,
 }
 
 impl StateFile {
@@ -105,9 +112,11 @@ impl StateFile {
             source,
         })?;
         let path = path(dir, consumer);
-        let store = Self {
+        let mut store = Self {
             path,
             _lock: lock(dir, consumer)?,
+            written: None,
+            update_bytes_left: 0,
         };
         let content = match std::fs::read(&store.path) {
             Ok(content) => content,
@@ -138,19 +147,43 @@ impl StateFile {
         }
     }
 
-    /// Replaces the state file, durably. Returns its size in bytes.
+    /// Stores a state, durably.
     ///
     /// # Errors
-    /// If the file cannot be written. The old file is then still there.
-    pub fn write(&self, state: &ConsumerState) -> Result<usize, StateFileError> {
+    /// If the file cannot be written. It then still has the previous state, or this one.
+    pub fn write(&mut self, state: &ConsumerState) -> Result<(), StateFileError> {
+        // After a failure, the end of the file is unknown, so it is replaced.
+        if let Some(mut written) = self.written.take() {
+            let update = written.update(state);
+            if update.lines.len() <= self.update_bytes_left && self.append(&update).is_ok() {
+                self.update_bytes_left -= update.lines.len();
+                self.written = Some(written);
+                return Ok(());
+            }
+        }
+
         let content = encode(state);
-        match aklight_app::atomic_file::write(&self.path, &content) {
-            Ok(()) => Ok(content.len()),
-            Err(source) => Err(StateFileError::Write {
+        aklight_app::atomic_file::write(&self.path, &content).map_err(|source| {
+            StateFileError::Write {
                 path: self.path.clone(),
                 source,
-            }),
+            }
+        })?;
+        if content.len() >= UPDATED_BYTES_MIN {
+            self.written = Some(WrittenState::new(&content));
+            self.update_bytes_left = content.len();
         }
+        Ok(())
+    }
+
+    /// The last line is written after the others are durable, so a wrong checksum always means corruption.
+    fn append(&self, update: &Update) -> io::Result<()> {
+        let mut file = OpenOptions::new().append(true).open(&self.path)?;
+        for text in [&update.lines, &update.end] {
+            file.write_all(text.as_bytes())?;
+            file.sync_data()?;
+        }
+        Ok(())
     }
 
     fn quarantine(self, cause: DecodeError, now_ms: u64) -> StateFileError {
@@ -196,14 +229,17 @@ fn lock(dir: &Path, consumer: &str) -> Result<Flock<File>, StateFileError> {
 
 #[cfg(test)]
 mod tests {
+    use aklight_common::{Offset, PartitionId};
+
     use super::*;
     use crate::alerts::encoding::tests::example_state;
+    use crate::alerts::state::AlertState;
 
     #[test]
     fn the_state_persists_and_belongs_to_one_consumer() {
         let dir = tempfile::tempdir().expect("a directory");
         let nested = dir.path().join("a/b");
-        let (store, fresh) = StateFile::open(&nested, "consumer1", 5).expect("opened");
+        let (mut store, fresh) = StateFile::open(&nested, "consumer1", 5).expect("opened");
         assert_eq!(fresh, ConsumerState::new("consumer1", 5));
 
         store.write(&example_state()).expect("written");
@@ -220,6 +256,58 @@ mod tests {
         .expect("moved");
         let error = StateFile::open(&nested, "other", 6).expect_err("foreign");
         assert!(error.to_string().contains("--id consumer1"), "{error}");
+    }
+
+    #[test]
+    fn a_large_file_gets_only_the_changes_and_survives_an_interrupted_update() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let path = dir.path().join("consumer1.offsets");
+        let read = || decode(&std::fs::read(&path).expect("it exists"));
+        let size = || std::fs::metadata(&path).expect("it exists").len();
+        let (mut store, _) = StateFile::open(dir.path(), "consumer1", 5).expect("opened");
+        let mut state = example_state();
+        let example = state.alert_states[0].clone();
+        state
+            .alert_states
+            .extend((0..3000).map(|number| AlertState {
+                topic: format!("metrics/{number}"),
+                ..example.clone()
+            }));
+        store.write(&state).expect("written");
+        let first_size = size();
+
+        let removed = state.alert_states.remove(7);
+        state.mutes.clear();
+        state.reset_partition(PartitionId(0), Offset(0));
+        store.write(&state).expect("written");
+        assert_eq!(read(), Ok(state.clone()));
+        let second_size = size() as usize;
+        assert!((first_size..first_size + 5000).contains(&size()));
+
+        let before = state.clone();
+        state.alert_states.push(removed);
+        state.next_notification_id += 1;
+        store.write(&state).expect("written");
+        let has_same_states = |read: &ConsumerState| {
+            read.alert_states.len() == state.alert_states.len()
+                && read
+                    .alert_states
+                    .iter()
+                    .any(|alert| Some(alert) == state.alert_states.last())
+        };
+        assert!(has_same_states(&read().expect("valid")));
+
+        let mut content = std::fs::read(&path).expect("it exists");
+        for length in [second_size + 1, content.len() - 13, content.len() - 1] {
+            assert_eq!(decode(&content[..length]), Ok(before.clone()), "{length}");
+        }
+        content[second_size + 20] ^= 1;
+        assert_eq!(decode(&content), Err(DecodeError::Checksum));
+
+        // The file does not grow without a limit.
+        store.update_bytes_left = 100;
+        store.write(&state).expect("written");
+        assert!(size() <= first_size);
     }
 
     /// A child that another thread is starting has a copy of every descriptor until it calls `exec`.

@@ -4,7 +4,7 @@
 //! events that it caused. Otherwise, a consumer that takes over could miss these alerts.
 //!
 //! While only the offsets advance, the file is written once a minute. The records since then are processed again after a
-//! crash, with the same result, and they have caused no alert. A large file is written less often.
+//! crash, with the same result, and they have caused no alert.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,15 +16,8 @@ use tracing::{error, info};
 use super::{COMMIT_INTERVAL, ProcessedRecord};
 use crate::alerts::{ConsumerState, StateFile};
 
-/// How long a write is postponed if only the offsets have advanced, for a small file and for a large one.
-const PROGRESS_DELAY_MIN: Duration = Duration::from_secs(60);
-const PROGRESS_DELAY_MAX: Duration = Duration::from_secs(300);
-
-/// The average rate, in bytes per second, that such writes keep to within these limits.
-const PROGRESS_BYTES_PER_SECOND: usize = 16 << 10;
-
-/// Other changes that are not urgent, such as a pending alert, are written this many times sooner.
-const CHANGE_DELAY_DIVISOR: u32 = 12;
+/// How long a write is postponed if only the offsets have advanced.
+const PROGRESS_DELAY: Duration = Duration::from_secs(60);
 
 /// The newest processed record of each partition.
 type LatestRecords = BTreeMap<PartitionId, (Topic, Offset)>;
@@ -38,9 +31,8 @@ pub(super) struct Checkpointer {
     is_dirty: bool,
     /// Whether more than the offsets has changed since the last write.
     has_changes: bool,
-    /// About how long ago the file was written, and its size in bytes.
+    /// About how long ago the file was written.
     file_age: Duration,
-    file_bytes: usize,
     /// Whether the last write has failed.
     is_failing: bool,
     /// The records that are processed, and not in `awaiting_publish` yet.
@@ -59,7 +51,6 @@ impl Checkpointer {
             is_dirty: false,
             has_changes: false,
             file_age: Duration::ZERO,
-            file_bytes: 0,
             is_failing: false,
             unacknowledged: BTreeMap::new(),
             awaiting_publish: None,
@@ -76,13 +67,7 @@ impl Checkpointer {
     /// has changed.
     pub(super) fn on_interval(&mut self, has_changes: bool) -> bool {
         self.file_age += COMMIT_INTERVAL;
-        let delay = Duration::from_secs((self.file_bytes / PROGRESS_BYTES_PER_SECOND) as u64)
-            .clamp(PROGRESS_DELAY_MIN, PROGRESS_DELAY_MAX);
-        if has_changes || self.has_changes || self.store.is_none() {
-            self.file_age >= delay / CHANGE_DELAY_DIVISOR
-        } else {
-            self.file_age >= delay
-        }
+        has_changes || self.has_changes || self.file_age >= PROGRESS_DELAY
     }
 
     /// Marks a record as processed. Returns false if it was processed before.
@@ -161,7 +146,7 @@ impl Checkpointer {
         if !self.is_dirty {
             return;
         }
-        let Some(store) = &self.store else {
+        let Some(store) = &mut self.store else {
             return;
         };
 
@@ -169,14 +154,11 @@ impl Checkpointer {
         let result = store.write(&self.state);
         self.is_dirty = result.is_err();
         self.has_changes = result.is_err();
-        if let Ok(bytes) = result {
-            self.file_age = Duration::ZERO;
-            self.file_bytes = bytes;
-        }
+        self.file_age = Duration::ZERO;
 
         let was_failing = std::mem::replace(&mut self.is_failing, result.is_err());
         match (was_failing, result) {
-            (true, Ok(_)) => info!("the state file can be written again"),
+            (true, Ok(())) => info!("the state file can be written again"),
             // Alerts are still sent, because the most important alert may be about a full disk.
             (false, Err(cause)) => {
                 let source = std::error::Error::source(&cause).map(ToString::to_string);

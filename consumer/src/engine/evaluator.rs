@@ -107,7 +107,7 @@ impl AlertEvaluator {
         let states = self.rules.states().map(|alert| AlertState {
             rule: alert.rule.name.clone(),
             topic: alert.topic.to_string(),
-            state: alert.state.clone(),
+            state: alert.state.to_saved(alert.rule),
         });
         state.alert_states = states.collect();
         state.labels = self.rules.labels().collect();

@@ -390,9 +390,7 @@ impl Engine {
             return self.write_and_dispatch(now_ms);
         }
 
-        if !self.dispatcher.is_dirty() {
-            self.dispatcher.dispatch(now_ms);
-        }
+        self.dispatcher.dispatch(now_ms);
         Vec::new()
     }
 

@@ -304,6 +304,11 @@ impl CounterIncrease {
         }
     }
 
+    /// Whether the counter has increased within the window before its last value.
+    pub fn has_steps(&self) -> bool {
+        !self.steps.is_empty()
+    }
+
     /// Whether no value has been added yet.
     pub fn is_empty(&self) -> bool {
         self.last.is_none()

@@ -162,6 +162,21 @@ pub struct AlertInstanceState {
 }
 
 impl AlertInstanceState {
+    /// Returns what is needed of the state after a restart. Of a counter that has not increased, that is only its value.
+    /// Every container has such a state, which would otherwise change with each sample.
+    #[must_use]
+    pub fn to_saved(&self, rule: &Rule) -> Self {
+        let is_quiet = self.phase == AlertPhase::Ok && self.ended_ms == 0 && self.removed_ms == 0;
+        if !is_quiet || self.irregular || rule.is_absence() || self.increase.has_steps() {
+            return self.clone();
+        }
+        Self {
+            interval_ms: self.interval_ms,
+            increase: self.increase.clone(),
+            ..Self::default()
+        }
+    }
+
     /// Shifts the timestamps that were taken from the consumer's clock, after that clock has jumped by `by_ms`.
     pub fn on_clock_jump(&mut self, by_ms: i64) {
         self.last_seen_ms = self.last_seen_ms.saturating_add_signed(by_ms);

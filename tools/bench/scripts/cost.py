@@ -23,6 +23,7 @@ import json
 import os
 import random
 import re
+import shutil
 import statistics
 import struct
 import sys
@@ -262,13 +263,16 @@ def idle(stack, options):
         own = System(stack, name)
         flags = [f"--dir={own.data}/db", f"--listen=127.0.0.1:{free_port()}", f"--listen-http=127.0.0.1:{free_port()}"]
         environment = settings | {"AKLIGHT_INTERVAL": "2s"}
-        stack.callback(own.start("serve", options.programs / "aklight", "serve", *flags, env=environment).stop)
+        # Two processes of one file would share its pages.
+        program = shutil.copy(options.programs / "aklight", own.processes.directory)
+        stack.callback(own.start("serve", program, "serve", *flags, env=environment).stop)
         systems.append(own)
     for name in ("Prometheus", "VictoriaMetrics"):
         address = f"127.0.0.1:{free_port()}"
         job = {"job_name": "node", "scrape_interval": "15s", "static_configs": [{"targets": [address]}]}
         systems.append(Peer(stack, name, [job]))
-        systems[-1].start("node", UNSTABLE / "prometheus-node-exporter", f"--web.listen-address={address}")
+        exporter = shutil.copy(UNSTABLE / "prometheus-node-exporter", systems[-1].processes.directory)
+        systems[-1].start("node", exporter, f"--web.listen-address={address}")
 
     time.sleep(40)
     with measured(*systems):
@@ -347,10 +351,12 @@ def sizing(stack, options):
 
     run_all(20)
     with measured(*fleets):
-        print(f"the largest delay of a measurement: {run_all(seconds - 20):.1f} s")
-        # The first host is measured at the start of the interval.
-        for agents in fleets.values():
-            agents[0].host.failed.add("project0-service1-1")
+        print(f"the largest delay of a measurement: {run_all(seconds):.1f} s")
+
+    # The first host is measured at the start of the interval.
+    for agents in fleets.values():
+        agents[0].host.failed.add("project0-service1-1")
+    with measured(*fleets):
         failed = time.time()
         run_all(20)
     for system, agents in fleets.items():
