@@ -201,7 +201,8 @@ def report(system, cost, seconds):
     print(
         f"{system.name}: {cost.cpu / seconds:.2%} of a core, {system.memory_mib():.0f} MiB PSS, "
         f"network {cost.network / seconds / 1000:.1f} kB/s, "
-        f"device {cost.written / seconds * HOUR / 1e6:.1f} MB an hour and {cost.flushes / seconds:.2f} flushes a second",
+        f"device {cost.written / seconds * HOUR / 1e6:.1f} MB an hour, "
+        f"{cost.flushes / seconds:.2f} flushes a second",
         flush=True,
     )
 
