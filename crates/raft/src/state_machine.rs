@@ -44,6 +44,11 @@ use crate::types::{
 /// needs three syncs, and one of them blocks all appends to the log.
 const CHECKPOINT_BYTES: usize = 32 << 20;
 
+/// A large checkpoint waits until this many times its size has been applied, up to a limit in bytes. That of 1,000 hosts
+/// has 33 MB, and would otherwise cause ten times the writes of their compressed records.
+const CHECKPOINT_SIZE_FACTOR: usize = 32;
+const CHECKPOINT_BYTES_MAX: usize = 1 << 30;
+
 /// A committed entry.
 #[derive(Debug)]
 pub struct CommittedEntry<'a> {
@@ -132,11 +137,18 @@ struct ApplyProgress {
     snapshot: Option<AppliedPosition>,
     purge_allowed: Option<AppliedPosition>,
     bytes_since_checkpoint: usize,
+    /// The size of the last checkpoint that this process has written, in bytes.
+    checkpoint_len: usize,
     /// Whether the state machine failed to apply an entry. The entry may then be partly applied.
     is_partly_applied: bool,
 }
 
 impl ApplyProgress {
+    fn needs_checkpoint(&self) -> bool {
+        let interval = self.checkpoint_len.saturating_mul(CHECKPOINT_SIZE_FACTOR);
+        self.bytes_since_checkpoint >= interval.clamp(CHECKPOINT_BYTES, CHECKPOINT_BYTES_MAX)
+    }
+
     fn membership(&self) -> StoredMembership {
         self.memberships.last().cloned().unwrap_or_default()
     }
@@ -245,7 +257,9 @@ impl StateMachineAdapter {
                 return Ok(());
             };
             progress.bytes_since_checkpoint = 0;
-            (RaftIndex(applied.index), self.encode(&progress)?)
+            let bytes = self.encode(&progress)?;
+            progress.checkpoint_len = bytes.len();
+            (RaftIndex(applied.index), bytes)
         };
         self.log.save_checkpoint(index, bytes)
     }
@@ -477,10 +491,10 @@ impl StateMachineAdapter {
         }
     }
 
-    /// Writes a checkpoint in the background once `CHECKPOINT_BYTES` have been applied. Entries continue to be applied
+    /// Writes a checkpoint in the background once enough bytes have been applied. Entries continue to be applied
     /// without waiting for it.
     pub(crate) fn maybe_checkpoint(&self) {
-        let is_needed = self.progress.lock().bytes_since_checkpoint >= CHECKPOINT_BYTES;
+        let is_needed = self.progress.lock().needs_checkpoint();
         if !is_needed || self.checkpointing.swap(true, Ordering::AcqRel) {
             return;
         }

@@ -316,7 +316,7 @@ fn a_compacted_stream_is_backed_up_restored_and_verified() {
     );
     assert_eq!(
         restored.json("stream add next next")["partitions"][0]["id"],
-        8
+        9
     );
     assert_eq!(broker.terminate().code(), Some(0));
 

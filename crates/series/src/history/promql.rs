@@ -457,17 +457,24 @@ impl HistoryReader {
     fn derived_views(&self, request: &SelectRequest<'_>) -> Result<Vec<SeriesView>, StoreError> {
         let mut views = Vec::new();
         self.container_views(request, &mut views)?;
-        views.append(&mut self.topic_views(request)?);
+        views.append(&mut self.topic_views(request, None)?);
         Ok(views)
     }
 
-    /// Returns the derived series that are not those of containers.
-    fn topic_views(&self, request: &SelectRequest<'_>) -> Result<Vec<SeriesView>, StoreError> {
+    /// Returns the derived series that are not those of containers. Those that cannot have the label `needed` may be left
+    /// out.
+    fn topic_views(
+        &self,
+        request: &SelectRequest<'_>,
+        needed: Option<&str>,
+    ) -> Result<Vec<SeriesView>, StoreError> {
+        let may_have =
+            |names: &[&str]| needed.is_none_or(|name| name == NAME || names.contains(&name));
         let mut views = Vec::new();
         let labels = |topic: &str| Labels::new([(NAME, CUSTOM_METRIC), ("topic", topic)]);
         let is_possible =
             |matcher: &Matcher| matcher.name == "topic" || matcher.matches(&labels(""));
-        if request.matchers.iter().all(is_possible) {
+        if may_have(&["topic"]) && request.matchers.iter().all(is_possible) {
             let is_selected = |topic: &str| {
                 !is_container_topic(topic) && accepts(request.matchers, "topic", topic)
             };
@@ -483,7 +490,9 @@ impl HistoryReader {
             }));
         }
 
-        if accepts(request.matchers, NAME, FILESYSTEM_METRIC) {
+        if may_have(&["instance", "mountpoint"])
+            && accepts(request.matchers, NAME, FILESYSTEM_METRIC)
+        {
             let matchers = [
                 LabelMatcher::equals(FIELD, "fs_used_percent"),
                 LabelMatcher::equals(KIND, kind::NUMBER),
@@ -620,7 +629,7 @@ impl HistoryReader {
             }
         };
 
-        let mut views = self.topic_views(&request)?;
+        let mut views = self.topic_views(&request, name)?;
         let indexed = match name {
             Some(name) => self.container_label_values(name, &request)?,
             None => None,
