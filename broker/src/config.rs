@@ -149,8 +149,8 @@ pub struct BrokerArgs {
     #[arg(long, env = "AKLIGHT_SERIES_RETENTION", default_value = "400d", value_name = "DURATION", value_parser = parse_duration)]
     pub series_retention: Duration,
 
-    /// Maximum size on disk of the samples of metrics, at which the oldest day is deleted; they take at most three fifths
-    /// of the disk. 0 leaves only that limit
+    /// Maximum size on disk of the samples of metrics, at which the oldest day is deleted; they take at most three
+    /// fifths of the disk. 0 leaves only that limit
     #[arg(long, env = "AKLIGHT_SERIES_RETENTION_SIZE", default_value = "16GiB", value_name = "SIZE", value_parser = parse_size_limit)]
     pub series_retention_size: ByteSize,
 

@@ -322,8 +322,9 @@ struct MainLoop {
     subscription: Option<Consumer>,
     /// The patterns of the topics that the consumer has subscribed to.
     subscribed: Vec<Pattern>,
-    /// Whether the given patterns are not narrowed to the samples that rules need. That is so if all samples are printed,
-    /// and for a consumer without state, which would miss records while it changes its subscription for a new label.
+    /// Whether the given patterns are not narrowed to the samples that rules need. That is so if all samples are
+    /// printed, and for a consumer without state, which would miss records while it changes its subscription for a new
+    /// label.
     reads_all_samples: bool,
     /// The events of the subscription that arrived while the consumer could not process records: a new connection, and
     /// at most one record.

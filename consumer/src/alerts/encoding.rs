@@ -23,9 +23,9 @@
 //! A user can find the line of a topic with `grep 'topic|NAME'`. The last line holds a checksum, because a changed
 //! digit in an offset would otherwise make the consumer silently skip or repeat records.
 //!
-//! A large file is not replaced at each write. An *update* is appended instead, which ends with a further `end` line. It
-//! has the `labels`, `name` and `state` lines that are new, `removed|LINE` for each that is gone, the newest `topic` of
-//! each partition, and all lines of the other types. Whatever follows the last `end` line is an interrupted update.
+//! A large file is not replaced at each write. An *update* is appended instead, which ends with a further `end` line.
+//! It has the `labels`, `name` and `state` lines that are new, `removed|LINE` for each that is gone, the newest `topic`
+//! of each partition, and all lines of the other types. Whatever follows the last `end` line is an interrupted update.
 //!
 //! The watchdog's file holds some of the same types, so it has the same format version.
 

@@ -3,8 +3,8 @@
 //! Invariant: a record is acknowledged only after the state file holds its effects and the broker has stored the alert
 //! events that it caused. Otherwise, a consumer that takes over could miss these alerts.
 //!
-//! While only the offsets advance, the file is written once a minute. The records since then are processed again after a
-//! crash, with the same result, and they have caused no alert.
+//! While only the offsets advance, the file is written once a minute. The records since then are processed again after
+//! a crash, with the same result, and they have caused no alert.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

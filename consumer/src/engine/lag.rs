@@ -1,8 +1,8 @@
 //! Measures how long records wait in the log before this consumer processes them.
 //!
 //! The difference between the end of a log and the consumer's position says little, because the consumer reads only
-//! some of the topics. The timestamps of samples come from the clocks of other hosts. So the end offsets are polled, and
-//! a record has waited at least since the first poll that showed it.
+//! some of the topics. The timestamps of samples come from the clocks of other hosts. So the end offsets are polled,
+//! and a record has waited at least since the first poll that showed it.
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -53,7 +53,8 @@ impl Engine {
         self.evaluate_all(CHANNELS, samples.collect(), "it was removed", now_ms)
     }
 
-    /// Evaluates the rules for the lag of this consumer. `partitions` were polled at `polled_ms`, by the monotonic clock.
+    /// Evaluates the rules for the lag of this consumer. `partitions` were polled at `polled_ms`, by the monotonic
+    /// clock.
     pub fn on_partitions(&mut self, partitions: &[PartitionInfo], polled_ms: u64, now_ms: u64) {
         let next_offsets = self.checkpointer.next_offsets();
         let lag_ms = self.lag.on_poll(partitions, next_offsets, polled_ms);

@@ -28,7 +28,8 @@ const FIRST_STATUS_LOG_AFTER: Duration = Duration::from_secs(5);
 /// for each of these changes.
 const STATUS_LOG_INTERVAL: Duration = Duration::from_secs(600);
 
-/// Computing the status reads the state of every topic. It is done one tick later for each so many topics, up to a limit.
+/// Computing the status reads the state of every topic. It is done one tick later for each so many topics, up to a
+/// limit.
 const STATUS_TOPICS_PER_TICK: usize = 2_000;
 const STATUS_TICKS_MAX: usize = 20;
 
@@ -120,8 +121,8 @@ impl MainLoop {
         Duration::from_millis(self.clock.monotonic_ms().saturating_sub(self.started_ms))
     }
 
-    /// Returns the patterns of the topics to subscribe to. Of the samples of containers, these are only the ones that are
-    /// needed, unless `reads_all_samples` is set.
+    /// Returns the patterns of the topics to subscribe to. Of the samples of containers, these are only the ones that
+    /// are needed, unless `reads_all_samples` is set.
     pub(super) fn subscription_patterns(&self) -> Vec<Pattern> {
         let mut patterns = self.args.patterns.clone();
         if !self.reads_all_samples {

@@ -7,9 +7,9 @@ use aklight_common::metrics::Metric;
 use aklight_protocol::monitoring::topics::SAMPLES_PREFIX;
 use aklight_rules::alert_context;
 
-/// Returns the patterns to subscribe to in place of `metrics/docker/#`. They have the samples of hosts, and those metrics
-/// of containers that a rule or the details of an alert read. So their number does not grow with that of the rules.
-/// Returns `None` if a rule reads any other topic below that prefix.
+/// Returns the patterns to subscribe to in place of `metrics/docker/#`. They have the samples of hosts, and those
+/// metrics of containers that a rule or the details of an alert read. So their number does not grow with that of the
+/// rules. Returns `None` if a rule reads any other topic below that prefix.
 pub(super) fn sample_patterns(
     rule_patterns: &[Pattern],
     label_metrics: &BTreeSet<Metric>,

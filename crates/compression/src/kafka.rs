@@ -336,8 +336,8 @@ impl<'a> ProducedBatch<'a> {
         }
     }
 
-    /// Calls `visit` with each record as it is stored, but without the broker's timestamp. Returns the batch in the form
-    /// for consumers, if it is compressed and they would read the same records from it.
+    /// Calls `visit` with each record as it is stored, but without the broker's timestamp. Returns the batch in the
+    /// form for consumers, if it is compressed and they would read the same records from it.
     ///
     /// # Errors
     /// Fails in the same cases as [`Self::for_each`].
@@ -395,7 +395,8 @@ impl<'a> ProducedBatch<'a> {
     }
 }
 
-/// Reads the fields of records, and notes whether they are encoded as a producer does it. Consumers fail on other forms.
+/// Reads the fields of records, and notes whether they are encoded as a producer does it. Consumers fail on other
+/// forms.
 struct RecordReader<'a> {
     reader: VarintReader<'a>,
     is_canonical: bool,

@@ -8,8 +8,8 @@
 //! of aborted transactions, and a control batch only in place of aborted records at the end. A pattern is always read
 //! with the level `read_committed`.
 //!
-//! A batch that its producer has compressed is sent as it is stored. It is decoded only for a pattern, if the fetch begins
-//! within it, or after compaction, tiering or an abort has divided its log entry.
+//! A batch that its producer has compressed is sent as it is stored. It is decoded only for a pattern, if the fetch
+//! begins within it, or after compaction, tiering or an abort has divided its log entry.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;

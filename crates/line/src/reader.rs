@@ -257,8 +257,8 @@ impl CommandReader {
         Ok(())
     }
 
-    /// Processes the commands of a BATCH, which become a run of their own. The future is boxed, because it contains that
-    /// of [`Self::process_lines`]. A batch cannot hold another.
+    /// Processes the commands of a BATCH, which become a run of their own. The future is boxed, because it contains
+    /// that of [`Self::process_lines`]. A batch cannot hold another.
     fn process_batch<'a>(
         &'a mut self,
         line: &'a [u8],

@@ -144,8 +144,8 @@ pub trait DiskFile: Send + Sync {
     /// Returns the file system's error. Some file systems do not support this.
     fn preallocate(&self, from: u64, bytes: u64) -> io::Result<()>;
 
-    /// Writes zeros over preallocated space that has no data. This changes nothing that a reader sees, so a file that is
-    /// not on a real disk ignores it.
+    /// Writes zeros over preallocated space that has no data. This changes nothing that a reader sees, so a file that
+    /// is not on a real disk ignores it.
     ///
     /// # Errors
     /// Returns the file system's error.

@@ -396,9 +396,10 @@ impl LogWriter {
         Ok(())
     }
 
-    /// Writes zeros after a small write from `start` to `end`, as PostgreSQL does with `wal_init_zero`. The first write to a
-    /// preallocated block changes the file's extents, so its sync also writes the journal of the file system. That is
-    /// several times the bytes of a small batch, and a second flush. With the zeros, it happens once for many batches.
+    /// Writes zeros after a small write from `start` to `end`, as PostgreSQL does with `wal_init_zero`. The first write
+    /// to a preallocated block changes the file's extents, so its sync also writes the journal of the file system. That
+    /// is several times the bytes of a small batch, and a second flush. With the zeros, it happens once for many
+    /// batches.
     fn initialize_ahead(&mut self, start: u64, end: u64) {
         let is_synced_alone =
             self.shared.options.fsync == Fsync::Always && end - start <= SMALL_WRITE_BYTES_MAX;

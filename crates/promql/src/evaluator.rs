@@ -150,8 +150,8 @@ fn push_value(
     Ok(())
 }
 
-/// Whether a function of a range vector gives each of its series other labels. That is certain if they all have the same
-/// name, which is the only label that it removes.
+/// Whether a function of a range vector gives each of its series other labels. That is certain if they all have the
+/// same name, which is the only label that it removes.
 fn has_distinct_results(args: &[Expr]) -> bool {
     args.iter().any(|arg| match arg {
         Expr::Range(matchers, ..) => matchers

@@ -44,8 +44,8 @@ use crate::types::{
 /// needs three syncs, and one of them blocks all appends to the log.
 const CHECKPOINT_BYTES: usize = 32 << 20;
 
-/// A large checkpoint waits until this many times its size has been applied, up to a limit in bytes. That of 1,000 hosts
-/// has 33 MB, and would otherwise cause ten times the writes of their compressed records.
+/// A large checkpoint waits until this many times its size has been applied, up to a limit in bytes. That of 1,000
+/// hosts has 33 MB, and would otherwise cause ten times the writes of their compressed records.
 const CHECKPOINT_SIZE_FACTOR: usize = 32;
 const CHECKPOINT_BYTES_MAX: usize = 1 << 30;
 

@@ -203,7 +203,8 @@ impl RuleEvaluator {
         &self.label_metrics
     }
 
-    /// Returns the number of topics that have a state. The cost of [`Self::tick`] and of [`Self::warnings`] depends on it.
+    /// Returns the number of topics that have a state. The cost of [`Self::tick`] and of [`Self::warnings`] depends on
+    /// it.
     pub fn topic_count(&self) -> usize {
         self.topics.len()
     }

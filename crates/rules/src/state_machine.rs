@@ -162,8 +162,8 @@ pub struct AlertInstanceState {
 }
 
 impl AlertInstanceState {
-    /// Returns what is needed of the state after a restart. Of a counter that has not increased, that is only its value.
-    /// Every container has such a state, which would otherwise change with each sample.
+    /// Returns what is needed of the state after a restart. Of a counter that has not increased, that is only its
+    /// value. Every container has such a state, which would otherwise change with each sample.
     #[must_use]
     pub fn to_saved(&self, rule: &Rule) -> Self {
         let is_quiet = self.phase == AlertPhase::Ok && self.ended_ms == 0 && self.removed_ms == 0;

@@ -46,8 +46,8 @@ const EVICTION_BACKOFF: Duration = Duration::from_secs(30);
 const GRACE_DIVISOR: u32 = 10;
 const GRACE_MAX: Duration = Duration::from_hours(48);
 
-/// Blocks may take this percentage of the disk space for records. They give up what the streams that never delete records
-/// take beyond the rest, down to the minimum, because those are guaranteed the other half.
+/// Blocks may take this percentage of the disk space for records. They give up what the streams that never delete
+/// records take beyond the rest, down to the minimum, because those are guaranteed the other half.
 const BLOCKS_PERCENT: u64 = 75;
 const BLOCKS_PERCENT_MIN: u64 = 50;
 

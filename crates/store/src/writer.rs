@@ -185,8 +185,8 @@ impl BatchWriter {
         self.expected_bytes = bytes;
     }
 
-    /// Makes the next [`Self::submit`] compress its batches, unless they are small. This is for records that have arrived
-    /// compressed, and for samples that the broker has decoded.
+    /// Makes the next [`Self::submit`] compress its batches, unless they are small. This is for records that have
+    /// arrived compressed, and for samples that the broker has decoded.
     pub const fn compress(&mut self) {
         self.compresses = true;
     }

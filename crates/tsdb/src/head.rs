@@ -280,8 +280,9 @@ impl Head {
         id
     }
 
-    /// Returns the id of a series, and creates it if it is new. A source usually sends its series in the same order each
-    /// time, which is that of their ids. Trying the next id first avoids a search, which would miss the CPU's cache.
+    /// Returns the id of a series, and creates it if it is new. A source usually sends its series in the same order
+    /// each time, which is that of their ids. Trying the next id first avoids a search, which would miss the CPU's
+    /// cache.
     #[inline]
     fn id_for_append(&mut self, encoded: &str) -> u32 {
         let expected = self.series.get(self.expected_id as usize);

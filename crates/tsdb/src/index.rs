@@ -55,7 +55,8 @@ impl<'a> LabelMatcher<'a> {
         }
     }
 
-    /// Returns a matcher that tests the encoded labels of each series which the other matchers select. It uses no index.
+    /// Returns a matcher that tests the encoded labels of each series which the other matchers select. It uses no
+    /// index.
     #[must_use]
     pub const fn of_series(predicate: &'a dyn Fn(&str) -> bool) -> Self {
         Self::satisfies("", "", predicate)

@@ -11,8 +11,8 @@
 //! that more streams give an account no larger share. The streams `audit` and `state` are never shortened, and neither
 //! is a stream without limits or with tiered storage. Such a stream refuses records instead, before other streams lose
 //! theirs. The blocks of the series stores count as used space, and crate `aklight-series` keeps them within three
-//! quarters of it. The records after an open transaction cannot be deleted either, so a partition with too many of them also
-//! refuses records when space is short.
+//! quarters of it. The records after an open transaction cannot be deleted either, so a partition with too many of them
+//! also refuses records when space is short.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

@@ -236,8 +236,8 @@ impl<'a> TopicScan<'a> {
         self
     }
 
-    /// Makes the scan return each compressed batch of a Kafka producer as a chunk of its own, even if the log has merged
-    /// it with others.
+    /// Makes the scan return each compressed batch of a Kafka producer as a chunk of its own, even if the log has
+    /// merged it with others.
     pub const fn with_kafka_batches(mut self) -> Self {
         self.splits_sections = true;
         self

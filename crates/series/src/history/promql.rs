@@ -461,8 +461,8 @@ impl HistoryReader {
         Ok(views)
     }
 
-    /// Returns the derived series that are not those of containers. Those that cannot have the label `needed` may be left
-    /// out.
+    /// Returns the derived series that are not those of containers. Those that cannot have the label `needed` may be
+    /// left out.
     fn topic_views(
         &self,
         request: &SelectRequest<'_>,

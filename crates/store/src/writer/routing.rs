@@ -221,8 +221,8 @@ fn moving_error(stream: &Stream) -> StoreError {
     ))
 }
 
-/// Hashes the levels of a topic by which a stream partitions the messages of MQTT. In the stream `containers` that is the
-/// host, and it applies to all records.
+/// Hashes the levels of a topic by which a stream partitions the messages of MQTT. In the stream `containers` that is
+/// the host, and it applies to all records.
 fn topic_hash(stream: &Stream, topic: &str) -> u64 {
     if stream.is_containers() {
         let host = topic.split('/').nth(2).unwrap_or_default();

@@ -163,8 +163,8 @@ impl Tsdb {
         Ok(values.budget().check()?)
     }
 
-    /// Returns at least one matching series of the head for each value that a label has in them. The result is valid only
-    /// if the head's generation has not changed meanwhile.
+    /// Returns at least one matching series of the head for each value that a label has in them. The result is valid
+    /// only if the head's generation has not changed meanwhile.
     fn head_examples(
         &self,
         name: &str,
