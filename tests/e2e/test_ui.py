@@ -414,7 +414,9 @@ def test_the_cluster_view_names_streams_and_limits_its_rows(page, broker):
     broker.http("/streams", json={"name": "clicks", "topics": ["clicks/#"], "partitions": 60})
     open_view(page, "#/cluster")
     streams = page.locator(".partitions tbody td:nth-child(2)")
-    expect(streams).to_have_text(["–", "default", "default", "audit", "state", "history", "containers", "series", *["clicks"] * 42])
+    expect(streams).to_have_text(
+        ["–", "default", "default", "audit", "state", "history", "containers", "series", *["clicks"] * 42]
+    )
     expect(page.locator("main")).to_contain_text("metadata, 67 partitions")
     expect(page.locator(".more")).to_contain_text("18 more")
     page.get_by_label("Search partitions and streams").fill("clicks 64")
