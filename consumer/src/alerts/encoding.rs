@@ -82,7 +82,7 @@ pub(super) struct WrittenState {
 }
 
 /// The text that is appended to a state file.
-pub(super) struct Update {
+pub(super) struct StateUpdate {
     pub(super) lines: String,
     /// The last line, which makes the others valid.
     pub(super) end: String,
@@ -100,7 +100,7 @@ impl WrittenState {
     }
 
     /// Returns the update that makes the file hold `state`, and assumes that it is appended.
-    pub(super) fn update(&mut self, state: &ConsumerState) -> Update {
+    pub(super) fn update(&mut self, state: &ConsumerState) -> StateUpdate {
         let is_newest = |partition: &PartitionId, offset: &Offset| {
             state.next_offsets.get(partition) == Some(&offset.next())
         };
@@ -124,7 +124,7 @@ impl WrittenState {
         self.checksum = crc32c::crc32c_append(self.checksum, lines.as_bytes());
         let end = format!("{END}{:08x}\n", self.checksum);
         self.checksum = crc32c::crc32c_append(self.checksum, end.as_bytes());
-        Update { lines, end }
+        StateUpdate { lines, end }
     }
 }
 

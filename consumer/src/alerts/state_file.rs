@@ -13,7 +13,7 @@ use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
 
 use super::ConsumerState;
-use super::encoding::{DecodeError, Update, WrittenState, decode, encode};
+use super::encoding::{DecodeError, StateUpdate, WrittenState, decode, encode};
 
 /// A file below this size, in bytes, is always replaced. It has the state of about a thousand containers.
 const UPDATED_BYTES_MIN: usize = 256 << 10;
@@ -177,7 +177,7 @@ impl StateFile {
     }
 
     /// The last line is written after the others are durable, so a wrong checksum always means corruption.
-    fn append(&self, update: &Update) -> io::Result<()> {
+    fn append(&self, update: &StateUpdate) -> io::Result<()> {
         let mut file = OpenOptions::new().append(true).open(&self.path)?;
         for text in [&update.lines, &update.end] {
             file.write_all(text.as_bytes())?;

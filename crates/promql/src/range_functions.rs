@@ -151,9 +151,11 @@ impl RangeFunction {
         else {
             return None;
         };
-        let ([first_ms, .., last_ms], [first, .., last]) = (samples.times, samples.values) else {
+        let [first_ms, .., last_ms] = samples.times else {
             return None;
         };
+        let first = samples.values.first()?;
+        let last = samples.values.last()?;
 
         let mut delta = last - first;
         if is_counter {

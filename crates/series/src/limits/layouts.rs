@@ -20,19 +20,19 @@ const LAYOUTS_MAX: usize = 1 << 20;
 
 /// The hash of a topic and of a payload without its digits.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub(super) struct Layout(u64);
+pub(super) struct PayloadLayout(u64);
 
 /// The layouts of the records that were admitted since the last [`Self::clear`].
 #[derive(Default)]
 pub(super) struct AdmittedLayouts {
     hasher: RandomState,
-    layouts: Mutex<HashSet<Layout>>,
+    layouts: Mutex<HashSet<PayloadLayout>>,
 }
 
 impl AdmittedLayouts {
     /// Returns the layout of a record, unless its digits could decide which series it has. Of two records with the same
     /// layout, either both have the same series, or one is not valid JSON and has none.
-    pub(super) fn layout(&self, topic: &str, payload: &[u8]) -> Option<Layout> {
+    pub(super) fn layout(&self, topic: &str, payload: &[u8]) -> Option<PayloadLayout> {
         if payload.len() > PAYLOAD_BYTES_MAX {
             return None;
         }
@@ -56,15 +56,17 @@ impl AdmittedLayouts {
             rest[length] = byte;
             length += 1;
         }
-        Some(Layout(self.hasher.hash_one((topic, &rest[..length]))))
+        Some(PayloadLayout(
+            self.hasher.hash_one((topic, &rest[..length])),
+        ))
     }
 
-    pub(super) fn contains(&self, layout: Layout) -> bool {
+    pub(super) fn contains(&self, layout: PayloadLayout) -> bool {
         self.layouts.lock().contains(&layout)
     }
 
     /// Remembers the layout of an admitted record that has samples.
-    pub(super) fn insert(&self, layout: Layout) {
+    pub(super) fn insert(&self, layout: PayloadLayout) {
         let mut layouts = self.layouts.lock();
         if layouts.len() < LAYOUTS_MAX {
             layouts.insert(layout);
