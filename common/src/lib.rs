@@ -23,6 +23,7 @@ pub mod partitioner;
 pub mod pattern;
 pub mod queue;
 pub mod quota;
+pub mod re2;
 pub mod record;
 pub mod sample;
 pub mod series;

@@ -4,6 +4,7 @@
 //! checked between them.
 
 use aklight_common::budget::{Budget, BudgetError, DEPTH_MAX};
+use aklight_common::re2::{self, GroupMode};
 use regex::{Captures, Regex, RegexBuilder};
 
 /// The maximum length of an expression in bytes. The parser takes a few hundred bytes of memory for each.
@@ -16,11 +17,11 @@ const SIZE_LIMITS: [usize; 3] = [16 << 10, 128 << 10, 2 << 20];
 const COPIES: usize = 6;
 
 /// The maximum product of the compiled size and the length of a searched text, to which the time of the slowest search
-/// is proportional. It allows the largest expression for the longest stored label.
+/// is proportional. It allows the largest expression for a text of 4 KiB.
 const MATCH_COST_MAX: u64 = (2 << 20) * 4096;
 
 /// The maximum number of capture groups. A search stores the position of every group for every state.
-const GROUPS_MAX: usize = 16;
+const GROUPS_MAX: usize = 32;
 
 /// The maximum number of character classes if case is ignored. Folding the case of one can take milliseconds.
 const FOLDED_CLASSES_MAX: usize = 100;
@@ -59,12 +60,33 @@ impl BoundedRegex {
     /// # Errors
     /// If it is not valid or too large, or the budget is exhausted.
     pub fn new(text: &str, budget: &Budget) -> Result<Self, RegexError> {
+        Self::compile(
+            text,
+            |text| re2::translate(text, GroupMode::Capturing),
+            budget,
+        )
+    }
+
+    /// Compiles an expression that must match a whole text.
+    pub(crate) fn anchored(
+        text: &str,
+        groups: GroupMode,
+        budget: &Budget,
+    ) -> Result<Self, RegexError> {
+        Self::compile(text, |text| re2::translate_anchored(text, groups), budget)
+    }
+
+    fn compile(
+        text: &str,
+        translate: impl FnOnce(&str) -> Result<String, re2::SyntaxError>,
+        budget: &Budget,
+    ) -> Result<Self, RegexError> {
         if text.len() > TEXT_BYTES_MAX {
             return Err(RegexError::TooLarge);
         }
 
-        let text = with_ascii_classes(text);
-        let folded_classes = folded_classes(&text);
+        let folded_classes = folded_classes(text);
+        let text = translate(text).map_err(|error| RegexError::Syntax(error.to_string()))?;
         if folded_classes > FOLDED_CLASSES_MAX {
             return Err(RegexError::TooLarge);
         }
@@ -100,11 +122,6 @@ impl BoundedRegex {
             }
         }
         Err(RegexError::TooLarge)
-    }
-
-    /// Compiles an expression that must match a whole text.
-    pub(crate) fn anchored(text: &str, budget: &Budget) -> Result<Self, RegexError> {
-        Self::new(&format!("^(?s:{text})$"), budget)
     }
 
     fn check_search(&self, text: &str, groups: usize) -> Result<(), BudgetError> {
@@ -154,53 +171,21 @@ impl BoundedRegex {
     }
 }
 
-/// Spells out `\d`, `\s`, `\w` and `\b`. They cover only ASCII in Go, and all of Unicode in the library.
-fn with_ascii_classes(text: &str) -> String {
-    let mut result = String::with_capacity(text.len());
-    let mut characters = text.chars();
-    while let Some(character) = characters.next() {
-        if character != '\\' {
-            result.push(character);
-            continue;
-        }
-        match characters.next() {
-            Some('d') => result += "[0-9]",
-            Some('D') => result += "[^0-9]",
-            Some('s') => result += r"[\t\n\f\r\x20]",
-            Some('S') => result += r"[^\t\n\f\r\x20]",
-            Some('w') => result += "[0-9A-Za-z_]",
-            Some('W') => result += "[^0-9A-Za-z_]",
-            Some('b') => result += r"(?-u:\b)",
-            Some('B') => result += r"(?-u:\B)",
-            // The library would read these as the boundaries of a word.
-            Some(literal @ ('<' | '>')) => result.push(literal),
-            escaped => {
-                result.push('\\');
-                result.extend(escaped);
-            }
-        }
-    }
-    result
-}
-
-/// Returns an upper bound for the number of classes whose case is folded. Both operands of a set operation are.
+/// Returns an upper bound for the number of classes whose case is folded.
 fn folded_classes(text: &str) -> usize {
     if !may_ignore_case(text) {
         return 0;
     }
-    let count = |signs: [&str; 3]| {
-        signs
-            .iter()
-            .map(|sign| text.matches(sign).count())
-            .sum::<usize>()
-    };
-    count(["[", r"\p", r"\P"]) + 2 * count(["&&", "--", "~~"])
+    ["[", r"\p", r"\P", r"\D", r"\S", r"\W"]
+        .iter()
+        .map(|sign| text.matches(sign).count())
+        .sum()
 }
 
 fn may_ignore_case(text: &str) -> bool {
     text.split('?').skip(1).any(|rest| {
         let flags = rest.split([':', ')']).next().unwrap_or_default();
-        flags.contains('i') && flags.chars().all(|flag| "imsRUux-".contains(flag))
+        flags.contains('i') && flags.chars().all(|flag| "imsU-".contains(flag))
     })
 }
 
@@ -217,9 +202,25 @@ mod tests {
             (r"\\d", r"\d", true),
             (r"a\b.", "aé", true),
             ("(?i)é", "É", true),
+            ("/orders/{id}.*", "/orders/{id}/x", true),
+            ("a{2}b{,2}c{01}", "aab{,2}c{01}", true),
+            (r"\Qa.b\E\101", "a.bA", true),
+            ("[[a&&b]+]", "[&]", true),
+            (r"[]\w-.]+", "]a-.", true),
+            (r"[\S]\p{^Greek}[[:^alpha:]]", "aa1", true),
         ] {
-            let regex = BoundedRegex::anchored(pattern, &Budget::unlimited()).expect(pattern);
+            let regex = BoundedRegex::anchored(pattern, GroupMode::Capturing, &Budget::unlimited())
+                .expect(pattern);
             assert_eq!(regex.is_match(text), Ok(expected), "{pattern}");
+        }
+    }
+
+    #[test]
+    fn an_expression_that_go_refuses_is_refused() {
+        for pattern in ["a)|(b", r"(a)\1", "(?x)a", "a{1001}", "[a", r"\y"] {
+            let result =
+                BoundedRegex::anchored(pattern, GroupMode::Capturing, &Budget::unlimited());
+            assert!(matches!(result, Err(RegexError::Syntax(_))), "{pattern}");
         }
     }
 

@@ -3,6 +3,7 @@
 use aklight_common::budget::Budget;
 use aklight_common::histogram::Histogram;
 use aklight_common::labels::{Labels, NAME};
+use aklight_common::re2::GroupMode;
 use aklight_common::sample::Value;
 use jiff::Timestamp;
 use jiff::civil::DateTime;
@@ -221,8 +222,8 @@ pub fn label_replace(
     let [target, replacement, source, regex] = args[..] else {
         return Ok(());
     };
-    let regex =
-        BoundedRegex::anchored(regex, budget).map_err(|error| Error::Failed(error.to_string()))?;
+    let regex = BoundedRegex::anchored(regex, GroupMode::Capturing, budget)
+        .map_err(|error| Error::Failed(error.to_string()))?;
     let groups = replacement.matches('$').count();
 
     relabel(vector, target, charge, |labels| {

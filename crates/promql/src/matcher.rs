@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use aklight_common::budget::Budget;
 use aklight_common::labels::Labels;
+use aklight_common::re2::GroupMode;
 
 use crate::bounded_regex::{BoundedRegex, RegexError};
 
@@ -54,6 +55,27 @@ impl Matcher {
             is_negated,
             is_written_as_regex,
         })
+    }
+
+    /// Creates the matcher `name="value"`.
+    #[must_use]
+    pub fn equals(name: &str, value: &str) -> Self {
+        Self {
+            name: name.to_owned(),
+            kind: MatchKind::Equals(value.to_owned()),
+            prefix: String::new(),
+            is_negated: false,
+            is_written_as_regex: false,
+        }
+    }
+
+    /// Creates the matcher `name!=""`.
+    #[must_use]
+    pub fn is_present(name: &str) -> Self {
+        Self {
+            is_negated: true,
+            ..Self::equals(name, "")
+        }
     }
 
     /// Returns the value that the label must have, if only one is accepted.
@@ -108,7 +130,11 @@ impl MatchKind {
                 Self::Equals(values.pop_first().unwrap_or_default())
             }
             Some(values) => Self::OneOf(values),
-            None => Self::Matches(BoundedRegex::anchored(text, budget)?),
+            None => Self::Matches(BoundedRegex::anchored(
+                text,
+                GroupMode::NonCapturing,
+                budget,
+            )?),
         })
     }
 }

@@ -153,10 +153,7 @@ fn a_hostile_query_gets_an_error() {
             ),
             "too long for such a long text",
         ),
-        (
-            format!("a{{b=~'(?i)[a{}]'}}", "&&a".repeat(80)),
-            "too large",
-        ),
+        (format!("a{{b=~'(?i){}'}}", "[ab]".repeat(101)), "too large"),
         (
             format!("({})[1d:1s]", nested("absent(a) or (", ")", 60)),
             "MiB of memory",
@@ -171,8 +168,8 @@ fn a_hostile_query_gets_an_error() {
             "regular expression",
         ),
         (
-            format!("a{{b=~'{}'}}", "()".repeat(1200)),
-            "at most 16 groups",
+            format!("label_replace(a, 'b', '', 'c', '{}')", "()".repeat(1200)),
+            "groups",
         ),
         (
             r#"count_over_time(count_values("v", vector(time()))[3h:1s])"#.to_owned(),
