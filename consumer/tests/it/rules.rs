@@ -649,7 +649,7 @@ groups:
   - alert: B
     expr: x
     annotations:
-      summary: '{{ graphLink \"up\" }}'
+      summary: '{{ tmpl \"up\" }}'
   - record: c
     expr: 1
     for: 1m
@@ -665,7 +665,7 @@ groups:
     let expected = [
         "r.yml:3:13: '5 minutes' is not a duration",
         "r.yml:6:11: ",
-        "r.yml:10:16: summary: the function 'graphLink' is not supported",
+        "r.yml:10:16: summary: the function 'tmpl' is not supported",
         "r.yml:12:11: a recording rule has no 'for'",
         "r.yml:14:9: each group of a file needs a name of its own",
     ];

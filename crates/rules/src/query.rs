@@ -195,8 +195,9 @@ impl QueryRule {
 
         let rule_id = self.definition.alert_id.clone().unwrap_or_default();
         let mut active = BTreeMap::new();
-        let label_templates = LazyCell::new(|| expanders(&self.labels, budget, query));
-        let annotation_templates = LazyCell::new(|| expanders(&self.annotations, budget, query));
+        let label_templates = LazyCell::new(|| expanders(&self.labels, budget, query, at_ms));
+        let annotation_templates =
+            LazyCell::new(|| expanders(&self.annotations, budget, query, at_ms));
         for sample in result {
             let value = number_of(sample);
             let expand = |mut labels: Labels, templates: &[(&str, TemplateExpander<'_>)]| {
@@ -306,10 +307,11 @@ fn expanders<'a>(
     templates: &'a [(String, Template)],
     budget: &Budget,
     query: &QueryFunction,
+    at_ms: u64,
 ) -> Vec<(&'a str, TemplateExpander<'a>)> {
     templates
         .iter()
-        .map(|(name, template)| (name.as_str(), template.expander(budget, query)))
+        .map(|(name, template)| (name.as_str(), template.expander(budget, query, at_ms)))
         .collect()
 }
 

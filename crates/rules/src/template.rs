@@ -1,15 +1,17 @@
 //! The templates in the labels and annotations of PromQL rules.
 //!
-//! The language is Go's `text/template`, with the variables and the functions for text, numbers and queries that
-//! <https://prometheus.io/docs/prometheus/latest/configuration/template_reference/> describes. A template that needs
-//! another function, such as `graphLink`, is refused when it is loaded.
+//! The language is Go's `text/template`, with the variables and the functions that
+//! <https://prometheus.io/docs/prometheus/latest/configuration/template_reference/> describes. A time or a duration is
+//! the text that Go prints for it, and has no methods.
 //!
 //! The library has no limits on time or memory. So the syntax tree is rewritten to pass every argument and every result
 //! through a function that charges a [`Budget`].
 
+mod functions;
+
 use std::collections::HashMap;
 use std::fmt;
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 
 use aklight_client::QuerySample;
 use aklight_common::budget::{Budget, BudgetError, check_depth};
@@ -20,6 +22,8 @@ use aklight_promql::BoundedRegex;
 use gotmpl::parse::{ActionNode, BranchNode, CommandNode, Expr, ListNode, Node, PipeNode, Pos};
 use gotmpl::{TemplateError, Value};
 use parking_lot::Mutex;
+
+use self::functions::{FUNCTIONS, format_float};
 
 /// Defines the variables of every template.
 const PRELUDE: &str = "{{$labels := .Labels}}{{$value := .Value}}{{$externalLabels := .ExternalLabels}}{{$externalURL := .ExternalURL}}";
@@ -47,8 +51,12 @@ const VALUE_BYTES: usize = 64;
 const CHARGE: &str = "charge value";
 const CHARGE_FORMAT: &str = "charge format";
 
-/// The functions whose work the series of one evaluation share: compiled regular expressions, and results of queries.
-const CACHING_FUNCTIONS: [&str; 3] = ["match", "query", "reReplaceAll"];
+/// The function that the rewritten tree calls before it prints a value. The library prints numbers as Rust does.
+const PRINT: &str = "print value";
+
+/// The functions that need the state of an evaluation: its time, its compiled regular expressions, and the results of
+/// its queries.
+const EVALUATION_FUNCTIONS: [&str; 4] = ["match", "now", "query", "reReplaceAll"];
 
 /// The maximum size of the result of a query, in bytes. It leaves an expansion enough for a few uses of the result.
 const QUERY_RESULT_BYTES_MAX: usize = EXPANSION_BYTES_MAX / 8;
@@ -69,70 +77,6 @@ pub fn no_queries() -> QueryFunction {
 const BUILT_IN_FUNCTIONS: [&str; 17] = [
     "and", "eq", "ge", "gt", "html", "js", "le", "len", "lt", "ne", "not", "or", "print", "printf",
     "println", "slice", "urlquery",
-];
-
-type Function = fn(&[Value]) -> Option<Value>;
-
-/// Each function returns `None` for arguments that it does not accept.
-const FUNCTIONS: [(&str, Function); 14] = [
-    ("first", |args| match args {
-        [Value::List(samples)] => samples.first().cloned(),
-        _ => None,
-    }),
-    ("label", |args| match args {
-        [Value::String(name), sample] => Some(text(label_of(sample, name)?)),
-        _ => None,
-    }),
-    ("sortByLabel", |args| match args {
-        [Value::String(name), Value::List(samples)] => {
-            let mut sorted = samples.to_vec();
-            sorted.sort_by(|left, right| label_of(left, name).cmp(&label_of(right, name)));
-            Some(Value::List(sorted.into()))
-        }
-        _ => None,
-    }),
-    ("value", |args| match args {
-        [Value::Map(sample)] => sample.get("Value").cloned(),
-        _ => None,
-    }),
-    ("humanize", |args| format_number(args, humanize)),
-    ("humanize1024", |args| {
-        format_number(args, |number| {
-            scale_down(
-                number,
-                1024.0,
-                &["ki", "Mi", "Gi", "Ti", "Pi", "Ei", "Zi", "Yi"],
-            )
-        })
-    }),
-    ("humanizeDuration", |args| {
-        format_number(args, humanize_duration)
-    }),
-    ("humanizePercentage", |args| {
-        Some(text(significant(number(args)? * 100.0) + "%"))
-    }),
-    ("humanizeTimestamp", |args| {
-        format_number(args, humanize_timestamp)
-    }),
-    ("index", |args| match args {
-        // In Go, a map of strings has an empty string for a missing key.
-        [Value::Map(map), Value::String(key)] => {
-            Some(map.get(key).cloned().unwrap_or_else(|| text("")))
-        }
-        _ => None,
-    }),
-    ("stripPort", |args| {
-        strings(args).map(|[address]| text(strip_port(address)))
-    }),
-    ("title", |args| {
-        strings(args).map(|[input]| text(title_case(input)))
-    }),
-    ("toLower", |args| {
-        strings(args).map(|[input]| text(input.to_lowercase()))
-    }),
-    ("toUpper", |args| {
-        strings(args).map(|[input]| text(input.to_uppercase()))
-    }),
 ];
 
 /// A template that has been checked.
@@ -172,13 +116,26 @@ impl Template {
             TemplateError::Parse { message, .. } | TemplateError::Lex { message, .. } => message,
             other => other.to_string(),
         })?;
-        let mut compiled = gotmpl::Template::new("");
-        if let Some(mut tree) = parsed.lookup(NAME).cloned() {
+        let mut compiled = gotmpl::Template::new("").func(PRINT, |args| match args {
+            [Value::Float(number)] => Ok(text(format_float("%g", *number))),
+            [value] => Ok(value.clone()),
+            _ => Err(argument_error(PRINT, args)),
+        });
+        // The depth of a call is that of its caller plus its own. So a defined template may call no other.
+        for name in parsed.templates() {
+            let Some(mut tree) = parsed.lookup(name).cloned() else {
+                continue;
+            };
+            if name != NAME && calls_template(&tree) {
+                return Err(format!(
+                    "the template '{name}' calls a template: only the text outside of 'define' may"
+                ));
+            }
             prepare_list(&mut tree, 0)?;
-            compiled = compiled.add_parse_tree(NAME, tree);
+            compiled = compiled.add_parse_tree(name, tree);
         }
 
-        for (name, function) in FUNCTIONS {
+        for &(name, function) in FUNCTIONS {
             compiled = compiled.func(name, move |args| {
                 function(args).ok_or_else(|| argument_error(name, args))
             });
@@ -196,14 +153,21 @@ impl Template {
         &self.source
     }
 
-    /// Prepares the expansions of one evaluation of a rule, which has this budget.
+    /// Prepares the expansions of one evaluation of a rule, which has this budget, and is for the time `at_ms` in Unix
+    /// milliseconds.
     #[must_use]
-    pub fn expander(&self, budget: &Budget, query: &QueryFunction) -> TemplateExpander<'_> {
+    pub fn expander(
+        &self,
+        budget: &Budget,
+        query: &QueryFunction,
+        at_ms: u64,
+    ) -> TemplateExpander<'_> {
         let state = Arc::new(Mutex::new(ExpansionState {
             evaluation: budget.clone(),
             expansion: budget.clone(),
             regexes: HashMap::new(),
             query: query.clone(),
+            at_ms,
             results: HashMap::new(),
             largest_value_bytes: 0,
             largest_map_len: 0,
@@ -211,7 +175,10 @@ impl Template {
         }));
         let compiled = self.compiled.as_deref().map(|compiled| {
             let mut compiled = compiled.clone();
-            for name in [CHARGE, CHARGE_FORMAT].into_iter().chain(CACHING_FUNCTIONS) {
+            for name in [CHARGE, CHARGE_FORMAT]
+                .into_iter()
+                .chain(EVALUATION_FUNCTIONS)
+            {
                 let state = state.clone();
                 compiled = compiled.func(name, move |args| state.lock().call(name, args));
             }
@@ -239,6 +206,7 @@ struct ExpansionState {
     /// Compiling takes far longer than matching, so all series share the expressions.
     regexes: HashMap<String, BoundedRegex>,
     query: QueryFunction,
+    at_ms: u64,
     /// The result of each query so far.
     results: HashMap<String, Result<Value, String>>,
     /// The largest value, map and format of the expansion so far. They limit what a call of `printf` can return.
@@ -292,6 +260,7 @@ impl ExpansionState {
                 self.charge(value)
             }
             (CHARGE | CHARGE_FORMAT, [value]) => self.charge(value),
+            ("now", []) => Ok(Value::Float(self.at_ms as f64 / 1000.0)),
             ("query", [Value::String(expr)]) => {
                 return self.query(expr).map_err(TemplateError::Exec);
             }
@@ -322,6 +291,7 @@ impl ExpansionState {
 
         // Each verb of `printf` can repeat the same argument, and pads each key and each value of a map.
         self.largest_value_bytes = self.largest_value_bytes.max(bytes);
+        self.largest_map_len = self.largest_map_len.max(entry_count(value));
         let padding = self
             .format
             .padding
@@ -343,11 +313,7 @@ impl ExpansionState {
         if self.results.len() < CACHED_RESULTS_MAX {
             self.results.insert(expr.to_owned(), result.clone());
         }
-
-        // `printf` pads each label of the result.
-        let samples = result?;
-        self.largest_map_len = self.largest_map_len.max(entry_count(&samples));
-        Ok(samples)
+        result
     }
 
     fn regex(&mut self, pattern: &str) -> Result<&BoundedRegex, TemplateError> {
@@ -432,7 +398,13 @@ fn prepare_list(list: &mut ListNode, depth: usize) -> Result<(), String> {
     for node in &mut list.nodes {
         match node {
             Node::List(list) => prepare_list(list, depth + 1)?,
-            Node::Action(action) => prepare_pipe(&mut action.pipe, depth)?,
+            Node::Action(action) => {
+                prepare_pipe(&mut action.pipe, depth)?;
+                if action.pipe.decl.is_empty() {
+                    let print = call(action.pos, PRINT, []);
+                    action.pipe.commands.extend(print.commands);
+                }
+            }
             Node::If(branch) | Node::With(branch) => prepare_branch(branch, depth)?,
             Node::Range(branch) => {
                 prepare_branch(branch, depth)?;
@@ -444,13 +416,27 @@ fn prepare_list(list: &mut ListNode, depth: usize) -> Result<(), String> {
                     .nodes
                     .insert(0, Node::Action(ActionNode { pos, pipe }));
             }
-            Node::Template(_) | Node::Define(_) => {
-                return Err("named templates are not supported".to_owned());
+            Node::Template(template) => {
+                if let Some(pipe) = &mut template.pipe {
+                    prepare_pipe(pipe, depth)?;
+                }
             }
+            Node::Define(_) => return Err("'define' must not be inside a block".to_owned()),
             Node::Text(_) | Node::Break(_) | Node::Continue(_) => {}
         }
     }
     Ok(())
+}
+
+fn calls_template(list: &ListNode) -> bool {
+    list.nodes.iter().any(|node| match node {
+        Node::Template(_) => true,
+        Node::List(list) => calls_template(list),
+        Node::If(branch) | Node::With(branch) | Node::Range(branch) => {
+            calls_template(&branch.body) || branch.else_body.iter().any(calls_template)
+        }
+        _ => false,
+    })
 }
 
 fn prepare_branch(branch: &mut BranchNode, depth: usize) -> Result<(), String> {
@@ -516,7 +502,8 @@ fn prepare_expr(expr: &mut Expr, depth: usize) -> Result<(), String> {
 }
 
 fn check_function(name: &str) -> Result<(), String> {
-    let names = [&FUNCTIONS.map(|(name, _)| name)[..], &CACHING_FUNCTIONS].concat();
+    let mut names: Vec<_> = FUNCTIONS.iter().map(|(name, _)| *name).collect();
+    names.extend(EVALUATION_FUNCTIONS);
     if BUILT_IN_FUNCTIONS.contains(&name) || names.contains(&name) {
         return Ok(());
     }
@@ -597,17 +584,6 @@ pub(crate) fn number_of(sample: &QuerySample) -> f64 {
     }
 }
 
-/// Returns the value of a label of an element of [`sample_list`], which is empty if it has no such label.
-fn label_of<'a>(sample: &'a Value, name: &str) -> Option<&'a str> {
-    let Value::Map(sample) = sample else {
-        return None;
-    };
-    let Value::Map(labels) = sample.get("Labels")? else {
-        return None;
-    };
-    Some(labels.get(name).and_then(Value::as_str).unwrap_or_default())
-}
-
 fn map<'a>(entries: impl IntoIterator<Item = (&'a str, Value)>) -> Value {
     Value::Map(Arc::new(
         entries
@@ -619,124 +595,6 @@ fn map<'a>(entries: impl IntoIterator<Item = (&'a str, Value)>) -> Value {
 
 fn text(text: impl AsRef<str>) -> Value {
     Value::String(text.as_ref().into())
-}
-
-fn strings<const N: usize>(args: &[Value]) -> Option<[&str; N]> {
-    args.iter()
-        .map(Value::as_str)
-        .collect::<Option<Vec<_>>>()?
-        .try_into()
-        .ok()
-}
-
-fn number(args: &[Value]) -> Option<f64> {
-    match args {
-        [Value::String(text)] => text.parse().ok(),
-        [value] => value.as_float(),
-        _ => None,
-    }
-}
-
-fn format_number(args: &[Value], format: fn(f64) -> String) -> Option<Value> {
-    let value = number(args)?;
-    let formatted = if value.is_finite() {
-        format(value)
-    } else {
-        significant(value)
-    };
-    Some(text(formatted))
-}
-
-/// Formats a number with four significant digits.
-fn significant(value: f64) -> String {
-    static FORMAT: LazyLock<Option<gotmpl::Template>> = LazyLock::new(|| {
-        gotmpl::Template::new("")
-            .parse(r#"{{printf "%.4g" .}}"#)
-            .ok()
-    });
-
-    // The library spells the infinities as Rust does.
-    if value.is_infinite() {
-        return if value > 0.0 { "+Inf" } else { "-Inf" }.to_owned();
-    }
-
-    FORMAT
-        .as_ref()
-        .and_then(|template| template.execute_to_string(&Value::Float(value)).ok())
-        .unwrap_or_default()
-}
-
-fn scale_down(mut value: f64, base: f64, prefixes: &[&str]) -> String {
-    let mut prefix = "";
-    for larger in prefixes {
-        if value.abs() >= base {
-            value /= base;
-            prefix = larger;
-        }
-    }
-    significant(value) + prefix
-}
-
-fn humanize(mut value: f64) -> String {
-    if value == 0.0 || value.abs() >= 1.0 {
-        return scale_down(value, 1000.0, &["k", "M", "G", "T", "P", "E", "Z", "Y"]);
-    }
-    let mut prefix = "";
-    for smaller in ["m", "u", "n", "p", "f", "a", "z", "y"] {
-        if value.abs() < 1.0 {
-            value *= 1000.0;
-            prefix = smaller;
-        }
-    }
-    significant(value) + prefix
-}
-
-fn humanize_duration(seconds: f64) -> String {
-    let sign = if seconds < 0.0 { "-" } else { "" };
-    let whole = seconds.abs() as u64;
-    let parts = [
-        (whole / 86_400, 'd'),
-        (whole / 3600 % 24, 'h'),
-        (whole / 60 % 60, 'm'),
-        (whole % 60, 's'),
-    ];
-    let parts: Vec<_> = parts
-        .iter()
-        .skip_while(|(count, _)| *count == 0)
-        .map(|(count, unit)| format!("{count}{unit}"))
-        .collect();
-    if whole < 60 {
-        humanize(seconds) + "s"
-    } else {
-        sign.to_owned() + &parts.join(" ")
-    }
-}
-
-fn humanize_timestamp(seconds: f64) -> String {
-    match jiff::Timestamp::from_millisecond((seconds * 1000.0) as i64) {
-        Ok(time) => time.strftime("%Y-%m-%d %H:%M:%S%.f +0000 UTC").to_string(),
-        Err(_) => significant(seconds),
-    }
-}
-
-fn strip_port(address: &str) -> &str {
-    match address.rsplit_once(':') {
-        Some((host, _)) if host.starts_with('[') && host.ends_with(']') => &host[1..host.len() - 1],
-        Some((host, _)) if !host.contains(':') => host,
-        _ => address,
-    }
-}
-
-fn title_case(input: &str) -> String {
-    let words = input.split_inclusive(|c: char| !c.is_alphanumeric() && c != '_');
-    words
-        .flat_map(|word| {
-            word.chars()
-                .take(1)
-                .flat_map(char::to_uppercase)
-                .chain(word.chars().skip(1))
-        })
-        .collect()
 }
 
 #[cfg(test)]
@@ -782,6 +640,11 @@ mod tests {
                 -0.0025,
                 "-2.5m -2.5ms",
             ),
+            (
+                "{{ $value }} {{ 999999.5 }} {{ 0.00001 }}",
+                1_234_567.5,
+                "1.2345675e+06 999999.5 1e-05",
+            ),
             ("{{ humanizeDuration $value }}", 86_461.5, "1d 0h 1m 1s"),
             ("{{ humanize $value }}", f64::INFINITY, "+Inf"),
             (
@@ -797,7 +660,7 @@ mod tests {
         ] {
             let template = Template::parse(source).expect(source);
             let expanded = template
-                .expander(&Budget::unlimited(), &no_queries())
+                .expander(&Budget::unlimited(), &no_queries(), 0)
                 .expand(&labels, value);
             assert_eq!(expanded.as_deref(), Ok(expected));
         }
@@ -805,11 +668,11 @@ mod tests {
 
     #[test]
     fn an_unsupported_function_is_refused_in_any_branch() {
-        let error = Template::parse(r#"{{ if $labels.a }}{{ (graphLink "up") | first }}{{ end }}"#);
+        let error = Template::parse(r#"{{ if $labels.a }}{{ (tmpl "up") | first }}{{ end }}"#);
         assert!(
             error
                 .expect_err("refused")
-                .starts_with("the function 'graphLink' is not supported")
+                .starts_with("the function 'tmpl' is not supported")
         );
         assert!(Template::parse("{{ if }").is_err());
     }
@@ -846,7 +709,7 @@ mod tests {
             (r#"{{ query "many" }}"#, "use topk>"),
         ] {
             let template = Template::parse(source).expect(source);
-            let expander = template.expander(&Budget::unlimited(), &query);
+            let expander = template.expander(&Budget::unlimited(), &query, 0);
             let expanded = expander.expand(&Labels::default(), 0.0).expect(source);
             assert!(expanded.ends_with(expected), "{source}: {expanded}");
         }
@@ -854,7 +717,7 @@ mod tests {
 
     fn expand(source: &str) -> Result<String, String> {
         let expanded = Template::parse(source)?
-            .expander(&Budget::unlimited(), &no_queries())
+            .expander(&Budget::unlimited(), &no_queries(), 0)
             .expand(&Labels::default(), 0.0);
         expanded.map_err(|error| error.to_string())
     }
