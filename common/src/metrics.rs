@@ -38,6 +38,8 @@ pub enum Metric {
     Restarts,
     /// Whether the container is running, and how it exited.
     State,
+    /// Further counters of the kernel about a container, which only PromQL shows.
+    Accounting,
     /// The resources that the producer itself uses.
     Cost,
 }
@@ -99,7 +101,7 @@ impl Metric {
     pub fn from_name(name: &str) -> Option<Self> {
         Self::CONTAINER_METRICS
             .into_iter()
-            .chain([Self::Cost])
+            .chain([Self::Accounting, Self::Cost])
             .find(|metric| metric.name() == name)
     }
 
@@ -242,6 +244,15 @@ impl Metric {
                     "aklight_container_running",
                     "1 while the container runs, 0 while it does not.",
                 )),
+                ..DEFAULT_DESCRIPTOR
+            },
+            Self::Accounting => MetricDescriptor {
+                name: "accounting",
+                unit: "bytes",
+                is_low_frequency: true,
+                phrase: "memory use with the file cache",
+                title: "Memory with the file cache",
+                short: "with cache",
                 ..DEFAULT_DESCRIPTOR
             },
             Self::Cost => MetricDescriptor {

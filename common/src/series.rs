@@ -14,6 +14,7 @@
 //! docs/reference/monitoring.md is the reference.
 
 mod reader;
+mod target;
 mod writer;
 
 use std::borrow::Cow;
@@ -21,6 +22,7 @@ use std::fmt::Write as _;
 
 pub use reader::{SeriesRecord, value_from_json};
 use serde::{Deserialize, Serialize};
+pub use target::{TARGET_BYTES_MAX, TargetDescription};
 pub use writer::{
     RecordHeader, RecordWriter, put_field, recorded_field, sample_payload, value_to_json,
 };
@@ -43,12 +45,13 @@ pub const OWN_PREFIX: &str = "$SYS/metrics/";
 /// The label `job` of the brokers' own metrics.
 pub const OWN_JOB: &str = "aklight";
 
-/// By default, one source may have at most this many series. Prometheus's `node_exporter` has about 1,000, and a large
-/// exporter 10,000.
-pub const PER_SOURCE_MAX: usize = 20_000;
+/// By default, one source may have at most this many series. Prometheus's `node_exporter` has about 1,000. cAdvisor has
+/// about 100 for each container, and those of containers that are gone count for another hour.
+pub const PER_SOURCE_MAX: usize = 200_000;
 
-/// The maximum total length of the name and the labels of a series, in bytes.
-pub const LABELS_BYTES_MAX: usize = 3_600;
+/// The maximum total length of the name and the labels of a series, in bytes. With the escapes of JSON, such a series
+/// and a full record still fit into a line of the protocol. Kubernetes and Docker have labels of a few kilobytes.
+pub const LABELS_BYTES_MAX: usize = 64 << 10;
 
 /// Labels with this prefix are reserved for the series store.
 pub const RESERVED_PREFIX: &str = "__topic_";
@@ -78,6 +81,12 @@ pub enum MetricType {
     Histogram,
     /// The series with the quantiles, the sum and the count of a summary.
     Summary,
+    /// A histogram whose buckets can decrease.
+    GaugeHistogram,
+    /// The value is 1, and the labels describe something.
+    Info,
+    /// One series for each state, whose value is 1 or 0.
+    StateSet,
 }
 
 /// The properties that all series of one metric share.
@@ -97,6 +106,14 @@ pub fn family_names(name: &str) -> impl Iterator<Item = &str> {
     ["", "_bucket", "_sum", "_count", "_total"]
         .into_iter()
         .filter_map(|suffix| name.strip_suffix(suffix))
+}
+
+/// Like [`family_names`], with the further suffixes that OpenMetrics defines.
+pub fn exposed_family_names(name: &str) -> impl Iterator<Item = &str> {
+    let further = ["_created", "_info", "_gsum", "_gcount"]
+        .into_iter()
+        .filter_map(|suffix| name.strip_suffix(suffix));
+    family_names(name).chain(further)
 }
 
 /// The reason why a series cannot be stored.
@@ -265,6 +282,13 @@ pub fn display_name(topic: &str) -> Option<String> {
         .map(|(word, level)| format!("{word}{}", String::from_utf8_lossy(&unescape(level))))
         .collect();
     Some(text)
+}
+
+/// Converts the name of a Docker label as cAdvisor and Prometheus do: each character other than an ASCII letter or a
+/// digit becomes `_`.
+#[must_use]
+pub fn label_name(name: &str) -> String {
+    name.replace(|character: char| !character.is_ascii_alphanumeric(), "_")
 }
 
 /// Converts the name of a metric or label to a valid Prometheus name. ASCII letters and digits are kept, and each run

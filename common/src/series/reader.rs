@@ -3,11 +3,12 @@
 use std::fmt;
 
 use serde::Deserializer;
-use serde::de::{DeserializeSeed, MapAccess, Visitor};
+use serde::de::{DeserializeSeed, Error as _, MapAccess, Visitor};
 use serde_json::value::RawValue;
 
 use super::{
-    OWN_JOB, OWN_PREFIX, RULES_PREFIX, RecordHeader, level_value, normalize, source, source_topic,
+    OWN_JOB, OWN_PREFIX, RULES_PREFIX, RecordHeader, TARGET_BYTES_MAX, level_value, normalize,
+    source, source_topic,
 };
 use crate::histogram::Histogram;
 use crate::json_float;
@@ -114,6 +115,16 @@ impl<'de> Visitor<'de> for &mut SeriesRecord {
                 "delta" => header.delta = map.next_value()?,
                 "error" => header.error = map.next_value()?,
                 "metadata" => header.metadata = map.next_value()?,
+                "imported" => header.imported = map.next_value()?,
+                "target" => {
+                    let json = map.next_value::<&RawValue>()?.get();
+                    if json.len() > TARGET_BYTES_MAX {
+                        return Err(A::Error::custom(
+                            "the description of the target is too long",
+                        ));
+                    }
+                    header.target = Some(serde_json::from_str(json).map_err(A::Error::custom)?);
+                }
                 _ => {
                     let value = value_from_json(map.next_value::<&RawValue>()?.get());
                     self.samples.push((self.fields.len(), value));

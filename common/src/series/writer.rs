@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-use super::{MetricMetadata, MetricType, level_value, source, source_topic};
+use super::{MetricMetadata, MetricType, TargetDescription, level_value, source, source_topic};
 use crate::json_float;
 use crate::labels::{Labels, NAME, put_text};
 use crate::sample::Value;
@@ -13,7 +13,7 @@ use crate::sample::Value;
 const PAYLOAD_BYTES: usize = 256 << 10;
 
 /// The fields of a record that are not samples. A metric with such a name and no labels is written as `name{}`.
-const HEADER_FIELDS: [&str; 9] = [
+const HEADER_FIELDS: [&str; 11] = [
     "ts",
     "job",
     "instance",
@@ -23,6 +23,8 @@ const HEADER_FIELDS: [&str; 9] = [
     "delta",
     "error",
     "metadata",
+    "target",
+    "imported",
 ];
 
 /// What the samples of a record share.
@@ -55,6 +57,12 @@ pub struct RecordHeader {
     /// The metadata of metrics by name. A sender repeats it about once an hour.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub metadata: BTreeMap<String, MetricMetadata>,
+    /// The scraped target. A producer repeats it when it changes, and about once an hour.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub target: Option<TargetDescription>,
+    /// Whether the samples are history from another system, to which no threshold rule applies.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub imported: bool,
 }
 
 /// Appends the name of the field for a series. `labels` must be [normalized](super::normalize).

@@ -16,6 +16,7 @@ mod join_token;
 mod overview;
 mod query;
 mod queue;
+mod series;
 mod settings;
 mod stream;
 mod transaction;
@@ -47,6 +48,7 @@ pub use queue::{
     Encoding, PeekedMessage, PeekedMessages, PurgeResponse, Queues, ReceiveResponse,
     ReceivedMessage, RedriveResponse,
 };
+pub use series::SeriesDeletion;
 pub use settings::{
     AppliedSettings, ChannelSetting, ChannelTest, ChannelTestResponse, ChartSetting, FieldError,
     RetentionSetting, RuleSetting, SettingKind, SettingView, Settings, StorageView, TargetSetting,

@@ -49,6 +49,18 @@ pub struct ContainerDescription {
     /// The memory limit; 0 for no limit.
     #[serde(deserialize_with = "scalar", skip_serializing_if = "Option::is_none")]
     pub limit_bytes: Option<u64>,
+    /// The CPU time that the container may use in a period, if it has a quota.
+    #[serde(deserialize_with = "scalar", skip_serializing_if = "Option::is_none")]
+    pub cpu_quota_us: Option<u64>,
+    /// The length of that period, unless it is the kernel's default.
+    #[serde(deserialize_with = "scalar", skip_serializing_if = "Option::is_none")]
+    pub cpu_period_us: Option<u64>,
+    /// The container's whole id, if `id` is shorter.
+    #[serde(deserialize_with = "scalar", skip_serializing_if = "Option::is_none")]
+    pub full_id: Option<String>,
+    /// The labels that its series get. They are only written, because most readers do not need them.
+    #[serde(skip_deserializing, skip_serializing_if = "BTreeMap::is_empty")]
+    pub labels: BTreeMap<String, String>,
     /// The labels `aklight.…`, each as a field of its own. They are only written, because serde would buffer all
     /// unknown fields to read them, without a limit on memory.
     #[serde(flatten, skip_deserializing)]

@@ -32,8 +32,9 @@ pub use container::{
     ContainerDescription, ContainerEventKind, ContainerEventRecord, ContainerStateSample, UNHEALTHY,
 };
 pub use sample::{
-    CpuSample, DiskSample, MemorySample, NetworkSample, PidsSample, PressureSample, ProcessRow,
-    ProcessesSample, SampleHeader, SystemSample, ThrottlingSample, Tombstone, UsageSample,
+    AccountingSample, CpuSample, DiskSample, MemorySample, NetworkSample, PidsSample,
+    PressureSample, ProcessRow, ProcessesSample, SampleHeader, SystemSample, ThrottlingSample,
+    Tombstone, UsageSample,
 };
 pub use topics::MonitoringTopic;
 

@@ -125,6 +125,24 @@ pub struct DiskSample {
     /// The size of the main file system.
     #[serde(deserialize_with = "scalar", skip_serializing_if = "Option::is_none")]
     pub fs_limit_bytes: Option<u64>,
+    /// The size, with the space that is reserved for root.
+    #[serde(deserialize_with = "scalar", skip_serializing_if = "Option::is_none")]
+    pub fs_size_bytes: Option<u64>,
+    /// The used space.
+    #[serde(deserialize_with = "scalar", skip_serializing_if = "Option::is_none")]
+    pub fs_used_bytes: Option<u64>,
+    /// The free space, with what is reserved for root.
+    #[serde(deserialize_with = "scalar", skip_serializing_if = "Option::is_none")]
+    pub fs_free_bytes: Option<u64>,
+    /// The space that an ordinary user may still fill.
+    #[serde(deserialize_with = "scalar", skip_serializing_if = "Option::is_none")]
+    pub fs_available_bytes: Option<u64>,
+    /// The number of inodes.
+    #[serde(deserialize_with = "scalar", skip_serializing_if = "Option::is_none")]
+    pub fs_inodes: Option<u64>,
+    /// The number of unused inodes.
+    #[serde(deserialize_with = "scalar", skip_serializing_if = "Option::is_none")]
+    pub fs_inodes_free: Option<u64>,
     /// The used space of another file system.
     #[serde(deserialize_with = "scalar", skip_serializing_if = "Option::is_none")]
     pub bytes: Option<u64>,
@@ -141,6 +159,9 @@ pub struct DiskSample {
         skip_serializing_if = "Option::is_none"
     )]
     pub file_system_type: Option<String>,
+    /// The device or other source of the file system.
+    #[serde(deserialize_with = "scalar", skip_serializing_if = "Option::is_none")]
+    pub device: Option<String>,
 }
 
 impl Payload for DiskSample {}
@@ -185,6 +206,56 @@ pub struct NetworkSample {
 }
 
 impl Payload for NetworkSample {}
+
+/// The payload of `metrics/docker/{host}/{container}/accounting`. A field is missing where the kernel does not count it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct AccountingSample {
+    /// The time of the sample, in Unix milliseconds by the host's clock.
+    #[serde(deserialize_with = "scalar")]
+    pub ts: u64,
+    /// The memory use, with all of the file cache.
+    #[serde(deserialize_with = "scalar")]
+    pub value: u64,
+    /// `bytes`. It is only written.
+    #[serde(skip_deserializing)]
+    pub unit: &'static str,
+    /// The highest memory use so far.
+    #[serde(deserialize_with = "scalar", skip_serializing_if = "Option::is_none")]
+    pub max_bytes: Option<u64>,
+    /// The file cache.
+    #[serde(deserialize_with = "scalar", skip_serializing_if = "Option::is_none")]
+    pub cache_bytes: Option<u64>,
+    /// The part of it that is mapped into processes.
+    #[serde(deserialize_with = "scalar", skip_serializing_if = "Option::is_none")]
+    pub mapped_bytes: Option<u64>,
+    /// The memory that was moved to the disk.
+    #[serde(deserialize_with = "scalar", skip_serializing_if = "Option::is_none")]
+    pub swap_bytes: Option<u64>,
+    /// The processes that were OOM-killed so far.
+    #[serde(deserialize_with = "scalar", skip_serializing_if = "Option::is_none")]
+    pub oom_kills: Option<u64>,
+    /// The CPU time in user mode so far.
+    #[serde(deserialize_with = "scalar", skip_serializing_if = "Option::is_none")]
+    pub user_us: Option<u64>,
+    /// The CPU time in the kernel so far.
+    #[serde(deserialize_with = "scalar", skip_serializing_if = "Option::is_none")]
+    pub system_us: Option<u64>,
+    /// The periods of the CPU quota in which the container has run.
+    #[serde(deserialize_with = "scalar", skip_serializing_if = "Option::is_none")]
+    pub periods: Option<u64>,
+    /// Those of them in which it has used up its quota.
+    #[serde(deserialize_with = "scalar", skip_serializing_if = "Option::is_none")]
+    pub throttled_periods: Option<u64>,
+    /// The packets received so far.
+    #[serde(deserialize_with = "scalar", skip_serializing_if = "Option::is_none")]
+    pub rx_packets: Option<u64>,
+    /// The packets sent so far.
+    #[serde(deserialize_with = "scalar", skip_serializing_if = "Option::is_none")]
+    pub tx_packets: Option<u64>,
+}
+
+impl Payload for AccountingSample {}
 
 /// The payload of `metrics/docker/{host}/{container}/pids`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
