@@ -2,7 +2,7 @@
 
 use std::ffi::OsStr;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use aklight_app::settings::state_dir;
@@ -106,6 +106,17 @@ pub struct ProducerArgs {
           action = clap::ArgAction::Set)]
     pub container_output: bool,
 
+    /// The labels of containers that PromQL shows as container_label_…, as in com.docker.*; may be repeated. Whoever may
+    /// read a container's metrics sees them
+    #[arg(
+        long,
+        env = "AKLIGHT_CONTAINER_LABELS",
+        value_name = "PATTERN",
+        value_delimiter = ',',
+        default_value = "*"
+    )]
+    pub container_labels: Vec<String>,
+
     /// Measure only file systems that match: /data, /mnt/*, type=nfs4; may be repeated [default: all that can be
     /// written to and are on local disks]
     #[arg(
@@ -147,12 +158,21 @@ pub struct ProducerArgs {
     )]
     pub scrape: Vec<ScrapeArg>,
 
-    /// Scrape the targets in the scrape_configs of a Prometheus configuration file, which may have their own timeouts,
-    /// tokens, certificates and relabeling
+    /// Scrape the targets in the scrape_configs of a Prometheus configuration file, with its discovery and relabeling.
+    /// SIGHUP reads the file again
     #[arg(long, env = "AKLIGHT_SCRAPE_CONFIG", value_name = "FILE")]
     pub scrape_config: Option<PathBuf>,
 
-    /// How often exporters are scraped
+    /// The largest response of an exporter, unless its job has a body_size_limit
+    #[arg(
+        long,
+        env = "AKLIGHT_SCRAPE_SIZE_LIMIT",
+        value_name = "SIZE",
+        default_value = "64MiB"
+    )]
+    pub scrape_size_limit: ByteSize,
+
+    /// How often exporters are scraped, except for those of --scrape-config
     #[arg(long, env = "AKLIGHT_SCRAPE_INTERVAL", value_name = "DURATION", default_value = "15s", value_parser = parse_interval)]
     pub scrape_interval: Duration,
 
@@ -301,10 +321,22 @@ impl ProducerArgs {
             state_dir: spool_dir.clone(),
             send_logs: self.container_output,
             scrape_interval: self.scrape_interval,
+            scrape_bytes_max: self.scrape_size_limit.as_u64() as usize,
+            series_labels: self.container_labels,
         });
 
         let interval = self.scrape_interval;
-        let targets = scrape_targets(self.scrape, self.scrape_config.as_deref(), &id, interval)?;
+        let targets = scrape_targets(self.scrape, &id, interval)?;
+        if let Some(path) = &self.scrape_config {
+            let file = config_file::load(path)
+                .with_context(|| format!("--scrape-config {}", path.display()))?;
+            // A running producer reports these itself.
+            if self.check {
+                for problem in file.warnings.iter().cloned().chain(file.refusals()) {
+                    tracing::warn!("{problem}");
+                }
+            }
+        }
 
         if let Some(path) = spool::find_other_format(&spool_dir) {
             bail!(
@@ -324,6 +356,8 @@ impl ProducerArgs {
             ..ClientConfig::new(brokers.clone(), &id)
         };
         let apps = AppsConfig {
+            scrape_config: self.scrape_config,
+            body_bytes_max: self.scrape_size_limit.as_u64() as usize,
             producer: id.clone(),
             targets,
             brokers: config,
@@ -354,22 +388,16 @@ fn default_id(host: &FsRoot) -> anyhow::Result<String> {
     parse_id(&name).map_err(anyhow::Error::msg)
 }
 
-/// Returns the targets of `--scrape` and of `--scrape-config`.
+/// Returns the targets of `--scrape`.
 fn scrape_targets(
     args: Vec<ScrapeArg>,
-    config_path: Option<&Path>,
     producer: &str,
     interval: Duration,
 ) -> anyhow::Result<Vec<ScrapeTarget>> {
-    let mut targets: Vec<_> = args
+    let targets: Vec<_> = args
         .into_iter()
         .map(|arg| arg.into_target(producer, interval))
         .collect();
-    if let Some(path) = config_path {
-        let loaded = config_file::load(path, producer, interval)
-            .with_context(|| format!("--scrape-config {}", path.display()))?;
-        targets.extend(loaded);
-    }
 
     if let Some(source) = ScrapeTarget::find_duplicate(&targets) {
         bail!(

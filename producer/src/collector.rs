@@ -336,14 +336,18 @@ fn init_child(collector: CollectorKind, pipe: &OwnedFd) -> io::Result<()> {
     // with SIGKILL, which cannot be blocked.
     prctl::set_pdeathsig(Signal::SIGKILL)?;
     close_all_but(pipe);
-    SigSet::empty().thread_set_mask()?;
 
     // Ctrl-C sends SIGINT to all processes in the terminal's group. The child ignores the signal, because
-    // the parent decides when and in which order its children end.
+    // the parent decides when and in which order its children end. SIGHUP concerns only the collector that reads
+    // `--scrape-config`, which installs a handler of its own.
     //
     // SAFETY: `SigIgn` installs no function as a handler, and no code in this process depends on the handler that it
     // replaces.
-    unsafe { signal(Signal::SIGINT, SigHandler::SigIgn) }?;
+    unsafe {
+        signal(Signal::SIGINT, SigHandler::SigIgn).and(signal(Signal::SIGHUP, SigHandler::SigIgn))
+    }?;
+    SigSet::empty().thread_set_mask()?;
+
     if let Err(error) = proctitle::set(collector.title()) {
         warn!(
             "{} may have another name in `ps aux`: {error}",
@@ -565,6 +569,8 @@ mod tests {
             apps: AppsConfig {
                 producer: "p".to_owned(),
                 targets: Vec::new(),
+                scrape_config: None,
+                body_bytes_max: 0,
                 brokers: aklight_client::ClientConfig::new(Vec::new(), "p"),
                 interval: std::time::Duration::from_secs(1),
                 statsd: None,

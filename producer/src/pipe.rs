@@ -1,9 +1,9 @@
 //! Writes the records of the container collector or the application collector into the pipe to the parent process.
 //!
-//! Lines are packed into writes of at most `PIPE_BUF` bytes, which are atomic (pipe(7)). Only a scrape is longer, and
-//! the rest of a partly written one is always sent first. If the pipe is full, the writer waits briefly for the parent
-//! to read. After that, the remaining samples are dropped and counted, because newer ones will follow. Events and
-//! `info` records are produced only once, so they are retained and are written first at the next attempt.
+//! Lines are packed into writes of at most `PIPE_BUF` bytes, which are atomic (pipe(7)). A longer line is written alone,
+//! and the rest of a partly written one is always sent first. If the pipe is full, the writer waits briefly for the parent
+//! to read. After that, the remaining samples are dropped and counted, because newer ones will follow. Events,
+//! `info` records and scrapes are retained, and are written first at the next attempt.
 //!
 //! Invariant: the retained records are written before any sample.
 
@@ -13,7 +13,6 @@ use std::os::fd::{AsFd, BorrowedFd};
 use aklight_common::clock::SharedClock;
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-use tracing::warn;
 
 use crate::record::{Record, write_line};
 use crate::sample::Sample;
@@ -24,7 +23,7 @@ use crate::sample::Sample;
 const WAIT_MS_MAX: u64 = 100;
 
 /// The maximum number of events and `info` records that are retained while the parent process does not read the pipe.
-/// Each takes at most 4 KiB.
+/// Most take a few kilobytes.
 const RETAINED_MAX: usize = 1024;
 
 /// The lines that wait to be written into the pipe.
@@ -44,15 +43,8 @@ impl PipeBuffer {
     pub(crate) fn push_retained(&mut self, topic: &str, record: &Sample) {
         let mut line = Vec::new();
         write_line(&mut line, topic, &record.to_json());
-        if line.len() > libc::PIPE_BUF {
-            warn!(
-                "a record of {topic} is too long for a pipe: {} bytes",
-                line.len()
-            );
-            return;
-        }
 
-        if self.retained.len() == RETAINED_MAX {
+        if self.retained.len() >= RETAINED_MAX {
             self.retained.pop_front();
             self.dropped += 1;
         }
@@ -65,14 +57,20 @@ impl PipeBuffer {
         self.ends.push(self.samples.len());
     }
 
-    /// Adds the samples of a scrape or of StatsD. They are dropped if the pipe is full.
+    /// Adds the samples of a scrape or of StatsD. The caller adds no further ones while [`Self::has_retained`].
     pub(crate) fn push_record(&mut self, record: &Record) {
+        let mut line = Vec::new();
         write_line(
-            &mut self.samples,
+            &mut line,
             &record.topic,
             &String::from_utf8_lossy(&record.payload),
         );
-        self.ends.push(self.samples.len());
+        self.retained.push_back(line);
+    }
+
+    /// Whether something waits for space in the pipe.
+    pub(crate) fn has_retained(&self) -> bool {
+        !self.retained.is_empty() || !self.unfinished.is_empty()
     }
 
     /// Adds a line that reports this process's counters to the parent.
@@ -106,11 +104,16 @@ impl PipeBuffer {
         }
 
         while let Some(line) = self.retained.front() {
-            if writer.write(line)? == 0 {
+            let count = writer.write(line)?;
+            let is_complete = count == line.len();
+            if count > 0 {
+                self.unfinished.extend_from_slice(&line[count..]);
+                self.retained.pop_front();
+            }
+            if !is_complete {
                 self.drop_samples(0);
                 return Ok(());
             }
-            self.retained.pop_front();
         }
 
         let mut written = 0;
@@ -294,7 +297,7 @@ mod tests {
             .split(|byte| *byte == b'\n')
             .map(<[u8]>::len)
             .collect();
-        assert_eq!((lengths, lines.dropped()), (vec![42, 100_005, 42, 0], 0));
+        assert_eq!((lengths, lines.dropped()), (vec![100_005, 42, 42, 0], 0));
     }
 
     #[test]

@@ -258,12 +258,23 @@ impl Supervisor {
     }
 
     /// Reads the signals that have arrived. Returns the signal that stops the producer, if there is one. SIGCHLD only
-    /// wakes the loop.
+    /// wakes the loop, and SIGHUP is passed on to the collector that reads `--scrape-config`.
     fn take_pending_signals(&self) -> Result<Option<Signal>, Errno> {
         while let Some(signal) = self.signals.read_signal()? {
             let signal = Signal::try_from(signal.ssi_signo.cast_signed());
             if let Ok(signal @ (Signal::SIGTERM | Signal::SIGINT)) = signal {
                 return Ok(Some(signal));
+            }
+
+            let apps = self
+                .slots
+                .iter()
+                .find(|slot| slot.collector == CollectorKind::Apps);
+            if signal == Ok(Signal::SIGHUP)
+                && let Some(child) = apps.and_then(|slot| slot.child.as_ref())
+            {
+                // A collector that has died reads the file when it is restarted.
+                let _ = kill(child.pid, Signal::SIGHUP);
             }
         }
         Ok(None)
@@ -480,7 +491,12 @@ fn drain_pipe(
 }
 
 fn block_signals() -> Result<SignalFd, Errno> {
-    let signals = SigSet::from_iter([Signal::SIGCHLD, Signal::SIGTERM, Signal::SIGINT]);
+    let signals = SigSet::from_iter([
+        Signal::SIGCHLD,
+        Signal::SIGTERM,
+        Signal::SIGINT,
+        Signal::SIGHUP,
+    ]);
     signals.thread_block()?;
     SignalFd::with_flags(&signals, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)
 }

@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use aklight_common::re2::{self, GroupMode};
 use aklight_protocol::api::{CheckSetting, CheckType, FieldError};
 use http::{HeaderMap, HeaderName, HeaderValue, Method};
 use regex_lite::{Regex, RegexBuilder};
@@ -282,7 +283,9 @@ fn parse_statuses(text: &str) -> Result<Vec<RangeInclusive<u16>>, FieldError> {
 }
 
 fn parse_regex(text: &str) -> Result<Regex, FieldError> {
-    RegexBuilder::new(text)
+    let text = re2::translate(text, GroupMode::NonCapturing)
+        .map_err(|error| FieldError::new("regex", error))?;
+    RegexBuilder::new(&text)
         .size_limit(REGEX_BYTES_MAX)
         .build()
         .map_err(|error| FieldError::new("regex", error))

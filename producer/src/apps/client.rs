@@ -1,22 +1,20 @@
-//! The HTTP request of a scrape.
+//! The HTTP request of a scrape or of a discovery.
 #![expect(clippy::disallowed_methods, reason = "reads the files with secrets")]
 
 use std::fmt;
 use std::io::Read;
 use std::path::PathBuf;
+use std::time::Duration;
 
-use aklight_outbound::{http_client, is_unexpected_eof, root_cause};
+use aklight_outbound::{TlsSettings, http_client, is_unexpected_eof, root_cause};
 use flate2::read::MultiGzDecoder;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
-use reqwest::header::{ACCEPT, AUTHORIZATION, CONTENT_ENCODING, HOST, TRANSFER_ENCODING};
+use reqwest::header::{
+    ACCEPT_ENCODING, AUTHORIZATION, CONTENT_ENCODING, CONTENT_TYPE, HOST, HeaderMap, HeaderName,
+    TRANSFER_ENCODING,
+};
 use reqwest::redirect::Policy;
-use reqwest::{Client, Response, Url, Version};
-
-use super::ScrapeTarget;
-
-/// The maximum size of an exporter's response, in bytes. A response with the most series that a source may have usually
-/// has a fifth of this size.
-const RESPONSE_BYTES_MAX: usize = 16 << 20;
+use reqwest::{Client, RequestBuilder, Response, StatusCode, Url, Version};
 
 /// The maximum number of redirects in a scrape, as in Prometheus.
 pub(super) const REDIRECTS_MAX: usize = 10;
@@ -26,10 +24,41 @@ pub(super) const REDIRECTS_MAX: usize = 10;
 pub(super) const NETWORK_HINT: &str = ". If AKLight runs in a container, the two must share a network: in this container's \
     Compose file, add AKLight's network (`aklight` with deploy/single.yml) as an external network";
 
+/// How requests are sent. The fields have the meaning of Prometheus's settings.
+#[derive(Debug, Default)]
+pub struct HttpSettings {
+    pub authorization: Option<ScrapeCredentials>,
+    pub headers: Vec<(HeaderName, SecretSource)>,
+    pub tls: TlsSettings,
+    pub proxy: Option<reqwest::Proxy>,
+    pub proxy_from_environment: bool,
+    pub follow_redirects: bool,
+    pub enable_http2: bool,
+    pub accepts_gzip: bool,
+    /// A Unix socket that takes the place of the URL's host.
+    pub socket: Option<PathBuf>,
+}
+
+pub struct HttpResponse {
+    pub content_type: String,
+    pub body: Vec<u8>,
+}
+
+/// Why a request has failed. It does not contain the URL, which may have a password.
+#[derive(Debug, thiserror::Error)]
+pub enum FetchError {
+    #[error("timed out after {0:?}")]
+    Timeout(Duration),
+    #[error("the response is longer than {0} bytes")]
+    TooLong(usize),
+    #[error("{0}")]
+    Other(String),
+}
+
 #[derive(Debug, Clone)]
 pub enum ScrapeCredentials {
     /// A user and a password.
-    Basic(String, SecretSource),
+    Basic(SecretSource, SecretSource),
     /// A scheme, such as `Bearer`, and its credentials.
     Token(String, SecretSource),
 }
@@ -48,12 +77,14 @@ impl fmt::Debug for SecretSource {
 }
 
 impl SecretSource {
-    fn read(&self) -> Result<String, String> {
+    fn read(&self) -> Result<String, FetchError> {
         match self {
             Self::Text(text) => Ok(text.clone()),
             Self::File(path) => std::fs::read_to_string(path)
                 .map(|text| text.trim().to_owned())
-                .map_err(|error| format!("{} cannot be read: {error}", path.display())),
+                .map_err(|error| {
+                    FetchError::Other(format!("{} cannot be read: {error}", path.display()))
+                }),
         }
     }
 }
@@ -72,19 +103,26 @@ impl Resolve for ServerNameResolver {
     }
 }
 
-pub struct ScrapeClient {
+/// A client for one URL.
+pub struct HttpClient {
     client: Client,
-    /// The target's URL, with `server_name` as its host if that is set.
+    /// The URL, with `server_name` as its host if that is set.
     url: Url,
+    /// The header `Host`, if it differs from that of `url`.
+    host: Option<String>,
+    timeout: Duration,
 }
 
-impl ScrapeClient {
-    /// Reads the certificates of a target. It starts no thread, so it may be called before the producer forks.
-    pub fn new(target: &ScrapeTarget) -> anyhow::Result<Self> {
-        let settings = &target.settings;
-        let mut url = target.url.clone();
+impl HttpClient {
+    /// Reads the certificates of the settings. `is_container` says that a container's label has named the URL.
+    pub fn new(
+        url: &Url,
+        settings: &HttpSettings,
+        timeout: Duration,
+        is_container: bool,
+    ) -> anyhow::Result<Self> {
+        let mut url = url.clone();
         let follows = settings.follow_redirects;
-        let is_container = target.is_container;
         let redirects = Policy::custom(move |attempt| {
             // A container must not make the producer fetch any other address.
             let is_same_origin = attempt
@@ -99,14 +137,22 @@ impl ScrapeClient {
             }
         });
 
-        let mut builder =
-            http_client(&settings.tls, settings.timeout, settings.timeout)?.redirect(redirects);
+        let mut builder = http_client(&settings.tls, timeout, timeout)?.redirect(redirects);
         builder = match &settings.proxy {
             Some(proxy) => builder.proxy(proxy.clone()),
             None if settings.proxy_from_environment => builder,
             None => builder.no_proxy(),
         };
+        if !settings.enable_http2 {
+            builder = builder.http1_only();
+        }
+        if let Some(path) = &settings.socket {
+            builder = builder.unix_socket(path.clone());
+        }
+
+        let mut host_header = None;
         if let Some(server_name) = settings.tls.server_name.clone() {
+            host_header = url.authority().rsplit('@').next().map(str::to_owned);
             let host = url.host_str().unwrap_or_default().to_owned();
             url.set_host(Some(&server_name))?;
             anyhow::ensure!(url.domain().is_some(), "server_name must be a DNS name");
@@ -116,73 +162,100 @@ impl ScrapeClient {
         Ok(Self {
             client: builder.build()?,
             url,
+            host: host_header,
+            timeout,
         })
     }
 
-    /// Returns the body of the target's response. An error does not contain the URL, which may have a password.
-    pub async fn fetch(&self, target: &ScrapeTarget) -> Result<Vec<u8>, String> {
-        let timeout = target.settings.timeout;
-        let mut request = self
-            .client
-            .get(self.url.clone())
-            .header(ACCEPT, "text/plain;version=0.0.4,*/*;q=0.1")
-            // Exporters that probe other hosts limit their own work by it.
-            .header(
-                "X-Prometheus-Scrape-Timeout-Seconds",
-                timeout.as_secs_f64().to_string(),
-            );
-        if self.url != target.url {
-            request = request.header(HOST, target.url.authority());
+    fn request(
+        &self,
+        settings: &HttpSettings,
+        headers: HeaderMap,
+    ) -> Result<RequestBuilder, FetchError> {
+        let mut request = self.client.get(self.url.clone()).headers(headers);
+        if settings.accepts_gzip {
+            request = request.header(ACCEPT_ENCODING, "gzip");
         }
-        request = match &target.settings.authorization {
+        if let Some(host) = &self.host {
+            request = request.header(HOST, host);
+        }
+        for (name, value) in &settings.headers {
+            request = request.header(name, value.read()?);
+        }
+
+        Ok(match &settings.authorization {
             Some(ScrapeCredentials::Basic(user, password)) => {
-                request.basic_auth(user, Some(password.read()?))
+                request.basic_auth(user.read()?, Some(password.read()?))
             }
             Some(ScrapeCredentials::Token(scheme, token)) => {
                 request.header(AUTHORIZATION, format!("{scheme} {}", token.read()?))
             }
             None => request,
-        };
+        })
+    }
 
-        let mut response = request
+    /// Sends a request. The body of the response may have `bytes_max` after decompression.
+    pub async fn fetch(
+        &self,
+        settings: &HttpSettings,
+        headers: HeaderMap,
+        bytes_max: usize,
+    ) -> Result<HttpResponse, FetchError> {
+        let describe = |error: reqwest::Error| {
+            if error.is_timeout() {
+                FetchError::Timeout(self.timeout)
+            } else {
+                FetchError::Other(root_cause(&error))
+            }
+        };
+        let mut response = self
+            .request(settings, headers)?
             .send()
             .await
-            .map_err(|error| describe_error(error, target))?;
-        if !response.status().is_success() {
-            return Err(format!("server returned HTTP status {}", response.status()));
+            .map_err(describe)?;
+        if response.status() != StatusCode::OK {
+            return Err(FetchError::Other(format!(
+                "server returned HTTP status {}",
+                response.status()
+            )));
         }
 
-        let is_gzip = response
-            .headers()
-            .get(CONTENT_ENCODING)
-            .is_some_and(|encoding| encoding == "gzip");
+        let header = |name| {
+            response
+                .headers()
+                .get(name)
+                .and_then(|value| value.to_str().ok())
+                .unwrap_or_default()
+        };
+        let content_type = header(CONTENT_TYPE).to_owned();
+        let is_gzip = header(CONTENT_ENCODING) == "gzip";
         let ends_at_close = ends_at_close(&response);
 
         let mut body = Vec::new();
-        while body.len() <= RESPONSE_BYTES_MAX {
+        while body.len() <= bytes_max {
             match response.chunk().await {
                 Ok(Some(chunk)) => body.extend_from_slice(&chunk),
                 Ok(None) => break,
                 Err(error) if ends_at_close && is_unexpected_eof(&error) => break,
-                Err(error) => return Err(describe_error(error, target)),
+                Err(error) => return Err(describe(error)),
             }
         }
 
         // Some exporters compress although they were not asked to.
-        if is_gzip && body.len() <= RESPONSE_BYTES_MAX {
+        if is_gzip && body.len() <= bytes_max {
             let compressed = std::mem::take(&mut body);
             MultiGzDecoder::new(&compressed[..])
-                .take(RESPONSE_BYTES_MAX as u64 + 1)
+                .take((bytes_max as u64).saturating_add(1))
                 .read_to_end(&mut body)
-                .map_err(|error| format!("the response is not valid gzip: {error}"))?;
+                .map_err(|error| {
+                    FetchError::Other(format!("the response is not valid gzip: {error}"))
+                })?;
         }
 
-        if body.len() > RESPONSE_BYTES_MAX {
-            return Err(format!(
-                "the response is longer than {RESPONSE_BYTES_MAX} bytes"
-            ));
+        if body.len() > bytes_max {
+            return Err(FetchError::TooLong(bytes_max));
         }
-        Ok(body)
+        Ok(HttpResponse { content_type, body })
     }
 }
 
@@ -191,16 +264,4 @@ pub(super) fn ends_at_close(response: &Response) -> bool {
     response.version() < Version::HTTP_2
         && response.content_length().is_none()
         && !response.headers().contains_key(TRANSFER_ENCODING)
-}
-
-/// Returns the reason why a request to a target has failed.
-fn describe_error(error: reqwest::Error, target: &ScrapeTarget) -> String {
-    let timeout = target.settings.timeout;
-    if !error.is_timeout() {
-        root_cause(&error)
-    } else if target.is_container {
-        format!("timed out after {timeout:?}{NETWORK_HINT}")
-    } else {
-        format!("timed out after {timeout:?}; see scrape_timeout of --scrape-config")
-    }
 }

@@ -4,9 +4,14 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
+use aklight_common::re2::{self, GroupMode};
+use anyhow::{bail, ensure};
+use md5::{Digest as _, Md5};
 use regex_lite::Regex;
 use serde::de::IntoDeserializer;
 use serde::{Deserialize, Deserializer};
+
+use super::config_file::null_as_default;
 
 /// Labels by name.
 pub type LabelMap<'a> = BTreeMap<Cow<'a, str>, Cow<'a, str>>;
@@ -14,11 +19,15 @@ pub type LabelMap<'a> = BTreeMap<Cow<'a, str>, Cow<'a, str>>;
 #[derive(Debug, Clone, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct RelabelRule {
+    #[serde(deserialize_with = "null_as_default")]
     source_labels: Vec<String>,
+    #[serde(deserialize_with = "null_as_default")]
     separator: String,
     regex: AnchoredRegex,
     target_label: String,
+    #[serde(deserialize_with = "null_as_default")]
     replacement: String,
+    modulus: u64,
     #[serde(deserialize_with = "ignoring_case")]
     action: RelabelAction,
 }
@@ -33,6 +42,7 @@ enum RelabelAction {
     Drop,
     KeepEqual,
     DropEqual,
+    HashMod,
     LabelMap,
     LabelKeep,
     LabelDrop,
@@ -43,16 +53,19 @@ fn ignoring_case<'de, D: Deserializer<'de>>(deserializer: D) -> Result<RelabelAc
     RelabelAction::deserialize(name.into_deserializer())
 }
 
-/// A regular expression that must match a whole value.
+/// A regular expression that must match a whole value, or the reason why it is refused. That concerns only its job, so
+/// it is no error of the file.
 #[derive(Debug, Clone, Deserialize)]
-#[serde(try_from = "String")]
-struct AnchoredRegex(Regex);
+#[serde(from = "Option<String>")]
+struct AnchoredRegex(Result<Regex, String>);
 
-impl TryFrom<String> for AnchoredRegex {
-    type Error = regex_lite::Error;
-
-    fn try_from(text: String) -> Result<Self, Self::Error> {
-        Regex::new(&format!("^(?s:{text})$")).map(Self)
+impl From<Option<String>> for AnchoredRegex {
+    fn from(text: Option<String>) -> Self {
+        let text = text.unwrap_or_default();
+        let compiled = re2::translate_anchored(&text, GroupMode::Capturing)
+            .map_err(|error| error.to_string())
+            .and_then(|translated| Regex::new(&translated).map_err(|error| error.to_string()));
+        Self(compiled.map_err(|reason| format!("the regex '{text:.100}' cannot be used: {reason}")))
     }
 }
 
@@ -61,26 +74,39 @@ impl Default for RelabelRule {
         Self {
             source_labels: Vec::new(),
             separator: ";".to_owned(),
-            regex: "(.*)".to_owned().try_into().expect("a valid expression"),
+            regex: Some("(.*)".to_owned()).into(),
             target_label: String::new(),
             replacement: "$1".to_owned(),
+            modulus: 0,
             action: RelabelAction::Replace,
         }
     }
 }
 
 impl RelabelRule {
-    /// Whether the rule has a `target_label`, if its action needs one.
-    pub fn is_complete(&self) -> bool {
-        use RelabelAction::{DropEqual, KeepEqual, Lowercase, Replace, Uppercase};
-        !self.target_label.is_empty()
-            || !matches!(
-                self.action,
-                Replace | Lowercase | Uppercase | KeepEqual | DropEqual
-            )
+    /// Fails if the rule lacks something that its action needs.
+    pub fn check(&self) -> anyhow::Result<()> {
+        use RelabelAction::{DropEqual, HashMod, KeepEqual, Lowercase, Replace, Uppercase};
+
+        if let Err(reason) = &self.regex.0 {
+            bail!("{reason}");
+        }
+        let needs_target = matches!(
+            self.action,
+            Replace | Lowercase | Uppercase | KeepEqual | DropEqual | HashMod
+        );
+        ensure!(
+            !needs_target || !self.target_label.is_empty(),
+            "a relabeling rule needs a target_label"
+        );
+        ensure!(
+            self.action != HashMod || self.modulus > 0,
+            "the action hashmod needs a modulus"
+        );
+        Ok(())
     }
 
-    /// Changes the labels. Returns `false` if the target or the series is dropped.
+    /// Changes the labels. Returns `false` if the target or the series is dropped. The rule must have been checked.
     pub fn apply(&self, labels: &mut LabelMap<'_>) -> bool {
         let get = |name: &String| labels.get(name.as_str()).map_or("", |value| value);
         let value = self
@@ -89,7 +115,9 @@ impl RelabelRule {
             .map(get)
             .collect::<Vec<_>>()
             .join(&self.separator);
-        let AnchoredRegex(regex) = &self.regex;
+        let AnchoredRegex(Ok(regex)) = &self.regex else {
+            return false;
+        };
         let expand = |text: &str, template: &str| {
             let mut result = String::new();
             regex.captures(text)?.expand(template, &mut result);
@@ -108,11 +136,16 @@ impl RelabelRule {
             }
             RelabelAction::Lowercase => vec![(self.target_label.clone(), value.to_lowercase())],
             RelabelAction::Uppercase => vec![(self.target_label.clone(), value.to_uppercase())],
+            RelabelAction::HashMod => {
+                // Prometheus uses the last eight bytes of the digest.
+                let hash = u128::from_be_bytes(Md5::digest(&value).into()) as u64;
+                vec![(self.target_label.clone(), (hash % self.modulus).to_string())]
+            }
             RelabelAction::Replace => match (
                 expand(&value, &self.target_label),
                 expand(&value, &self.replacement),
             ) {
-                (Some(name), Some(replacement)) => vec![(name, replacement)],
+                (Some(name), Some(replacement)) if !name.is_empty() => vec![(name, replacement)],
                 _ => Vec::new(),
             },
             RelabelAction::LabelMap => labels

@@ -1,13 +1,15 @@
-//! The series of one source, within limits on their number and size.
+//! The series of StatsD, within limits on their number and size.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use aklight_common::labels::ParsedLabel;
-use aklight_common::series::{PER_SOURCE_MAX, SeriesError, normalize, put_field};
+use aklight_common::series::{SeriesError, normalize, put_field};
 
-/// The maximum total length of the names and labels of a source's series, in bytes. Every scrape sends all of them, so
-/// this limits what one exporter can write to the brokers. A typical series has 60 bytes.
+/// The maximum number of series. The port has no authentication, and a series stays for an hour after one packet.
+pub const SERIES_MAX: usize = 20_000;
+
+/// The maximum total length of the names and labels of the series, in bytes. A typical series has 60 bytes.
 const FIELD_BYTES_MAX: usize = 4 << 20;
 
 /// The reason why a series was not added.
@@ -16,7 +18,7 @@ pub enum InsertError {
     #[error(transparent)]
     Invalid(#[from] SeriesError),
     #[error(
-        "the source exceeds the limit of {PER_SOURCE_MAX} active series, or of {FIELD_BYTES_MAX} bytes for their labels"
+        "the source exceeds the limit of {SERIES_MAX} active series, or of {FIELD_BYTES_MAX} bytes for their labels"
     )]
     Full,
 }
@@ -62,7 +64,7 @@ impl<T: Default> SeriesTable<T> {
         );
 
         let is_full =
-            self.states.len() >= PER_SOURCE_MAX || self.field_bytes + field.len() > FIELD_BYTES_MAX;
+            self.states.len() >= SERIES_MAX || self.field_bytes + field.len() > FIELD_BYTES_MAX;
         if is_full && !self.states.contains_key(&field) {
             return Err(InsertError::Full);
         }
@@ -75,10 +77,6 @@ impl<T: Default> SeriesTable<T> {
             self.field_bytes += field.len();
             T::default()
         })
-    }
-
-    pub fn states(&mut self) -> impl Iterator<Item = &mut T> {
-        self.states.values_mut()
     }
 
     /// Visits the series in the order of their fields, and removes those for which `keep` returns `false`.

@@ -22,15 +22,13 @@ use std::time::Duration;
 
 use aklight_common::labels::NAME;
 use aklight_common::sample::STALE;
-use aklight_common::series::{
-    MetricMetadata, MetricType, PER_SOURCE_MAX, RecordHeader, RecordWriter, sanitized,
-};
+use aklight_common::series::{MetricMetadata, MetricType, RecordHeader, RecordWriter, sanitized};
 use tokio::net::UdpSocket;
 use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 use tracing::{info, warn};
 
-use super::series_table::SeriesTable;
+use super::series_table::{SERIES_MAX, SeriesTable};
 use super::{METADATA_INTERVAL, SampleSink};
 use crate::ticker::TimestampAligner;
 
@@ -158,7 +156,7 @@ impl StatsdAggregator {
             let count = self.rejected;
             let line = line.chars().take(100).collect::<String>();
             warn!(
-                "StatsD line is invalid or exceeds the limit of {PER_SOURCE_MAX} series ({count} so far): {line:?}"
+                "StatsD line is invalid or exceeds the limit of {SERIES_MAX} series ({count} so far): {line:?}"
             );
         }
 
@@ -487,13 +485,11 @@ mod tests {
     #[test]
     fn series_beyond_the_limit_are_rejected() {
         let aggregator = &mut StatsdAggregator::new("p".to_owned());
-        let packet: String = (0..PER_SOURCE_MAX + 9)
-            .map(|n| format!("m{n}:1|c\n"))
-            .collect();
+        let packet: String = (0..SERIES_MAX + 9).map(|n| format!("m{n}:1|c\n")).collect();
         let samples = flushed(aggregator, &packet);
         assert_eq!(
-            (samples.len(), &*samples[PER_SOURCE_MAX]),
-            (PER_SOURCE_MAX + 1, "statsd_refused_lines_total 9")
+            (samples.len(), &*samples[SERIES_MAX]),
+            (SERIES_MAX + 1, "statsd_refused_lines_total 9")
         );
     }
 

@@ -111,26 +111,25 @@ fn to_target(config: &AppsConfig, view: &SettingView) -> Result<ScrapeTarget, St
     // The error of the parser may quote the password.
     let setting = TargetSetting::deserialize(&view.value)
         .map_err(|_| "it has unknown fields: upgrade this producer")?;
-    let arg: ScrapeArg = format!("job={}", setting.url).parse()?;
-    let mut target = ScrapeArg {
-        job: setting.job.unwrap_or_else(|| view.name.clone()),
-        ..arg
-    }
-    .into_target(&config.producer, config.interval);
-
-    // The key of a host may write only series whose instance names that host.
-    if let Some((host, port)) = target.instance.rsplit_once(':')
-        && host != config.producer
-    {
-        target.instance = format!("{host}@{}:{port}", config.producer);
-    }
+    let mut arg: ScrapeArg = format!("job={}", setting.url).parse()?;
+    arg.job = setting.job.unwrap_or_else(|| view.name.clone());
 
     // The setters leave a percent sign as it is, and the client decodes both values. They fail only without a host.
     let username = setting.username.unwrap_or_default().replace('%', "%25");
     let password = setting
         .password
         .map(|password| password.replace('%', "%25"));
-    let _ = target.url.set_username(&username);
-    let _ = target.url.set_password(password.as_deref());
+    let _ = arg.url.set_username(&username);
+    let _ = arg.url.set_password(password.as_deref());
+    let mut target = arg.into_target(&config.producer, config.interval);
+
+    // The key of a host may write only series whose instance names that host.
+    if let Some((host, port)) = target.labels.get("instance").rsplit_once(':')
+        && host != config.producer
+    {
+        target.labels = target
+            .labels
+            .with("instance", &format!("{host}@{}:{port}", config.producer));
+    }
     Ok(target)
 }

@@ -16,6 +16,8 @@
 
 use std::path::{Path, PathBuf};
 
+use aklight_protocol::monitoring::AccountingSample;
+
 use super::reading::{ContainerLimits, ContainerReading, ThrottlingCounters};
 use crate::host::cgroup::{Cgroup, cgroup_path};
 use crate::host::cpu::{self, HostCpuTimes};
@@ -152,6 +154,19 @@ impl CgroupHierarchies {
         Some(ContainerFiles {
             cpu: open(cpu::usage_file(&usage))?,
             throttling,
+            cpu_modes: if v2 {
+                None
+            } else {
+                in_group(&usage, "cpuacct.stat")
+            },
+            memory_peak: in_group(
+                &memory,
+                if v2 {
+                    "memory.peak"
+                } else {
+                    "memory.max_usage_in_bytes"
+                },
+            ),
             memory_usage: open(memory::usage_file(&memory))?,
             memory_stat: in_group(&memory, "memory.stat")?,
             swap,
@@ -285,6 +300,9 @@ pub(crate) struct ContainerFiles {
     pids_group: Option<Cgroup>,
     cpu: KernelFile,
     throttling: Option<KernelFile>,
+    /// The file with the CPU time by mode in cgroup v1. Version 2 has the values in `cpu`.
+    cpu_modes: Option<KernelFile>,
+    memory_peak: Option<KernelFile>,
     memory_usage: KernelFile,
     memory_stat: KernelFile,
     /// The file with the swap use in cgroup v2. Version 1 has the value in `memory_stat`.
@@ -326,6 +344,11 @@ impl ContainerFiles {
         let text = self.cpu.read(buffer)?;
         let used =
             cpu::usage_ns(&self.usage, text).ok_or_else(|| self.cpu.invalid_content("CPU time"))?;
+        let mut accounting = include_slow.then(|| AccountingSample {
+            user_us: parse_value(text, "user_usec"),
+            system_us: parse_value(text, "system_usec"),
+            ..AccountingSample::default()
+        });
         let throttled = match &self.throttling {
             _ if !include_slow => None,
             Some(file) => ThrottlingCounters::parse(file.read(buffer)?),
@@ -340,6 +363,13 @@ impl ContainerFiles {
             .map_err(|_| self.memory_usage.invalid_content("number of bytes"))?;
         let stat = self.memory_stat.read(buffer)?;
         let memory = MemoryUsage::from_cgroup(&self.memory, usage, stat, self.limits.bytes);
+        if let Some(accounting) = &mut accounting {
+            accounting.value = usage;
+            accounting.cache_bytes =
+                parse_value(stat, "total_cache").or_else(|| parse_value(stat, "file"));
+            accounting.mapped_bytes =
+                parse_value(stat, "total_mapped_file").or_else(|| parse_value(stat, "file_mapped"));
+        }
         let swap = match &self.swap {
             _ if !include_slow => None,
             Some(file) => read_number(file, buffer),
@@ -349,6 +379,18 @@ impl ContainerFiles {
             .oom
             .as_ref()
             .and_then(|file| parse_value(file.read(buffer).ok()?, "oom_kill"));
+
+        if let Some(accounting) = &mut accounting {
+            accounting.max_bytes = self
+                .memory_peak
+                .as_ref()
+                .and_then(|file| read_number(file, buffer));
+            if let Some(Ok(ticks)) = self.cpu_modes.as_ref().map(|file| file.read(buffer)) {
+                let us = |mode| Some(parse_value(ticks, mode)?.wrapping_mul(cpu::TICK_NS / 1000));
+                accounting.user_us = us("user");
+                accounting.system_us = us("system");
+            }
+        }
 
         let pids = match &self.pids {
             Some(file) if include_slow => read_number(file, buffer),
@@ -385,6 +427,7 @@ impl ContainerFiles {
             pressure,
             swap,
             oom_kills,
+            accounting,
         })
     }
 }

@@ -92,6 +92,8 @@ struct KnownContainer<'a> {
 pub struct ContainerRegistry {
     producer: String,
     filter: ContainerFilter,
+    /// As in [`DockerConfig`].
+    series_labels: Vec<String>,
     hierarchies: CgroupHierarchies,
     containers: BTreeMap<String, Container>,
     state_file: StateFile,
@@ -117,6 +119,7 @@ impl ContainerRegistry {
         Self {
             producer: config.producer.clone(),
             filter: config.filter.clone(),
+            series_labels: config.series_labels.clone(),
             hierarchies,
             containers: BTreeMap::new(),
             state_file: StateFile::open(&config.state_dir),
@@ -431,6 +434,7 @@ impl ContainerRegistry {
         }
 
         details.name = self.unique_name(engine, &details);
+        details.select_series_labels(&self.series_labels);
         let topics = ContainerTopics::new(&self.producer, &details.name, &id);
         if let Some(container) = self.containers.get_mut(&id) {
             let before = container.replace_details(details, cause.as_ref());

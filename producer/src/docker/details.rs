@@ -11,6 +11,7 @@ use jiff::Timestamp;
 use nix::sys::signal::Signal;
 
 use super::logs::last_lines;
+use crate::glob::glob_matches;
 use crate::sample::Sample;
 
 /// If a signal terminates a program, the exit code is this number plus the signal's number.
@@ -46,10 +47,12 @@ const STOPPING: &str = "stopping";
 /// The number of digits of a container's id that are shown, as in `docker ps`.
 const SHORT_ID_DIGITS: usize = 12;
 
-/// The maximum length of the labels in an `info` record. The record is sent to the parent process through a pipe, and
-/// must fit into one atomic write together with its other fields. If the labels are longer, the last ones in
+/// The maximum length of the labels in an `info` record that configure alerts. If they are longer, the last ones in
 /// alphabetical order are omitted.
 const LABEL_BYTES_MAX: usize = 2_400;
+
+/// The maximum length of the labels that a container's series get. They are sent once a minute.
+const SERIES_LABEL_BYTES_MAX: usize = 16 << 10;
 
 /// The labels with which Docker Compose names a container's project and its service.
 const PROJECT_LABEL: &str = "com.docker.compose.project";
@@ -125,6 +128,12 @@ pub struct ContainerDetails {
     pub restarts: u64,
     /// The CPU limit in CPUs; 0 for no limit.
     pub limit_cpus: f64,
+    /// The CPU quota, if there is one.
+    pub cpu_quota_us: Option<u64>,
+    /// Its period, if that is set.
+    pub cpu_period_us: Option<u64>,
+    /// The labels that the container's series get.
+    pub series_labels: BTreeMap<String, String>,
     /// The memory limit in bytes; 0 for no limit.
     pub limit_bytes: u64,
     /// The network that was requested for the container, as the container engine names it: `bridge`, `host`,
@@ -221,6 +230,12 @@ impl ContainerDetails {
             oom_killed: state.oom_killed.unwrap_or(false),
             restarts: u64::try_from(inspected.restart_count.unwrap_or(0)).unwrap_or(0),
             limit_cpus: limit_cpus(&host_config),
+            cpu_quota_us: cpu_quota_us(&host_config),
+            cpu_period_us: host_config
+                .cpu_period
+                .filter(|period| *period > 0)
+                .map(i64::cast_unsigned),
+            series_labels: BTreeMap::new(),
             limit_bytes: u64::try_from(host_config.memory.unwrap_or(0)).unwrap_or(0),
             network_mode: host_config.network_mode.unwrap_or_default(),
             address,
@@ -323,6 +338,32 @@ impl ContainerDetails {
         })
     }
 
+    /// Chooses the labels that match one of the patterns for the container's series. If they are too long, the longest
+    /// are left out.
+    pub(crate) fn select_series_labels(&mut self, patterns: &[String]) {
+        let is_selected = |name: &str| patterns.iter().any(|pattern| glob_matches(pattern, name));
+        let mut selected: Vec<_> = self
+            .labels
+            .iter()
+            .filter(|(name, _)| is_selected(name))
+            .collect();
+        selected.sort_by_key(|(name, value)| name.len() + value.len());
+
+        let mut bytes = 0;
+        self.series_labels.clear();
+        for (name, value) in selected {
+            bytes += name.len() + value.len() + r#""":"","#.len();
+            if bytes > SERIES_LABEL_BYTES_MAX {
+                tracing::warn!(
+                    "the series of {} do not get its longest labels, such as {name:.100}",
+                    self.name
+                );
+                break;
+            }
+            self.series_labels.insert(name.clone(), value.clone());
+        }
+    }
+
     /// Returns the `info` record, which describes the container.
     pub(crate) fn info(&self, wall_ms: u64) -> ContainerDescription {
         let mut description = ContainerDescription {
@@ -332,6 +373,10 @@ impl ContainerDetails {
             started: self.started_ms,
             limit_cpus: Some(self.limit_cpus),
             limit_bytes: Some(self.limit_bytes),
+            cpu_quota_us: self.cpu_quota_us,
+            cpu_period_us: self.cpu_period_us,
+            full_id: (self.id.len() > SHORT_ID_DIGITS).then(|| self.id.clone()),
+            labels: self.series_labels.clone(),
             ..removal(&self.id, wall_ms)
         };
 
@@ -404,6 +449,17 @@ fn is_reported_label(label: &str) -> bool {
 fn to_cpus(part: i64, whole: i64) -> f64 {
     let in_thousandths = part.saturating_mul(1000) / whole;
     u32::try_from(in_thousandths).map_or(0.0, |thousandths| f64::from(thousandths) / 1000.0)
+}
+
+fn cpu_quota_us(host: &HostConfig) -> Option<u64> {
+    let from_cpus = host
+        .nano_cpus
+        .map(|nano_cpus| nano_cpus / (1_000_000_000 / CPU_PERIOD_US));
+    let quota = [from_cpus, host.cpu_quota]
+        .into_iter()
+        .flatten()
+        .find(|quota| *quota > 0)?;
+    Some(quota.cast_unsigned())
 }
 
 fn limit_cpus(host: &HostConfig) -> f64 {
@@ -623,7 +679,7 @@ pub(super) mod tests {
             serde_json::from_str(&Sample::from_payload(&details.info(5)).to_json()).expect("JSON");
         assert_eq!(
             read,
-            json!({"ts":5,"value":1,"unit":"present","id":"abababababab",
+            json!({"ts":5,"value":1,"unit":"present","id":"abababababab","full_id":"ab".repeat(32),
                 "image":"nginx:1","created":1_795_656_036_185_u64,"started":1_795_656_036_466_u64,
                 "limit_cpus":0,"limit_bytes":0,
                 "aklight.alert.memory":"> 90 for 2m","com.docker.compose.service":"web"})

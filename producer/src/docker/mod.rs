@@ -93,6 +93,10 @@ pub struct DockerConfig {
     pub send_logs: bool,
     /// The time between two scrapes of a container with the label `aklight.scrape`.
     pub scrape_interval: Duration,
+    /// The maximum size of the response of such a container.
+    pub scrape_bytes_max: usize,
+    /// Patterns for the labels of containers that become labels of their series. `*` stands for any text.
+    pub series_labels: Vec<String>,
 }
 
 /// Runs the container collector until its parent process ends.
@@ -129,7 +133,7 @@ async fn collect(
     let hierarchies = CgroupHierarchies::find(config.host.clone());
     let mut containers = ContainerRegistry::new(config, hierarchies, interval_us);
     let mut lines = PipeBuffer::default();
-    let mut apps = AppCollector::new(clock);
+    let mut apps = AppCollector::new(clock, &config.producer, config.scrape_bytes_max);
     let (sender, mut updates) = mpsc::channel(UPDATES_MAX);
     let stats_targets = StatsTargets::default();
     let interval = Duration::from_micros(interval_us);

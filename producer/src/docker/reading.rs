@@ -7,7 +7,9 @@
 use std::collections::HashMap;
 
 use aklight_common::metrics::Metric;
-use aklight_protocol::monitoring::{PidsSample, PressureSample, ThrottlingSample};
+use aklight_protocol::monitoring::{
+    AccountingSample, PidsSample, PressureSample, ThrottlingSample,
+};
 use bollard::models::{ContainerNetworkStats, ContainerStatsResponse};
 
 use crate::host::counters::DeviceCounters;
@@ -50,6 +52,8 @@ pub struct ContainerReading {
     pub swap: Option<u64>,
     /// The number of processes OOM-killed so far.
     pub oom_kills: Option<u64>,
+    /// The further counters, if they were read. The sampler adds those that the other fields have.
+    pub accounting: Option<AccountingSample>,
 }
 
 /// Counts how often and how long a container was throttled by its CPU quota.
@@ -119,6 +123,16 @@ impl ContainerReading {
         }
 
         let cpu_usage = cpu_stats.cpu_usage.unwrap_or_default();
+        let accounting = memory_stats.usage.map(|usage| AccountingSample {
+            value: usage,
+            max_bytes: memory_stats.max_usage,
+            cache_bytes: stat("total_cache").or_else(|| stat("file")),
+            mapped_bytes: stat("total_mapped_file").or_else(|| stat("file_mapped")),
+            user_us: cpu_usage.usage_in_usermode.map(|ns| ns / 1000),
+            system_us: cpu_usage.usage_in_kernelmode.map(|ns| ns / 1000),
+            ..AccountingSample::default()
+        });
+
         // Container engines from before 2017 do not give the number of CPUs, but they list the use of each one.
         let listed =
             u32::try_from(cpu_usage.percpu_usage.unwrap_or_default().len()).unwrap_or_default();
@@ -167,6 +181,7 @@ impl ContainerReading {
             // The container engine reports the swap use only with cgroup v1.
             swap: stat("total_swap"),
             oom_kills: None,
+            accounting,
         }
     }
 }
@@ -186,6 +201,8 @@ fn in_counter_order(interface: ContainerNetworkStats) -> [u64; network::COUNTERS
         interface.tx_errors,
         interface.rx_dropped,
         interface.tx_dropped,
+        interface.rx_packets,
+        interface.tx_packets,
     ]
     .map(Option::unwrap_or_default)
 }
@@ -240,6 +257,24 @@ impl ContainerSampler {
             .swap
             .map(|swap| Sample::new(now.wall_ms, swap, "bytes"));
 
+        let accounting = reading.accounting.map(|accounting| {
+            let packets = network.map(|rates| {
+                let [.., received, sent] = rates.total;
+                [received, sent]
+            });
+            Sample::from_payload(&AccountingSample {
+                ts: now.wall_ms,
+                unit: "bytes",
+                swap_bytes: Some(reading.swap.unwrap_or_default()),
+                oom_kills: reading.oom_kills,
+                periods: reading.throttled.map(|counters| counters.periods),
+                throttled_periods: reading.throttled.map(|counters| counters.throttled),
+                rx_packets: packets.map(|[received, _]| received),
+                tx_packets: packets.map(|[_, sent]| sent),
+                ..accounting
+            })
+        });
+
         let mut samples = Vec::with_capacity(Metric::CONTAINER_METRICS.len());
         let mut add = |metric, sample: Option<Sample>| {
             if let Some(sample) = sample {
@@ -260,6 +295,7 @@ impl ContainerSampler {
         add(Metric::Throttling, throttling);
         add(Metric::Pressure, pressure_sample(now, reading.pressure));
         add(Metric::Swap, swap);
+        add(Metric::Accounting, accounting);
         samples
     }
 }

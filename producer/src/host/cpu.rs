@@ -20,7 +20,7 @@ const STAT: &str = "/proc/stat";
 
 /// The length of a tick in `/proc/stat`. It is 1/100 s on every architecture that Linux runs on today (`USER_HZ`,
 /// proc(5)).
-const TICK_NS: u64 = 10_000_000;
+pub const TICK_NS: u64 = 10_000_000;
 
 /// Measures the CPU use of a container or a host.
 #[derive(Debug)]

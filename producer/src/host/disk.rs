@@ -18,7 +18,9 @@ use aklight_protocol::monitoring::DiskSample;
 use super::cgroup::{Cgroup, ProcessCgroups};
 use super::counters::{CounterRates, DeviceCounters};
 use super::devices::{DeviceFilter, block_device_rank};
-use super::file_systems::{DiskConfig, FILE_SYSTEMS_INTERVAL_US, FileSystemReader, FsUsage};
+use super::file_systems::{
+    DiskConfig, FILE_SYSTEMS_INTERVAL_US, FileSystemReader, PrimaryFileSystem,
+};
 use super::{ClockReading, FsRoot, ReadError};
 use crate::sample::Sample;
 
@@ -47,8 +49,8 @@ pub struct DiskReader {
     filter: DeviceFilter,
     file_systems: FileSystemReader,
     /// The usage of the main file system.
-    primary_usage: Option<FsUsage>,
-    /// The monotonic time until which `primary_usage` is valid.
+    primary: Option<PrimaryFileSystem>,
+    /// The monotonic time until which `primary` is valid.
     primary_valid_until_us: u64,
 }
 
@@ -59,7 +61,7 @@ impl DiskReader {
         Self {
             filter: DeviceFilter::default(),
             file_systems: FileSystemReader::new(disks),
-            primary_usage: None,
+            primary: None,
             primary_valid_until_us: 0,
             root,
             group: groups.if_container(groups.blkio.as_ref()),
@@ -95,14 +97,12 @@ impl DiskReader {
         };
 
         if now.monotonic_us >= self.primary_valid_until_us {
-            self.primary_usage = self.file_systems.read_primary();
+            self.primary = self.file_systems.read_primary();
             self.primary_valid_until_us = now.monotonic_us + FILE_SYSTEMS_INTERVAL_US;
         }
 
-        if let Some(usage) = self.primary_usage {
-            usage.add_to(&mut sample);
-            sample.fs_bytes = Some(usage.used);
-            sample.fs_limit_bytes = Some(usage.total);
+        if let Some(primary) = &self.primary {
+            primary.add_to(&mut sample);
         }
         Ok(Some(Sample::from_payload(&sample)))
     }

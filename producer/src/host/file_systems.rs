@@ -118,8 +118,11 @@ pub struct FsUsage {
     pub used: u64,
     /// The bytes in use plus the bytes that an ordinary user may still fill. `df` treats this sum as 100 %.
     pub total: u64,
-    /// The percentage of inodes in use, or `None` if the file system does not report them.
-    pub inodes_percent: Option<f64>,
+    /// The free bytes that only root may fill.
+    reserved: u64,
+    /// The number of inodes, which is 0 if the file system does not report them, and that of the unused ones.
+    inodes: u64,
+    inodes_free: u64,
     is_image: bool,
     became_read_only: bool,
 }
@@ -130,22 +133,55 @@ impl FsUsage {
         let fs = statvfs(path).ok()?;
         let used = fs.blocks().saturating_sub(fs.blocks_free());
         let total = used.saturating_add(fs.blocks_available());
-        let files = fs.files();
+        let reserved = fs.blocks_free().saturating_sub(fs.blocks_available());
         (total > 0).then(|| Self {
             used: used.saturating_mul(fs.fragment_size()),
             total: total.saturating_mul(fs.fragment_size()),
-            inodes_percent: (files > 0)
-                .then(|| percent(files.saturating_sub(fs.files_free()), files)),
+            reserved: reserved.saturating_mul(fs.fragment_size()),
+            inodes: fs.files(),
+            inodes_free: fs.files_free(),
             is_image: fs.flags().contains(FsFlags::ST_RDONLY) && fs.blocks_free() == 0,
             became_read_only: false,
         })
     }
 
-    /// Adds to a sample the percentages of space and of inodes in use, and whether the file system became read-only.
-    pub fn add_to(self, sample: &mut DiskSample) {
+    /// Adds the fields that the main file system and the others have in common.
+    fn add_to(self, sample: &mut DiskSample) {
+        let available = self.total.saturating_sub(self.used);
         sample.fs_used_percent = Some(percent(self.used, self.total));
-        sample.fs_inodes_percent = self.inodes_percent;
         sample.fs_read_only = Some(self.became_read_only);
+        sample.fs_size_bytes = Some(self.total.saturating_add(self.reserved));
+        sample.fs_used_bytes = Some(self.used);
+        sample.fs_free_bytes = Some(available.saturating_add(self.reserved));
+        sample.fs_available_bytes = Some(available);
+        if self.inodes > 0 {
+            sample.fs_inodes_percent = Some(percent(
+                self.inodes.saturating_sub(self.inodes_free),
+                self.inodes,
+            ));
+            sample.fs_inodes = Some(self.inodes);
+            sample.fs_inodes_free = Some(self.inodes_free);
+        }
+    }
+}
+
+/// The file system that the producer's `disk` sample describes.
+#[derive(Debug)]
+pub struct PrimaryFileSystem {
+    pub usage: FsUsage,
+    mount: Option<Mount>,
+}
+
+impl PrimaryFileSystem {
+    pub fn add_to(&self, sample: &mut DiskSample) {
+        self.usage.add_to(sample);
+        sample.fs_bytes = Some(self.usage.used);
+        sample.fs_limit_bytes = Some(self.usage.total);
+        if let Some(mount) = &self.mount {
+            sample.mount = (mount.point != "/").then(|| mount.point.clone());
+            sample.file_system_type = Some(mount.kind.clone());
+            sample.device = Some(mount.source.clone());
+        }
     }
 }
 
@@ -217,7 +253,8 @@ impl DiskConfig {
             let usage = FsUsage {
                 used: shared.used,
                 total,
-                inodes_percent: None,
+                reserved: 0,
+                inodes: 0,
                 ..usages[dataset.name]
             };
             mount.shared_usage = Some(usage);
@@ -291,18 +328,21 @@ impl FileSystemReader {
 
     /// Measures the file system that the producer's `disk` sample describes. Returns `None` if there is none, or if the
     /// patterns exclude it.
-    pub fn read_primary(&mut self) -> Option<FsUsage> {
+    pub fn read_primary(&mut self) -> Option<PrimaryFileSystem> {
         let mounts = self.mounts().unwrap_or_default();
         let (point, usage) = self.disks.primary(&mounts)?;
         let Some(mount) = mounts.iter().rfind(|mount| mount.point == point) else {
-            return Some(usage);
+            return Some(PrimaryFileSystem { usage, mount: None });
         };
         let usage = mount.shared_usage.unwrap_or(usage);
         let usage = FsUsage {
             became_read_only: mount.became_read_only,
             ..usage
         };
-        self.disks.filter.allows(mount).then_some(usage)
+        self.disks.filter.allows(mount).then(|| PrimaryFileSystem {
+            usage,
+            mount: Some(mount.clone()),
+        })
     }
 
     fn mounts(&mut self) -> Result<Vec<Mount>, ReadError> {
@@ -353,6 +393,7 @@ impl FileSystemReader {
                 limit_bytes: Some(usage.total),
                 mount: Some(mount.point.clone()),
                 file_system_type: Some(mount.kind.clone()),
+                device: Some(mount.source.clone()),
                 ..DiskSample::default()
             };
             usage.add_to(&mut sample);

@@ -20,14 +20,14 @@ use crate::sample::Sample;
 const NET_DEV: &str = "/proc/self/net/dev";
 const HOST_NET_DEV: &str = "/proc/1/net/dev";
 
-/// The number of counters of an interface: the bytes, the errors and the dropped packets, each first received and then
+/// The number of counters of an interface: the bytes, the errors, the dropped packets and all packets, each first received and then
 /// sent.
-pub const COUNTERS: usize = 6;
+pub const COUNTERS: usize = 8;
 
 /// The column of each of the [`COUNTERS`] in a line of `/proc/net/dev`. Columns are counted from the colon
 /// that follows the interface's name. The first eight columns are for received data, the next eight for sent
 /// data (proc(5)).
-const COLUMNS: [usize; COUNTERS] = [0, 8, 2, 10, 3, 11];
+const COLUMNS: [usize; COUNTERS] = [0, 8, 2, 10, 3, 11, 1, 9];
 
 /// Maps the name of each network interface to its counters, in the order of [`COUNTERS`].
 pub type InterfaceCounters = HashMap<String, [u64; COUNTERS]>;
@@ -86,6 +86,7 @@ pub fn sample(now: ClockReading, rates: CounterRates<COUNTERS>) -> Sample {
         tx_errors,
         rx_dropped,
         tx_dropped,
+        ..,
     ] = rates.total;
     Sample::from_payload(&NetworkSample {
         ts: now.wall_ms,

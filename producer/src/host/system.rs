@@ -1,15 +1,15 @@
-//! Measures the load, the swap space, the temperatures and the busiest processes, with `sysinfo`.
+//! Measures the load, the swap space, the temperatures and the busiest processes.
 //!
 //! Only the names of processes are read. Their command lines may contain secrets.
 
 use std::cmp::Reverse;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use aklight_common::text::shorten;
 use aklight_protocol::monitoring::{ProcessRow, ProcessesSample, SystemSample};
-use sysinfo::{Components, MemoryRefreshKind, ProcessRefreshKind, ProcessesToUpdate, System};
+use sysinfo::{MemoryRefreshKind, ProcessRefreshKind, ProcessesToUpdate, System};
 
-use super::FsRoot;
+use super::{FsRoot, cpu, parse_value};
 use crate::sample::Sample;
 
 /// How often these figures are measured. Reading the state of 500 processes takes about 10 ms.
@@ -24,7 +24,7 @@ const TEXT_CHARS_MAX: usize = 48;
 
 pub(crate) struct SystemReader {
     system: Option<System>,
-    sensors: Option<Components>,
+    root: FsRoot,
     os: String,
     /// False in a container that measures its host, but has processes of its own.
     sees_processes: bool,
@@ -39,7 +39,7 @@ impl SystemReader {
         let own_pid = std::fs::read_link(root.path(Path::new("/proc/self")));
         Self {
             system: System::new().ok(),
-            sensors: Components::new().ok(),
+            root: root.clone(),
             os: short(os.unwrap_or_default().trim_matches('"')),
             sees_processes: own_pid
                 .is_ok_and(|pid| pid.as_os_str() == &*std::process::id().to_string()),
@@ -69,7 +69,7 @@ impl SystemReader {
         system.refresh_memory_specifics(MemoryRefreshKind::nothing().with_swap());
         let kernel = short(&System::kernel_version().unwrap_or_default());
 
-        Some(Sample::from_payload(&SystemSample {
+        let mut sample = Sample::from_payload(&SystemSample {
             ts: ts_ms,
             value: load.one,
             unit: "count",
@@ -81,16 +81,22 @@ impl SystemReader {
             os: self.os.clone(),
             kernel,
             version: env!("CARGO_PKG_VERSION").to_owned(),
-        }))
+        });
+        for (name, value) in kernel_figures(&self.root).unwrap_or_default() {
+            sample = sample.with(name, value);
+        }
+        let hostname = self.root.host_name().or_else(|| System::host_name().ok());
+        Some(sample.with("hostname", short(&hostname.unwrap_or_default())))
     }
 
-    fn read_temperatures(&mut self, ts_ms: u64) -> Option<Sample> {
-        let sensors = self.sensors.as_mut()?;
-        sensors.refresh(true);
-        let readings = sensors
-            .iter()
-            .filter_map(|sensor| Some((sensor.label(), sensor.temperature()?)));
-        temperatures(ts_ms, readings)
+    fn read_temperatures(&self, ts_ms: u64) -> Option<Sample> {
+        let sensors = read_sensors(&self.root);
+        temperatures(
+            ts_ms,
+            sensors
+                .iter()
+                .map(|(label, celsius)| (label.as_str(), *celsius)),
+        )
     }
 
     fn read_processes(&mut self, ts_ms: u64) -> Option<Sample> {
@@ -126,6 +132,99 @@ impl SystemReader {
             top: rows.collect(),
         }))
     }
+}
+
+/// Returns the fields of `system` that only PromQL shows, from `/proc/meminfo` and `/proc/stat` (proc(5)).
+fn kernel_figures(root: &FsRoot) -> Option<Vec<(&'static str, u64)>> {
+    let meminfo = root.read("/proc/meminfo").ok()?;
+    let bytes = |name| parse_value(&meminfo, name).unwrap_or_default() * 1024;
+    let stat = root.read("/proc/stat").ok()?;
+    let ticks = stat.lines().find_map(|line| line.strip_prefix("cpu "))?;
+    let times_us: Vec<u64> = ticks
+        .split_ascii_whitespace()
+        .map_while(|ticks| Some(ticks.parse::<u64>().ok()?.wrapping_mul(cpu::TICK_NS / 1000)))
+        .collect();
+    let &[user, nice, system, _, _, irq, soft_irq, ..] = &times_us[..] else {
+        return None;
+    };
+
+    // The kernel computes the figures of the root cgroup in the same way.
+    let cache = bytes("Cached:") + bytes("Buffers:");
+    let usage = bytes("AnonPages:") + cache;
+    Some(vec![
+        ("boot_time_s", parse_value(&stat, "btime")?),
+        ("user_us", user.wrapping_add(nice)),
+        ("system_us", system.wrapping_add(irq).wrapping_add(soft_irq)),
+        ("memory_total_bytes", bytes("MemTotal:")),
+        ("memory_available_bytes", bytes("MemAvailable:")),
+        ("memory_free_bytes", bytes("MemFree:")),
+        ("buffers_bytes", bytes("Buffers:")),
+        ("cached_bytes", bytes("Cached:")),
+        ("anonymous_bytes", bytes("AnonPages:")),
+        ("swap_free_bytes", bytes("SwapFree:")),
+        ("usage_bytes", usage),
+        ("cache_bytes", cache),
+        (
+            "working_set_bytes",
+            usage.saturating_sub(bytes("Inactive(file):")),
+        ),
+    ])
+}
+
+/// Returns the numbers of the entries of a directory that are named with a prefix, a number and a suffix, in order.
+#[expect(clippy::disallowed_methods, reason = "lists the kernel's files")]
+fn numbered_entries(root: &FsRoot, dir: &Path, prefix: &str, suffix: &str) -> Vec<u32> {
+    let entries = std::fs::read_dir(root.path(dir))
+        .into_iter()
+        .flatten()
+        .flatten();
+    let mut numbers: Vec<_> = entries
+        .filter_map(|entry| {
+            entry
+                .file_name()
+                .to_str()?
+                .strip_prefix(prefix)?
+                .strip_suffix(suffix)?
+                .parse()
+                .ok()
+        })
+        .collect();
+    numbers.sort_unstable();
+    numbers
+}
+
+/// Returns the label and the temperature of each sensor, as in the kernel's `hwmon/sysfs-interface.rst`. `sysinfo` keeps
+/// only one of the sensors that have the same label, as two disks of one model do.
+fn read_sensors(root: &FsRoot) -> Vec<(String, f32)> {
+    let text = |path: PathBuf| root.read(path).unwrap_or_default().trim().to_owned();
+    let celsius = |path: PathBuf| Some(text(path).parse::<f32>().ok()? / 1000.0);
+
+    let mut sensors = Vec::new();
+    let chips = Path::new("/sys/class/hwmon");
+    for chip in numbered_entries(root, chips, "hwmon", "") {
+        let dir = chips.join(format!("hwmon{chip}"));
+        for number in numbered_entries(root, &dir, "temp", "_input") {
+            let mut label = text(dir.join(format!("temp{number}_label")));
+            if label.is_empty() {
+                label = format!("temp{number}");
+            }
+            let label = format!("{} {label}", text(dir.join("name")));
+            sensors.extend(
+                celsius(dir.join(format!("temp{number}_input"))).map(|celsius| (label, celsius)),
+            );
+        }
+    }
+
+    // Some boards have only thermal zones.
+    if sensors.is_empty() {
+        let zones = Path::new("/sys/class/thermal");
+        for zone in numbered_entries(root, zones, "thermal_zone", "") {
+            let dir = zones.join(format!("thermal_zone{zone}"));
+            sensors
+                .extend(celsius(dir.join("temp")).map(|celsius| (text(dir.join("type")), celsius)));
+        }
+    }
+    sensors
 }
 
 /// Returns a text whose JSON is short too.
@@ -171,6 +270,26 @@ fn temperatures<'a>(ts_ms: u64, sensors: impl Iterator<Item = (&'a str, f32)>) -
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::host::fixture::FakeFs;
+
+    #[test]
+    fn two_disks_with_the_same_sensor_are_both_measured() {
+        let tree = FakeFs::new(&[
+            ("/sys/class/hwmon/hwmon0/name", "nvme"),
+            ("/sys/class/hwmon/hwmon0/temp1_label", "Composite"),
+            ("/sys/class/hwmon/hwmon0/temp1_input", "75000"),
+            ("/sys/class/hwmon/hwmon1/name", "nvme"),
+            ("/sys/class/hwmon/hwmon1/temp1_label", "Composite"),
+            ("/sys/class/hwmon/hwmon1/temp1_input", "40000"),
+        ]);
+        let sample = SystemReader::new(&tree.root())
+            .read_temperatures(1)
+            .expect("sensors");
+        assert_eq!(
+            sample.to_json(),
+            r#"{"ts":1,"value":75,"unit":"°C","sensor_nvme_composite":75,"sensor_nvme_composite_2":40}"#
+        );
+    }
 
     #[test]
     fn each_sensor_has_a_field_and_a_host_without_sensors_no_sample() {

@@ -135,7 +135,7 @@ pub struct Supervisor {
     consumer: Option<WatchedConsumer>,
     /// Whether the consumer must run whatever happens to the other processes, so that it can report their failure.
     pub keeps_consumer: bool,
-    /// Whether SIGHUP makes the consumer read its rules again, as for a service. Otherwise it means that the terminal
+    /// Whether SIGHUP makes the consumer and the producer read their files again, as for a service. Otherwise it means that the terminal
     /// was closed.
     pub reloads_on_hangup: bool,
 }
@@ -242,6 +242,9 @@ impl Supervisor {
                 Some(Signal::SIGHUP) if self.reloads_on_hangup => {
                     for consumer in self.in_stage(STAGE_CONSUMERS) {
                         consumer.signal(Signal::SIGHUP);
+                    }
+                    for producer in self.in_stage(STAGE_PRODUCERS) {
+                        producer.signal(Signal::SIGHUP);
                     }
                     continue;
                 }

@@ -62,6 +62,7 @@ spec:
               [[ $NODE_IP == *:* ]] && NODE_IP="[$NODE_IP]"
               account=/var/run/secrets/kubernetes.io/serviceaccount
               echo "
+              global: { scrape_interval: ${AKLIGHT_SCRAPE_INTERVAL:-15s} }
               scrape_configs:
                 - job_name: cadvisor
                   scheme: https

@@ -94,7 +94,7 @@ fn check(reading: Option<ContainerReading>, pressure: [Option<f64>; 3]) {
     assert_eq!(reading.disk.expect("disk")["8:0"], [11, 22]);
     assert_eq!(
         reading.network.expect("network")["eth0"],
-        [10, 20, 2, 4, 3, 5]
+        [10, 20, 2, 4, 3, 5, 1, 1]
     );
     assert_eq!((reading.pids, reading.swap), (Some(3), Some(4096)));
 

@@ -88,6 +88,8 @@ impl Fixture {
 
     fn containers(tree: &FakeFs, filter: &ContainerFilter, dir: &TempDir) -> ContainerRegistry {
         let config = DockerConfig {
+            scrape_bytes_max: 0,
+            series_labels: Vec::new(),
             scrape_interval: std::time::Duration::from_secs(15),
             send_logs: true,
             producer: "p".to_owned(),
@@ -391,9 +393,10 @@ fn slow_metrics_are_reported_every_five_seconds_and_a_restart_at_once() {
         let samples = fixture.tick().into_iter();
         records.extend(samples.filter_map(|(topic, sample)| {
             let metric = topic.strip_prefix("metrics/docker/p/web/")?.to_owned();
-            let is_slow = ["pids", "pressure", "swap", "restarts"].contains(&metric.as_str());
+            let is_slow =
+                ["pids", "pressure", "swap", "accounting", "restarts"].contains(&metric.as_str());
             assert_eq!(sample.get("interval_ms").is_some(), is_slow, "{metric}");
-            is_slow.then(|| {
+            (is_slow && metric != "accounting").then(|| {
                 (
                     second,
                     metric,
