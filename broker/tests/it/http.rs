@@ -639,7 +639,7 @@ fn containers_have_the_names_that_dashboards_expect() {
     for (names, expected) in [
         (
             "otel",
-            "container_memory_usage_bytes{container_name=\"a/b\",container_id=\"abc\",container_image_name=\"nginx\",host_name=\"h\"} 1024",
+            "container_memory_usage_bytes{container_name=\"a/b\",container_id=\"abc\",container_image_name=\"nginx\",host_name=\"h\"} 4096",
         ),
         (
             "cadvisor",
@@ -653,6 +653,10 @@ fn containers_have_the_names_that_dashboards_expect() {
         let memory = |bytes: u32| json!({"ts": ts, "value": 1, "unit": "percent", "bytes": bytes});
         for (topic, payload) in [
             ("metrics/docker/h/a%2Fb/memory", memory(1024)),
+            (
+                "metrics/docker/h/a%2Fb/accounting",
+                json!({"ts": ts, "value": 4096}),
+            ),
             (
                 "metrics/docker/h/a%2Fb/cpu",
                 json!({"ts": ts, "value": 50, "unit": "percent"}),

@@ -294,8 +294,14 @@ fn containers_have_the_names_of_both_schemes() {
         produce(&mut client, "metrics/docker/nas/web/cpu", &cpu);
     }
 
-    let info = json!({"ts": end_ms - 1400, "value": 1, "image": "nginx", "limit_cpus": 2});
+    let info = json!({"ts": end_ms - 1400, "value": 1, "image": "nginx", "cpu_quota_us": 200_000});
     produce(&mut client, "info/docker/nas/web", &info);
+    let accounting = json!({"ts": end_ms - 1400, "value": 4096});
+    produce(
+        &mut client,
+        "metrics/docker/nas/web/accounting",
+        &accounting,
+    );
     for query in [
         "container_cpu_usage{container_name='web', host_name='nas'}",
         "rate(container_cpu_usage_seconds_total{name='web', image='nginx', instance='nas'}[2m])",

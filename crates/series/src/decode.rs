@@ -1,6 +1,7 @@
 //! Derives the samples of a record. All replicas apply the same rules, so none of them depends on a setting.
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::fmt;
 use std::hash::BuildHasher;
 use std::ops::{Range, RangeInclusive};
@@ -49,6 +50,9 @@ const INITIAL_ZERO_MS: i64 = 15_000;
 
 /// The maximum number of different deltas of a series that can be distinguished if they end in the same millisecond.
 const DELTAS_AT_ONCE: i64 = 64;
+
+/// What precedes the name of a container's label in its series, as in cAdvisor.
+pub(crate) const CONTAINER_LABEL_PREFIX: &str = "container_label_";
 
 /// Receives the samples of a record. A series is given by its encoded labels.
 pub(crate) trait SampleSink {
@@ -168,16 +172,31 @@ pub struct ContainerInfo {
     pub service: String,
     /// When it was started, in Unix milliseconds; 0 if it never was.
     pub started: f64,
+    /// Its memory limit; 0 without one.
+    pub limit_bytes: u64,
+    /// Its CPU quota and the period of that, as far as they are set.
+    pub cpu_quota_us: Option<u64>,
+    /// See `cpu_quota_us`.
+    pub cpu_period_us: Option<u64>,
+    /// Whether it has another name from now on.
+    pub is_renamed: bool,
+    /// Its labels, with the names that they have in PromQL.
+    pub labels: Labels,
 }
 
 impl From<ContainerDescription> for ContainerInfo {
     fn from(description: ContainerDescription) -> Self {
         Self {
-            id: description.id,
+            id: description.full_id.unwrap_or(description.id),
             image: description.image.unwrap_or_default(),
             project: description.project.unwrap_or_default(),
             service: description.service.unwrap_or_default(),
             started: description.started.unwrap_or_default() as f64,
+            limit_bytes: description.limit_bytes.unwrap_or_default(),
+            cpu_quota_us: description.cpu_quota_us,
+            cpu_period_us: description.cpu_period_us,
+            is_renamed: description.renamed.is_some(),
+            labels: Labels::default(),
         }
     }
 }
@@ -447,21 +466,32 @@ impl<'a, S: SampleSink> SampleDecoder<'a, S> {
         let Some(fields) = PayloadFields::parse(payload) else {
             return;
         };
-        let Some(info) = ContainerDescription::from_json(payload).map(ContainerInfo::from) else {
+        let Some(mut info) = ContainerDescription::from_json(payload).map(ContainerInfo::from)
+        else {
             return;
         };
+
+        if let Some(json) = fields
+            .get("labels")
+            .filter(|json| json.len() <= 2 * series::LABELS_BYTES_MAX)
+        {
+            let labels: BTreeMap<String, String> = serde_json::from_str(json).unwrap_or_default();
+            let names: Vec<_> = labels
+                .keys()
+                .map(|name| CONTAINER_LABEL_PREFIX.to_owned() + &series::label_name(name))
+                .collect();
+            info.labels = Labels::new(
+                names
+                    .iter()
+                    .zip(labels.values())
+                    .map(|(name, value)| (&**name, &**value)),
+            );
+        }
 
         let ms = self.stated_ms(&fields).unwrap_or(self.arrival_ms);
         let json = serde_json::to_vec(&info).unwrap_or_default();
         put_field_key(&mut self.key, topic, CONTAINER_FIELD, kind::JSON);
         self.sink.object(&self.key, ms, &json);
-
-        for name in ["started", "limit_bytes", "limit_cpus"] {
-            put_field_key(&mut self.key, topic, name, kind::NUMBER);
-            if let Some(value) = fields.number(name) {
-                self.sink.number(&self.key, ms, value);
-            }
-        }
     }
 
     fn alert_record(&mut self, topic: &str, payload: &[u8]) {
@@ -500,6 +530,7 @@ impl<'a, S: SampleSink> SampleDecoder<'a, S> {
         }
 
         let mut labels = Vec::new();
+        let mut target = record.header.target.as_ref();
         let mut counts = foldhash::HashMap::<u64, i64>::default();
         let count_max = if record.header.delta.is_some() {
             DELTAS_AT_ONCE
@@ -534,6 +565,20 @@ impl<'a, S: SampleSink> SampleDecoder<'a, S> {
                     self.decoded.invalid.get_or_insert_with(repeated);
                     continue;
                 }
+            }
+
+            let is_up = || {
+                labels
+                    .iter()
+                    .any(|(name, value)| name == NAME && value == "up")
+            };
+            if let Some(target) = target.take_if(|_| is_up()) {
+                put_series_key(&mut self.key, &labels, topic, kind::JSON);
+                self.sink.object(
+                    &self.key,
+                    ms,
+                    &serde_json::to_vec(target).unwrap_or_default(),
+                );
             }
 
             if let Some((start_ns, end_ns)) = record.header.delta {

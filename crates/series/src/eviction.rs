@@ -17,8 +17,7 @@ use aklight_raft::blocking::spawn_blocking_io;
 use aklight_tsdb::{Compaction, DAY_MS, TsdbError};
 use tokio_util::sync::CancellationToken;
 
-use crate::follower::save;
-use crate::maintenance::{SeriesTasks, run_compaction};
+use crate::maintenance::{SeriesTasks, rewrite_block};
 
 /// An account loses samples alone if it holds more than this part of the space.
 const ACCOUNT_DIVISOR: u64 = 10;
@@ -247,19 +246,12 @@ async fn remove_owners(
         return Ok(());
     }
 
-    if kept.is_empty() {
-        let meta = block.first_input();
-        drop(block);
-        let _files = partition.group().lock_files().await;
-        partition.series().tsdb.replace(|block| *block == meta, &[]);
-        return Ok(save(partition).await?);
-    }
-
-    // This may use the disk's reserve, because it frees more than it takes.
-    if partition.log.free_bytes()? < kept.values().sum() {
-        return Err(io::Error::from(io::ErrorKind::StorageFull).into());
-    }
-    run_compaction(partition, block).await
+    let needed_bytes = if kept.is_empty() {
+        0
+    } else {
+        kept.values().sum::<u64>().max(1)
+    };
+    rewrite_block(partition, block, needed_bytes).await
 }
 
 #[cfg(test)]

@@ -16,7 +16,7 @@
 //!
 //! | records | labels of their series |
 //! |---|---|
-//! | `metrics/series/…`, `$SYS/metrics/…` | those of the sender, and [`TOPIC`] |
+//! | `metrics/series/…`, `$SYS/metrics/…` | those of the sender, and [`TOPIC`]. The description of a target is a series `up` of the kind JSON |
 //! | other `metrics/…`, `info/docker/…`, `alerts/…` | [`TOPIC`] and `FIELD` |
 //!
 //! A series that does not hold plain numbers also has the label [`KIND`]. Those of a container also have `HOST` and
@@ -24,6 +24,7 @@
 
 mod conflicts;
 pub mod decode;
+pub mod deletion;
 mod eviction;
 mod follower;
 pub mod history;

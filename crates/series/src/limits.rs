@@ -38,6 +38,7 @@ use serde::{Deserialize, Serialize};
 
 use self::layouts::AdmittedLayouts;
 use crate::decode::{FIELDS_MAX, SampleDecoder, SampleVisitor};
+use crate::deletion::DeletionCheck;
 use crate::{FIELD, FILESYSTEM_METRIC, METADATA_FIELD, SeriesConfig};
 
 /// Records of the line protocol, Kafka and MQTT may exceed the limits by this part. They are refused as a whole, and
@@ -184,6 +185,21 @@ pub enum SeriesLimit {
     Source,
     /// The built-in rules read it.
     ReservedName,
+}
+
+impl SeriesLimit {
+    /// Counts a refusal for a topic, so that the rule `series-limit` fires. The other limits fire `quota-exceeded`.
+    pub fn count(self, partitions: &Partitions, topic: &str) {
+        if matches!(self, Self::Source)
+            && let Some(partition) = partitions.default.first()
+        {
+            partition
+                .series()
+                .shared
+                .irregular_samples
+                .add(topic, Irregularity::SourceLimit, 1);
+        }
+    }
 }
 
 /// Counts the active series of a broker, in total and for each account.
@@ -641,11 +657,14 @@ impl SeriesReservation {
         let mut searches_left = FIELDS_MAX;
         let mut has_conflict = false;
         let mut newest_ms = None;
+        let deletions = DeletionCheck::new(partitions);
+        let mut is_deleted = false;
         let mut sink = SampleVisitor(|series: &str, ms, value: SampleValue<'_>| {
             if limit.is_some() {
                 return;
             }
             newest_ms = newest_ms.max(Some(ms));
+            is_deleted |= deletions.is_deleted(series, ms);
             let sample = NewSample { series, ms, value };
             let stored = || StoredState::read(&related, &sample, &mut searches_left);
             match self.add(&sample, source, stored) {
@@ -664,6 +683,7 @@ impl SeriesReservation {
         }
         if let Some(limit) = limit {
             let reason = self.limiter.refuse(&self.principal, limit);
+            limit.count(partitions, record.topic);
             return Err(StoreError::Refused(format!(
                 "the record has new series, and {reason}"
             )));
@@ -678,6 +698,8 @@ impl SeriesReservation {
                 let irregular_samples = &partition.series().shared.irregular_samples;
                 irregular_samples.add(record.topic, Irregularity::Expired, 1);
             }
+        } else if is_deleted {
+            return Err(StoreError::Invalid(DeletionCheck::REASON.to_owned()));
         } else if is_expired {
             let text = "the sample is older than the history's retention (--series-retention, or `aklight retention`): check its ts";
             return Err(StoreError::Invalid(text.to_owned()));

@@ -23,6 +23,7 @@ use aklight_tsdb::{BlockMeta, Compaction, DAY_MS, SeriesSize, TsdbError};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
+use crate::deletion::CleanBlocks;
 use crate::follower::{catch_up, flush, log_time_ms, save};
 use crate::limits::SeriesLimiter;
 use crate::{SeriesConfig, repair, sample_patterns};
@@ -151,8 +152,30 @@ pub async fn compact(partition: &Arc<Partition>, now_ms: i64) -> Result<(), Tsdb
     Ok(())
 }
 
+/// Replaces a block by what a rewrite leaves of it, which takes about `needed_bytes`. With 0, nothing is left. The caller
+/// holds the partition's lock for compactions.
+pub(crate) async fn rewrite_block(
+    partition: &Arc<Partition>,
+    block: Compaction,
+    needed_bytes: u64,
+) -> Result<(), TsdbError> {
+    if needed_bytes == 0 {
+        let meta = block.first_input();
+        drop(block);
+        let _files = partition.group().lock_files().await;
+        partition.series().tsdb.replace(|block| *block == meta, &[]);
+        return Ok(save(partition).await?);
+    }
+
+    // This may use the disk's reserve, because it frees more than it takes.
+    if partition.log.free_bytes()? < needed_bytes {
+        return Err(io::Error::from(io::ErrorKind::StorageFull).into());
+    }
+    run_compaction(partition, block).await
+}
+
 /// Runs a compaction and installs its result. The caller holds the partition's lock for compactions.
-pub(crate) async fn run_compaction(
+async fn run_compaction(
     partition: &Arc<Partition>,
     compaction: Compaction,
 ) -> Result<(), TsdbError> {
@@ -464,6 +487,7 @@ impl SeriesTasks {
         let mut last_error = None;
         let mut next_compaction = Instant::now();
         let mut next_eviction = Instant::now();
+        let mut clean_blocks = CleanBlocks::default();
         while stop
             .run_until_cancelled(sleep(ROUND_INTERVAL))
             .await
@@ -486,7 +510,11 @@ impl SeriesTasks {
                 if stop.is_cancelled() {
                     break;
                 }
-                if let Err(error) = compact(partition, log_time_ms(partition)).await {
+                let compacted = compact(partition, log_time_ms(partition)).await;
+                let purged = clean_blocks
+                    .purge(partition, &self.partitions.series_deletions())
+                    .await;
+                if let Err(error) = compacted.and(purged) {
                     self.report(partition, &mut last_error, "compact", &error);
                     next_compaction = Instant::now() + COMPACTION_BACKOFF;
                 }

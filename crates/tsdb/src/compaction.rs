@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -34,9 +35,20 @@ const TEMPORARY_NAME: &str = "compaction.new";
 pub struct Compaction {
     /// The topics whose series are left out. At least one series must remain.
     pub removed_topics: BTreeSet<String>,
+    /// The times that are left out of some series, or `None` if nothing remains of one.
+    pub(crate) deleted: BTreeMap<Labels, Option<Vec<RangeInclusive<i64>>>>,
     pub(crate) dir: Arc<BlockDir>,
     pub(crate) conflicts: Arc<ConflictCounts>,
     pub(crate) inputs: Vec<Arc<Block>>,
+}
+
+/// What [`Compaction::delete`] has found.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct DeletionCounts {
+    /// The series that lose samples.
+    pub changed: usize,
+    /// The series that keep samples.
+    pub kept: usize,
 }
 
 /// The result of a [`Compaction`], which [`Tsdb::install`](crate::Tsdb::install) puts in the place of its inputs.
@@ -126,6 +138,47 @@ impl Compaction {
         self.inputs[0].bytes_by_topic()
     }
 
+    /// Leaves samples out of the first input. `deleted` returns their times for the encoded labels of a series.
+    ///
+    /// # Errors
+    /// When the block cannot be read.
+    pub fn delete(
+        &mut self,
+        deleted: impl Fn(&str) -> Vec<RangeInclusive<i64>>,
+    ) -> Result<DeletionCounts, TsdbError> {
+        let block = &self.inputs[0];
+        let mut cursor = block.cursor()?;
+        let mut counts = DeletionCounts::default();
+        for id in 0..block.meta.series {
+            let (labels, _) = cursor.get(id)?;
+            let times = deleted(labels);
+            if times.is_empty() {
+                counts.kept += 1;
+                continue;
+            }
+
+            let mut series = SelectedSeries {
+                labels: Labels::from_encoded(labels),
+                parts: vec![SeriesPart::Block(block.clone(), id)],
+                deleted: Vec::new(),
+            };
+            let mut is_changed = false;
+            for range in &times {
+                is_changed |= series.last_ms(range)?.is_some();
+            }
+            series.deleted = times;
+            let is_kept = !series.chunks(&(i64::MIN..=i64::MAX))?.infos.is_empty();
+
+            counts.kept += usize::from(is_kept);
+            if is_changed {
+                counts.changed += 1;
+                self.deleted
+                    .insert(series.labels, is_kept.then_some(series.deleted));
+            }
+        }
+        Ok(counts)
+    }
+
     /// Writes the merged block under a temporary name. The store can be used meanwhile.
     ///
     /// # Errors
@@ -159,6 +212,7 @@ impl Compaction {
             let mut series = SelectedSeries {
                 labels: lowest.labels.clone(),
                 parts: Vec::new(),
+                deleted: Vec::new(),
             };
             for (input, slot) in next_by_input.iter_mut().enumerate() {
                 if let Some(next) = slot.take_if(|next| next.labels == series.labels) {
@@ -168,6 +222,11 @@ impl Compaction {
                 }
             }
 
+            match self.deleted.get(&series.labels) {
+                Some(Some(times)) => series.deleted.clone_from(times),
+                Some(None) => continue,
+                None => {}
+            }
             if !self.removed_topics.contains(series.labels.get(TOPIC)) {
                 self.write_series(&series, day, &mut writer, is_cancelled)?;
             }

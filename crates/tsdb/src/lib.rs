@@ -32,7 +32,7 @@ mod tsdb;
 use std::io;
 
 pub use crate::block::{BLOCK_SUFFIX, BlockCache, BlockMeta};
-pub use crate::compaction::{CompactedBlock, Compaction};
+pub use crate::compaction::{CompactedBlock, Compaction, DeletionCounts};
 pub use crate::export::SeriesExporter;
 pub use crate::head::{AppendedSeries, SeriesSize};
 pub use crate::index::{LabelMatcher, LabelValues};

@@ -123,15 +123,14 @@ impl Samples {
     }
 
     /// Removes the samples outside a range, so that they need not be sorted.
-    pub(crate) fn retain_unordered(&mut self, range: &RangeInclusive<i64>) {
-        if self.times.iter().all(|ms| range.contains(ms)) {
+    pub(crate) fn retain_unordered(&mut self, is_kept: impl Fn(&i64) -> bool) {
+        if self.times.iter().all(&is_kept) {
             return;
         }
 
         let mut times = self.times.iter();
-        self.values
-            .retain(|_| times.next().is_some_and(|ms| range.contains(ms)));
-        self.times.retain(|ms| range.contains(ms));
+        self.values.retain(|_| times.next().is_some_and(&is_kept));
+        self.times.retain(is_kept);
     }
 
     /// Removes the samples outside a range. They must be ordered by time.

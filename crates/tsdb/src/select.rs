@@ -59,6 +59,8 @@ pub struct SelectedSeries {
     pub labels: Labels,
     /// For each store, in the order in which the samples were appended.
     pub(crate) parts: Vec<SeriesPart>,
+    /// The times whose samples are left out when the series is read.
+    pub deleted: Vec<RangeInclusive<i64>>,
 }
 
 /// The series that were selected so far.
@@ -112,6 +114,7 @@ impl SeriesSet {
                 self.series.push(SelectedSeries {
                     labels,
                     parts: vec![part],
+                    deleted: Vec::new(),
                 });
             }
         }
@@ -164,7 +167,32 @@ pub struct SeriesChunks<'a> {
     head: Samples,
 }
 
+/// How much of a stored chunk a read needs.
+enum ChunkUse {
+    Whole,
+    /// Some of its samples may be deleted.
+    Part,
+    Nothing,
+}
+
 impl SelectedSeries {
+    fn chunk_use(&self, range: &SelectRange, chunk: ChunkInfo) -> ChunkUse {
+        let ChunkInfo {
+            first_ms, last_ms, ..
+        } = chunk;
+        let covers =
+            |times: &RangeInclusive<i64>| times.contains(&first_ms) && times.contains(&last_ms);
+        let overlaps =
+            |times: &RangeInclusive<i64>| *times.start() <= last_ms && *times.end() >= first_ms;
+        if !range.overlaps(first_ms, last_ms) || self.deleted.iter().any(covers) {
+            ChunkUse::Nothing
+        } else if self.deleted.iter().any(overlaps) {
+            ChunkUse::Part
+        } else {
+            ChunkUse::Whole
+        }
+    }
+
     /// Returns the chunks that overlap a range. They may also have samples outside it.
     ///
     /// # Errors
@@ -180,6 +208,7 @@ impl SelectedSeries {
             });
         };
 
+        // The chunks that are deleted in part are decoded like those of the head, so that their bounds are exact.
         let mut head = Samples::default();
         for part in &self.parts {
             match part {
@@ -193,15 +222,23 @@ impl SelectedSeries {
                     let (_, encoded_chunks) = cursor.get(*id)?;
                     for chunk in block.chunks(encoded_chunks) {
                         let chunk = chunk?;
-                        if range.overlaps(chunk.info.first_ms, chunk.info.last_ms) {
-                            add_source(chunk.info, ChunkSource::Block(block, chunk));
+                        match self.chunk_use(&range, chunk.info) {
+                            ChunkUse::Whole => {
+                                add_source(chunk.info, ChunkSource::Block(block, chunk))
+                            }
+                            ChunkUse::Part => block.decode(&chunk, &mut head)?,
+                            ChunkUse::Nothing => {}
                         }
                     }
                 }
                 SeriesPart::Imported(imported) => {
                     for chunk in &imported.chunks {
-                        if range.overlaps(chunk.info.first_ms, chunk.info.last_ms) {
-                            add_source(chunk.info, ChunkSource::Imported(imported, *chunk));
+                        match self.chunk_use(&range, chunk.info) {
+                            ChunkUse::Whole => {
+                                add_source(chunk.info, ChunkSource::Imported(imported, *chunk))
+                            }
+                            ChunkUse::Part => imported.decode(chunk, &mut head)?,
+                            ChunkUse::Nothing => {}
                         }
                     }
                 }
@@ -209,7 +246,9 @@ impl SelectedSeries {
             }
         }
 
-        head.retain_unordered(&range.times);
+        head.retain_unordered(|ms| {
+            range.times.contains(ms) && !self.deleted.iter().any(|times| times.contains(ms))
+        });
         head.normalize();
         // The head is divided into days. Otherwise one late sample would make it overlap every chunk since then.
         for indexes in days(&head.times) {

@@ -126,6 +126,7 @@ impl SeriesLookup {
         Ok(SelectedSeries {
             labels: Labels::default(),
             parts,
+            deleted: Vec::new(),
         })
     }
 }
@@ -644,6 +645,7 @@ impl Tsdb {
             inputs: inputs.to_vec(),
             conflicts: self.conflicts.clone(),
             removed_topics: BTreeSet::new(),
+            deleted: BTreeMap::new(),
         }
     }
 

@@ -15,6 +15,7 @@ use aklight_common::{BrokerId, Offset, PartitionId, PartitionOffsets};
 use aklight_log::BatchKind;
 use aklight_partition::streams::{StreamChange, StreamTable};
 use aklight_protocol::api::RetentionSetting;
+use aklight_protocol::api::SeriesDeletion;
 use aklight_raft::{CommittedEntry, GroupId, ReplicatedStateMachine, unsupported_format_error};
 use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
@@ -129,6 +130,8 @@ pub enum MetadataCommand {
     },
     /// Changes the table of transactions.
     Transaction(TransactionChange),
+    /// Deletes samples of series. Nothing changes if there would be too many deletions.
+    DeleteSeries(Vec<SeriesDeletion>),
 }
 
 /// A broker of the cluster.
@@ -211,6 +214,8 @@ struct Metadata {
     /// `None` stands for the cluster's id.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     object_directory: Option<ObjectDirectory>,
+    #[serde(default, skip_serializing_if = "<[_]>::is_empty")]
+    series_deletions: Arc<[SeriesDeletion]>,
 }
 
 /// The metadata that results from the committed commands.
@@ -218,6 +223,7 @@ pub struct MetadataStateMachine {
     /// The newest table of streams that this broker knows. After a restart it can be newer than that in `state`.
     streams: watch::Sender<Arc<StreamTable>>,
     retention: watch::Sender<RetentionSetting>,
+    series_deletions: watch::Sender<Arc<[SeriesDeletion]>>,
     /// Receives each change to the accounts. It is set by `connect`.
     authenticator: OnceLock<Arc<Authenticator>>,
     state: RwLock<Metadata>,
@@ -230,6 +236,7 @@ impl Default for MetadataStateMachine {
         Self {
             streams: watch::channel(Arc::new(StreamTable::new(0))).0,
             retention: watch::Sender::default(),
+            series_deletions: watch::Sender::default(),
             authenticator: OnceLock::new(),
             state: RwLock::default(),
             listeners: StateListeners::default(),
@@ -246,6 +253,19 @@ impl MetadataStateMachine {
     /// Returns a receiver that follows the stored retention.
     pub fn watch_retention(&self) -> watch::Receiver<RetentionSetting> {
         self.retention.subscribe()
+    }
+
+    /// Returns a receiver that follows the deletions of series.
+    pub fn watch_series_deletions(&self) -> watch::Receiver<Arc<[SeriesDeletion]>> {
+        self.series_deletions.subscribe()
+    }
+
+    /// Passes on what the partitions need of the state.
+    fn publish_settings(&self) {
+        self.retention
+            .send_replace(self.settings(SettingTable::retention));
+        let deletions = self.state.read().series_deletions.clone();
+        self.series_deletions.send_replace(deletions);
     }
 
     /// Calls `f` with the stored settings. `f` must be quick, because it blocks metadata changes.
@@ -558,6 +578,18 @@ impl Metadata {
                 consumer_patterns::apply(&mut self.patterns, changes);
             }
             MetadataCommand::Setting(change) => self.settings.apply(change),
+            MetadataCommand::DeleteSeries(added) => {
+                let mut deletions = self.series_deletions.to_vec();
+                for new in added {
+                    if !deletions.iter().any(|old| old.covers(&new)) {
+                        deletions.retain(|old| !new.covers(old));
+                        deletions.push(new);
+                    }
+                }
+                if deletions.len() <= SeriesDeletion::COUNT_MAX {
+                    self.series_deletions = deletions.into();
+                }
+            }
             MetadataCommand::Transaction(change) => {
                 self.transactions.apply(change, time_us, &mut self.states)
             }
@@ -659,7 +691,10 @@ impl ReplicatedStateMachine for MetadataStateMachine {
         }
 
         let changes_accounts = matches!(command, MetadataCommand::Accounts(_));
-        let changes_settings = matches!(command, MetadataCommand::Setting(_));
+        let changes_settings = matches!(
+            command,
+            MetadataCommand::Setting(_) | MetadataCommand::DeleteSeries(_)
+        );
         let changes_streams = matches!(
             command,
             MetadataCommand::Stream(_) | MetadataCommand::Create { .. }
@@ -681,8 +716,7 @@ impl ReplicatedStateMachine for MetadataStateMachine {
             self.publish_streams(self.state.read().streams());
         }
         if changes_settings {
-            self.retention
-                .send_replace(self.settings(SettingTable::retention));
+            self.publish_settings();
         }
         if changes_accounts {
             self.update_authenticator();
@@ -709,8 +743,7 @@ impl ReplicatedStateMachine for MetadataStateMachine {
             *self.state.write() = read_checkpoint(checkpoint)?;
             self.update_authenticator();
             self.publish_streams(self.state.read().streams());
-            self.retention
-                .send_replace(self.settings(SettingTable::retention));
+            self.publish_settings();
             self.listeners.wake_all();
         }
         Ok(())

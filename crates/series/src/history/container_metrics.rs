@@ -27,11 +27,17 @@ pub enum MetricNamingScheme {
     Cadvisor,
 }
 
-/// The [`ContainerMetric::source`] of the values that come from `info/docker/…`.
+/// Stands for `info/docker/…` where the last level of a topic with samples is expected.
 pub const INFO: &str = "info";
 
+/// The source that exists only while a container runs, and has the counters that nothing else needs.
+const ACCOUNTING: &str = Metric::Accounting.name();
+
 /// The kernel's default period of CPU quotas, in microseconds.
-const CFS_PERIOD_US: f64 = 100_000.0;
+const CFS_PERIOD_US: u64 = 100_000;
+
+/// The number of digits of an id that OpenTelemetry's label shows, as `docker ps` does.
+const SHORT_ID_DIGITS: usize = 12;
 
 /// The definition of one series that every container has.
 #[derive(Clone, Copy)]
@@ -42,11 +48,14 @@ pub struct ContainerMetric {
     pub help: &'static str,
     /// The naming scheme (OpenTelemetry or cAdvisor) that has this metric, or `None` if both have it.
     pub scheme: Option<MetricNamingScheme>,
-    /// Selects the topic that supplies the value: the last level of a metrics topic, such as `cpu`, or [`INFO`].
+    /// Selects the topic that supplies the value: the last level of a metrics topic, such as `cpu`.
     pub source: &'static str,
     /// A label that distinguishes metrics of the same name.
     pub label: Option<(&'static str, &'static str)>,
     pub(super) value_source: ValueSource,
+    /// Whether the series is visible for five minutes after its last sample. Those that cAdvisor serves with a timestamp
+    /// are, because Prometheus gives them no staleness marker.
+    pub(super) has_full_lookback: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -57,6 +66,14 @@ pub(super) enum ValueSource {
     Computed(&'static str, fn(&FieldSample<'_>) -> Option<f64>),
 }
 
+impl ValueSource {
+    /// Returns the name of the field from which the value comes.
+    pub(super) const fn field(self) -> &'static str {
+        let (Field(name, _) | Computed(name, _)) = self;
+        name
+    }
+}
+
 /// The value of a field in a record about a container.
 pub(super) struct FieldSample<'a> {
     /// When it was measured, in Unix milliseconds.
@@ -64,8 +81,8 @@ pub(super) struct FieldSample<'a> {
     pub(super) number: f64,
     /// The value as JSON, if it is not a number.
     pub(super) json: &'a [u8],
-    /// When the container was started, in Unix milliseconds; 0 if that is not known.
-    pub(super) started_ms: f64,
+    /// The description of the container at that time.
+    pub(super) info: &'a ContainerInfo,
 }
 
 /// The definitions of all container metrics, in both naming schemes.
@@ -92,7 +109,8 @@ pub static CONTAINER_METRICS: LazyLock<Vec<ContainerMetric>> = LazyLock::new(|| 
     primary
         .chain(with_scheme(None, COMMON))
         .chain(with_scheme(Some(Otel), OTEL))
-        .chain(with_scheme(Some(Cadvisor), CADVISOR))
+        .chain(with_scheme(Some(Cadvisor), CADVISOR).map(ContainerMetric::with_full_lookback))
+        .chain(with_scheme(Some(Cadvisor), CADVISOR_SPECIFICATION))
         .collect()
 });
 
@@ -109,13 +127,24 @@ const fn define(
         source,
         label: None,
         value_source,
+        has_full_lookback: false,
     }
 }
 
 #[rustfmt::skip]
 const COMMON: &[ContainerMetric] = &[
-    define("container_memory_usage_bytes", "memory", Field("bytes", 1.0),
-        "Memory usage, without file pages that are not in use."),
+    define("container_memory_usage_bytes", ACCOUNTING, Field(VALUE, 1.0), "Memory usage, with all of the file cache.")
+        .with_full_lookback(),
+    define("aklight_container_cpu_limit", "cpu", Field("limit_cpus", 1.0), "The CPUs that the container may use."),
+    define("aklight_container_exit_code", "state", Field("exit_code", 1.0), "The code of the last exit."),
+    define("aklight_container_oom_killed", "state", Field("oom_killed", 1.0), "1 if the last exit was an OOM kill."),
+    define("aklight_container_ended", "state", Field("ended", 1.0), "1 for a service that has ended without being stopped."),
+    define("aklight_container_cpu_pressure_ratio", "pressure", Field("cpu", 100.0),
+        "Time in which something waited for a CPU, of the last 10 seconds."),
+    define("aklight_container_memory_pressure_ratio", "pressure", Field("memory", 100.0),
+        "Time in which something waited for memory, of the last 10 seconds."),
+    define("aklight_container_io_pressure_ratio", "pressure", Field("io", 100.0),
+        "Time in which something waited for a disk, of the last 10 seconds."),
     define("aklight_container_failed", "state", Field("failed", 1.0),
         "1 for a container that is dead, restarting, ended with an error or was killed for memory."),
     define("aklight_container_healthy", "state", Computed("health", healthy), "1 healthy, 0 unhealthy, by the container's own check."),
@@ -139,7 +168,21 @@ const CADVISOR: &[ContainerMetric] = &[
     define("container_cpu_usage_seconds_total", "cpu", Field("usage_us", 1e6), "CPU time consumed.").with_label("cpu", "total"),
     define("container_cpu_cfs_throttled_seconds_total", "throttling", Field("throttled_us", 1e6),
         "Time for which the container was throttled."),
-    define("container_memory_working_set_bytes", "memory", Field("bytes", 1.0), "Memory in use."),
+    define("container_cpu_user_seconds_total", ACCOUNTING, Field("user_us", 1e6), "CPU time consumed in user mode."),
+    define("container_cpu_system_seconds_total", ACCOUNTING, Field("system_us", 1e6), "CPU time consumed in the kernel."),
+    define("container_cpu_cfs_periods_total", ACCOUNTING, Field("periods", 1.0), "Periods of the CPU quota in which the container has run."),
+    define("container_cpu_cfs_throttled_periods_total", ACCOUNTING, Field("throttled_periods", 1.0),
+        "Periods in which the container was throttled."),
+    define("container_memory_working_set_bytes", "memory", Field("bytes", 1.0), "Memory in use, without inactive file pages."),
+    define("container_memory_max_usage_bytes", ACCOUNTING, Field("max_bytes", 1.0), "The highest memory usage so far."),
+    define("container_memory_cache", ACCOUNTING, Field("cache_bytes", 1.0), "The file cache."),
+    define("container_memory_mapped_file", ACCOUNTING, Field("mapped_bytes", 1.0), "Files that are mapped into processes."),
+    define("container_memory_swap", ACCOUNTING, Field("swap_bytes", 1.0), "Memory that was moved to the disk."),
+    define("container_oom_events_total", ACCOUNTING, Field("oom_kills", 1.0), "Processes that were OOM-killed."),
+    define("container_threads", "pids", Field(VALUE, 1.0), "Processes and threads."),
+    define("container_threads_max", "pids", Field("limit", 1.0), "The limit on processes and threads."),
+    define("container_network_receive_packets_total", ACCOUNTING, Field("rx_packets", 1.0), "Packets received."),
+    define("container_network_transmit_packets_total", ACCOUNTING, Field("tx_packets", 1.0), "Packets transmitted."),
     define("container_memory_rss", "memory", Field("rss_bytes", 1.0), "Memory that does not belong to files."),
     define("container_network_receive_bytes_total", "network", Field("rx_bytes", 1.0), "Bytes received."),
     define("container_network_transmit_bytes_total", "network", Field("tx_bytes", 1.0), "Bytes transmitted."),
@@ -151,14 +194,19 @@ const CADVISOR: &[ContainerMetric] = &[
         "Packets dropped while transmitting."),
     define("container_fs_reads_bytes_total", "disk", Field("read_bytes", 1.0), "Bytes read from disks."),
     define("container_fs_writes_bytes_total", "disk", Field("written_bytes", 1.0), "Bytes written to disks."),
-    define("container_last_seen", "state", Computed(VALUE, last_seen),
-        "When the container's state was last measured, in Unix seconds."),
-    define("container_start_time_seconds", INFO, Computed("started", start_time),
+    define("container_last_seen", "memory", Computed("limit_bytes", last_seen),
+        "When the container was last seen running, in Unix seconds."),
+];
+
+/// The series that cAdvisor serves without a timestamp. They end when the container stops.
+#[rustfmt::skip]
+const CADVISOR_SPECIFICATION: &[ContainerMetric] = &[
+    define("container_start_time_seconds", ACCOUNTING, Computed(VALUE, start_time),
         "When the container was started, in Unix seconds."),
-    define("container_spec_memory_limit_bytes", INFO, Field("limit_bytes", 1.0), "The memory limit; 0 without one."),
-    define("container_spec_cpu_quota", INFO, Computed("limit_cpus", cpu_quota),
+    define("container_spec_memory_limit_bytes", ACCOUNTING, Computed(VALUE, memory_limit), "The memory limit; 0 without one."),
+    define("container_spec_cpu_quota", ACCOUNTING, Computed(VALUE, cpu_quota),
         "The CPU time that the container may use in a period, in microseconds."),
-    define("container_spec_cpu_period", INFO, Computed("limit_cpus", cpu_period),
+    define("container_spec_cpu_period", ACCOUNTING, Computed(VALUE, cpu_period),
         "The period of the CPU quota, in microseconds."),
 ];
 
@@ -193,25 +241,30 @@ fn healthy(sample: &FieldSample<'_>) -> Option<f64> {
 }
 
 fn uptime(sample: &FieldSample<'_>) -> Option<f64> {
-    let uptime_ms = sample.ms as f64 - positive(sample.number).and(positive(sample.started_ms))?;
+    let uptime_ms =
+        sample.ms as f64 - positive(sample.number).and(positive(sample.info.started))?;
     // The uptime is unknown for a sample that is older than the container's latest start.
     (uptime_ms >= 0.0).then_some(uptime_ms / 1000.0)
 }
 
-fn last_seen(sample: &FieldSample<'_>) -> Option<f64> {
+pub(super) fn last_seen(sample: &FieldSample<'_>) -> Option<f64> {
     Some((sample.ms / 1000) as f64)
 }
 
 fn start_time(sample: &FieldSample<'_>) -> Option<f64> {
-    Some(positive(sample.number)? / 1000.0)
+    Some((positive(sample.info.started)? / 1000.0).floor())
+}
+
+fn memory_limit(sample: &FieldSample<'_>) -> Option<f64> {
+    Some(sample.info.limit_bytes as f64)
 }
 
 fn cpu_quota(sample: &FieldSample<'_>) -> Option<f64> {
-    Some((positive(sample.number)? * CFS_PERIOD_US).round())
+    Some(sample.info.cpu_quota_us? as f64)
 }
 
 fn cpu_period(sample: &FieldSample<'_>) -> Option<f64> {
-    (sample.number > 0.0).then_some(CFS_PERIOD_US)
+    Some(sample.info.cpu_period_us.unwrap_or(CFS_PERIOD_US) as f64)
 }
 
 fn positive(number: f64) -> Option<f64> {
@@ -219,6 +272,13 @@ fn positive(number: f64) -> Option<f64> {
 }
 
 impl ContainerMetric {
+    const fn with_full_lookback(self) -> Self {
+        Self {
+            has_full_lookback: true,
+            ..self
+        }
+    }
+
     const fn with_label(self, name: &'static str, value: &'static str) -> Self {
         Self {
             label: Some((name, value)),
@@ -228,8 +288,7 @@ impl ContainerMetric {
 
     /// Returns the name of the field from which the value comes.
     pub(super) const fn field(&self) -> &'static str {
-        let (Field(name, _) | Computed(name, _)) = self.value_source;
-        name
+        self.value_source.field()
     }
 
     /// Returns the value in a payload of the metric's source, for a container that has this description.
@@ -241,7 +300,7 @@ impl ContainerMetric {
                 ms: number(payload, "ts").unwrap_or_default() as i64,
                 number: number(payload, name).unwrap_or_default(),
                 json: field(payload, name)?.as_bytes(),
-                started_ms: info.started,
+                info,
             }),
         }
     }
@@ -260,7 +319,7 @@ pub fn container_of(topic: &str) -> Option<(ContainerKey, &str)> {
 
 /// The maximum length of a label's value, which is repeated in every series of the container. The longest name of an
 /// image, with a tag and a digest, has 456 characters.
-const LABEL_CHARS_MAX: usize = 512;
+pub(super) const LABEL_CHARS_MAX: usize = 512;
 
 /// Returns the Prometheus labels of a container in the given naming scheme. Some values may be empty.
 #[must_use]
@@ -275,7 +334,10 @@ pub fn labels(
     match scheme {
         Otel => vec![
             ("container_name", name),
-            ("container_id", text(&info.id)),
+            (
+                "container_id",
+                info.id.chars().take(SHORT_ID_DIGITS).collect(),
+            ),
             ("container_image_name", text(&info.image)),
             ("host_name", producer.clone()),
         ],

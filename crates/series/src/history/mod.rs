@@ -7,8 +7,10 @@
 
 mod chart;
 pub mod container_metrics;
+mod host_metrics;
 mod promql;
 mod rows;
+mod targets;
 mod topics;
 
 use std::cell::RefCell;
@@ -18,6 +20,7 @@ use std::sync::Arc;
 
 use aklight_auth::{Acl, Permission};
 use aklight_common::budget::{Budget, BudgetError};
+use aklight_common::labels::NAME;
 use aklight_common::series::{OWN_JOB, OWN_PREFIX, PREFIX};
 use aklight_common::{PartitionId, Pattern};
 use aklight_partition::StoreError;
@@ -30,10 +33,12 @@ use aklight_tsdb::{LabelMatcher, LabelValues, Samples, SelectRange, SelectedSeri
 use tokio_util::sync::CancellationToken;
 
 use crate::TOPIC;
+use crate::deletion::DeletedSeries;
 use crate::queries::{DaysQuery, LabelValuesQuery, SelectQuery, select_readable, with_permission};
 
 pub use chart::{Chart, ChartLine, ChartRequest};
 pub use rows::{RowReader, RowSink};
+pub use targets::ScrapedTarget;
 
 /// Reads the series stores for one query. Its methods block.
 pub struct HistoryReader {
@@ -340,6 +345,56 @@ impl HistoryReader {
     /// Returns the readable series that satisfy all matchers, in no particular order. All of them must belong to
     /// `topics`, because other partitions are not read.
     fn select_in(
+        &self,
+        topics: &[Pattern],
+        matchers: &[LabelMatcher<'_>],
+        range: SelectRange,
+    ) -> Result<Vec<SelectedSeries>, StoreError> {
+        let mut selected = self.select_stored(topics, matchers, range.clone())?;
+        if selected
+            .iter()
+            .all(|series| series.labels.get(NAME).is_empty())
+        {
+            return Ok(selected);
+        }
+
+        let deleted = self.deleted_series(&range.times)?;
+        let is_affected =
+            |series: &SelectedSeries| !deleted.times_of(series.labels.encoded()).is_empty();
+        if !selected.iter().any(is_affected) {
+            self.charge(0)?;
+            return Ok(selected);
+        }
+        // The last sample that remains may be in an earlier block.
+        if range.is_last_only {
+            selected = self.select_stored(topics, matchers, range.times.clone().into())?;
+        }
+
+        let mut remaining = Vec::with_capacity(selected.len());
+        for mut series in selected {
+            series.deleted = deleted.times_of(series.labels.encoded());
+            if series.deleted.is_empty() || !series.chunks(&range.times)?.infos.is_empty() {
+                remaining.push(series);
+            }
+            self.charge(0)?;
+        }
+        Ok(remaining)
+    }
+
+    /// Returns the deletions that overlap a range. The query must have selected something before, which confirms that
+    /// the metadata is up to date.
+    fn deleted_series(&self, times: &RangeInclusive<i64>) -> Result<DeletedSeries, StoreError> {
+        let parsed = DeletedSeries::parse(
+            &self.partitions.series_deletions(),
+            times,
+            &self.budget.child(usize::MAX),
+        );
+        self.budget.check()?;
+        parsed
+    }
+
+    /// Like [`Self::select_in`], with the samples that are deleted and still stored.
+    fn select_stored(
         &self,
         topics: &[Pattern],
         matchers: &[LabelMatcher<'_>],

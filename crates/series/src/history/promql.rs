@@ -4,11 +4,13 @@
 //! |---|---|
 //! | those of OTLP, remote write, scraping, StatsD, recording rules and the brokers | themselves |
 //! | `container_…` and `aklight_container_…` | the fields of `metrics/docker/…` and `info/docker/…` (`containers`) |
+//! | `node_…`, `machine_…`, `aklight_host_…`, and `container_…{id="/"}` | the fields of the hosts' own topics (`hosts`) |
 //! | `aklight_value{topic="…"}` | the field `value` of the other topics below `metrics/` |
 //! | `aklight_filesystem_used_percent{instance, mountpoint}` | the field `fs_used_percent` of the hosts' disks |
 //! | `ALERTS{alertname, alertstate, …}` | the changes in `alerts/…` |
 
 mod containers;
+mod hosts;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,22 +21,26 @@ use aklight_common::budget::Budget;
 use aklight_common::histogram::Histogram;
 use aklight_common::labels::{Labels, NAME};
 use aklight_common::metrics::VALUE;
-use aklight_common::sample::{ChunkInfo, STALE, Summary, Value};
+use aklight_common::sample::{ChunkInfo, STALE, Summary, Value, is_stale};
 use aklight_common::series::{self, MetricMetadata, MetricType, RESERVED_PREFIX};
 use aklight_partition::StoreError;
 use aklight_promql::{
     DecodedChunk, Error, FloatColumns, LOOKBACK_MS, Matcher, Querier, Sample, SelectRequest,
     SeriesChunks, SeriesVisitor,
 };
+use aklight_protocol::api::SeriesDeletion;
 use aklight_protocol::monitoring::topics::{ALERTS_PREFIX, METRICS_PREFIX, SAMPLES_PREFIX};
 use aklight_tsdb::{LabelMatcher, Samples, SelectRange, SelectedSeries, TsdbError};
 use foldhash::HashSet;
 
-use self::containers::{ContainerView, is_container_topic};
+pub(super) use self::containers::JOB as CONTAINERS_JOB;
+use self::containers::{FieldView, LabelPeriod, is_container_topic};
 use super::HistoryReader;
 use super::container_metrics::{CONTAINER_METRICS, FieldSample, ValueSource};
+use super::host_metrics::HOST_METRICS;
 use super::topics::{is_sample_kind, public_labels};
 use crate::decode::AlertSample;
+use crate::deletion::{DeletedSeries, ParsedDeletion};
 use crate::queries::{LabelTextsQuery, SeriesQuery, insert_text};
 use crate::{ALERT_FIELD, FIELD, FILESYSTEM_METRIC, KIND, TOPIC, kind};
 
@@ -55,7 +61,7 @@ pub(crate) struct SeriesView {
 }
 
 pub(crate) enum ViewSource {
-    Stored(SelectedSeries, Option<Box<ContainerView>>),
+    Stored(SelectedSeries, Option<Box<FieldView>>),
     Computed(DecodedChunk),
 }
 
@@ -65,7 +71,7 @@ const HISTOGRAM_EXPANSION: usize = 8;
 /// The chunks of a stored series, limited to the periods of its view.
 struct ViewChunks<'a> {
     stored: aklight_tsdb::SeriesChunks<'a>,
-    container: Option<&'a ContainerView>,
+    container: Option<&'a FieldView>,
     is_numbers: bool,
     infos: Vec<ChunkInfo>,
     /// The index of each chunk in `stored`, or `None` for the staleness marker after a period.
@@ -99,14 +105,21 @@ fn divide(summary: Summary, divisor: f64) -> Summary {
 impl<'a> ViewChunks<'a> {
     fn new(
         series: &'a SelectedSeries,
-        container: Option<&'a ContainerView>,
+        container: Option<&'a FieldView>,
         range: &RangeInclusive<i64>,
         buffer: &'a RefCell<Samples>,
     ) -> Result<Self, Error> {
         let stored = series.chunks(range).map_err(read_error)?;
         let mut infos = Vec::with_capacity(stored.infos.len());
         let mut indexes = Vec::with_capacity(stored.infos.len());
-        for period in container.map_or(&[i64::MIN..=i64::MAX][..], |container| &container.periods) {
+        let has_full_lookback =
+            container.is_some_and(|container| container.lookback_ms >= LOOKBACK_MS);
+        let periods = container.map_or(&[LabelPeriod::ALWAYS][..], |container| &container.periods);
+        for LabelPeriod {
+            times: period,
+            is_continued,
+        } in periods
+        {
             for (index, info) in stored.infos.iter().enumerate() {
                 let first_ms = info.first_ms.max(*period.start());
                 let last_ms = info.last_ms.min(*period.end());
@@ -130,7 +143,9 @@ impl<'a> ViewChunks<'a> {
                     indexes.push(Some(index));
                 }
             }
-            if let Some(ms) = period.end().checked_add(1) {
+            if let Some(ms) = period.end().checked_add(1)
+                && (*is_continued || !has_full_lookback)
+            {
                 infos.push(ChunkInfo {
                     first_ms: ms,
                     last_ms: ms,
@@ -215,7 +230,7 @@ impl SeriesChunks for ViewChunks<'_> {
                         ms,
                         number,
                         json: samples.object(number),
-                        started_ms: info.started,
+                        info,
                     });
                     Sample {
                         ms,
@@ -513,6 +528,7 @@ impl HistoryReader {
             }
         }
 
+        self.host_views(request, needed, &mut views)?;
         if accepts(request.matchers, NAME, ALERTS) {
             self.alert_views(request, &mut views)?;
         }
@@ -684,8 +700,140 @@ impl HistoryReader {
             }
         }
 
+        // The indexes have the labels of deleted series until their blocks are rewritten.
+        let mut texts: BTreeSet<_> = texts.into_iter().collect();
+        for text in self.deleted_texts(name, &request.range)? {
+            if texts.contains(&text) && !self.has_text(name, &text, &request, &views)? {
+                texts.remove(&text);
+            }
+        }
         self.charge(0)?;
-        Ok(texts.into_iter().collect())
+        Ok(texts)
+    }
+
+    /// Returns the values of a label, or the names of all labels, in the series whose samples in a range are deleted.
+    fn deleted_texts(
+        &self,
+        name: Option<&str>,
+        times: &RangeInclusive<i64>,
+    ) -> Result<BTreeSet<String>, StoreError> {
+        let mut texts = BTreeSet::new();
+        for deletion in self.deleted_series(times)?.iter() {
+            let range = SelectRange {
+                times: *times.start().max(deletion.times.start())
+                    ..=*times.end().min(deletion.times.end()),
+                is_last_only: true,
+            };
+            let topics = sender_topics(&deletion.matchers);
+            for series in with_sender_matchers(&deletion.matchers, |matchers| {
+                self.select_stored(&topics, matchers, range)
+            })? {
+                let labels = public_labels(&series.labels);
+                match name {
+                    Some(name) => texts.extend([labels.get(name).to_owned()]),
+                    None => texts.extend(labels.iter().map(|(name, _)| name.to_owned())),
+                }
+            }
+        }
+        Ok(texts)
+    }
+
+    /// Whether a selected series has this value of a label, or a label with this name. `views` are the derived series.
+    fn has_text(
+        &self,
+        name: Option<&str>,
+        text: &str,
+        request: &SelectRequest<'_>,
+        views: &[SeriesView],
+    ) -> Result<bool, StoreError> {
+        let own = match name {
+            Some(name) => Matcher::equals(name, text),
+            None => Matcher::is_present(text),
+        };
+        if views.iter().any(|view| own.matches(&view.labels)) {
+            return Ok(true);
+        }
+        let matchers = [request.matchers, &[own]].concat();
+        Ok(!self.series(&matchers, request.range.clone())?.is_empty())
+    }
+
+    /// Returns the last sample in a range of each series that satisfies all matchers, unless the series has ended.
+    ///
+    /// # Errors
+    /// Those of every query.
+    pub fn last_samples(
+        &self,
+        matchers: &[Matcher],
+        range: RangeInclusive<i64>,
+    ) -> Result<Vec<(Labels, Sample)>, Error> {
+        let request = SelectRequest {
+            matchers,
+            range,
+            is_last_only: true,
+        };
+        let end_ms = *request.range.end();
+
+        let mut last_samples = Vec::new();
+        Querier::select(self, &request, &mut |labels, chunks| {
+            let Some(index) = chunks
+                .infos()
+                .iter()
+                .rposition(|info| info.first_ms <= end_ms)
+            else {
+                return Ok(());
+            };
+            let mut samples = Vec::new();
+            chunks.decode(index, &mut samples)?;
+            if let Some(last) = samples
+                .into_iter()
+                .rfind(|sample| request.range.contains(&sample.ms))
+                && last.ms > end_ms - chunks.lookback_ms()
+                && !last.value.float().is_some_and(is_stale)
+            {
+                Querier::charge(
+                    self,
+                    2 * size_of::<(Labels, Sample)>() + labels.get(NAME).len(),
+                )?;
+                last_samples.push((labels, last));
+            }
+            Ok(())
+        })?;
+        Ok(last_samples)
+    }
+
+    /// Checks that a deletion is valid, and selects no series that is derived from other records.
+    ///
+    /// # Errors
+    /// `Invalid` if it does, and those of every query.
+    pub fn check_deletion(&self, deletion: &SeriesDeletion) -> Result<(), StoreError> {
+        let parsed = DeletedSeries::parse(
+            std::slice::from_ref(deletion),
+            &(i64::MIN..=i64::MAX),
+            &self.budget,
+        )?;
+        for ParsedDeletion { matchers, times } in parsed.iter() {
+            // An expression that is too slow for a long label would make every later query fail.
+            let longest = "-".repeat(series::LABELS_BYTES_MAX);
+            for matcher in matchers {
+                let _ = matcher.accepts(&longest);
+            }
+            self.charge(0)?;
+
+            let request = SelectRequest {
+                matchers,
+                range: times.clone(),
+                is_last_only: true,
+            };
+            if let Some(view) = self.derived_views(&request)?.first() {
+                return Err(StoreError::Invalid(format!(
+                    "{} also selects {}, which AKLight measures itself and cannot delete: add a matcher that leaves it out, such as one for job",
+                    deletion.selector,
+                    view.labels
+                        .filter(|name| [NAME, "job", "instance"].contains(&name))
+                )));
+            }
+        }
+        Ok(())
     }
 
     /// Returns the metadata of the metrics that have had samples recently, by name.
@@ -724,14 +872,20 @@ fn metadata_of(
     name: String,
     by_family: &BTreeMap<String, MetricMetadata>,
 ) -> (String, MetricMetadata) {
-    let container = CONTAINER_METRICS.iter().find(|metric| metric.name == name);
+    let of_containers = CONTAINER_METRICS
+        .iter()
+        .map(|metric| (metric.name, metric.help));
+    let of_hosts = HOST_METRICS.iter().map(|metric| (metric.name, metric.help));
+    let help = of_containers
+        .chain(of_hosts)
+        .find_map(|(own, help)| (own == name).then_some(help));
     if let Some((family, metadata)) =
-        series::family_names(&name).find_map(|family| by_family.get_key_value(family))
+        series::exposed_family_names(&name).find_map(|family| by_family.get_key_value(family))
     {
         return (family.clone(), metadata.clone());
     }
 
-    let r#type = match container {
+    let r#type = match help {
         Some(_) if name.ends_with("_total") => MetricType::Counter,
         None if ![CUSTOM_METRIC, FILESYSTEM_METRIC, ALERTS].contains(&&*name) => {
             MetricType::Unknown
@@ -741,7 +895,7 @@ fn metadata_of(
     let metadata = MetricMetadata {
         r#type,
         unit: String::new(),
-        help: container.map_or("", |metric| metric.help).to_owned(),
+        help: help.unwrap_or_default().to_owned(),
     };
     (name, metadata)
 }

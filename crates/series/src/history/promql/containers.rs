@@ -16,18 +16,19 @@ use aklight_tsdb::{LabelMatcher, Samples, SelectRange, SelectedSeries};
 use foldhash::HashMap;
 
 use super::{SeriesView, ViewSource, accepts, select_range, with_stored_matchers};
+use crate::decode::CONTAINER_LABEL_PREFIX;
 use crate::history::HistoryReader;
 use crate::history::container_metrics::MetricNamingScheme::{Cadvisor, Otel};
 use crate::history::container_metrics::{
-    CONTAINER_METRICS, ContainerInfo, ContainerKey, ContainerMetric, INFO, ValueSource, labels,
+    CONTAINER_METRICS, ContainerInfo, ContainerKey, ContainerMetric, ValueSource, labels,
 };
 use crate::{CONTAINER, CONTAINER_FIELD, ContainerTopic, FIELD, HOST, KIND, TOPIC, kind};
 
 /// The value of the label `job` in all series of containers. Their label `instance` names the producer.
-const JOB: &str = "containers";
+pub(crate) const JOB: &str = "containers";
 
-/// A container's series has ended when it has had no sample for this long, and for three intervals. Otherwise a removed
-/// container would be shown for five more minutes.
+/// A series has ended when it has had no sample for this long, and for three intervals. That takes the place of the
+/// staleness marker that a scrape would add.
 const STALENESS_MS_MIN: i64 = 10_000;
 
 /// How often a container is described, and how often it is measured if its samples do not say.
@@ -40,6 +41,14 @@ pub(crate) type ContainerVersions = Rc<[(i64, ContainerInfo)]>;
 /// The labels of a container's series that name its host, and those that have its name.
 const HOST_LABELS: [&str; 3] = ["instance", "host", "host_name"];
 const NAME_LABELS: [&str; 2] = ["name", "container_name"];
+
+/// Returns how long a series is visible after its last sample, given the interval that its records state.
+pub(super) fn lookback_ms(interval_ms: Option<i64>) -> i64 {
+    interval_ms
+        .unwrap_or(INTERVAL_MS)
+        .saturating_mul(3)
+        .clamp(STALENESS_MS_MIN, LOOKBACK_MS)
+}
 
 pub(crate) fn is_container_topic(topic: &str) -> bool {
     ContainerTopic::parse(topic).is_some()
@@ -113,6 +122,7 @@ fn may_have_label(name: &str) -> bool {
         .chain(of_metric.map(|(label, _)| label))
         .chain([NAME, "job", "instance"])
         .any(|label| label == name)
+        || name.starts_with(CONTAINER_LABEL_PREFIX)
 }
 
 fn versions(
@@ -153,6 +163,13 @@ fn versions(
     Ok(versions.into())
 }
 
+/// Returns whether another container has taken the name within a range.
+fn is_replaced_in(versions: &[(i64, ContainerInfo)], times: &RangeInclusive<i64>) -> bool {
+    versions
+        .array_windows()
+        .any(|[(_, earlier), (from_ms, later)]| earlier.id != later.id && times.contains(from_ms))
+}
+
 /// Returns whether a metric is derived from the stored series with these encoded labels.
 fn is_derived_from(metric: &ContainerMetric, encoded: &str) -> bool {
     let needs_json = matches!(metric.value_source, ValueSource::Computed("health", _));
@@ -174,24 +191,32 @@ fn container_of(encoded: &str) -> Option<ContainerKey> {
 fn periods_by_labels(
     key: &ContainerKey,
     versions: &[(i64, ContainerInfo)],
-) -> BTreeMap<Labels, Vec<RangeInclusive<i64>>> {
-    let mut periods = BTreeMap::<_, Vec<RangeInclusive<i64>>>::new();
+) -> BTreeMap<Labels, Vec<LabelPeriod>> {
+    let mut periods = BTreeMap::<_, Vec<LabelPeriod>>::new();
     for (index, (from_ms, info)) in versions.iter().enumerate() {
-        let end_ms = versions
-            .get(index + 1)
-            .map_or(i64::MAX, |(next_ms, _)| next_ms - 1);
+        if info.is_renamed && index > 0 {
+            continue;
+        }
+
+        let next = versions.get(index + 1);
+        let end_ms = next.map_or(i64::MAX, |(next_ms, _)| next_ms - 1);
         let mut pairs = labels(Otel, key, info);
         pairs.extend(labels(Cadvisor, key, info));
         let labels = pairs
             .iter()
+            .filter(|(_, value)| !value.is_empty())
             .map(|(name, value)| (*name, &**value))
             .chain([("job", JOB), ("instance", &key.0)]);
+        let labels = Labels::new(info.labels.iter().chain(labels));
 
-        let periods = periods.entry(Labels::new(labels)).or_default();
+        let periods = periods.entry(labels).or_default();
         let start_ms = periods
-            .pop_if(|last| *last.end() == from_ms - 1)
-            .map_or(*from_ms, |last| *last.start());
-        periods.push(start_ms..=end_ms);
+            .pop_if(|last| *last.times.end() == from_ms - 1)
+            .map_or(*from_ms, |last| *last.times.start());
+        periods.push(LabelPeriod {
+            times: start_ms..=end_ms,
+            is_continued: next.is_some_and(|(_, next)| next.id == info.id),
+        });
     }
     periods
 }
@@ -378,7 +403,7 @@ impl HistoryReader {
         views: &mut Vec<SeriesView>,
     ) -> Result<(), StoreError> {
         let matchers = request.matchers;
-        let selected = with_metric_matchers(metrics, container_matchers, |matchers| {
+        let mut selected = with_metric_matchers(metrics, container_matchers, |matchers| {
             self.select_in(&container_topics(), matchers, select_range(request))
         })?;
         let intervals = self.container_intervals(metrics, container_matchers, &request.range)?;
@@ -393,6 +418,24 @@ impl HistoryReader {
             self.container_versions(&containers, container_matchers, &request.range)?;
         let unknown = Rc::from([(i64::MIN, ContainerInfo::default())]);
 
+        // If a container was replaced in the range, the last sample under its name is not that of its predecessor.
+        let is_replaced = |encoded: &str| {
+            container_of(encoded)
+                .and_then(|key| all_versions.get(&key))
+                .is_some_and(|versions| is_replaced_in(versions, &request.range))
+        };
+        if request.is_last_only
+            && all_versions
+                .values()
+                .any(|versions| is_replaced_in(versions, &request.range))
+        {
+            selected.retain(|series| !is_replaced(series.labels.encoded()));
+            let replaced = [container_matchers, &[LabelMatcher::of_series(&is_replaced)]].concat();
+            selected.extend(with_metric_matchers(metrics, &replaced, |matchers| {
+                self.select_in(&container_topics(), matchers, request.range.clone().into())
+            })?);
+        }
+
         for series in &selected {
             let topic = series.labels.get(TOPIC);
             let Some(container) = ContainerTopic::parse(topic) else {
@@ -400,15 +443,7 @@ impl HistoryReader {
             };
             let key = container.key();
             let versions = all_versions.get(&key).unwrap_or(&unknown);
-            let default_ms = if container.source == INFO {
-                INFO_INTERVAL_MS
-            } else {
-                INTERVAL_MS
-            };
-            let interval_ms = intervals.get(topic).copied().unwrap_or(default_ms);
-            let lookback_ms = interval_ms
-                .saturating_mul(3)
-                .clamp(STALENESS_MS_MIN, LOOKBACK_MS);
+            let lookback_ms = lookback_ms(intervals.get(topic).copied());
             let periods = periods_by_labels(&key, versions);
 
             for metric in metrics {
@@ -421,9 +456,9 @@ impl HistoryReader {
                         labels = labels.with(name, value);
                     }
 
-                    let overlaps = |period: &RangeInclusive<i64>| {
-                        period.start() <= request.range.end()
-                            && period.end() >= request.range.start()
+                    let overlaps = |period: &LabelPeriod| {
+                        period.times.start() <= request.range.end()
+                            && period.times.end() >= request.range.start()
                     };
                     if periods.iter().any(overlaps)
                         && matchers.iter().all(|matcher| matcher.matches(&labels))
@@ -434,11 +469,15 @@ impl HistoryReader {
                                 + series.memory_bytes(),
                         )?;
 
-                        let container = Box::new(ContainerView {
+                        let container = Box::new(FieldView {
                             value: metric.value_source,
                             periods: periods.clone(),
                             versions: versions.clone(),
-                            lookback_ms,
+                            lookback_ms: if metric.has_full_lookback {
+                                LOOKBACK_MS
+                            } else {
+                                lookback_ms
+                            },
                         });
                         views.push(SeriesView {
                             labels,
@@ -452,11 +491,26 @@ impl HistoryReader {
     }
 }
 
-/// How the samples of a field become those of a container's series.
-pub(crate) struct ContainerView {
+/// A time in which a container had one set of labels.
+#[derive(Clone)]
+pub(crate) struct LabelPeriod {
+    pub times: RangeInclusive<i64>,
+    /// Whether the same container has other labels afterwards. Its series then end at once, or sums would count it twice.
+    pub is_continued: bool,
+}
+
+impl LabelPeriod {
+    pub const ALWAYS: Self = Self {
+        times: i64::MIN..=i64::MAX,
+        is_continued: false,
+    };
+}
+
+/// How the samples of a field become those of a host's or a container's series.
+pub(crate) struct FieldView {
     pub value: ValueSource,
-    /// The times at which the container had the series' labels.
-    pub periods: Vec<RangeInclusive<i64>>,
+    /// The times at which the series had its labels.
+    pub periods: Vec<LabelPeriod>,
     pub versions: ContainerVersions,
     pub lookback_ms: i64,
 }
