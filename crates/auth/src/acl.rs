@@ -455,9 +455,15 @@ impl Acl {
     /// patterns. The list is empty if the principal may read none of these topics.
     #[must_use]
     pub fn readable(&self, requested: &Pattern) -> Vec<Pattern> {
+        self.granted(Permission::Read, requested)
+    }
+
+    /// Like [`Self::readable`], for any permission.
+    #[must_use]
+    pub fn granted(&self, permission: Permission, requested: &Pattern) -> Vec<Pattern> {
         match &self.0 {
-            Some(acl) if !self.has(Permission::Read, requested) => {
-                granted_patterns(&acl.entries, Permission::Read)
+            Some(acl) if !self.has(permission, requested) => {
+                granted_patterns(&acl.entries, permission)
                     .filter_map(|allowed| allowed.intersection(requested))
                     .collect()
             }

@@ -7,7 +7,7 @@
 
 use std::borrow::Cow;
 
-use aklight_common::limits::{HEADER_NAME_BYTES_MAX, HEADERS_MAX, LINE_BYTES_MAX};
+use aklight_common::limits::{HEADER_NAME_BYTES_MAX, HEADERS_MAX};
 use aklight_common::record::{ProducerSequence, Record, RecordAttributes, RecordAttributesBuf};
 use aklight_common::varint::VarintReader;
 use bytes::Buf;
@@ -53,8 +53,6 @@ pub enum BatchError {
     UnknownCodec,
     #[error("the request is too large without compression: lower batch.size")]
     TooLarge,
-    #[error("a record must have at most {LINE_BYTES_MAX} bytes")]
-    RecordTooLarge,
     #[error("{0}")]
     Invalid(String),
 }
@@ -216,6 +214,8 @@ pub struct KafkaRecord<'a> {
     pub attributes: RecordAttributes<'a>,
     /// The producer's timestamp in Unix milliseconds, if it gave one.
     pub timestamp_ms: Option<i64>,
+    /// The length of the record in the uncompressed batch, in bytes.
+    pub encoded_len: usize,
     /// Whether a consumer can be given the encoded record: it has the right offset, and nothing that only this parser
     /// tolerates.
     is_canonical: bool,
@@ -311,7 +311,7 @@ impl<'a> ProducedBatch<'a> {
     /// Calls `visit` with each record.
     ///
     /// # Errors
-    /// When a record is not valid or too large, or `visit` fails.
+    /// When a record is not valid, or `visit` fails.
     pub fn for_each<E: From<BatchError>>(
         &self,
         mut visit: impl FnMut(&KafkaRecord<'_>) -> Result<(), E>,
@@ -320,9 +320,6 @@ impl<'a> ProducedBatch<'a> {
         let mut attributes = RecordAttributesBuf::default();
         for index in 0..self.count {
             let bytes = reader.nullable_bytes().flatten().ok_or_else(malformed)?;
-            if bytes.len() > LINE_BYTES_MAX {
-                return Err(BatchError::RecordTooLarge.into());
-            }
             let record = parse_record(bytes, index, self.header.base_time_ms, &mut attributes);
             let mut record = record.ok_or_else(malformed)??;
             record.is_canonical &= reader.is_canonical;
@@ -483,6 +480,7 @@ fn parse_record<'a>(
     // A client's subtraction of the base timestamp wraps around in the same way.
     let time_ms = base_time_ms.wrapping_add(delta_ms);
     Some(Ok(KafkaRecord {
+        encoded_len: bytes.len(),
         key,
         payload: payload.unwrap_or_default(),
         attributes: attributes.get(),

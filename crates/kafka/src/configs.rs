@@ -28,9 +28,8 @@ const DEFAULT_CONFIG: i8 = 5;
 /// Kafka's value for a retention without limit.
 const UNLIMITED: i64 = -1;
 
-/// The values of `max.message.bytes` that match the limit of a record. Kafka counts the header of a batch too, and its
-/// default is 12 bytes above 1 MiB.
-const MESSAGE_BYTES_RANGE: RangeInclusive<i64> = LINE_BYTES_MAX as i64..=LINE_BYTES_MAX as i64 + 12;
+/// The highest value of `max.message.bytes`. Such a batch still fits into a request, which may have 16 MiB.
+const MESSAGE_BYTES_MAX: i64 = 16_000_000;
 
 /// The settings of a broker that are the defaults for topics, each with its name in a topic.
 const BROKER_DEFAULTS: [(&str, &str); 7] = [
@@ -80,6 +79,8 @@ struct TopicLimits {
     /// The number of brokers that store a record before it is acknowledged.
     majority: i64,
     has_object_store: bool,
+    /// Whether a record is on disk before it is acknowledged, which satisfies any setting of flushes.
+    syncs_each_write: bool,
 }
 
 fn majority(replicas: u32) -> i64 {
@@ -98,6 +99,7 @@ pub(super) fn apply(
     let limits = TopicLimits {
         majority: majority(replicas),
         has_object_store: client.handle.streams().has_object_store(),
+        syncs_each_write: client.handle.streams().syncs_each_write(),
     };
     for change in changes {
         apply_change(settings, change, limits).map_err(|reason| {
@@ -232,24 +234,29 @@ fn normalize(name: &str, value: &str, limits: TopicLimits) -> Option<Result<Stri
             integer(1..=limits.majority),
             "a majority of the replicas acknowledges each record",
         ),
-        "max.message.bytes" => because(
-            integer(MESSAGE_BYTES_RANGE),
-            "all topics have the same limit",
-        ),
+        "max.message.bytes" => because(integer(0..=MESSAGE_BYTES_MAX), "a request may have 16 MiB"),
+        "message.timestamp.before.max.ms"
+        | "message.timestamp.after.max.ms"
+        | "message.timestamp.difference.max.ms" => integer(0..=i64::MAX),
         "unclean.leader.election.enable" => because(
             one_of(&["false"]),
             "a leader always has all acknowledged records",
         ),
+        "flush.messages" if limits.syncs_each_write => integer(1..=i64::MAX),
+        "flush.ms" if limits.syncs_each_write => integer(0..=i64::MAX),
         "flush.messages" | "flush.ms" => because(
             integer(i64::MAX..=i64::MAX),
-            "the flag --fsync of the brokers decides this",
+            "this broker does not run with --fsync always",
         ),
-        "message.timestamp.before.max.ms"
-        | "message.timestamp.after.max.ms"
-        | "message.timestamp.difference.max.ms" => because(
-            integer(i64::MAX..=i64::MAX),
-            "AKLight accepts every timestamp",
-        ),
+        "leader.replication.throttled.replicas" | "follower.replication.throttled.replicas"
+            if value.is_empty() =>
+        {
+            Ok(String::new())
+        }
+        "leader.replication.throttled.replicas" | "follower.replication.throttled.replicas" => {
+            Err("the value must be empty, because replication is not throttled".to_owned())
+        }
+        "remote.log.copy.disable" | "remote.log.delete.on.disable" => one_of(&["false"]),
         "remote.storage.enable" if limits.has_object_store => one_of(&["true", "false"]),
         "remote.storage.enable" => {
             because(one_of(&["false"]), "the brokers have no --object-store")

@@ -31,7 +31,7 @@ use super::login::{self, begin_response, decode, send};
 use super::produce::{self, PendingProduce, ProduceRequest};
 use super::produce_cache::ProduceCache;
 use super::server::{KafkaClient, KafkaServer, LARGE_BYTES};
-use super::{admin, configs, groups, offsets, oversized, topics, transactions};
+use super::{admin, configs, groups, inspection, offsets, oversized, topics, transactions};
 
 /// The maximum length of a request in bytes. Clients send at most 1 MiB by default.
 const REQUEST_BYTES_MAX: usize = 16 << 20;
@@ -413,7 +413,26 @@ async fn respond(
         }
         Request::Heartbeat(member) => groups::heartbeat(client, member, out).await,
         Request::LeaveGroup(group, members) => groups::leave(client, group, members, out).await,
-        Request::ListGroups => groups::list(client, out),
+        Request::ListGroups(filter) => groups::list(client, filter, out),
+        Request::OffsetDelete(group, requested) => {
+            offsets::delete(client, group, requested, out).await
+        }
+        Request::DescribeAcls => inspection::describe_acls(out),
+        Request::DescribeLogDirs(requested) => {
+            inspection::describe_log_dirs(client, requested, out).await
+        }
+        Request::ListPartitionReassignments(requested) => {
+            inspection::list_reassignments(client, requested, out).await
+        }
+        Request::DescribeProducers(requested) => {
+            inspection::describe_producers(client, requested, out).await
+        }
+        Request::DescribeTransactions(ids) => {
+            inspection::describe_transactions(client, ids, out).await
+        }
+        Request::ListTransactions(filter) => {
+            inspection::list_transactions(client, filter, out).await
+        }
         Request::DescribeGroups(ids) => groups::describe(client, ids, out),
         Request::DeleteGroups(ids) => groups::delete(client, ids, out).await,
         Request::InitProducerId {

@@ -128,6 +128,20 @@ pub(super) struct ConsumerGroup {
 }
 
 impl ConsumerGroup {
+    /// Returns the topics to which the members subscribe, or `None` if they do not use the protocol of consumers.
+    pub(super) fn subscribed_topics(&self) -> Option<BTreeSet<String>> {
+        let mut topics = BTreeSet::new();
+        for (_, subscription) in self.members.iter().flat_map(|member| &member.protocols) {
+            if self.protocol_type != "consumer" {
+                return None;
+            }
+            let mut decoder = Decoder::new(&subscription.0);
+            let _version = decoder.i16()?;
+            topics.extend(decoder.list(Decoder::string)?.map(str::to_owned));
+        }
+        Some(topics)
+    }
+
     /// Expires members, and begins the next generation once all remaining members have joined.
     pub(super) fn tick(&mut self, now_ms: u64) {
         self.remove(now_ms, |member| {

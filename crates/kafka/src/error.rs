@@ -29,6 +29,7 @@ pub(super) const REBALANCE_IN_PROGRESS: ErrorCode = 27;
 pub(super) const INVALID_COMMIT_OFFSET_SIZE: ErrorCode = 28;
 pub(super) const TOPIC_AUTHORIZATION_FAILED: ErrorCode = 29;
 pub(super) const GROUP_AUTHORIZATION_FAILED: ErrorCode = 30;
+pub(super) const INVALID_TIMESTAMP: ErrorCode = 32;
 pub(super) const UNSUPPORTED_SASL_MECHANISM: ErrorCode = 33;
 pub(super) const UNSUPPORTED_VERSION: ErrorCode = 35;
 pub(super) const TOPIC_ALREADY_EXISTS: ErrorCode = 36;
@@ -47,6 +48,7 @@ pub(super) const INVALID_PRODUCER_ID_MAPPING: ErrorCode = 49;
 pub(super) const INVALID_TRANSACTION_TIMEOUT: ErrorCode = 50;
 pub(super) const CONCURRENT_TRANSACTIONS: ErrorCode = 51;
 pub(super) const TRANSACTIONAL_ID_AUTHORIZATION_FAILED: ErrorCode = 53;
+pub(super) const SECURITY_DISABLED: ErrorCode = 54;
 pub(super) const OPERATION_NOT_ATTEMPTED: ErrorCode = 55;
 pub(super) const KAFKA_STORAGE_ERROR: ErrorCode = 56;
 pub(super) const SASL_AUTHENTICATION_FAILED: ErrorCode = 58;
@@ -56,9 +58,11 @@ pub(super) const GROUP_ID_NOT_FOUND: ErrorCode = 69;
 pub(super) const UNSUPPORTED_COMPRESSION_TYPE: ErrorCode = 76;
 pub(super) const GROUP_MAX_SIZE_REACHED: ErrorCode = 81;
 pub(super) const FENCED_INSTANCE_ID: ErrorCode = 82;
+pub(super) const GROUP_SUBSCRIBED_TO_TOPIC: ErrorCode = 86;
 pub(super) const INVALID_RECORD: ErrorCode = 87;
 pub(super) const UNSTABLE_OFFSET_COMMIT: ErrorCode = 88;
 pub(super) const PRODUCER_FENCED: ErrorCode = 90;
+pub(super) const TRANSACTIONAL_ID_NOT_FOUND: ErrorCode = 105;
 
 /// An error code with its reason. Only some responses have a field for the reason.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -89,7 +93,7 @@ impl From<BatchError> for KafkaError {
             BatchError::OldFormat => UNSUPPORTED_FOR_MESSAGE_FORMAT,
             BatchError::Checksum => CORRUPT_MESSAGE,
             BatchError::UnknownCodec => UNSUPPORTED_COMPRESSION_TYPE,
-            BatchError::TooLarge | BatchError::RecordTooLarge => MESSAGE_TOO_LARGE,
+            BatchError::TooLarge => MESSAGE_TOO_LARGE,
             BatchError::Invalid(_) => INVALID_RECORD,
         };
         Self {

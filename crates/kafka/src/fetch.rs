@@ -31,7 +31,7 @@ use super::codec::request::{FetchPartition, FetchRequest, ListOffsetsPartition, 
 use super::codec::wire::Encoder;
 use super::error::{ErrorCode, KafkaError, NONE, NOT_LEADER_OR_FOLLOWER, OFFSET_OUT_OF_RANGE};
 use super::server::KafkaClient;
-use super::time_search::{ListedOffset, offset_for_timestamp};
+use super::time_search::{ListedOffset, MAX_TIMESTAMP, offset_for_timestamp};
 use super::topics::{TopicPartition, readable_partitions};
 
 /// The maximum size of the records in a response, in bytes. The last record may exceed it.
@@ -549,7 +549,7 @@ pub(super) async fn list_offsets(
             let result = match resolved {
                 Ok(_) if caught_up.is_err() => Err(NOT_LEADER_OR_FOLLOWER),
                 // A negative time stands for the start or the end. No record has any other time.
-                Ok(resolved) if resolved.is_deleted && time_ms < 0 => {
+                Ok(resolved) if resolved.is_deleted && time_ms < 0 && time_ms != MAX_TIMESTAMP => {
                     Ok(ListedOffset::bound(Offset(0)))
                 }
                 Ok(resolved) if resolved.is_deleted => Ok(ListedOffset::NONE),
@@ -567,10 +567,16 @@ pub(super) async fn list_offsets(
             };
             let ListedOffset { time_ms, offset } = result.unwrap_or(ListedOffset::NONE);
             out.i32(index).i16(result.err().unwrap_or(NONE));
-            out.i64(time_ms).i64(offset).since(4).i32(-1);
+            out.i64(time_ms)
+                .i64(offset)
+                .since(4)
+                .i32(-1)
+                .tagged_fields();
             consume_budget().await;
         }
+        out.tagged_fields();
     }
+    out.tagged_fields();
 }
 
 /// Handles OffsetForLeaderEpoch. Clients see only replicated records, so no record that they saw is ever truncated.

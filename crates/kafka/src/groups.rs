@@ -12,7 +12,7 @@ use aklight_store::{
 };
 use tokio::time::timeout;
 
-use super::codec::request::{JoinGroupRequest, LeavingMember, MemberIdentity};
+use super::codec::request::{GroupFilter, JoinGroupRequest, LeavingMember, MemberIdentity};
 use super::codec::wire::{Encoder, List};
 use super::consumer_group::{ConsumerGroup, GroupMember, GroupPhase, OpaqueBytes, RESERVED_BYTES};
 use super::error::{
@@ -39,7 +39,34 @@ const MEMBER_BYTES_MAX: usize = 1 << 20;
 /// How often a request that waits for other members checks their timeouts.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
+const GROUP_STATES: [&str; 4] = [
+    "Empty",
+    "Stable",
+    "PreparingRebalance",
+    "CompletingRebalance",
+];
+
+/// Kafka's name for groups whose members assign the partitions themselves. There are no others here.
+const GROUP_TYPE: &str = "classic";
+
 impl KafkaClient {
+    /// Whether this broker lists the groups and the transactions. Clients send such a request to all brokers.
+    ///
+    /// # Errors
+    /// When there is no coordinator. Without an error, the client would report an empty list.
+    pub(super) fn lists_for_coordinator(&self) -> Result<bool, ErrorCode> {
+        if self.check_coordinator().is_ok() {
+            return Ok(true);
+        }
+        let coordinator = self.coordinator().map(|node| node.id);
+        let is_alive = self.nodes().iter().any(|node| Some(node.id) == coordinator);
+        if is_alive && coordinator != Some(self.own_node_id()) {
+            Ok(false)
+        } else {
+            Err(COORDINATOR_NOT_AVAILABLE)
+        }
+    }
+
     /// Returns a handle to read and replace a group's saved state. `kind` is `MEMBERS` or `OFFSETS`.
     pub(super) fn state_handle(
         &self,
@@ -457,17 +484,10 @@ fn remove_member(group: &mut ConsumerGroup, leaving: LeavingMember<'_>, now_ms: 
 }
 
 /// Handles ListGroups. Clients query every broker, so only the coordinator lists any.
-pub(super) fn list(client: &KafkaClient, out: &mut Encoder) {
-    let coordinator = client.coordinator().map(|node| node.id);
-    let is_local = client.check_coordinator().is_ok();
-    let is_remote = coordinator != Some(client.own_node_id())
-        && client
-            .nodes()
-            .iter()
-            .any(|node| Some(node.id) == coordinator);
-
+pub(super) fn list(client: &KafkaClient, filter: GroupFilter<'_>, out: &mut Encoder) {
+    let is_listing = client.lists_for_coordinator();
     let mut ids = BTreeSet::new();
-    if is_local {
+    if is_listing == Ok(true) && accepts(&filter.types, GROUP_TYPE) {
         for kind in [MEMBERS, OFFSETS] {
             ids.extend(
                 client
@@ -479,16 +499,51 @@ pub(super) fn list(client: &KafkaClient, out: &mut Encoder) {
         }
     }
 
-    // Without an error, the client would report that there are no groups.
-    let code = if is_local || is_remote {
-        NONE
-    } else {
-        COORDINATOR_NOT_AVAILABLE
-    };
-    out.throttle(1).i16(code).count(ids.len());
+    let accepted_states: Vec<_> = GROUP_STATES
+        .into_iter()
+        .filter(|state| accepts(&filter.states, state))
+        .collect();
+    let mut groups = Vec::new();
     for id in ids {
-        let kind = client.with_group(&id, |group, _| Ok(protocol_type(group).to_owned()));
-        out.string(&id).string(&kind.unwrap_or_default());
+        let described = client.with_group(&id, |group, _| {
+            Ok((protocol_type(group).to_owned(), state_name(group)))
+        });
+        let (kind, state) = described.unwrap_or((String::new(), GROUP_STATES[0]));
+        if accepted_states.contains(&state) {
+            groups.push((id, kind, state));
+        }
+    }
+
+    out.throttle(1)
+        .i16(is_listing.err().unwrap_or(NONE))
+        .count(groups.len());
+    for (id, kind, state) in groups {
+        out.string(&id)
+            .string(&kind)
+            .since(4)
+            .string(state)
+            .since(5)
+            .string(GROUP_TYPE)
+            .tagged_fields();
+    }
+    out.tagged_fields();
+}
+
+/// Whether a filter of ListGroups accepts a name.
+fn accepts(filter: &Option<List<'_, &str>>, name: &str) -> bool {
+    filter.clone().is_none_or(|mut names| {
+        names.len() == 0 || names.any(|listed| listed.eq_ignore_ascii_case(name))
+    })
+}
+
+/// Returns Kafka's name for the state of a group that exists.
+fn state_name(group: &ConsumerGroup) -> &'static str {
+    let [empty, stable, joining, syncing] = GROUP_STATES;
+    match group.phase {
+        _ if group.members.is_empty() => empty,
+        GroupPhase::Stable => stable,
+        GroupPhase::Joining { .. } => joining,
+        GroupPhase::Syncing { .. } => syncing,
     }
 }
 
@@ -509,12 +564,10 @@ pub(super) fn describe(client: &KafkaClient, ids: List<'_, &str>, out: &mut Enco
             .get_consumer_state(OFFSETS, id)
             .is_ok_and(|state| state.is_some());
         let described = client.with_group(id, |group, _| {
-            let state = match group.phase {
-                _ if group.members.is_empty() && has_offsets => "Empty",
-                _ if group.members.is_empty() => "Dead",
-                GroupPhase::Stable => "Stable",
-                GroupPhase::Joining { .. } => "PreparingRebalance",
-                GroupPhase::Syncing { .. } => "CompletingRebalance",
+            let state = if group.members.is_empty() && !has_offsets {
+                "Dead"
+            } else {
+                state_name(group)
             };
             out.i16(NONE)
                 .string(id)

@@ -31,6 +31,7 @@ mod error;
 mod fetch;
 mod first_sequence;
 mod groups;
+mod inspection;
 mod login;
 mod offsets;
 mod oversized;

@@ -8,14 +8,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use aklight_common::{PartitionId, Pattern};
+use aklight_store::ClientStateHandle;
 use aklight_store::account_semaphore::AccountPermit;
 use aklight_store::{ClientState, CommittedOffset, run_blocking};
 
 use super::codec::request::{MemberIdentity, OffsetCommitPartition, TopicList};
 use super::codec::wire::Encoder;
 use super::error::{
-    self, COORDINATOR_NOT_AVAILABLE, ErrorCode, NONE, NOT_COORDINATOR, NOT_LEADER_OR_FOLLOWER,
-    OFFSET_METADATA_TOO_LARGE, UNSTABLE_OFFSET_COMMIT,
+    self, COORDINATOR_NOT_AVAILABLE, ErrorCode, GROUP_ID_NOT_FOUND, GROUP_SUBSCRIBED_TO_TOPIC,
+    NON_EMPTY_GROUP, NONE, NOT_COORDINATOR, NOT_LEADER_OR_FOLLOWER, OFFSET_METADATA_TOO_LARGE,
+    UNSTABLE_OFFSET_COMMIT,
 };
 use super::groups::OFFSETS;
 use super::server::{KafkaClient, LARGE_BYTES};
@@ -168,13 +170,25 @@ async fn save_offsets(
         .await
         .map_err(error::group_error_code)?;
 
+    change_offsets(client, &saved, |offsets| {
+        for (topic, partitions) in new {
+            offsets.entry(topic).or_default().extend(partitions);
+        }
+    })
+    .await
+}
+
+/// Changes the saved offsets of a group. The caller holds their lock.
+async fn change_offsets(
+    client: &KafkaClient,
+    saved: &ClientStateHandle,
+    change: impl FnOnce(&mut GroupOffsets<u32>),
+) -> Result<(), ErrorCode> {
     let old = saved.get();
     let permit = permit_for(client, old.as_deref()).await;
     let value = run_with_permit(permit.as_ref(), || {
         let mut offsets = parse_offsets(client, old.as_deref(), |_, id| id);
-        for (topic, partitions) in new {
-            offsets.entry(topic).or_default().extend(partitions);
-        }
+        change(&mut offsets);
         serde_json::to_string(&offsets).unwrap_or_default()
     });
     let new = ClientState {
@@ -188,6 +202,82 @@ async fn save_offsets(
         Ok(false) => Err(NOT_COORDINATOR),
         Err(error) => Err(error::group_error_code(error)),
     }
+}
+
+/// Handles OffsetDelete. The offsets in a topic that a member subscribes to are kept.
+pub(super) async fn delete(
+    client: &KafkaClient,
+    group: &str,
+    topics: TopicList<'_, i32>,
+    out: &mut Encoder,
+) {
+    let result = delete_offsets(client, group, topics.clone()).await;
+    out.i16(result.as_ref().err().copied().unwrap_or(NONE))
+        .throttle(0);
+    let Ok(codes) = result else {
+        out.count(0);
+        return;
+    };
+
+    client
+        .handle
+        .audit(&format!("delete offsets of the Kafka group {group}"));
+    let mut codes = codes.into_iter();
+    out.count(topics.len());
+    for (name, indexes) in topics {
+        out.string(name).count(indexes.len());
+        for (index, code) in indexes.zip(&mut codes) {
+            out.i32(index).i16(code);
+        }
+    }
+}
+
+/// Returns the error code of each partition.
+async fn delete_offsets(
+    client: &KafkaClient,
+    group: &str,
+    topics: TopicList<'_, i32>,
+) -> Result<Vec<ErrorCode>, ErrorCode> {
+    let saved = client.state_handle(OFFSETS, group)?;
+    let resolved = readable_partitions(client, topics.clone(), |index| index).await;
+    let _guard = client.server.shared.lock_state(saved.key()).await;
+
+    let subscribed = client.with_group(group, |group, _| {
+        group.subscribed_topics().ok_or(NON_EMPTY_GROUP)
+    })?;
+    if client.handle.transactions().has_pending_offsets(group) {
+        return Err(NON_EMPTY_GROUP);
+    }
+    if saved.get().is_none() && subscribed.is_empty() {
+        return Err(GROUP_ID_NOT_FOUND);
+    }
+
+    let names = topics.flat_map(|(name, indexes)| indexes.map(move |_| name));
+    let mut deleted = Vec::new();
+    let mut codes = Vec::new();
+    for (name, resolved) in names.zip(resolved) {
+        codes.push(match resolved {
+            Err(code) => code,
+            Ok(_) if subscribed.contains(name) => GROUP_SUBSCRIBED_TO_TOPIC,
+            Ok(partition) => {
+                deleted.push(partition);
+                NONE
+            }
+        });
+    }
+
+    if saved.get().is_some() && !deleted.is_empty() {
+        change_offsets(client, &saved, |offsets| {
+            for TopicPartition { pattern, id, .. } in &deleted {
+                if let Some(committed) = offsets.get_mut(pattern.as_str()) {
+                    committed.remove(&id.0);
+                }
+            }
+            offsets.retain(|_, committed| !committed.is_empty());
+        })
+        .await?;
+    }
+    Ok(codes)
 }
 
 /// Handles OffsetFetch. Without a list of topics, it returns all offsets in topics that the client may read. With

@@ -17,10 +17,12 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use aklight_common::limits::LINE_BYTES_MAX;
 use aklight_common::record::ProducerSequence;
 use aklight_common::{PartitionId, Pattern};
 use aklight_compression::KafkaSection;
 use aklight_compression::kafka::{BatchError, BatchHeader, RecordContext, TRANSACTIONAL};
+use aklight_store::KafkaLimits;
 use aklight_store::reading::ReadScope;
 use aklight_store::{
     AppendHandle, AppendOutcome, AppendResult, BatchWriter, ProducerEpoch, RETAIN_HEADER,
@@ -32,9 +34,9 @@ use super::codec::batch::{BatchProducer, NO_TIMESTAMP, ProducedBatch};
 use super::codec::request::{ProducePartition, Request, TopicList};
 use super::codec::wire::Encoder;
 use super::error::{
-    self, DUPLICATE_SEQUENCE_NUMBER, INVALID_RECORD, INVALID_REQUIRED_ACKS, INVALID_TXN_STATE,
-    KAFKA_STORAGE_ERROR, KafkaError, NOT_LEADER_OR_FOLLOWER, OUT_OF_ORDER_SEQUENCE_NUMBER,
-    REQUEST_TIMED_OUT, UNKNOWN_TOPIC_OR_PARTITION,
+    self, DUPLICATE_SEQUENCE_NUMBER, INVALID_RECORD, INVALID_REQUIRED_ACKS, INVALID_TIMESTAMP,
+    INVALID_TXN_STATE, KAFKA_STORAGE_ERROR, KafkaError, MESSAGE_TOO_LARGE, NOT_LEADER_OR_FOLLOWER,
+    OUT_OF_ORDER_SEQUENCE_NUMBER, REQUEST_TIMED_OUT, UNKNOWN_TOPIC_OR_PARTITION,
 };
 use super::login::decode;
 use super::produce_cache::{CachedTopic, ProduceCache};
@@ -126,6 +128,7 @@ struct Destination {
     partition: PartitionId,
     requires_key: bool,
     uses_log_append_time: bool,
+    limits: KafkaLimits,
     /// The transaction of the records, and its branch in the partition.
     transaction: Option<(BatchTransaction, u64)>,
 }
@@ -434,6 +437,7 @@ fn find_destination(
         partition: partition_at(layout, index)?,
         requires_key: layout.is_compacted && layout.is_exclusive,
         uses_log_append_time: layout.uses_log_append_time,
+        limits: layout.limits,
         transaction: None,
     })
 }
@@ -470,9 +474,29 @@ impl BatchAppender<'_> {
     fn check_batch<'b>(
         &mut self,
         bytes: &'b [u8],
-        requires_key: bool,
-        is_transactional: bool,
+        destination: &Destination,
     ) -> Result<(ProducedBatch<'b>, usize), KafkaError> {
+        let Destination {
+            requires_key,
+            limits,
+            ..
+        } = *destination;
+        let is_transactional = destination.transaction.is_some();
+        if let Some(bytes_max) = limits.batch_bytes_max
+            && bytes.len() > bytes_max
+        {
+            let text = format!(
+                "the batch has {} bytes, and the topic's max.message.bytes is {bytes_max}",
+                bytes.len()
+            );
+            return Err(KafkaError::new(MESSAGE_TOO_LARGE, text));
+        }
+        let record_bytes_max = limits
+            .batch_bytes_max
+            .unwrap_or_default()
+            .max(LINE_BYTES_MAX);
+        let times_ms = limits.accepted_times(|| self.client.handle.now_ms().cast_signed());
+
         let remaining = self
             .remaining
             .checked_sub(BATCH_COST)
@@ -484,6 +508,18 @@ impl BatchAppender<'_> {
         let mut index = 0;
         let mut without_key = Vec::new();
         let checked = batch.for_each(|entry| {
+            if entry.encoded_len > record_bytes_max {
+                let text = format!("a record must have at most {record_bytes_max} bytes: raise the topic's max.message.bytes");
+                return Err(KafkaError::new(MESSAGE_TOO_LARGE, text));
+            }
+            if entry.timestamp_ms.is_some_and(|ms| !times_ms.contains(&ms)) {
+                let text = format!("the topic accepts timestamps from {} to {}", times_ms.start(), times_ms.end());
+                return Err(KafkaError {
+                    records: vec![index],
+                    ..KafkaError::new(INVALID_TIMESTAMP, text)
+                });
+            }
+
             cost += RECORD_COST + entry.attributes.size();
             if requires_key && entry.key.is_none() && cost <= remaining {
                 without_key.push(index);
@@ -518,12 +554,11 @@ impl BatchAppender<'_> {
         let Destination {
             ref topic,
             partition,
-            requires_key,
             uses_log_append_time,
             ..
         } = *destination;
         let (transaction, branch) = destination.transaction.clone().unzip();
-        let (batch, cost) = self.check_batch(bytes, requires_key, branch.is_some())?;
+        let (batch, cost) = self.check_batch(bytes, destination)?;
 
         if self.client.handle.partitions().is_remote(partition) {
             return Err(KafkaError::new(

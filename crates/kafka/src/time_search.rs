@@ -21,6 +21,7 @@ use super::error::{KafkaError, UNSUPPORTED_VERSION};
 /// The sentinel timestamps of ListOffsets.
 const LATEST: i64 = -1;
 const EARLIEST: i64 = -2;
+pub(super) const MAX_TIMESTAMP: i64 = -3;
 
 /// The number of bytes that are indexed before other tasks may run. It is also the initial size of a range.
 const READ_BYTES: usize = 256 << 10;
@@ -196,6 +197,7 @@ pub(super) async fn offset_for_timestamp(
     match time_ms {
         LATEST => return Ok(ListedOffset::bound(range.end)),
         EARLIEST => return Ok(ListedOffset::bound(range.start)),
+        MAX_TIMESTAMP => {}
         // Later versions of ListOffsets define more sentinels, which some clients send in any version.
         ..0 => {
             return Err(KafkaError::new(
@@ -207,26 +209,46 @@ pub(super) async fn offset_for_timestamp(
     }
 
     let filter = handle.filter(pattern)?.with_isolation(isolation);
-    let mut from = range.start;
-    let mut first_match = None;
-    while first_match.is_none() && from < range.end {
-        let candidates = indexes
-            .find(handle, partition, from..range.end, time_ms)
-            .await?;
-        let Some(Range { start, end }) = candidates else {
-            break;
-        };
-        let reading = handle.read_from(partition, start, &filter, |offset, record| {
-            let record_ms = record.create_time_ms();
-            first_match = (record_ms >= time_ms).then_some(ListedOffset {
-                time_ms: record_ms,
-                offset: offset.0.cast_signed(),
+    let filter = &filter;
+    let range = &range;
+    let search = |time_ms| async move {
+        let mut from = range.start;
+        let mut first_match = None;
+        while first_match.is_none() && from < range.end {
+            let candidates = indexes
+                .find(handle, partition, from..range.end, time_ms)
+                .await?;
+            let Some(Range { start, end }) = candidates else {
+                break;
+            };
+            let reading = handle.read_from(partition, start, filter, |offset, record| {
+                let record_ms = record.create_time_ms();
+                first_match = (record_ms >= time_ms).then_some(ListedOffset {
+                    time_ms: record_ms,
+                    offset: offset.0.cast_signed(),
+                });
+                first_match.is_none() && offset < end
             });
-            first_match.is_none() && offset < end
-        });
-        from = reading.await?.max(end);
+            from = reading.await?.max(end);
+        }
+        Ok::<_, KafkaError>(first_match)
+    };
+    if time_ms != MAX_TIMESTAMP {
+        return Ok(search(time_ms).await?.unwrap_or(ListedOffset::NONE));
     }
-    Ok(first_match.unwrap_or(ListedOffset::NONE))
+
+    // A binary search for the highest time that has a record. The index alone is not enough, because it also covers the
+    // records of other topics and of aborted transactions.
+    let mut best = ListedOffset::NONE;
+    let mut ms_max = i64::MAX;
+    while best.time_ms < ms_max {
+        let middle_ms = (best.time_ms + 1).midpoint(ms_max);
+        match search(middle_ms).await? {
+            Some(later) => best = later,
+            None => ms_max = middle_ms - 1,
+        }
+    }
+    Ok(best)
 }
 
 #[cfg(test)]

@@ -173,6 +173,12 @@ impl Log {
         &self.inner.shared.dir
     }
 
+    /// Returns [`LogOptions::fsync`].
+    #[must_use]
+    pub fn fsync(&self) -> Fsync {
+        self.inner.shared.options.fsync
+    }
+
     /// Overrides [`LogOptions::segment_bytes`] for later appends, until the log is closed.
     pub fn set_segment_bytes(&self, bytes: u64) {
         self.inner

@@ -82,6 +82,8 @@ pub enum Irregularity {
     Invalid,
     /// It has the time of its arrival, because its own is not plausible.
     ReplacedTime,
+    /// It was refused, because its source has too many series. A record that is refused whole counts once.
+    SourceLimit,
 }
 
 /// Counts samples by their topic, and by what has happened to them.
@@ -103,6 +105,7 @@ impl IrregularSamples {
             Irregularity::Expired => "expired",
             Irregularity::Invalid => "invalid",
             Irregularity::ReplacedTime => "replaced_time",
+            Irregularity::SourceLimit => "source_limit",
         };
 
         // One wrong clock affects all topics of a host.
@@ -168,7 +171,7 @@ impl SeriesStats {
         );
         registry.register(
             "irregular_samples",
-            "Acknowledged samples that the history does not have as they were sent",
+            "Samples that the history does not have as they were sent",
             self.irregular_samples.counters.clone(),
         );
     }

@@ -13,8 +13,7 @@ use std::hash::BuildHasher;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use aklight_auth::Principal;
-use aklight_common::PartitionId;
+use aklight_auth::{Permission, Principal};
 use aklight_common::budget::Budget;
 use aklight_common::histogram::Histogram;
 use aklight_common::labels::NAME;
@@ -22,9 +21,12 @@ use aklight_common::sample::{Value, is_stale};
 use aklight_common::series::{
     self, LABELS_BYTES_MAX, MetricMetadata, MetricType, RecordHeader, RecordWriter,
 };
+use aklight_common::topic::unescape;
+use aklight_common::{PartitionId, Pattern};
 use aklight_partition::StoreError;
 use aklight_partition::partition::Partition;
 use aklight_series::decode::{TIME_WINDOW_MS, kind_of};
+use aklight_series::deletion::DeletionCheck;
 use aklight_series::limits::{
     NewSample, SampleOutcome, SeriesReservation, SeriesSource, StoredState,
 };
@@ -162,6 +164,9 @@ pub struct SampleBatch {
     pub rejections: RejectedPoints,
     /// The time and the memory for the decoder of the request.
     pub budget: Budget,
+    /// Whether the samples are history from another system, to which no threshold rule applies.
+    pub is_imported: bool,
+    deletions: DeletionCheck,
     store: Arc<Store>,
     principal: Principal,
     /// The times that are accepted, in Unix milliseconds.
@@ -208,6 +213,8 @@ impl SampleBatch {
         let reservation = SeriesReservation::new(limiter, principal.clone());
         Self {
             rejections: RejectedPoints::default(),
+            is_imported: false,
+            deletions: DeletionCheck::new(&store.partitions),
             store,
             principal,
             times,
@@ -310,7 +317,10 @@ impl SampleBatch {
         let instance = label_value("instance");
         if let Err(error) = normalized {
             // Checking the labels has cost time, although they are not stored.
-            self.bytes += LABELS_BYTES_MAX + labels.len();
+            self.bytes += labels
+                .iter()
+                .map(|(name, value)| 1 + name.len() + value.len())
+                .sum::<usize>();
             self.rejections.add(
                 &error.to_string(),
                 name,
@@ -413,6 +423,7 @@ impl SampleBatch {
                 _ if *ms < *times.start() => Some(
                     "they are older than the retention (--series-retention, or `aklight retention`)",
                 ),
+                _ if self.deletions.is_deleted(&self.key, *ms) => Some(DeletionCheck::REASON),
                 (Value::Float(value), _) if delta.is_some() && !value.is_finite() => {
                     Some("a delta must be a finite number")
                 }
@@ -446,7 +457,10 @@ impl SampleBatch {
                 {
                     Ok(SampleOutcome::Conflict) if delta.is_none() => Some(CONFLICT.to_owned()),
                     Ok(_) => None,
-                    Err(limit) => Some(self.store.series_limiter.refuse(&self.principal, limit)),
+                    Err(limit) => {
+                        limit.count(&self.store.partitions, &source.topic);
+                        Some(self.store.series_limiter.refuse(&self.principal, limit))
+                    }
                 };
             if let Some(reason) = refusal {
                 self.rejections.add(&reason, name, [*ordinal]);
@@ -462,6 +476,7 @@ impl SampleBatch {
                     job: source.job.clone(),
                     instance: source.instance.clone(),
                     delta: *delta,
+                    imported: self.is_imported,
                     ..RecordHeader::default()
                 })
             });
@@ -472,16 +487,60 @@ impl SampleBatch {
     /// Describes the metric `name` of the source to which samples were last added. The description is stored unless
     /// that was done within the hour.
     pub fn describe(&mut self, name: &str, r#type: MetricType, unit: &str, help: &str) {
+        if self
+            .sources
+            .get(self.current)
+            .is_some_and(|source| !source.writers.is_empty())
+        {
+            self.add_metadata(name, r#type, unit, help);
+        }
+    }
+
+    /// Like [`Self::describe`], if the sender does not say which source has the metric. The description is stored with
+    /// any source that the principal may write, because the API lists metadata by name alone.
+    ///
+    /// # Errors
+    /// When the principal may write no series.
+    pub fn describe_without_source(
+        &mut self,
+        name: &str,
+        r#type: MetricType,
+        unit: &str,
+        help: &str,
+    ) -> Result<(), StoreError> {
+        if self.sources.is_empty() {
+            let acl = self.principal.acl()?;
+            let sources = Vec::from_iter(Pattern::new(&format!("{}+/+", series::PREFIX)));
+            let writable = sources
+                .iter()
+                .flat_map(|sources| acl.granted(Permission::Write, sources))
+                .next();
+            let levels = writable
+                .as_ref()
+                .and_then(|pattern| series::source(pattern.as_str()));
+            let (job, instance) = levels
+                .and_then(|levels| levels.split_once('/'))
+                .unwrap_or(("+", "+"));
+
+            // Any longer text has the same truncated level.
+            let value = |level: &str| match level {
+                "+" => String::new(),
+                _ => series::level_value(level)
+                    .unwrap_or_else(|| String::from_utf8_lossy(&unescape(level)).into_owned()),
+            };
+            let instance = acl.host().map_or_else(|| value(instance), str::to_owned);
+            self.select_source(&value(job), &instance)?;
+        }
+        if !self.is_lookup {
+            self.add_metadata(name, r#type, unit, help);
+        }
+        Ok(())
+    }
+
+    fn add_metadata(&mut self, name: &str, r#type: MetricType, unit: &str, help: &str) {
         let unit = &unit[..unit.floor_char_boundary(METADATA_BYTES_MAX)];
         let help = &help[..help.floor_char_boundary(METADATA_BYTES_MAX)];
-        let Some(source) = self
-            .sources
-            .get_mut(self.current)
-            .filter(|source| !source.writers.is_empty())
-        else {
-            return;
-        };
-
+        let source = &mut self.sources[self.current];
         if name.len() <= LABELS_BYTES_MAX
             && self
                 .store
@@ -522,9 +581,7 @@ impl SampleBatch {
             ..
         } in self.sources.drain(..)
         {
-            let Some(&(ms, _)) = writers.keys().next() else {
-                continue;
-            };
+            let ms = writers.keys().next().map_or(self.now_ms, |(ms, _)| *ms);
             let mut add_records = |writer: RecordWriter| {
                 let (_, payloads) = writer.finish();
                 records.extend(payloads.into_iter().map(|payload| (topic.clone(), payload)));

@@ -53,11 +53,12 @@ pub use config::{PlacementConfig, StoreConfig, TieringConfig};
 pub use control::{AlertingCheck, ClusterChange, CoordinatorEpoch, ReadinessFailure};
 pub use handle::{
     AccountsHandle, ChangeMode, ClientStateHandle, ClientStateWatch, ClientStatesHandle,
-    ClusterHandle, ConsumersHandle, CreateTimeRange, HeartbeatHandle, HistoryPolicy, OffsetRange,
-    OutgoingMessage, PartitionView, PartitionsHandle, QueueHandle, RecordVisitor,
-    RegisteredConsumer, SeriesHandle, SettingsHandle, StartPosition, StateOwnerGuard, StoreHandle,
-    StreamsHandle, TRANSACTION_TIMEOUT_MS_MAX, TimeRangeReader, TopicLayout, TopicsHandle,
-    TransactionError, TransactionHandle, TransactionsHandle,
+    ClusterHandle, ConsumersHandle, CreateTimeRange, HeartbeatHandle, HistoryPolicy, KafkaLimits,
+    OffsetRange, OutgoingMessage, PartitionView, PartitionsHandle, QueueHandle, Reassignment,
+    RecordVisitor, RegisteredConsumer, SeriesHandle, SettingsHandle, StartPosition,
+    StateOwnerGuard, StoreHandle, StreamsHandle, TRANSACTION_TIMEOUT_MS_MAX, TimeRangeReader,
+    TopicLayout, TopicsHandle, TransactionDescription, TransactionError, TransactionHandle,
+    TransactionsHandle,
 };
 pub use node::{AdvertisedAddresses, Node, NodeEnvironment, NodeError, OpenLogFn};
 pub use store::{PERMIT_BYTES, ShutdownReason, Store, permits};
@@ -83,7 +84,7 @@ pub mod data_dir {
 pub mod history {
     pub use aklight_series::history::{
         Chart, ChartLine, ChartRequest, HistoryReader, RowReader, RowSink, SampleDigest,
-        container_metrics,
+        ScrapedTarget, container_metrics,
     };
 
     pub use crate::ingest::{Point, RejectedPoints, SampleBatch};

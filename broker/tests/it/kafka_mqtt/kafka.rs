@@ -587,9 +587,8 @@ fn a_topic_is_created_as_requested_or_not_at_all() {
         ("retention.ms", "-2"),
         ("cleanup.policy", "never"),
         ("min.insync.replicas", "2"),
-        ("max.message.bytes", "1000"),
-        ("max.message.bytes", "10000000"),
-        ("flush.messages", "1"),
+        ("max.message.bytes", "16000001"),
+        ("flush.messages", "0"),
     ] {
         assert_eq!(kafka.create("a", 1, &[config]), 40, "{config:?}");
     }

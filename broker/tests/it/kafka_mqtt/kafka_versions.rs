@@ -10,21 +10,28 @@ use kafka_protocol::messages::delete_records_request::{
     DeleteRecordsPartition, DeleteRecordsTopic,
 };
 use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
+use kafka_protocol::messages::describe_producers_request::TopicRequest;
 use kafka_protocol::messages::leave_group_request::MemberIdentity;
 use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
 use kafka_protocol::messages::offset_commit_request::{
     OffsetCommitRequestPartition, OffsetCommitRequestTopic,
+};
+use kafka_protocol::messages::offset_delete_request::{
+    OffsetDeleteRequestPartition, OffsetDeleteRequestTopic,
 };
 use kafka_protocol::messages::offset_for_leader_epoch_request::{
     OffsetForLeaderPartition, OffsetForLeaderTopic,
 };
 use kafka_protocol::messages::{
     AlterConfigsRequest, ApiKey, ApiVersionsRequest, CreatePartitionsRequest, CreateTopicsRequest,
-    DeleteGroupsRequest, DeleteRecordsRequest, DeleteTopicsRequest, DescribeConfigsRequest,
-    DescribeGroupsRequest, FindCoordinatorRequest, HeartbeatRequest,
-    IncrementalAlterConfigsRequest, LeaveGroupRequest, ListGroupsRequest, MetadataRequest,
-    OffsetCommitRequest, OffsetFetchRequest, OffsetForLeaderEpochRequest, SaslAuthenticateRequest,
-    SaslHandshakeRequest, incremental_alter_configs_request as incremental,
+    DeleteGroupsRequest, DeleteRecordsRequest, DeleteTopicsRequest, DescribeAclsRequest,
+    DescribeConfigsRequest, DescribeGroupsRequest, DescribeLogDirsRequest,
+    DescribeProducersRequest, DescribeTransactionsRequest, FindCoordinatorRequest,
+    HeartbeatRequest, IncrementalAlterConfigsRequest, LeaveGroupRequest, ListGroupsRequest,
+    ListPartitionReassignmentsRequest, ListTransactionsRequest, MetadataRequest,
+    OffsetCommitRequest, OffsetDeleteRequest, OffsetFetchRequest, OffsetForLeaderEpochRequest,
+    SaslAuthenticateRequest, SaslHandshakeRequest,
+    incremental_alter_configs_request as incremental,
 };
 
 use crate::kafka_mqtt::KafkaMqttBroker;
@@ -52,6 +59,7 @@ fn every_version_of_every_request_agrees_with_the_reference_codec() {
         log_in(&mut client);
         create_topic(&mut client, &name, server.kafka.port());
         let member = run_transaction(&mut client, &name);
+        inspect_cluster(&mut client, &name);
         use_group(&mut client, &name, member);
         delete_topic(&mut client, &name);
         sent.extend(client.sent);
@@ -208,10 +216,53 @@ fn run_transaction(client: &mut ReferenceClient, name: &str) -> TestMember {
         (open.last_stable, open.high_watermark, open.records.as_str()),
         (0, 2, "")
     );
+    inspect_transaction(client, name);
     assert_eq!(client.end(&producer, true), 0);
     assert_eq!(client.fetch((name, 0), COMMITTED, 0).records, "0=a 1=b");
     assert_eq!(client.committed(name, name), (0, 5));
     member
+}
+
+/// The transaction `name` is open, and has written to the first partition of the topic `name`.
+fn inspect_transaction(client: &mut ReferenceClient, name: &str) {
+    let request = ListTransactionsRequest::default().with_state_filters(vec![text("Ongoing")]);
+    let listed = client.call(&request).transaction_states.remove(0);
+    assert_eq!(listed.transactional_id.as_str(), name);
+
+    let request = DescribeTransactionsRequest::default().with_transactional_ids(vec![text(name)]);
+    let described = client.call(&request).transaction_states.remove(0);
+    assert_eq!(described.producer_id, listed.producer_id);
+    assert_eq!(described.topics[0].partitions, [0]);
+
+    let topic = TopicRequest::default()
+        .with_name(text(name))
+        .with_partition_indexes(vec![0]);
+    let response = client.call(&DescribeProducersRequest::default().with_topics(vec![topic]));
+    let active = &response.topics[0].partitions[0].active_producers[0];
+    assert_eq!(active.producer_id, listed.producer_id);
+    assert_eq!(active.current_txn_start_offset, 0);
+}
+
+fn inspect_cluster(client: &mut ReferenceClient, name: &str) {
+    let acls = client.call(&DescribeAclsRequest::default());
+    assert_eq!(acls.error_code, 54, "SECURITY_DISABLED");
+
+    let directories = client.call(&DescribeLogDirsRequest::default().with_topics(None));
+    let topic = &directories.results[0].topics[0];
+    assert_eq!(topic.name.as_str(), name);
+    assert!(topic.partitions[0].partition_size > 0);
+
+    let moving = client.call(&ListPartitionReassignmentsRequest::default().with_topics(None));
+    assert_eq!(moving.error_code, 0);
+    assert!(moving.topics.is_empty());
+
+    let topic = OffsetDeleteRequestTopic::default()
+        .with_name(text(name))
+        .with_partitions(vec![OffsetDeleteRequestPartition::default()]);
+    let request = OffsetDeleteRequest::default()
+        .with_group_id(text("unknown"))
+        .with_topics(vec![topic]);
+    assert_eq!(client.call(&request).error_code, 69, "GROUP_ID_NOT_FOUND");
 }
 
 fn use_group(

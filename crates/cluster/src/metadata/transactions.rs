@@ -11,6 +11,7 @@
 //! Invariant: a transaction leaves a `Prepare` state only after all its partitions have a marker. So a broker whose
 //! metadata lags cannot add the records of a producer's next transaction to its previous one.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -30,6 +31,13 @@ const PRODUCER_BYTES_MIN: u64 = 1 << 10;
 /// Upper bounds for the JSON of a producer's fixed fields, and for that of one partition, in bytes.
 const FIXED_BYTES: u64 = 320;
 const PARTITION_BYTES: u64 = 32;
+
+/// An eviction removes this part of an account's idle producers, so that it is needed only now and then.
+const EVICTION_DIVISOR: usize = 8;
+
+/// The newest ids of each application are evicted last. A job that was stopped commits the transactions of its last
+/// checkpoint again, with one id for each subtask.
+const PROTECTED_IDS: usize = 512;
 
 /// Stands for a number that the table assigns when it applies the command.
 pub const UNASSIGNED: u64 = 0;
@@ -166,11 +174,10 @@ pub enum TransactionChange {
     },
     /// Reports that all partitions of the transactions with these numbers have a marker.
     Complete(BTreeSet<u64>),
-    /// Removes the producers with this prefix of their keys that have been idle since before a time in Unix
-    /// milliseconds.
+    /// Removes the producers with these keys that still have these revisions, to make space for others of their account.
+    Evict(BTreeMap<String, u64>),
+    /// Removes the producers that have been idle since before a time in Unix milliseconds.
     Expire {
-        /// The prefix of the keys.
-        prefix: String,
         /// A producer that has changed since this time is kept.
         before_ms: u64,
     },
@@ -197,6 +204,9 @@ pub struct TransactionTable {
     unfinished: BTreeSet<String>,
     /// The total size in bytes of each account's producers. Accounts without producers have no entry.
     bytes: BTreeMap<String, u64>,
+    /// The accounts of which producers were evicted since they last had none.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    evicted_accounts: BTreeSet<String>,
 }
 
 impl TransactionTable {
@@ -225,19 +235,64 @@ impl TransactionTable {
             .filter_map(|key| self.producers.get_key_value(key))
     }
 
-    /// Returns the keys that [`TransactionChange::Expire`] removes.
-    pub fn expired<'a>(
+    /// Returns the producers whose keys begin with a prefix, in the order of their keys.
+    pub fn with_prefix<'a>(
         &'a self,
         prefix: &'a str,
-        before_ms: u64,
-    ) -> impl Iterator<Item = &'a String> {
+    ) -> impl Iterator<Item = (&'a String, &'a Arc<TransactionalProducer>)> {
         self.producers
             .range(prefix.to_owned()..)
             .take_while(move |(key, _)| key.starts_with(prefix))
+    }
+
+    /// Returns the keys that [`TransactionChange::Expire`] removes.
+    pub fn expired(&self, before_ms: u64) -> impl Iterator<Item = &String> {
+        self.producers
+            .iter()
             .filter(move |(key, producer)| {
                 producer.updated_ms < before_ms && !self.unfinished.contains(*key)
             })
             .map(|(key, _)| key)
+    }
+
+    /// Returns the argument of a [`TransactionChange::Evict`] that makes space for the producer `for_key`: the oldest
+    /// other producers of its account whose transactions are complete.
+    pub fn eviction_candidates(&self, for_key: &str) -> BTreeMap<String, u64> {
+        let prefix = producer_key(split_key(for_key).0, "");
+        let mut idle: Vec<_> = self
+            .with_prefix(&prefix)
+            .filter(|(key, _)| *key != for_key && !self.unfinished.contains(*key))
+            .collect();
+        // The number of a transaction rises with each change, whatever the clocks do.
+        idle.sort_unstable_by_key(|(_, producer)| Reverse(producer.transaction.number));
+
+        // The ids of one application differ only in the numbers at their end.
+        let mut counts = BTreeMap::<&str, usize>::new();
+        let (protected, others): (Vec<_>, Vec<_>) = idle.iter().partition(|(key, _)| {
+            let application =
+                key.trim_end_matches(|last: char| last.is_ascii_digit() || last == '-');
+            let count = counts.entry(application).or_default();
+            *count += 1;
+            *count <= PROTECTED_IDS
+        });
+
+        let candidates = if others.is_empty() { protected } else { others };
+        let oldest = candidates
+            .into_iter()
+            .rev()
+            .take(idle.len().div_ceil(EVICTION_DIVISOR));
+        oldest
+            .map(
+                |&(key, producer): &(&String, &Arc<TransactionalProducer>)| {
+                    (key.clone(), producer.revision)
+                },
+            )
+            .collect()
+    }
+
+    /// Whether a producer of the account may have been evicted.
+    pub fn has_evicted(&self, account: &str) -> bool {
+        self.evicted_accounts.contains(account)
     }
 
     /// Returns the bytes of an account's producers and of all producers.
@@ -336,11 +391,25 @@ impl TransactionTable {
                     ..producer.clone()
                 })
             }),
-            TransactionChange::Expire { prefix, before_ms } => {
-                let expired: Vec<_> = self.expired(&prefix, before_ms).cloned().collect();
+            TransactionChange::Evict(revisions) => {
+                for (key, revision) in revisions {
+                    if self
+                        .get(&key)
+                        .is_some_and(|producer| producer.revision == revision)
+                        && !self.unfinished.contains(&key)
+                    {
+                        self.evicted_accounts.insert(split_key(&key).0.to_owned());
+                        self.set(key, None);
+                    }
+                }
+            }
+            TransactionChange::Expire { before_ms } => {
+                let expired: Vec<_> = self.expired(before_ms).cloned().collect();
                 for key in expired {
                     self.set(key, None);
                 }
+                self.evicted_accounts
+                    .retain(|account| self.bytes.contains_key(account));
             }
         }
     }
@@ -497,16 +566,10 @@ mod tests {
         tables.set_state("a/open", TransactionState::Ongoing);
         tables.set_state("a/idle", TransactionState::CompleteAbort);
         tables.set_state("b/idle", TransactionState::CompleteAbort);
-        tables.apply(TransactionChange::Expire {
-            prefix: "a/".to_owned(),
-            before_ms: 1,
-        });
-        assert_eq!(
-            tables.0.producers.keys().collect::<Vec<_>>(),
-            ["a/open", "b/idle"]
-        );
+        tables.apply(TransactionChange::Expire { before_ms: 1 });
+        assert_eq!(tables.0.producers.keys().collect::<Vec<_>>(), ["a/open"]);
         let QuotaUsage { own, used, .. } = tables.0.usage("a");
-        assert_eq!((own, used), (PRODUCER_BYTES_MIN, 2 * PRODUCER_BYTES_MIN));
+        assert_eq!((own, used), (PRODUCER_BYTES_MIN, PRODUCER_BYTES_MIN));
     }
 
     #[test]
@@ -526,5 +589,31 @@ mod tests {
                 .values()
                 .all(|producer| producer.current.epoch == i16::MAX)
         );
+    }
+
+    #[test]
+    fn eviction_takes_the_oldest_complete_ids_of_the_largest_application() {
+        let mut tables = Tables::default();
+        tables.set_state("a/stopped-0-1", TransactionState::CompleteCommit);
+        tables.set_state("b/job-0-0", TransactionState::CompleteCommit);
+        tables.set_state("a/job-0-0", TransactionState::Ongoing);
+        for checkpoint in 1..=PROTECTED_IDS + 2 {
+            tables.set_state(
+                &format!("a/job-0-{checkpoint}"),
+                TransactionState::CompleteCommit,
+            );
+        }
+
+        let candidates = tables.0.eviction_candidates("a/job-0-9999");
+        assert_eq!(
+            Vec::from_iter(candidates.keys()),
+            ["a/job-0-1", "a/job-0-2"]
+        );
+
+        // An id that has been used meanwhile is kept.
+        tables.set_state("a/job-0-2", TransactionState::Ongoing);
+        tables.apply(TransactionChange::Evict(candidates));
+        assert!(tables.0.get("a/job-0-1").is_none() && tables.0.get("a/job-0-2").is_some());
+        assert!(tables.0.has_evicted("a") && !tables.0.has_evicted("b"));
     }
 }

@@ -34,12 +34,19 @@ pub enum ApiKey {
     AddOffsetsToTxn = 25,
     EndTxn = 26,
     TxnOffsetCommit = 28,
+    DescribeAcls = 29,
     DescribeConfigs = 32,
     AlterConfigs = 33,
+    DescribeLogDirs = 35,
     SaslAuthenticate = 36,
     CreatePartitions = 37,
     DeleteGroups = 42,
     IncrementalAlterConfigs = 44,
+    ListPartitionReassignments = 46,
+    OffsetDelete = 47,
+    DescribeProducers = 61,
+    DescribeTransactions = 65,
+    ListTransactions = 66,
 }
 
 impl ApiKey {
@@ -51,8 +58,13 @@ impl ApiKey {
             Self::AddPartitionsToTxn
             | Self::AddOffsetsToTxn
             | Self::EndTxn
-            | Self::TxnOffsetCommit => version >= 3,
-            Self::OffsetFetch => version >= 6,
+            | Self::TxnOffsetCommit
+            | Self::ListGroups => version >= 3,
+            Self::OffsetFetch | Self::ListOffsets => version >= 6,
+            Self::ListPartitionReassignments
+            | Self::DescribeProducers
+            | Self::DescribeTransactions
+            | Self::ListTransactions => true,
             _ => false,
         }
     }
@@ -79,7 +91,7 @@ pub const SUPPORTED_APIS: &[SupportedApi] = &[
     // 2.0.2 silently sends them uncompressed (KAFKA-18659).
     SupportedApi::new(ApiKey::Produce, 0..=8),
     SupportedApi::new(ApiKey::Fetch, 4..=11),
-    SupportedApi::new(ApiKey::ListOffsets, 1..=5),
+    SupportedApi::new(ApiKey::ListOffsets, 1..=7),
     SupportedApi::new(ApiKey::Metadata, 0..=8),
     SupportedApi::new(ApiKey::OffsetCommit, 0..=7),
     SupportedApi::new(ApiKey::OffsetFetch, 0..=7),
@@ -89,7 +101,7 @@ pub const SUPPORTED_APIS: &[SupportedApi] = &[
     SupportedApi::new(ApiKey::LeaveGroup, 0..=3),
     SupportedApi::new(ApiKey::SyncGroup, 0..=3),
     SupportedApi::new(ApiKey::DescribeGroups, 0..=4),
-    SupportedApi::new(ApiKey::ListGroups, 0..=2),
+    SupportedApi::new(ApiKey::ListGroups, 0..=5),
     SupportedApi::new(ApiKey::SaslHandshake, 0..=1),
     SupportedApi::new(ApiKey::ApiVersions, 0..=2),
     SupportedApi::new(ApiKey::CreateTopics, 0..=4),
@@ -101,10 +113,17 @@ pub const SUPPORTED_APIS: &[SupportedApi] = &[
     SupportedApi::new(ApiKey::AddOffsetsToTxn, 0..=3),
     SupportedApi::new(ApiKey::EndTxn, 0..=3),
     SupportedApi::new(ApiKey::TxnOffsetCommit, 0..=3),
+    SupportedApi::new(ApiKey::DescribeAcls, 0..=1),
     SupportedApi::new(ApiKey::DescribeConfigs, 0..=2),
     SupportedApi::new(ApiKey::AlterConfigs, 0..=1),
+    SupportedApi::new(ApiKey::DescribeLogDirs, 0..=1),
     SupportedApi::new(ApiKey::SaslAuthenticate, 0..=1),
     SupportedApi::new(ApiKey::CreatePartitions, 0..=1),
     SupportedApi::new(ApiKey::DeleteGroups, 0..=1),
     SupportedApi::new(ApiKey::IncrementalAlterConfigs, 0..=0),
+    SupportedApi::new(ApiKey::ListPartitionReassignments, 0..=0),
+    SupportedApi::new(ApiKey::OffsetDelete, 0..=0),
+    SupportedApi::new(ApiKey::DescribeProducers, 0..=0),
+    SupportedApi::new(ApiKey::DescribeTransactions, 0..=0),
+    SupportedApi::new(ApiKey::ListTransactions, 0..=1),
 ];

@@ -182,7 +182,7 @@ pub enum Request<'a> {
     LeaveGroup(&'a str, List<'a, LeavingMember<'a>>),
     SyncGroup(MemberIdentity<'a>, List<'a, (&'a str, &'a [u8])>),
     DescribeGroups(List<'a, &'a str>),
-    ListGroups,
+    ListGroups(GroupFilter<'a>),
     SaslHandshake(&'a str),
     ApiVersions {
         is_supported: bool,
@@ -218,6 +218,33 @@ pub enum Request<'a> {
     AlterConfigs(AlterConfigsRequest<'a>),
     SaslAuthenticate(&'a [u8]),
     DeleteGroups(List<'a, &'a str>),
+    OffsetDelete(&'a str, TopicList<'a, i32>),
+    DescribeAcls,
+    DescribeLogDirs(Option<TopicList<'a, i32>>),
+    ListPartitionReassignments(Option<TopicList<'a, i32>>),
+    DescribeProducers(TopicList<'a, i32>),
+    DescribeTransactions(List<'a, &'a str>),
+    ListTransactions(TransactionFilter<'a>),
+}
+
+/// Which groups are listed. A missing or empty list accepts all.
+#[derive(Debug, Clone)]
+pub struct GroupFilter<'a> {
+    /// The names of states, such as `Stable`.
+    pub states: Option<List<'a, &'a str>>,
+    /// The names of protocols of groups, such as `classic`.
+    pub types: Option<List<'a, &'a str>>,
+}
+
+/// Which transactional ids are listed. An empty list accepts all.
+#[derive(Debug, Clone)]
+pub struct TransactionFilter<'a> {
+    /// The names of states, such as `Ongoing`.
+    pub states: List<'a, &'a str>,
+    /// The ids of producers.
+    pub producer_ids: List<'a, i64>,
+    /// Only the transactions that have been open for longer than this.
+    pub age_ms_min: Option<u64>,
 }
 
 impl Request<'_> {
@@ -231,7 +258,10 @@ impl Request<'_> {
                 | Self::Heartbeat(_)
                 | Self::LeaveGroup(..)
                 | Self::OffsetCommit(..)
-                | Self::ListGroups
+                | Self::ListGroups(_)
+                | Self::OffsetDelete(..)
+                | Self::ListTransactions(_)
+                | Self::DescribeTransactions(_)
                 | Self::DescribeGroups(_)
                 | Self::DeleteGroups(_)
                 | Self::InitProducerId {
@@ -264,7 +294,13 @@ impl Request<'_> {
                 ..
             }
             | Self::AddPartitionsToTxn(_, topics)
+            | Self::OffsetDelete(_, topics)
+            | Self::DescribeLogDirs(Some(topics))
+            | Self::ListPartitionReassignments(Some(topics))
+            | Self::DescribeProducers(topics)
             | Self::OffsetForLeaderEpoch(topics) => count(topics),
+            Self::DescribeTransactions(ids) => ids.len(),
+            Self::ListTransactions(filter) => filter.states.len() + filter.producer_ids.len(),
             _ => 0,
         }
     }
@@ -379,7 +415,10 @@ fn decode_body<'a>(key: ApiKey, r: &mut Decoder<'a>) -> Option<Request<'a>> {
         ApiKey::LeaveGroup => Request::LeaveGroup(r.string()?, r.list(leaving_member)?),
         ApiKey::SyncGroup => Request::SyncGroup(member_identity(r, 3)?, r.list(named_bytes)?),
         ApiKey::DescribeGroups => Request::DescribeGroups(r.list(Decoder::string)?),
-        ApiKey::ListGroups => Request::ListGroups,
+        ApiKey::ListGroups => Request::ListGroups(GroupFilter {
+            states: r.since(4, |r| r.list(Decoder::string).map(Some))?,
+            types: r.since(5, |r| r.list(Decoder::string).map(Some))?,
+        }),
         ApiKey::SaslHandshake => Request::SaslHandshake(r.string()?),
         ApiKey::ApiVersions => Request::ApiVersions { is_supported: true },
         ApiKey::CreateTopics => {
@@ -431,6 +470,26 @@ fn decode_body<'a>(key: ApiKey, r: &mut Decoder<'a>) -> Option<Request<'a>> {
         ApiKey::AlterConfigs | ApiKey::IncrementalAlterConfigs => decode_alter_configs(key, r)?,
         ApiKey::SaslAuthenticate => Request::SaslAuthenticate(r.bytes()?),
         ApiKey::DeleteGroups => Request::DeleteGroups(r.list(Decoder::string)?),
+        ApiKey::OffsetDelete => {
+            Request::OffsetDelete(r.string()?, r.list(|r| topic(r, Decoder::i32))?)
+        }
+        ApiKey::DescribeAcls => Request::DescribeAcls,
+        ApiKey::DescribeLogDirs => {
+            Request::DescribeLogDirs(r.nullable_list(|r| topic(r, Decoder::i32))?)
+        }
+        ApiKey::ListPartitionReassignments => {
+            let _timeout = r.i32()?;
+            Request::ListPartitionReassignments(r.nullable_list(|r| topic(r, Decoder::i32))?)
+        }
+        ApiKey::DescribeProducers => {
+            Request::DescribeProducers(r.list(|r| topic(r, Decoder::i32))?)
+        }
+        ApiKey::DescribeTransactions => Request::DescribeTransactions(r.list(Decoder::string)?),
+        ApiKey::ListTransactions => Request::ListTransactions(TransactionFilter {
+            states: r.list(Decoder::string)?,
+            producer_ids: r.list(Decoder::i64)?,
+            age_ms_min: r.since(1, |r| Some(u64::try_from(r.i64()?).ok()))?,
+        }),
     })
 }
 
@@ -561,10 +620,9 @@ fn config_resource<'a>(r: &mut Decoder<'a>) -> Option<ConfigResource<'a>> {
 fn partition_timestamp(r: &mut Decoder<'_>) -> Option<ListOffsetsPartition> {
     let index = r.i32()?;
     let _epoch = r.since(4, Decoder::i32)?;
-    Some(ListOffsetsPartition {
-        index,
-        time_ms: r.i64()?,
-    })
+    let time_ms = r.i64()?;
+    r.tagged_fields()?;
+    Some(ListOffsetsPartition { index, time_ms })
 }
 
 fn partition_offset(r: &mut Decoder<'_>) -> Option<DeleteRecordsPartition> {

@@ -238,6 +238,7 @@ mod tests {
             },
             metadata,
             defaults,
+            tokio::sync::watch::channel(Default::default()).1,
             watch::Sender::default().subscribe(),
             Arc::default(),
         ));

@@ -11,7 +11,7 @@ use std::time::Duration;
 use aklight_common::partitioner::Partitioner;
 use aklight_common::queue::QueueName;
 use aklight_common::{Offset, PartitionId, PartitionOffsets, Pattern};
-use aklight_protocol::api::RetentionSetting;
+use aklight_protocol::api::{RetentionSetting, SeriesDeletion};
 use aklight_raft::RaftGroup;
 use parking_lot::RwLock;
 use tokio::sync::watch;
@@ -40,6 +40,7 @@ pub struct Partitions {
     /// The defaults that this broker's flags give.
     pub configured_defaults: StreamDefaults,
     stored_retention: watch::Receiver<RetentionSetting>,
+    series_deletions: watch::Receiver<Arc<[SeriesDeletion]>>,
     /// How many more bytes the streams without limits may write, together, beyond the quotas of their partitions.
     pub shared_quota_bytes: Arc<AtomicI64>,
     context: Arc<ProxyContext>,
@@ -92,6 +93,7 @@ impl Partitions {
         metadata_group: RaftGroup,
         configured_defaults: StreamDefaults,
         stored_retention: watch::Receiver<RetentionSetting>,
+        series_deletions: watch::Receiver<Arc<[SeriesDeletion]>>,
         shared_quota_bytes: Arc<AtomicI64>,
     ) -> Self {
         let table = context.streams.borrow().clone();
@@ -103,6 +105,7 @@ impl Partitions {
             metadata_group,
             configured_defaults,
             stored_retention,
+            series_deletions,
             shared_quota_bytes,
             open: watch::Sender::default(),
             proxies: RwLock::default(),
@@ -117,6 +120,11 @@ impl Partitions {
         set.update_proxies(&table);
         set.default = set.all()[..count as usize].to_vec();
         set
+    }
+
+    /// Returns the deletions of series that this broker knows.
+    pub fn series_deletions(&self) -> Arc<[SeriesDeletion]> {
+        self.series_deletions.borrow().clone()
     }
 
     /// Returns the limits that replace the flags of this broker.

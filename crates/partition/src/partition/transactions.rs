@@ -82,6 +82,12 @@ pub(crate) struct TransactionsCheckpoint {
 pub struct PartitionTransactions(Mutex<TransactionsCheckpoint>);
 
 impl PartitionTransactions {
+    /// Returns the offset of the first record of an open transaction, if it has written one.
+    pub fn first_offset_of_branch(&self, branch: u64) -> Option<Offset> {
+        let state = self.0.lock();
+        Some(Offset(state.open.get(&branch)?.offsets.first()?.start))
+    }
+
     /// Adds a committed entry of this many bytes. `runs` has its transactional records, as consecutive offsets of a
     /// branch each.
     pub(super) fn add(

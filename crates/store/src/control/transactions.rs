@@ -337,17 +337,10 @@ async fn expire_ids(store: &Store) -> Result<(), StoreError> {
         && store
             .metadata
             .state()
-            .transactions(|table| table.expired("", before_ms).next().is_some())
+            .transactions(|table| table.expired(before_ms).next().is_some())
         && store.timestamps.is_steady()
     {
-        change_transactions(
-            store,
-            TransactionChange::Expire {
-                prefix: String::new(),
-                before_ms,
-            },
-        )
-        .await?;
+        change_transactions(store, TransactionChange::Expire { before_ms }).await?;
     }
     Ok(())
 }

@@ -60,15 +60,16 @@ pub use client_state::{ClientStateHandle, ClientStateWatch, ClientStatesHandle, 
 pub use cluster::ClusterHandle;
 pub use consumers::{ConsumersHandle, RegisteredConsumer};
 pub use offsets::{CreateTimeRange, OffsetRange, RecordVisitor};
-pub use partitions::{PartitionView, PartitionsHandle};
+pub use partitions::{PartitionView, PartitionsHandle, Reassignment};
 pub use queues::{OutgoingMessage, QueueHandle};
 pub use read::TimeRangeReader;
 pub use series::SeriesHandle;
 pub use settings::SettingsHandle;
 pub use streams::{ChangeMode, HistoryPolicy, StreamsHandle};
-pub use topics::{StartPosition, TopicLayout, TopicsHandle};
+pub use topics::{KafkaLimits, StartPosition, TopicLayout, TopicsHandle};
 pub use transactions::{
-    TRANSACTION_TIMEOUT_MS_MAX, TransactionError, TransactionHandle, TransactionsHandle,
+    TRANSACTION_TIMEOUT_MS_MAX, TransactionDescription, TransactionError, TransactionHandle,
+    TransactionsHandle,
 };
 
 /// The handle through which one client's requests reach a store.

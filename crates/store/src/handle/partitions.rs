@@ -35,6 +35,17 @@ pub struct PartitionView {
     pub has_transactions: bool,
 }
 
+/// A change of the brokers that have the replicas of a partition.
+#[derive(Debug, Clone, Default)]
+pub struct Reassignment {
+    /// The brokers that have a replica or get one.
+    pub replicas: Vec<BrokerId>,
+    /// Those that get one.
+    pub adding: Vec<BrokerId>,
+    /// Those that lose theirs.
+    pub removing: Vec<BrokerId>,
+}
+
 impl PartitionView {
     /// Returns the offset at which the partition ends for the readers with an isolation level.
     #[must_use]
@@ -103,6 +114,35 @@ impl PartitionsHandle<'_> {
         let streams = self.handle.store.partitions.streams();
         let replicas = &streams.assignment(id)?.replicas;
         Some(replicas.iter().copied().map(BrokerId).collect())
+    }
+
+    /// Returns how the replicas of a partition are being moved, if they are.
+    #[must_use]
+    pub fn reassignment_of(&self, id: PartitionId) -> Option<Reassignment> {
+        let streams = self.handle.store.partitions.streams();
+        let assignment = streams
+            .assignment(id)
+            .filter(|assignment| assignment.is_reassigning())?;
+        let target = assignment.target_brokers();
+        let current = assignment.replicas.iter().copied().map(BrokerId);
+        let adding: Vec<_> = assignment.adding().map(BrokerId).collect();
+        Some(Reassignment {
+            replicas: current.clone().chain(adding.iter().copied()).collect(),
+            removing: current.filter(|broker| !target.contains(broker)).collect(),
+            adding,
+        })
+    }
+
+    /// Returns the offset of the first record that an open transaction has in a local replica.
+    #[must_use]
+    pub fn first_offset_of_branch(&self, id: PartitionId, branch: u64) -> Option<Offset> {
+        self.handle
+            .store
+            .partitions
+            .get(id)?
+            .local()?
+            .transactions()
+            .first_offset_of_branch(branch)
     }
 
     /// Whether a partition is open, and has no complete replica on this broker.

@@ -1,9 +1,11 @@
 //! Queries the series stores, stores samples with labels, and flushes and compacts on request.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_auth::Permission;
+use aklight_cluster::metadata::MetadataCommand;
 use aklight_common::budget::Budget;
 use aklight_common::metrics::VALUE;
 use aklight_common::record::Record;
@@ -12,6 +14,7 @@ use aklight_partition::StoreError;
 use aklight_partition::blocking::{block_on, run_cancellable};
 use aklight_partition::partition::query::query_all;
 use aklight_partition::read::barrier::ReadScope;
+use aklight_protocol::api::SeriesDeletion;
 use aklight_series::history::HistoryReader;
 use aklight_series::queries::{self, SampleAtQuery};
 use aklight_series::{self as stores, kind, put_field_key, sample_patterns};
@@ -31,6 +34,9 @@ const THROTTLE_SECONDS_MAX: u64 = 8;
 
 /// The records of a request are stored in chunks of about this size, so that other clients are served between them.
 const CHUNK_BYTES: usize = 4 << 20;
+
+/// The maximum length of the selectors of one deletion, in bytes. The metadata keeps them.
+const SELECTORS_BYTES_MAX: usize = 4 << 10;
 
 /// Makes the next requests store their metadata again, if a request fails or is cancelled.
 struct MetadataGuard {
@@ -205,6 +211,74 @@ impl SeriesHandle<'_> {
             .refused_samples
             .inc_by(batch.rejections.count() as u64);
         Ok(batch.rejections)
+    }
+
+    /// Deletes the samples that the series of some selectors have in a range of Unix milliseconds, and at most until now.
+    ///
+    /// # Errors
+    /// `Invalid` if a selector is not valid, or selects series of hosts, containers or alerts. `Refused` if the cluster
+    /// has too many deletions. Also when the principal is not an administrator of all series, or there is no quorum.
+    #[boxed]
+    pub async fn delete(
+        &self,
+        selectors: Vec<String>,
+        times: RangeInclusive<i64>,
+    ) -> Result<(), StoreError> {
+        let all_topics = Pattern::all();
+        self.handle.principal.authorize(
+            format_args!("delete series"),
+            format_args!("admin #, and read #"),
+            |acl| acl.has(Permission::Admin, &all_topics) && acl.has(Permission::Read, &all_topics),
+        )?;
+
+        let start_ms = *times.start();
+        let end_ms = (*times.end()).min(self.handle.now_ms().cast_signed());
+        if start_ms > end_ms {
+            return Err(StoreError::Invalid(
+                "start must be before end, and before the present".to_owned(),
+            ));
+        }
+        if selectors.iter().map(String::len).sum::<usize>() > SELECTORS_BYTES_MAX {
+            return Err(StoreError::Invalid(format!(
+                "the selectors must have at most {SELECTORS_BYTES_MAX} bytes"
+            )));
+        }
+        let action = format!("delete the series {}", selectors.join(" and "));
+        let deletions: Vec<_> = selectors
+            .into_iter()
+            .map(|selector| SeriesDeletion {
+                selector,
+                start_ms,
+                end_ms,
+            })
+            .collect();
+
+        let unchecked = deletions.clone();
+        self.query("http", move |reader| {
+            unchecked
+                .iter()
+                .try_for_each(|deletion| reader.check_deletion(deletion))
+        })
+        .await?;
+
+        let store = &self.handle.store;
+        self.handle.audit(&action);
+        store
+            .metadata
+            .write(&MetadataCommand::DeleteSeries(deletions.clone()))
+            .await?;
+        store.metadata.request_checkpoint();
+        let stored = store.partitions.series_deletions();
+        if !deletions
+            .iter()
+            .all(|deletion| stored.iter().any(|other| other.covers(deletion)))
+        {
+            return Err(StoreError::Refused(format!(
+                "a cluster keeps at most {} deletions of series, so nothing was deleted",
+                SeriesDeletion::COUNT_MAX
+            )));
+        }
+        Ok(())
     }
 
     /// Checks that the history of a topic can take `value` at a time in Unix milliseconds: it has no sample then, or

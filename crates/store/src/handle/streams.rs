@@ -15,6 +15,7 @@ use aklight_auth::{Acl, Permission, SharedResource};
 use aklight_cluster::retention::release_older;
 use aklight_common::quota::QuotaUsage;
 use aklight_common::{Offset, PartitionId, Pattern, boxed};
+use aklight_log::Fsync;
 use aklight_partition::StoreError;
 use aklight_partition::partition::query::query_all;
 use aklight_partition::read::barrier::{self, READ_TIMEOUT, ReadScope};
@@ -176,6 +177,28 @@ impl StreamsHandle<'_> {
     #[must_use]
     pub fn has_object_store(&self) -> bool {
         self.handle.store.partitions.has_object_store()
+    }
+
+    /// Whether this broker syncs each record before it acknowledges it.
+    #[must_use]
+    pub fn syncs_each_write(&self) -> bool {
+        let partitions = &self.handle.store.partitions.default;
+        partitions
+            .iter()
+            .all(|partition| partition.log.fsync() == Fsync::Always)
+    }
+
+    /// Returns the topics that have a stream of their own, and that the principal may see.
+    #[must_use]
+    pub fn single_topics(&self) -> Vec<Pattern> {
+        let Ok(acl) = self.handle.principal.acl() else {
+            return Vec::new();
+        };
+        let table = self.handle.store.partitions.streams();
+        let visible = table.iter().filter(|stream| can_view(&acl, stream));
+        visible
+            .filter_map(|stream| Pattern::new(stream.single_topic()?).ok())
+            .collect()
     }
 
     /// Checks that a local retention size can be honored.

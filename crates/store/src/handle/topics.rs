@@ -5,6 +5,7 @@
 //! them as deleted. Only the methods of this file use the registry. All other reads show the log as it is.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use aklight_cluster::metadata::{DeletedRange, MetadataCommand, TOPIC_MARKERS_MAX, TopicChange};
@@ -47,6 +48,51 @@ pub struct TopicLayout {
     pub uses_log_append_time: bool,
     /// The id of each partition. The list of a pattern can name deleted partitions, so that no number changes.
     pub partitions: Vec<PartitionId>,
+    /// What the topic's settings allow a Kafka producer.
+    pub limits: KafkaLimits,
+}
+
+/// The limits that the Kafka settings of a topic put on its producers.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct KafkaLimits {
+    /// `max.message.bytes`, if it is set.
+    pub batch_bytes_max: Option<usize>,
+    /// How far the timestamp of a record may be before and after the broker's clock, in milliseconds.
+    before_ms_max: Option<i64>,
+    after_ms_max: Option<i64>,
+}
+
+impl KafkaLimits {
+    fn from_settings(settings: &BTreeMap<String, String>, uses_log_append_time: bool) -> Self {
+        let time_limit = |name: &str| {
+            let text = settings
+                .get(name)
+                .or_else(|| settings.get("message.timestamp.difference.max.ms"))?;
+            if uses_log_append_time {
+                None
+            } else {
+                text.parse().ok()
+            }
+        };
+        Self {
+            batch_bytes_max: settings
+                .get("max.message.bytes")
+                .and_then(|text| text.parse().ok()),
+            before_ms_max: time_limit("message.timestamp.before.max.ms"),
+            after_ms_max: time_limit("message.timestamp.after.max.ms"),
+        }
+    }
+
+    /// Returns the timestamps that a record may have, in Unix milliseconds. Most topics need no clock for that.
+    pub fn accepted_times(&self, now_ms: impl Fn() -> i64) -> RangeInclusive<i64> {
+        let first_ms = self
+            .before_ms_max
+            .map_or(i64::MIN, |ms| now_ms().saturating_sub(ms));
+        let last_ms = self
+            .after_ms_max
+            .map_or(i64::MAX, |ms| now_ms().saturating_add(ms));
+        first_ms..=last_ms
+    }
 }
 
 /// The operations of a [`StoreHandle`] on topics.
@@ -192,11 +238,16 @@ impl TopicsHandle<'_> {
         let stream = pattern.as_literal().map(|topic| streams.for_topic(topic));
         let timestamp_type =
             stream.and_then(|stream| stream.settings.kafka_configs.get("message.timestamp.type"));
+        let uses_log_append_time = timestamp_type.is_some_and(|name| name == "LogAppendTime");
+        let limits = stream.map(|stream| {
+            KafkaLimits::from_settings(&stream.settings.kafka_configs, uses_log_append_time)
+        });
         TopicLayout {
+            limits: limits.unwrap_or_default(),
             stream: stream.map(|stream| stream.name.clone()),
             is_exclusive: stream.is_some_and(|stream| stream.single_topic().is_some()),
             is_compacted: stream.is_some_and(|stream| stream.settings.cleanup.compacts()),
-            uses_log_append_time: timestamp_type.is_some_and(|name| name == "LogAppendTime"),
+            uses_log_append_time,
             partitions: streams.numbered_partitions(pattern),
         }
     }

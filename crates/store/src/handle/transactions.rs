@@ -4,7 +4,7 @@
 //! request computes the producer's next state from this broker's metadata, and proposes it as a compare-and-swap
 //! (`metadata/transactions.rs`). A request that changes nothing is confirmed by a read barrier instead.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use aklight_auth::{Acl, Permission, SharedResource};
@@ -32,10 +32,6 @@ const ID_BYTES_MAX: usize = 512;
 /// The maximum size of one producer with its transaction, in bytes. Each change writes all of it.
 const PRODUCER_BYTES_MAX: u64 = 1 << 20;
 
-/// An account that has used its quota loses the transactional ids that have been idle for this many milliseconds. Some
-/// applications use a new id at each start.
-const EVICTION_IDLE_MS: u64 = 3600 * 1000;
-
 /// How often a request is computed again because another one has changed the producer or the offsets of a group.
 const ATTEMPTS_MAX: usize = 8;
 
@@ -62,6 +58,27 @@ pub enum TransactionError {
     /// A permission is missing, a limit is reached, or the metadata is not available.
     #[error(transparent)]
     Store(#[from] StoreError),
+}
+
+/// A transactional id and its last transaction, as Kafka's admin tools show them.
+#[derive(Debug, Clone)]
+pub struct TransactionDescription {
+    /// The transactional id.
+    pub id: String,
+    /// The instance that may write.
+    pub producer: ProducerEpoch,
+    /// Kafka's name for the state, such as `Ongoing`.
+    pub state: &'static str,
+    /// How long a transaction may stay open.
+    pub timeout_ms: u32,
+    /// When the transaction began, in Unix milliseconds, unless it is complete.
+    pub started_ms: Option<u64>,
+    /// The time of the last change, in Unix milliseconds.
+    pub updated_ms: u64,
+    /// The topics of a transaction that is not complete.
+    pub topics: Vec<String>,
+    /// Its branch in each of their partitions, by the partition's id.
+    pub branches: BTreeMap<u32, u64>,
 }
 
 /// The handle of one transactional id, which need not exist.
@@ -421,6 +438,60 @@ impl TransactionsHandle<'_> {
         }))
     }
 
+    /// Returns the transactional ids of the principal's account, in order.
+    ///
+    /// # Errors
+    /// When this broker cannot confirm that its metadata is up to date.
+    #[boxed]
+    pub async fn describe_own(&self) -> Result<Vec<TransactionDescription>, StoreError> {
+        use TransactionState::{
+            CompleteAbort, CompleteCommit, Empty, Ongoing, PrepareAbort, PrepareCommit,
+        };
+
+        self.handle.client_states().refresh().await?;
+        let prefix = self.own_producer_key("");
+        let own: Vec<_> = self.with_table(|table| {
+            table
+                .with_prefix(&prefix)
+                .map(|(key, producer)| (key.clone(), producer.clone()))
+                .collect()
+        });
+
+        let streams = self.handle.store.partitions.streams();
+        let describe = |(key, producer): (String, Arc<TransactionalProducer>)| {
+            // The table learns only later that all markers are written.
+            let transaction = &producer.transaction;
+            let is_marked = transaction.state.is_prepared()
+                && control::is_marked(&self.handle.store, transaction);
+            let (state, is_open) = match transaction.state {
+                Empty => ("Empty", false),
+                Ongoing => ("Ongoing", true),
+                PrepareCommit if !is_marked => ("PrepareCommit", true),
+                PrepareAbort if !is_marked => ("PrepareAbort", true),
+                PrepareCommit | CompleteCommit => ("CompleteCommit", false),
+                PrepareAbort | CompleteAbort => ("CompleteAbort", false),
+            };
+            let (account, id) = split_key(&key);
+            let mut description = TransactionDescription {
+                id: id.to_owned(),
+                producer: producer.current,
+                state,
+                timeout_ms: producer.timeout_ms,
+                started_ms: None,
+                updated_ms: producer.updated_ms,
+                topics: Vec::new(),
+                branches: BTreeMap::new(),
+            };
+            if is_open {
+                description.started_ms = Some(transaction.started_ms);
+                description.topics = self.view(account, id, &producer, &streams).topics;
+                description.branches = transaction.branches.clone();
+            }
+            description
+        };
+        Ok(own.into_iter().map(describe).collect())
+    }
+
     /// Describes the current transaction of a producer.
     fn view(
         &self,
@@ -546,8 +617,18 @@ impl TransactionHandle<'_> {
         current: Option<ProducerEpoch>,
         timeout_ms: u32,
     ) -> Result<ProducerEpoch, TransactionError> {
-        let next =
-            |stored: Option<&TransactionalProducer>| next_instance(stored, current, timeout_ms);
+        let next = |stored: Option<&TransactionalProducer>| {
+            // Nothing says whether the instance of an evicted id had been fenced, so it must not continue.
+            let may_be_evicted = || {
+                self.handle
+                    .transactions()
+                    .with_table(|table| table.has_evicted(split_key(&self.key).0))
+            };
+            if stored.is_none() && current.is_some() && may_be_evicted() {
+                return Err(TransactionError::Fenced);
+            }
+            next_instance(stored, current, timeout_ms)
+        };
 
         // The first step may have to abort a transaction.
         for _ in 0..2 {
@@ -800,13 +881,10 @@ impl TransactionHandle<'_> {
             return Ok(());
         }
 
-        let prefix = producer_key(account, "");
-        let before_ms = self.handle.now_ms().saturating_sub(EVICTION_IDLE_MS);
-        let has_idle_ids =
-            transactions.with_table(|table| table.expired(&prefix, before_ms).next().is_some());
-        if has_idle_ids {
-            control::change_transactions(store, TransactionChange::Expire { prefix, before_ms })
-                .await?;
+        // Flink takes a new id for each checkpoint, and other applications one at each start.
+        let evicted = transactions.with_table(|table| table.eviction_candidates(&self.key));
+        if !evicted.is_empty() {
+            control::change_transactions(store, TransactionChange::Evict(evicted)).await?;
         }
 
         if has_space() {

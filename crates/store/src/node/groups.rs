@@ -118,6 +118,7 @@ impl NodeContext {
             metadata.group().clone(),
             self.stream_defaults(),
             metadata.state().watch_retention(),
+            metadata.state().watch_series_deletions(),
             self.shared_quota_bytes.clone(),
         );
 
