@@ -676,6 +676,10 @@ impl Engine {
         delayed: bool,
         now_ms: u64,
     ) {
+        if record.header.imported {
+            return;
+        }
+
         let mut evaluated = HashSet::new();
         for (field, value) in record.samples() {
             let Some(value) = value else { continue };

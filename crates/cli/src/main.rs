@@ -34,6 +34,7 @@ mod queue;
 mod rules;
 mod secret;
 mod secret_settings;
+mod series;
 mod settings;
 mod stream;
 mod tail;
@@ -101,6 +102,8 @@ enum Command {
     /// List and add the Prometheus exporters that are scraped
     #[command(alias = "target")]
     Targets(settings::targets::TargetsArgs),
+    /// Import the history of a Prometheus, find the metrics with most series, and delete series
+    Series(series::SeriesArgs),
     /// List and add checks of URLs, ports and certificates, and heartbeats of jobs
     #[command(alias = "check")]
     Checks(settings::checks::ChecksArgs),
@@ -283,6 +286,7 @@ fn run(command: Command, log: &LogArgs) -> anyhow::Result<ExitCode> {
         Command::Keys(args) => block_on(accounts::keys::run(&args))?,
         Command::Secret(args) => secret::run(&args)?,
         Command::Forget(args) => block_on(forget::run(&args))?,
+        Command::Series(args) => block_on(series::run(&args))?,
         Command::Completions(args) => completions_and_man::completions(&args, full_command())?,
         Command::Man(args) => completions_and_man::man(&args, full_command())?,
     }

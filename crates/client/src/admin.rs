@@ -10,6 +10,7 @@ mod cluster;
 mod forget;
 mod queries;
 mod queues;
+mod series;
 mod settings;
 
 use std::pin::Pin;
@@ -502,7 +503,14 @@ impl AdminClient {
         if let Some(body) = body {
             request = request.json(body);
         }
+        Self::execute(request, address, path).await
+    }
 
+    async fn execute(
+        request: RequestBuilder,
+        address: &str,
+        path: &str,
+    ) -> Result<Response, RequestError> {
         match request.send().await {
             Ok(response) if response.status().is_success() => Ok(response),
             Ok(response) => Err(error_from_response(address, path, response).await),

@@ -24,8 +24,8 @@ const BODY_BYTES_MAX: usize = 4096;
 /// is not ASCII, as the AWS SDK for Python does.
 pub(super) const MESSAGES_BYTES_MAX: usize = (3 << 20) + (64 << 10);
 
-/// The maximum length of a form with a PromQL query. Grafana may put a thousand container names into one query.
-pub(super) const QUERY_BYTES_MAX: usize = 64 << 10;
+/// The maximum length of a form with a PromQL query. Grafana may put ten thousand container names into one query.
+pub(super) const QUERY_BYTES_MAX: usize = 512 << 10;
 
 /// Waits for the whole body and returns it. `body` can be read again afterwards.
 pub(super) async fn read(body: &mut Body) -> Result<Bytes, Problem> {

@@ -30,7 +30,7 @@ use super::messages::{
     consumers, queue_messages, queues, stream, topic_tree, topics, transactions,
 };
 use super::problem::Problem;
-use super::prometheus::{labels, query, rules};
+use super::prometheus::{labels, query, rules, status};
 use super::settings::{channel_test, preview};
 use super::{
     SharedState, agents, assets, auth, checks, cluster, diagnostics, health, jobs, metrics,
@@ -158,6 +158,7 @@ fn metrics_routes() -> Vec<Route> {
 
     let reader = RoutePolicy::AnyTopic(Read);
     let writer = RoutePolicy::AnyTopic(Write);
+    let admin = RoutePolicy::AllTopics(Admin, "#");
     vec![
         post!("/v1/metrics", writer, otlp::export).with_class(Messages),
         post!(
@@ -183,6 +184,24 @@ fn metrics_routes() -> Vec<Route> {
         post!("/api/v1/rules", reader, rules::rules_form).with_class(Promql),
         get!("/api/v1/alerts", reader, rules::alerts).with_class(Promql),
         get!("/api/v1/status/buildinfo", reader, query::build_info).with_class(Promql),
+        get!("/api/v1/query_exemplars", reader, query::exemplars).with_class(Promql),
+        post!("/api/v1/query_exemplars", reader, query::exemplars_form).with_class(Promql),
+        get!("/api/v1/targets", reader, status::targets).with_class(Promql),
+        get!("/api/v1/scrape_pools", reader, status::scrape_pools).with_class(Promql),
+        get!("/api/v1/status/tsdb", reader, status::cardinality).with_class(Promql),
+        get!("/federate", reader, status::federate).with_class(Promql),
+        post!(
+            "/api/v1/admin/tsdb/delete_series",
+            admin,
+            status::delete_series
+        )
+        .with_class(Promql),
+        put!(
+            "/api/v1/admin/tsdb/delete_series",
+            admin,
+            status::put_delete_series
+        )
+        .with_class(Promql),
     ]
 }
 

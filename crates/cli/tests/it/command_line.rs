@@ -7,7 +7,7 @@ use std::process::Stdio;
 
 use crate::support::{aklight, run, temp_dir, unused_address};
 
-const COMMANDS: [&str; 36] = [
+const COMMANDS: [&str; 37] = [
     "serve",
     "up",
     "broker",
@@ -20,6 +20,7 @@ const COMMANDS: [&str; 36] = [
     "rules",
     "channels",
     "targets",
+    "series",
     "checks",
     "forget",
     "topics",

@@ -82,6 +82,9 @@ pub(super) fn describe_irregular(source: &str, reason: &str, count: f64) -> Find
         "expired" => {
             "records that are older than the history's retention: check the sender's clock"
         }
+        "source_limit" => {
+            "samples that were refused, because it has too many series: drop some, or raise --max-source-series"
+        }
         "replaced_time" => {
             "records that have the time of their arrival in the history, because their ts is not a plausible time: check the sender's clock"
         }

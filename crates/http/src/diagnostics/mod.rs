@@ -2,6 +2,7 @@
 
 mod findings;
 mod history;
+mod targets;
 
 use aklight_auth::{AccountKind, Permission};
 use aklight_common::labels::NAME;
@@ -11,6 +12,7 @@ use aklight_protocol::api::{BrokerState, ClusterView, DiagnosticsView, Finding, 
 use aklight_protocol::monitoring::{
     DiskSample, MonitoringTopic, Payload as _, UsageSample, topics,
 };
+use aklight_store::history::HistoryReader;
 use aklight_store::{AlertingCheck, ReadinessFailure, StoreHandle};
 use axum::Json;
 use axum::extract::{Query, State};
@@ -80,6 +82,14 @@ pub(crate) async fn handler(
     drop(permit);
 
     findings.extend(check_history(&store, &cluster).await);
+    match store.series().query("http", HistoryReader::targets).await {
+        Ok(scraped) => findings.extend(targets::check_targets(&scraped)),
+        Err(error) => findings.push(failed_check(
+            "targets",
+            "the scraped targets",
+            &error.to_string(),
+        )),
+    }
     findings.extend(check_transactions(&store.transactions().list()?));
 
     if store.principal().acl()?.has_any(Permission::Admin) {

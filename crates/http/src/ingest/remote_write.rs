@@ -2,8 +2,7 @@
 //! [2.0](https://prometheus.io/docs/specs/prw/remote_write_spec_2_0/).
 //!
 //! The sender retries a request after 5xx, and never after 4xx. So samples that are permanently rejected get 400, after
-//! the others are stored. Exemplars are not stored, and version 2.0 reports that. The metadata of version 1.0 is not
-//! stored either, because it does not say to which job and instance it belongs.
+//! the others are stored. Exemplars are not stored, and version 2.0 reports that.
 
 mod histogram;
 
@@ -13,13 +12,14 @@ use aklight_common::labels::NAME;
 use aklight_common::series::{LABELS_BYTES_MAX, MetricType, SeriesError, family_names};
 use aklight_store::history::{Point, SampleBatch};
 use axum::body::Bytes;
-use axum::extract::State;
+use axum::extract::{Query, State};
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use histogram::WireHistogram;
 use parking_lot::Mutex;
 use prost::Message;
+use serde::Deserialize;
 
 use super::{DECODED_BYTES_MAX, check_memory, check_size, decode, next_field, too_large};
 use crate::body::header_text;
@@ -56,6 +56,40 @@ struct Metadata {
     unit: u32,
 }
 
+/// The metadata of version 1.0, which has the same types.
+#[derive(Message)]
+struct FamilyMetadata {
+    #[prost(int32, tag = "1")]
+    r#type: i32,
+    #[prost(string, tag = "2")]
+    name: String,
+    #[prost(string, tag = "4")]
+    help: String,
+    #[prost(string, tag = "5")]
+    unit: String,
+}
+
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
+#[cfg_attr(test, into_params(parameter_in = Query))]
+pub(crate) struct WriteParams {
+    /// Whether the samples are history from another system. No threshold rule is then applied to them.
+    imported: Option<bool>,
+}
+
+const fn metric_type(code: i32) -> MetricType {
+    match code {
+        1 => MetricType::Counter,
+        2 => MetricType::Gauge,
+        3 => MetricType::Histogram,
+        4 => MetricType::GaugeHistogram,
+        5 => MetricType::Summary,
+        6 => MetricType::Info,
+        7 => MetricType::StateSet,
+        _ => MetricType::Unknown,
+    }
+}
+
 /// Adds the series of a request to a batch.
 struct RequestDecoder<'a, 'b> {
     batch: &'b mut SampleBatch,
@@ -81,7 +115,7 @@ struct WrittenCounts {
 ///
 /// The body is compressed with Snappy's block format. If some samples are rejected, the others are stored, and the
 /// response is 400 and names them.
-#[cfg_attr(test, utoipa::path(post, path = "/api/v1/write",
+#[cfg_attr(test, utoipa::path(post, path = "/api/v1/write", params(WriteParams),
     request_body(content = String, content_type = "application/x-protobuf"),
     responses((status = 204, description = "All samples are stored"),
         (status = 413, description = "The request is too large"),
@@ -89,6 +123,7 @@ struct WrittenCounts {
 pub(crate) async fn write(
     State(state): State<SharedState>,
     AuthenticatedStore(store): AuthenticatedStore,
+    Query(params): Query<WriteParams>,
     headers: HeaderMap,
     body: Bytes,
 ) -> Result<Response, Problem> {
@@ -107,6 +142,7 @@ pub(crate) async fn write(
     let written = Arc::new(Mutex::new(WrittenCounts::default()));
     let decoder_written = written.clone();
     let add = move |batch: &mut SampleBatch| -> Result<(), Problem> {
+        batch.is_imported = params.imported.unwrap_or_default();
         let counts = add_samples(&body, is_version_2, batch)?;
         *decoder_written.lock() = counts;
         Ok(())
@@ -159,6 +195,22 @@ fn add_samples(
     let mut symbols = Vec::new();
     for_each_field(&request, |number, content| match (number, is_version_2) {
         (1, false) => decoder.add_series_1(content),
+        (3, false) => {
+            let FamilyMetadata {
+                r#type,
+                name,
+                help,
+                unit,
+            } = decode(content)?;
+            decoder
+                .batch
+                .describe_without_source(&name, metric_type(r#type), &unit, &help)?;
+            if decoder.batch.is_too_large() {
+                Err(too_large())
+            } else {
+                Ok(())
+            }
+        }
         (4, true) => {
             symbols.push(std::str::from_utf8(content).ok());
             Ok(())
@@ -259,18 +311,13 @@ impl<'a> RequestDecoder<'a, '_> {
         let (Some(name), Some(metadata)) = (self.finish_series()?, metadata) else {
             return Ok(());
         };
-        let kind = match metadata.r#type {
-            1 => MetricType::Counter,
-            2 | 6 | 7 => MetricType::Gauge,
-            3 | 4 => MetricType::Histogram,
-            5 => MetricType::Summary,
-            _ => MetricType::Unknown,
-        };
-
+        let kind = metric_type(metadata.r#type);
         let unit = symbol(metadata.unit)?.unwrap_or_default();
         let help = symbol(metadata.help)?.unwrap_or_default();
-        let has_suffix = matches!(kind, MetricType::Histogram | MetricType::Summary)
-            && !name.ends_with("_total");
+        let has_suffix = matches!(
+            kind,
+            MetricType::Histogram | MetricType::GaugeHistogram | MetricType::Summary
+        ) && !name.ends_with("_total");
         let family = if has_suffix {
             family_names(name).nth(1)
         } else {

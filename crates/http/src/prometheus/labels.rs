@@ -12,7 +12,6 @@ use super::params::{MetadataParams, SeriesParams};
 use super::params::{QueryParams, required};
 use super::put;
 use super::query::{put_annotations, truncated};
-use crate::api::series::RANGE_END_MS_MAX;
 
 endpoint!(
     /// Returns the labels of each matching series.
@@ -41,9 +40,7 @@ fn put_union<T: Ord + serde::Serialize, I: IntoIterator<Item = T>>(
     out: &mut Vec<u8>,
     find: impl Fn(&[Matcher], RangeInclusive<i64>) -> Result<I, StoreError>,
 ) -> Result<(), Error> {
-    let start = params.time("start")?.unwrap_or(0);
-    let end = params.time("end")?.unwrap_or(RANGE_END_MS_MAX);
-    let range = start.clamp(0, RANGE_END_MS_MAX)..=end.clamp(0, RANGE_END_MS_MAX);
+    let range = params.time_range()?;
 
     let mut selectors = params.selectors(reader.budget())?;
     if selectors.is_empty() {

@@ -1,7 +1,7 @@
-//! The HTTP API of Prometheus (<https://prometheus.io/docs/prometheus/latest/querying/api/>), as far as Grafana uses
-//! it.
+//! The HTTP API of Prometheus (<https://prometheus.io/docs/prometheus/latest/querying/api/>), as far as
+//! docs/reference/compatibility.md lists it.
 //!
-//! `query` and `labels` read the series store. `rules` reads the newest records of alerts and consumers. A principal
+//! `query`, `labels` and `status` read the series store. `rules` reads the newest records of alerts and consumers. A principal
 //! sees the series whose topics it may read.
 
 /// Defines the two handlers of a route: GET with the parameters in the query string, and POST with them in a form. Both
@@ -35,6 +35,7 @@ pub(super) mod labels;
 mod params;
 pub(super) mod query;
 pub(super) mod rules;
+pub(super) mod status;
 
 use std::io::{self, Write};
 
@@ -131,10 +132,26 @@ impl PrometheusRequest {
     /// Responds with data from the series store.
     async fn respond_with_series(self, data: DataWriter<HistoryReader>) -> Response {
         let Self { context, params } = self;
-        let result = context
-            .query(move |reader| success_body(reader, &params, data))
-            .await;
-        to_response(result)
+        let limit = match params.timeout() {
+            Ok(limit) => limit,
+            Err(error) => return to_response(Err(to_problem(error))),
+        };
+
+        // Dropping the future cancels the query.
+        let query = context.query(move |reader| success_body(reader, &params, data));
+        let Some(limit) = limit else {
+            return to_response(query.await);
+        };
+        let timed_out = |_| {
+            Err(to_problem(Error::Failed(format!(
+                "the query takes over its timeout of {limit:?}"
+            ))))
+        };
+        to_response(
+            tokio::time::timeout(limit, query)
+                .await
+                .unwrap_or_else(timed_out),
+        )
     }
 
     /// Responds with data from the records of alerts and consumers.
@@ -157,16 +174,21 @@ fn success_body<S>(
     data: DataWriter<S>,
 ) -> Result<Vec<u8>, Problem> {
     let mut out = br#"{"status":"success","data":"#.to_vec();
-    data(source, params, &mut out).map_err(to_problem)?;
-    if is_too_large(&out) {
-        let text = format!(
-            "the response has over {} MiB: select fewer series, or use a longer step",
-            RESPONSE_BYTES_MAX >> 20
-        );
-        return Err(to_problem(Error::Failed(text)));
-    }
+    data(source, params, &mut out)
+        .and_then(|()| check_size(&out))
+        .map_err(to_problem)?;
     out.push(b'}');
     Ok(out)
+}
+
+fn check_size(out: &[u8]) -> Result<(), Error> {
+    if is_too_large(out) {
+        return Err(Error::Failed(format!(
+            "the response has over {} MiB: select fewer series, or use a longer step",
+            RESPONSE_BYTES_MAX >> 20
+        )));
+    }
+    Ok(())
 }
 
 fn to_response(result: Result<Response, Problem>) -> Response {

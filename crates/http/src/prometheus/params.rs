@@ -1,7 +1,12 @@
 //! Reads the parameters of a request. The types below [`QueryParams`] describe them for OpenAPI.
 
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
 use aklight_common::budget::Budget;
 use aklight_promql::{Error, LOOKBACK_MS, Matcher, Query, duration_ms};
+
+use crate::api::series::RANGE_END_MS_MAX;
 
 /// The maximum number of `match[]` parameters. The index is searched once for each.
 const SELECTORS_MAX: usize = 16;
@@ -31,6 +36,7 @@ impl QueryParams {
     }
 
     pub(super) fn query(&self, budget: &Budget) -> Result<Query, Error> {
+        self.refuse(&["stats"])?;
         self.parse_param(
             "lookback_delta",
             "5m, because no other value is supported",
@@ -53,6 +59,33 @@ impl QueryParams {
                     .or_else(|| text.parse().ok().map(jiff::Timestamp::as_millisecond))
             },
         )
+    }
+
+    /// Returns the times from `start` to `end` in Unix milliseconds. Both are optional.
+    pub(super) fn time_range(&self) -> Result<RangeInclusive<i64>, Error> {
+        let start = self.time("start")?.unwrap_or(0);
+        let end = self.time("end")?.unwrap_or(RANGE_END_MS_MAX);
+        Ok(start.clamp(0, RANGE_END_MS_MAX)..=end.clamp(0, RANGE_END_MS_MAX))
+    }
+
+    pub(super) fn timeout(&self) -> Result<Option<Duration>, Error> {
+        self.parse_param("timeout", "seconds or a duration as in 10s", |text| {
+            let ms = parse_seconds(text).or_else(|| duration_ms(text))?;
+            Some(Duration::from_millis(ms.try_into().ok()?))
+        })
+    }
+
+    /// Fails if the request has one of these parameters of Prometheus, which are not supported.
+    pub(super) fn refuse(&self, names: &[&str]) -> Result<(), Error> {
+        match names
+            .iter()
+            .find(|name| self.get_all(name).next().is_some())
+        {
+            Some(name) => Err(Error::Invalid(format!(
+                "the parameter {name} is not supported: remove it"
+            ))),
+            None => Ok(()),
+        }
     }
 
     /// Returns `step` in milliseconds.
@@ -176,4 +209,18 @@ openapi_params!(RulesParams {
     #[cfg_attr(test, param(rename = "file[]"))]
     #[cfg_attr(test, schema(rename = "file[]"))]
     files: Option<Vec<String>>,
+});
+
+openapi_params!(TargetsParams {
+    /// `active`, `dropped` or `any`.
+    state: Option<String>,
+    /// Only the targets of this job.
+    #[cfg_attr(test, param(rename = "scrapePool"))]
+    #[cfg_attr(test, schema(rename = "scrapePool"))]
+    pool: Option<String>,
+});
+
+openapi_params!(CardinalityParams {
+    /// The length of each list. The default is 10.
+    limit: Option<i64>,
 });

@@ -28,6 +28,21 @@ endpoint!(
     range, range_form, "/api/v1/query_range", RangeParams, respond_with_series(range_query)
 );
 
+endpoint!(
+    /// Returns an empty list, because exemplars are not stored.
+    exemplars, exemplars_form, "/api/v1/query_exemplars", InstantParams, respond_with_series(put_exemplars)
+);
+
+fn put_exemplars(
+    reader: &HistoryReader,
+    params: &QueryParams,
+    out: &mut Vec<u8>,
+) -> Result<(), Error> {
+    params.query(reader.budget())?;
+    out.extend_from_slice(b"[]");
+    Ok(())
+}
+
 /// Returns the Prometheus version that this API is compatible with.
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/status/buildinfo",
     responses((status = 200, description = "The result", body = super::SuccessResponse))))]

@@ -371,6 +371,12 @@ struct ListedGroup {
 }
 
 fn put_rules(store: &StoreHandle, params: &QueryParams, out: &mut Vec<u8>) -> Result<(), Error> {
+    params.refuse(&[
+        "match[]",
+        "exclude_alerts",
+        "group_limit",
+        "group_next_token",
+    ])?;
     let rule_type = params
         .get_all("type")
         .next()

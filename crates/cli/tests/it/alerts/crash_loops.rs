@@ -66,6 +66,8 @@ const ENGINE: &str = "unix:///run/docker.sock";
 fn collector(spool: &tempfile::TempDir) -> ContainerRegistry {
     let host = FsRoot::new(spool.path());
     let config = DockerConfig {
+        scrape_bytes_max: 0,
+        series_labels: Vec::new(),
         producer: "vm".to_owned(),
         addresses: Vec::new(),
         filter: Default::default(),

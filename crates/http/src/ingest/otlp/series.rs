@@ -62,6 +62,9 @@ const LOCATION_PREFIXES: &str =
 /// An attribute of a resource with a longer value is a description, and does not become a label of all its series.
 const PROMOTED_BYTES_MAX: usize = 256;
 
+/// The maximum number of labels that are copied to several samples.
+const SHARED_LABELS_MAX: usize = 1800;
+
 const OVERLAP: &str = "two processes send the same series (set service.instance.id)";
 
 /// The most buckets of one sign that are read from an exponential histogram. Reducing its scale may merge them.
@@ -193,11 +196,7 @@ fn is_promoted(attribute: &KeyValue, has_id: bool) -> bool {
             .split(' ')
             .any(|prefix| attribute.key.starts_with(prefix))
     };
-    let is_implied_by_instance = if has_id {
-        has_prefix(LOCATION_PREFIXES)
-    } else {
-        INSTANCE_ATTRIBUTES.contains(&&*attribute.key)
-    };
+    let is_implied_by_instance = has_id && has_prefix(LOCATION_PREFIXES);
     !is_implied_by_instance
         && !IDENTITY_KEYS.contains(&&*attribute.key)
         && !has_prefix(DESCRIPTIVE_PREFIXES)
@@ -516,11 +515,10 @@ impl<'a> ResourceConverter<'a> {
         self.newest_ns = self.newest_ns.max(end_ns);
 
         // The sizes are checked first, because the work below is repeated for each point and each sample.
-        if self.inherited.len() > LABELS_BYTES_MAX / 2 {
+        if self.inherited.len() > SHARED_LABELS_MAX {
             return Err(too_large());
         }
-        if !(1..LABELS_BYTES_MAX).contains(&name.len())
-            || context.labels.len() > LABELS_BYTES_MAX / 2
+        if !(1..LABELS_BYTES_MAX).contains(&name.len()) || context.labels.len() > SHARED_LABELS_MAX
         {
             let error = if name.is_empty() {
                 SeriesError::NoName
