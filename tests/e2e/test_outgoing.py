@@ -119,7 +119,7 @@ def test_exporters_are_scraped_with_the_settings_of_prometheus(broker, processes
         {"job_name": job, "static_configs": [{"targets": [settings.pop("target", target)]}]} | settings
         for job, settings in jobs.items()
     ]
-    (directory / "scrape.yml").write_text(json.dumps({"scrape_configs": configs}))
+    (directory / "scrape.yml").write_text(json.dumps({"global": {"scrape_interval": "5s"}, "scrape_configs": configs}))
     flags = [f"--brokers={broker.address}", "--docker=off", f"--spool-dir={directory}/spool", "--scrape-interval=5s"]
     flags += [f"--scrape=redirected=http://{target}/metrics", f"--scrape-config={directory}/scrape.yml"]
     processes.start("producer", aklight, "producer", *flags)

@@ -118,7 +118,9 @@ class TestFromSource:
             wait_for(lambda: HOST_TOPICS <= {record["topic"] for record in last("metrics/docker/#")})
             assert len(http("http://localhost:7070/cluster").json()["brokers"]) == 3
             # A target adds neither a host, nor a second scraper.
-            wait_for(lambda: http("http://localhost:7070/api/v1/query?query=node_load1").json()["data"]["result"])
+            wait_for(
+                lambda: http("http://localhost:7070/api/v1/query?query=node_cpu_seconds_total").json()["data"]["result"]
+            )
             assert len(last("metrics/docker/+/cpu")) == 2
             assert len(last("metrics/series/node/+")) == 1
             up.send_signal(signal.SIGINT)
@@ -268,7 +270,7 @@ class TestDailyUse:
         server.run(f"python -c '{connect.OTLP_APPLICATION}'")
         server.run(readme.next("targets add"))
         assert '"status":"success"' in server.run(readme.next("api/v1/query"))
-        wait_for(lambda: query(server, "node_load1"))
+        wait_for(lambda: query(server, "node_cpu_seconds_total"))
         assert query(server, 'aklight_value{topic="metrics/shop/orders"}') == ["42"]
         assert query(server, "sales_total") == ["7"]
 

@@ -6,7 +6,7 @@ import struct
 import threading
 import time
 import urllib.parse
-from http.server import BaseHTTPRequestHandler, HTTPServer
+from http.server import BaseHTTPRequestHandler, HTTPServer, ThreadingHTTPServer
 from typing import NamedTuple
 
 import snappy
@@ -15,6 +15,7 @@ from support import ROOT, free_port, http, wait_for
 
 # The programs of Debian unstable, which `.ci/run --call install_unstable PACKAGE` unpacks.
 UNSTABLE = ROOT / "target/ci/unstable/usr/bin"
+CADVISOR = ROOT / "target/ci/bullseye/usr/bin/cadvisor"
 # The maximum relative difference between two values that count as equal.
 TOLERANCE = 1e-9
 STALE_MARKER = struct.pack("<Q", 0x7FF0000000000002)
@@ -143,20 +144,95 @@ def scrape_config(job, port, **settings):
     return {"job_name": job, "honor_labels": True, "static_configs": [{"targets": [f"127.0.0.1:{port}"]}]} | settings
 
 
-def start_prometheus(processes, scrape_configs=(), remote_url=None, port=None, extra_flags=()):
-    """Starts a Prometheus 3 that scrapes once a second and writes all samples to `remote_url`. Returns its URL."""
+def start_prometheus(processes, scrape_configs=(), remote_url=None, port=None, extra_flags=(), wrapper=(), **sections):
+    """Starts a Prometheus 3 that scrapes once a second and writes all samples to `remote_url`. Returns its URL.
+
+    Its configuration, with the further `sections`, is prometheus.yml in the directory of `processes`.
+    """
     address = f"127.0.0.1:{port or free_port()}"
     config_file = processes.directory / "prometheus.yml"
-    config = {"global": {"scrape_interval": "1s"}, "scrape_configs": scrape_configs}
+    config = {"global": {"scrape_interval": "1s"}, "scrape_configs": scrape_configs} | sections
     if remote_url:
         queue = {"batch_send_deadline": "200ms", "max_backoff": "500ms", "max_shards": 1}
         config["remote_write"] = [{"url": f"{remote_url}/api/v1/write", "queue_config": queue}]
     config_file.write_text(json.dumps(config))
     flags = [f"--config.file={config_file}", f"--storage.tsdb.path={processes.directory}/prometheus"]
     flags += [f"--web.listen-address={address}", "--web.enable-remote-write-receiver", *extra_flags]
-    processes.start("prometheus", UNSTABLE / "prometheus", *flags)
+    processes.start("prometheus", *wrapper, UNSTABLE / "prometheus", *flags)
     wait_for(lambda: values(f"http://{address}", "1"), what="Prometheus is ready")
     return f"http://{address}"
+
+
+def start_cadvisor(processes):
+    """Starts a cAdvisor that measures Docker's containers once a second, and returns its port."""
+    port = free_port()
+    flags = ["-docker_only", "-housekeeping_interval=1s", "-allow_dynamic_housekeeping=false"]
+    # Otherwise it notices only after a minute that a container has stopped.
+    flags += ["-global_housekeeping_interval=1s"]
+    # Only with cgroups of version 1 does it report each CPU separately.
+    flags += ["-disable_metrics=percpu,tcp,advtcp,udp,sched,hugetlb,referenced_memory,cpu_topology,resctrl"]
+    processes.start("cadvisor", CADVISOR, "-listen_ip=127.0.0.1", f"-port={port}", *flags)
+    wait_for(lambda: http(f"http://127.0.0.1:{port}/metrics"), what="cAdvisor is ready")
+    return port
+
+
+def start_producer(cluster, *flags, wrapper=()):
+    """Starts a producer with the name `nas` and a key of its role."""
+    flags = [f"--brokers={cluster.addresses}", f"--spool-dir={cluster.directory}/spool", "--id=nas", *flags]
+    environment = {"AKLIGHT_KEY": cluster.add_key("nas", "--role=producer")}
+    return cluster.processes.start("producer", *wrapper, cluster.program, "producer", *flags, env=environment)
+
+
+def by_labels(url, query, key=None, **fields):
+    """Returns the result of an instant query, which must succeed, as a dictionary from sorted labels to values.
+
+    The values are texts, so that NaN equals itself.
+    """
+    response = api(url, "query", key=key, query=query, **fields)
+    assert response["status"] == "success", response
+    return {tuple(sorted(series["metric"].items())): repr(float(series["value"][1])) for series in results(response)}
+
+
+class Page(NamedTuple):
+    """A response of a `PageServer`."""
+
+    body: str
+    content_type: str = "text/plain; version=0.0.4"
+    status: int = 200
+
+
+class PageServer(ThreadingHTTPServer):
+    """Serves `pages`, which has a `Page` for each path, or a function that returns one for the request's headers."""
+
+    def __init__(self, pages):
+        super().__init__(("127.0.0.1", 0), _PageHandler)
+        self.pages = pages
+        self.address = f"127.0.0.1:{self.server_port}"
+        threading.Thread(target=self.serve_forever, daemon=True).start()
+
+    def __exit__(self, *_):
+        self.shutdown()
+        self.server_close()
+
+    def handle_error(self, *_):
+        """A client may leave in the middle of a response."""
+
+
+class _PageHandler(BaseHTTPRequestHandler):
+    def do_GET(self):
+        page = self.server.pages.get(self.path, Page("", status=404))
+        if callable(page):
+            page = page(self.headers)
+        body = page.body.encode()
+        self.send_response(page.status)
+        if page.content_type:
+            self.send_header("Content-Type", page.content_type)
+        self.send_header("Content-Length", len(body))
+        self.end_headers()
+        self.wfile.write(body)
+
+    def log_message(self, *_):
+        pass
 
 
 class Exporter(HTTPServer):

@@ -89,7 +89,7 @@ fn templates() {
                 if let Ok(template) = Template::parse(&text.replace('W', "humanizeTimestamp")) {
                     drop(
                         template
-                            .expander(budget, &no_queries())
+                            .expander(budget, &no_queries(), 0)
                             .expand(&labels, value),
                     );
                 }
