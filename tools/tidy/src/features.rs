@@ -74,7 +74,7 @@ const OPTIONAL_FEATURES: &[OptionalFeatures] = &[
         &["nix::ifaddrs", " nix::net", "SockaddrIn", "sockopt::Tcp"],
     ),
     optional("regex", "perf perf-cache perf-inline perf-literal", &[]),
-    // Go has only categories and scripts. `BoundedRegex` rewrites `\d`, `\s`, `\w` and `\b`, which are ASCII in Go.
+    // Go has only categories and scripts. `re2::translate` rewrites `\d`, `\s`, `\w` and `\b`, which are ASCII in Go.
     optional(
         "regex",
         "unicode unicode-age unicode-bool unicode-perl unicode-segment",
