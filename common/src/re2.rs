@@ -74,7 +74,8 @@ pub fn translate(text: &str, groups: GroupMode) -> Result<String, SyntaxError> {
     Ok(translator.out)
 }
 
-/// Like [`translate`], for an expression that must match a whole text. Its dot also matches a newline, as in Prometheus.
+/// Like [`translate`], for an expression that must match a whole text. Its dot also matches a newline, as in
+/// Prometheus.
 ///
 /// # Errors
 /// If `text` is not valid in Go.

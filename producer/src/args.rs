@@ -106,8 +106,8 @@ pub struct ProducerArgs {
           action = clap::ArgAction::Set)]
     pub container_output: bool,
 
-    /// The labels of containers that PromQL shows as container_label_…, as in com.docker.*; may be repeated. Whoever may
-    /// read a container's metrics sees them
+    /// The labels of containers that PromQL shows as container_label_…, as in com.docker.*; may be repeated. Whoever
+    /// may read a container's metrics sees them
     #[arg(
         long,
         env = "AKLIGHT_CONTAINER_LABELS",

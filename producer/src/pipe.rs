@@ -1,9 +1,9 @@
 //! Writes the records of the container collector or the application collector into the pipe to the parent process.
 //!
-//! Lines are packed into writes of at most `PIPE_BUF` bytes, which are atomic (pipe(7)). A longer line is written alone,
-//! and the rest of a partly written one is always sent first. If the pipe is full, the writer waits briefly for the parent
-//! to read. After that, the remaining samples are dropped and counted, because newer ones will follow. Events,
-//! `info` records and scrapes are retained, and are written first at the next attempt.
+//! Lines are packed into writes of at most `PIPE_BUF` bytes, which are atomic (pipe(7)). A longer line is written
+//! alone, and the rest of a partly written one is always sent first. If the pipe is full, the writer waits briefly for
+//! the parent to read. After that, the remaining samples are dropped and counted, because newer ones will follow.
+//! Events, `info` records and scrapes are retained, and are written first at the next attempt.
 //!
 //! Invariant: the retained records are written before any sample.
 

@@ -152,8 +152,8 @@ pub async fn compact(partition: &Arc<Partition>, now_ms: i64) -> Result<(), Tsdb
     Ok(())
 }
 
-/// Replaces a block by what a rewrite leaves of it, which takes about `needed_bytes`. With 0, nothing is left. The caller
-/// holds the partition's lock for compactions.
+/// Replaces a block by what a rewrite leaves of it, which takes about `needed_bytes`. With 0, nothing is left. The
+/// caller holds the partition's lock for compactions.
 pub(crate) async fn rewrite_block(
     partition: &Arc<Partition>,
     block: Compaction,

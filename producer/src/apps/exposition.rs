@@ -1,5 +1,5 @@
-//! Parses the text format of Prometheus (<https://prometheus.io/docs/instrumenting/exposition_formats/>) and OpenMetrics
-//! (<https://prometheus.io/docs/specs/om/open_metrics_spec/>). Exemplars are not read.
+//! Parses the text format of Prometheus (<https://prometheus.io/docs/instrumenting/exposition_formats/>) and
+//! OpenMetrics (<https://prometheus.io/docs/specs/om/open_metrics_spec/>). Exemplars are not read.
 
 use std::collections::HashMap;
 

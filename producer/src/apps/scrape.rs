@@ -3,9 +3,10 @@
 //! A scrape succeeds or fails as a whole. Each adds `up` (1 or 0) and the series `scrape_…`. A series that is missing
 //! from a scrape gets a staleness marker, unless its samples have their own timestamps.
 //!
-//! Prometheus drops two kinds of samples of a successful scrape, and only logs that: a second value of a series, and one
-//! whose timestamp is far from the present. Here they are also counted in `scrape_samples_refused`, which exists only
-//! while there are such samples. The record with `up` has the reason for a failure or a refusal in the field `error`.
+//! Prometheus drops two kinds of samples of a successful scrape, and only logs that: a second value of a series, and
+//! one whose timestamp is far from the present. Here they are also counted in `scrape_samples_refused`, which exists
+//! only while there are such samples. The record with `up` has the reason for a failure or a refusal in the field
+//! `error`.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::hash::{BuildHasher, RandomState};

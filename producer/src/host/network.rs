@@ -20,8 +20,8 @@ use crate::sample::Sample;
 const NET_DEV: &str = "/proc/self/net/dev";
 const HOST_NET_DEV: &str = "/proc/1/net/dev";
 
-/// The number of counters of an interface: the bytes, the errors, the dropped packets and all packets, each first received and then
-/// sent.
+/// The number of counters of an interface: the bytes, the errors, the dropped packets and all packets, each first
+/// received and then sent.
 pub const COUNTERS: usize = 8;
 
 /// The column of each of the [`COUNTERS`] in a line of `/proc/net/dev`. Columns are counted from the colon

@@ -193,8 +193,8 @@ fn numbered_entries(root: &FsRoot, dir: &Path, prefix: &str, suffix: &str) -> Ve
     numbers
 }
 
-/// Returns the label and the temperature of each sensor, as in the kernel's `hwmon/sysfs-interface.rst`. `sysinfo` keeps
-/// only one of the sensors that have the same label, as two disks of one model do.
+/// Returns the label and the temperature of each sensor, as in the kernel's `hwmon/sysfs-interface.rst`. `sysinfo`
+/// keeps only one of the sensors that have the same label, as two disks of one model do.
 fn read_sensors(root: &FsRoot) -> Vec<(String, f32)> {
     let text = |path: PathBuf| root.read(path).unwrap_or_default().trim().to_owned();
     let celsius = |path: PathBuf| Some(text(path).parse::<f32>().ok()? / 1000.0);

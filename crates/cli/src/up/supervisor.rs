@@ -135,8 +135,8 @@ pub struct Supervisor {
     consumer: Option<WatchedConsumer>,
     /// Whether the consumer must run whatever happens to the other processes, so that it can report their failure.
     pub keeps_consumer: bool,
-    /// Whether SIGHUP makes the consumer and the producer read their files again, as for a service. Otherwise it means that the terminal
-    /// was closed.
+    /// Whether SIGHUP makes the consumer and the producer read their files again, as for a service. Otherwise it means
+    /// that the terminal was closed.
     pub reloads_on_hangup: bool,
 }
 

@@ -174,7 +174,8 @@ pub enum TransactionChange {
     },
     /// Reports that all partitions of the transactions with these numbers have a marker.
     Complete(BTreeSet<u64>),
-    /// Removes the producers with these keys that still have these revisions, to make space for others of their account.
+    /// Removes the producers with these keys that still have these revisions, to make space for others of their
+    /// account.
     Evict(BTreeMap<String, u64>),
     /// Removes the producers that have been idle since before a time in Unix milliseconds.
     Expire {

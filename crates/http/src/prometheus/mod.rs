@@ -1,8 +1,8 @@
 //! The HTTP API of Prometheus (<https://prometheus.io/docs/prometheus/latest/querying/api/>), as far as
 //! docs/reference/compatibility.md lists it.
 //!
-//! `query`, `labels` and `status` read the series store. `rules` reads the newest records of alerts and consumers. A principal
-//! sees the series whose topics it may read.
+//! `query`, `labels` and `status` read the series store. `rules` reads the newest records of alerts and consumers. A
+//! principal sees the series whose topics it may read.
 
 /// Defines the two handlers of a route: GET with the parameters in the query string, and POST with them in a form. Both
 /// call the given function, which writes the field `data` of the JSON response.

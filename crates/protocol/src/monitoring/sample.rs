@@ -207,7 +207,8 @@ pub struct NetworkSample {
 
 impl Payload for NetworkSample {}
 
-/// The payload of `metrics/docker/{host}/{container}/accounting`. A field is missing where the kernel does not count it.
+/// The payload of `metrics/docker/{host}/{container}/accounting`. A field is missing where the kernel does not count
+/// it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AccountingSample {

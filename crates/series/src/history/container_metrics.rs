@@ -53,8 +53,8 @@ pub struct ContainerMetric {
     /// A label that distinguishes metrics of the same name.
     pub label: Option<(&'static str, &'static str)>,
     pub(super) value_source: ValueSource,
-    /// Whether the series is visible for five minutes after its last sample. Those that cAdvisor serves with a timestamp
-    /// are, because Prometheus gives them no staleness marker.
+    /// Whether the series is visible for five minutes after its last sample. Those that cAdvisor serves with a
+    /// timestamp are, because Prometheus gives them no staleness marker.
     pub(super) has_full_lookback: bool,
 }
 

@@ -213,7 +213,8 @@ impl SeriesHandle<'_> {
         Ok(batch.rejections)
     }
 
-    /// Deletes the samples that the series of some selectors have in a range of Unix milliseconds, and at most until now.
+    /// Deletes the samples that the series of some selectors have in a range of Unix milliseconds, and at most until
+    /// now.
     ///
     /// # Errors
     /// `Invalid` if a selector is not valid, or selects series of hosts, containers or alerts. `Refused` if the cluster

@@ -495,7 +495,8 @@ impl HistoryReader {
 #[derive(Clone)]
 pub(crate) struct LabelPeriod {
     pub times: RangeInclusive<i64>,
-    /// Whether the same container has other labels afterwards. Its series then end at once, or sums would count it twice.
+    /// Whether the same container has other labels afterwards. Its series then end at once, or sums would count it
+    /// twice.
     pub is_continued: bool,
 }
 
