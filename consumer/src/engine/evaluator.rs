@@ -182,11 +182,14 @@ impl AlertEvaluator {
         }
     }
 
+    /// Handles the staleness marker of a series.
+    pub(super) fn mark_stale(&mut self, topic: &Topic, now_ms: u64) -> Vec<AlertTransition> {
+        self.rules.mark_stale(topic, now_ms)
+    }
+
     /// Handles a record that holds no sample. Counts it if its topic is expected to have samples.
     pub(super) fn on_invalid_sample(&mut self, topic: &Topic, error: &SampleError) {
-        if matches!(error, SampleError::Stale) {
-            self.rules.mark_stale(topic);
-        } else if topic.as_str().starts_with(topics::METRICS_PREFIX) || self.rules.matches(topic) {
+        if topic.as_str().starts_with(topics::METRICS_PREFIX) || self.rules.matches(topic) {
             if let Some(count) = self.invalid_payloads.get_mut(topic) {
                 *count += 1;
             } else if self.invalid_payloads.len() < INVALID_TOPICS_MAX {

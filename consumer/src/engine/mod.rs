@@ -40,7 +40,7 @@ use aklight_rules::container::{BROKERS, belongs_to_host};
 use aklight_rules::container_names::ContainerUpdate;
 use aklight_rules::query::RuleEvaluation;
 use aklight_rules::routing::ChannelRoute;
-use aklight_rules::sample::Sample;
+use aklight_rules::sample::{Sample, SampleError};
 use aklight_rules::{
     AlertTransition, Channel, Container, Rule, RuleEvaluator, RuleSet, TopicSubject,
 };
@@ -301,7 +301,16 @@ impl Engine {
                     self.on_transitions(&transitions, now_ms);
                 }
             }
-            (Err(error), _) => self.evaluator.on_invalid_sample(topic, &error),
+            (Err(error), _) => self.on_sample_error(topic, &error, now_ms),
+        }
+    }
+
+    fn on_sample_error(&mut self, topic: &Topic, error: &SampleError, now_ms: u64) {
+        if matches!(error, SampleError::Stale) {
+            let transitions = self.evaluator.mark_stale(topic, now_ms);
+            self.on_transitions(&transitions, now_ms);
+        } else {
+            self.evaluator.on_invalid_sample(topic, error);
         }
     }
 
@@ -702,7 +711,7 @@ impl Engine {
                         sample.delayed |= delayed;
                         self.evaluate(&topic, sample, now_ms);
                     }
-                    Err(error) => self.evaluator.on_invalid_sample(&topic, error),
+                    Err(error) => self.on_sample_error(&topic, error, now_ms),
                 }
             }
         }

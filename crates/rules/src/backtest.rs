@@ -85,8 +85,10 @@ impl Backtest {
         let mut sample = match Sample::from_record(topic, payload) {
             Ok(sample) => sample,
             Err(SampleError::Stale) => {
-                self.evaluator.mark_stale(topic);
-                return Vec::new();
+                let mut alerts = self.advance_to(at_ms);
+                let ended = self.evaluator.mark_stale(topic, self.now_ms);
+                alerts.extend(self.to_alerts(&ended, ""));
+                return alerts;
             }
             Err(_) => return Vec::new(),
         };

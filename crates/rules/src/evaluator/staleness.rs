@@ -27,14 +27,27 @@ const SERIES_STALE_AFTER_MS: u64 = 300_000;
 /// daily job.
 const RARE_SERIES_STALE_AFTER_MS: u64 = 25 * 3_600_000;
 
+/// The series that describe a scrape, and why one of them ends. The others also end while their exporter is down.
+const SCRAPE_SERIES: [(&str, &str); 2] = [
+    ("up", "it is no longer scraped"),
+    ("scrape_samples_refused", "no samples are refused any more"),
+];
+
 impl RuleEvaluator {
-    /// Handles a staleness marker: the series no longer counts as irregular.
-    pub fn mark_stale(&mut self, topic: &Topic) {
-        if let Some(states) = self.topics.get_mut(topic) {
-            for (_, state) in states {
-                state.irregular = false;
-            }
+    /// Handles a staleness marker: the series no longer counts as irregular. If it describes a scrape, the marker says
+    /// that its subject is gone, so its threshold alerts end.
+    pub fn mark_stale(&mut self, topic: &Topic, now_ms: u64) -> Vec<AlertTransition> {
+        for (_, state) in self.topics.get_mut(topic).into_iter().flatten() {
+            state.irregular = false;
         }
+
+        let mut transitions = Vec::new();
+        if let Some([_, _, name, _]) = series::parts(topic.as_str())
+            && let Some((_, reason)) = SCRAPE_SERIES.iter().find(|(known, _)| *known == name)
+        {
+            self.resolve_thresholds(topic.as_str(), reason, |_| true, now_ms, &mut transitions);
+        }
+        transitions
     }
 
     /// Ends the threshold alerts of time series that no longer receive samples.
