@@ -152,9 +152,14 @@ def assert_same(expected, actual):
 
 
 def active_targets(url, key=None):
-    targets = api(url, "targets", "GET", key)["data"]["activeTargets"]
-    fields = ["labels", "discoveredLabels", "health", "scrapeInterval", "scrapeTimeout"]
-    return {(target["scrapePool"], target["scrapeUrl"]): [target[field] for field in fields] for target in targets}
+    """Returns the targets without their parameters, which AKLight does not show."""
+    found = {}
+    for target in api(url, "targets", "GET", key)["data"]["activeTargets"]:
+        discovered = target["discoveredLabels"]
+        discovered |= {name: "<secret>" for name in discovered if name.startswith("__param_")}
+        fields = ["labels", "discoveredLabels", "health", "scrapeInterval", "scrapeTimeout"]
+        found[target["scrapePool"], target["scrapeUrl"].split("?")[0]] = [target[field] for field in fields]
+    return found
 
 
 @pytest.fixture
@@ -323,6 +328,38 @@ def test_discovery_finds_the_targets_that_prometheus_finds(start_cluster, proces
         assert cluster[1].values('count(up{job="http"})') == [2]
 
 
+def test_the_secrets_of_a_job_reach_neither_the_log_nor_another_host(start_cluster, tmp_path):
+    cluster = start_cluster(1, auth=True)
+    group = json.dumps([{"targets": ["redis://:s3cret@db:6379"]}])
+    with PageServer({"/": echo_headers}) as other, PageServer({}) as server:
+        server.pages["/sd?token=s3cret"] = Page(group, "application/json")
+        server.pages["/moved"] = Page("", status=302, location=f"http://{other.address}/")
+        rules = [
+            {"source_labels": ["__address__"], "target_label": "__param_target"},
+            {"target_label": "__address__", "replacement": server.address},
+        ]
+        discovery = [{"url": f"http://s3cret@{server.address}/sd?token=s3cret"}]
+        jobs = [
+            {
+                "job_name": "redis",
+                "params": {"key": ["s3cret"]},
+                "http_sd_configs": discovery,
+                "relabel_configs": rules,
+            },
+            {
+                "job_name": "moved",
+                "metrics_path": "/moved",
+                "static_configs": [{"targets": [server.address]}],
+                "http_headers": {"X-Tenant": {"secrets": ["s3cret"]}},
+            },
+        ]
+        (tmp_path / "all.yml").write_text(json.dumps({"scrape_configs": jobs}))
+        start_producer(cluster, "--docker=off", f"--scrape-config={tmp_path}/all.yml")
+        wait_for(lambda: cluster[1].values(f'up{{instance="{server.address}"}}') == [0, 0])
+
+    assert "s3cret" not in str(cluster[1].records("metrics/series/#"))
+
+
 def test_a_reload_keeps_the_series_and_every_problem_is_reported(start_cluster, processes, webhook, tmp_path):
     cluster = start_cluster(1, "--max-source-series=200", "--self-scrape-interval=1s", auth=True)
     pages = {
@@ -362,4 +399,13 @@ def test_a_reload_keeps_the_series_and_every_problem_is_reported(start_cluster, 
         cluster.start_consumer(f"http://127.0.0.1:{webhook.server_port}/hook")
         for rule in ("series-limit", "samples-refused", "scrape-incomplete"):
             wait_for(lambda rule=rule: cluster[1].values(f'ALERTS{{alertname="{rule}"}}'), 120, what=rule)
+
+        # The alerts of a job end with its problem.
+        pages["/twice"] = pages["/metrics"]
+        write(job("twice", metrics_path="/twice"), job("pods", kubernetes_sd_configs=[{"role": "pod"}]))
+        producer.send_signal(signal.SIGHUP)
+        wait_for(lambda: cluster[1].values('ALERTS{alertname="target-down"}'))
+        write(job("twice", metrics_path="/twice"))
+        producer.send_signal(signal.SIGHUP)
+        wait_for(lambda: not cluster[1].values('ALERTS{alertname=~"target-down|scrape-incomplete"}'), 30)
         assert cluster[1].values("aklight_host_agent_crashes_total") in ([], [0])

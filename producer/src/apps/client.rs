@@ -24,6 +24,10 @@ pub(super) const REDIRECTS_MAX: usize = 10;
 pub(super) const NETWORK_HINT: &str = ". If AKLight runs in a container, the two must share a network: in this container's \
     Compose file, add AKLight's network (`aklight` with deploy/single.yml) as an external network";
 
+/// The hint that is appended to the error of a connection to the local host.
+const LOCALHOST_HINT: &str =
+    ". If AKLight runs in a container, its host is called host.docker.internal";
+
 /// How requests are sent. The fields have the meaning of Prometheus's settings.
 #[derive(Debug, Default)]
 pub struct HttpSettings {
@@ -123,13 +127,15 @@ impl HttpClient {
     ) -> anyhow::Result<Self> {
         let mut url = url.clone();
         let follows = settings.follow_redirects;
+        // A container must not make the producer fetch any other address. The library removes only the standard
+        // credentials from a request to one.
+        let may_leave_origin = !is_container && settings.headers.is_empty();
         let redirects = Policy::custom(move |attempt| {
-            // A container must not make the producer fetch any other address.
             let is_same_origin = attempt
                 .previous()
                 .iter()
                 .all(|previous| previous.origin() == attempt.url().origin());
-            let is_allowed = is_same_origin || !is_container;
+            let is_allowed = is_same_origin || may_leave_origin;
             if follows && is_allowed && attempt.previous().len() <= REDIRECTS_MAX {
                 attempt.follow()
             } else {
@@ -137,7 +143,9 @@ impl HttpClient {
             }
         });
 
-        let mut builder = http_client(&settings.tls, timeout, timeout)?.redirect(redirects);
+        let mut builder = http_client(&settings.tls, timeout, timeout)?
+            .redirect(redirects)
+            .referer(false);
         builder = match &settings.proxy {
             Some(proxy) => builder.proxy(proxy.clone()),
             None if settings.proxy_from_environment => builder,
@@ -204,6 +212,10 @@ impl HttpClient {
         let describe = |error: reqwest::Error| {
             if error.is_timeout() {
                 FetchError::Timeout(self.timeout)
+            } else if error.is_connect()
+                && matches!(self.url.host_str(), Some("localhost" | "127.0.0.1"))
+            {
+                FetchError::Other(root_cause(&error) + LOCALHOST_HINT)
             } else {
                 FetchError::Other(root_cause(&error))
             }

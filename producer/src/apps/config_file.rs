@@ -66,7 +66,9 @@ impl UnknownFields {
             _ if name.ends_with("_sd_configs") => {
                 bail!("the discovery {name} is not supported: {AGENT_REMEDY}")
             }
-            _ => bail!("the setting {prefix}{name} is not supported: remove it, or {AGENT_REMEDY}"),
+            _ => bail!(
+                "the setting {prefix}{name} is not supported: check its spelling, remove it, or {AGENT_REMEDY}"
+            ),
         }
     }
 }

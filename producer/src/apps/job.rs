@@ -23,7 +23,7 @@ use tracing::{info, warn};
 use super::config_file::{self, parse_duration};
 use super::discovery::{DiscoveredLabels, DiscoverySource};
 use super::relabel::{LabelMap, RelabelRule};
-use super::target::{ScrapeSettings, ScrapeTarget};
+use super::target::{ScrapeSettings, ScrapeTarget, public_url};
 
 /// The job of the target that stands for a file which cannot be loaded.
 const FILE_JOB: &str = "scrape-config";
@@ -34,6 +34,9 @@ const METRICS_PATH: &str = "__metrics_path__";
 const INTERVAL: &str = "__scrape_interval__";
 const TIMEOUT: &str = "__scrape_timeout__";
 const PARAM_PREFIX: &str = "__param_";
+
+/// What Prometheus shows in the place of a secret of its configuration.
+const SECRET: &str = "<secret>";
 
 /// The current targets of each job. The empty name stands for the file itself.
 pub(super) type TargetsByJob = BTreeMap<String, Vec<ScrapeTarget>>;
@@ -222,11 +225,11 @@ impl ScrapeJob {
         };
 
         Ok(Some(ScrapeTarget {
-            public_url: url.to_string(),
+            public_url: public_url(&url),
             url: Ok(url),
             labels,
             pool: self.name.clone(),
-            discovered_labels: to_labels(&initial).unwrap_or_default(),
+            discovered_labels: to_labels(&without_secrets(initial)).unwrap_or_default(),
             interval,
             timeout,
             is_container: false,
@@ -270,6 +273,20 @@ impl ScrapeJob {
         }
         Ok(url)
     }
+}
+
+/// Prometheus shows these labels only to its operator. Here they are stored, and every reader of the job sees them.
+fn without_secrets(mut labels: LabelMap<'_>) -> LabelMap<'_> {
+    for (name, value) in &mut labels {
+        if name.starts_with(PARAM_PREFIX) {
+            *value = SECRET.into();
+        } else if value.contains("://") && value.contains(['@', '?']) {
+            *value = Url::parse(value).map_or(SECRET.into(), |url| public_url(&url).into());
+        } else if name == ADDRESS && value.contains('@') {
+            *value = SECRET.into();
+        }
+    }
+    labels
 }
 
 /// Returns `None` if the labels are too long for a series.

@@ -35,6 +35,9 @@ use crate::ticker::TimestampAligner;
 /// How far the timestamp of a sample may be from the time of its scrape. These are the limits of Prometheus.
 const TIMESTAMP_OFFSETS_MS: RangeInclusive<i64> = -3_600_000..=600_000;
 
+/// The limit of a job without `sample_limit`. Each series takes about 200 bytes of memory, and ten in a response.
+const DEFAULT_SAMPLE_LIMIT: usize = 500_000;
+
 /// A longer response is parsed on another thread, so that it delays neither other scrapes nor the measurement of
 /// containers.
 const INLINE_BYTES_MAX: usize = 256 << 10;
@@ -418,6 +421,7 @@ impl Scraper {
         }
 
         let format = self.format_of(&response.content_type)?;
+        let limit = settings.limits.samples.unwrap_or(DEFAULT_SAMPLE_LIMIT);
         let mut source = self.own_source();
         for line in ExpositionParser::new(&response.body, format)? {
             let line = line?;
@@ -435,8 +439,15 @@ impl Scraper {
                     series
                 }
             };
-            parsed.lines.insert(hash, series.clone());
+            if series.is_some() || parsed.lines.len() < DEFAULT_SAMPLE_LIMIT {
+                parsed.lines.insert(hash, series.clone());
+            }
             let Some(series) = series else { continue };
+            if parsed.samples.len() == limit {
+                return Err(format!(
+                    "the response has over {limit} samples: raise the job's sample_limit"
+                ));
+            }
 
             parsed.samples.push(ScrapedSample {
                 series,
@@ -458,17 +469,7 @@ impl Scraper {
                 }
             }
         }
-
-        let count = parsed.samples.len();
-        match settings.limits.samples {
-            Some(limit) if count > limit => {
-                parsed.series_added = parsed.series_added.min(limit);
-                Err(format!(
-                    "the response has {count} samples, and sample_limit is {limit}"
-                ))
-            }
-            _ => Ok(()),
-        }
+        Ok(())
     }
 
     fn format_of(&self, content_type: &str) -> Result<ExpositionFormat, String> {

@@ -182,6 +182,12 @@ pub(super) fn accept_header(protocols: &[ScrapeProtocol], escaping: &str) -> Str
     format!("{header}*/*;q=0.{weight}")
 }
 
+/// Returns a URL without its user, its password and its query, each of which may be a secret.
+pub(super) fn public_url(url: &Url) -> String {
+    let address = url.authority().rsplit('@').next().unwrap_or_default();
+    format!("{}://{address}{}", url.scheme(), url.path())
+}
+
 /// Returns the default of the label `instance`. If the URL names the local host, the label contains the producer's
 /// name, because `localhost` would be the same on every host.
 fn instance_label(url: &Url, producer: &str) -> String {
@@ -258,14 +264,10 @@ impl<'a> ScrapeEndpoint<'a> {
 impl ScrapeTarget {
     /// Returns a target with the default settings.
     fn new(url: Result<Url, String>, job: &str, instance: &str, interval: Duration) -> Self {
-        // The query may be a token.
-        let public_url = url
-            .as_ref()
-            .map(|url| url.origin().ascii_serialization() + url.path());
         // A container's labels, such as its service, can be of any length.
         let job = &job[..job.floor_char_boundary(JOB_BYTES_MAX)];
         Self {
-            public_url: public_url.unwrap_or_default(),
+            public_url: url.as_ref().map(public_url).unwrap_or_default(),
             url,
             labels: Labels::new([("job", job), ("instance", instance)]),
             pool: job.to_owned(),

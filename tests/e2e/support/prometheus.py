@@ -199,6 +199,7 @@ class Page(NamedTuple):
     body: str
     content_type: str = "text/plain; version=0.0.4"
     status: int = 200
+    location: str = ""
 
 
 class PageServer(ThreadingHTTPServer):
@@ -227,6 +228,8 @@ class _PageHandler(BaseHTTPRequestHandler):
         self.send_response(page.status)
         if page.content_type:
             self.send_header("Content-Type", page.content_type)
+        if page.location:
+            self.send_header("Location", page.location)
         self.send_header("Content-Length", len(body))
         self.end_headers()
         self.wfile.write(body)

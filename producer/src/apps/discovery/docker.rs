@@ -8,7 +8,7 @@ use reqwest::Url;
 use reqwest::header::HeaderMap;
 use serde::Deserialize;
 
-use super::{DiscoveredLabels, fetch_json};
+use super::{DiscoveredLabels, TargetList, fetch_json};
 use crate::apps::client::HttpSettings;
 use crate::apps::config_file::{Quantity, UnknownFields, null_as_default};
 
@@ -155,7 +155,7 @@ impl DockerDiscovery {
             .await
             .context("the Docker engine does not list its networks")?;
 
-        let mut targets = Vec::new();
+        let mut list = TargetList::default();
         for container in &containers {
             let owner_id = container
                 .host_config
@@ -179,23 +179,24 @@ impl DockerDiscovery {
                 let network = networks
                     .iter()
                     .find(|network| network.id == endpoint.network_id);
-                targets.extend(self.endpoint_targets(container, endpoint, network));
+                self.add_targets(container, endpoint, network, &mut list)?;
             }
         }
         // The engine lists the ports in any order.
-        targets.sort();
-        Ok(targets)
+        list.targets.sort();
+        Ok(list.targets)
     }
 
-    /// Returns the targets of a container in one of its networks.
-    fn endpoint_targets(
+    /// Adds the targets of a container in one of its networks.
+    fn add_targets(
         &self,
         container: &Container,
         endpoint: &Endpoint,
         network: Option<&Network>,
-    ) -> Vec<DiscoveredLabels> {
+        list: &mut TargetList,
+    ) -> anyhow::Result<()> {
         let Some(name) = container.names.first() else {
-            return Vec::new();
+            return Ok(());
         };
         let mut common = DiscoveredLabels::new();
         set(&mut common, "container_id", &container.id);
@@ -229,7 +230,7 @@ impl DockerDiscovery {
             }
         }
 
-        let mut targets = Vec::new();
+        let count_before = list.targets.len();
         for port in container.ports.iter().filter(|port| port.r#type == "tcp") {
             let mut labels = common.clone();
             labels.insert(
@@ -241,10 +242,10 @@ impl DockerDiscovery {
                 set(&mut labels, "port_public", port.public_port);
                 set(&mut labels, "port_public_ip", &port.public_ip);
             }
-            targets.push(labels);
+            list.push(labels)?;
         }
 
-        if targets.is_empty() {
+        if list.targets.len() == count_before {
             let address = if container.host_config.network_mode == "host" {
                 self.config
                     .host_networking_host
@@ -259,8 +260,8 @@ impl DockerDiscovery {
                 )
             };
             common.insert("__address__".to_owned(), address);
-            targets.push(common);
+            list.push(common)?;
         }
-        targets
+        Ok(())
     }
 }

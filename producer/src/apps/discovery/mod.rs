@@ -35,8 +35,16 @@ const HTTP_INTERVAL: Duration = Duration::from_secs(60);
 /// The timeout of a request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The maximum size of a response in bytes. It is enough for 100,000 targets.
-const RESPONSE_BYTES_MAX: usize = 64 << 20;
+/// The maximum size of a response in bytes. Parsed, it can take ten times as much.
+const RESPONSE_BYTES_MAX: usize = 16 << 20;
+
+/// The memory that the targets of one file or response may take, in bytes. Each has a copy of its group's labels, so a
+/// short response can describe far more.
+const TARGETS_BYTES_MAX: usize = 64 << 20;
+
+/// What a target counts besides the texts of its labels, mostly for its task. It allows about 15,000 targets.
+const TARGET_OVERHEAD_BYTES: usize = 4 << 10;
+const LABEL_OVERHEAD_BYTES: usize = 64;
 
 /// The labels of a target as it was found, with its `__address__`.
 pub type DiscoveredLabels = BTreeMap<String, String>;
@@ -65,13 +73,41 @@ impl TargetGroup {
     }
 }
 
-/// Returns the targets of groups, with a label that names their source.
-fn with_source(groups: &[TargetGroup], label: &str, source: &str) -> Vec<DiscoveredLabels> {
-    let mut targets: Vec<_> = groups.iter().flat_map(TargetGroup::label_sets).collect();
-    for labels in &mut targets {
-        labels.insert(label.to_owned(), source.to_owned());
+/// The targets of one file or response.
+#[derive(Default)]
+struct TargetList {
+    targets: Vec<DiscoveredLabels>,
+    bytes: usize,
+}
+
+impl TargetList {
+    fn push(&mut self, labels: DiscoveredLabels) -> anyhow::Result<()> {
+        let label_bytes = labels
+            .iter()
+            .map(|(name, value)| LABEL_OVERHEAD_BYTES + name.len() + value.len());
+        self.bytes += TARGET_OVERHEAD_BYTES + label_bytes.sum::<usize>();
+        ensure!(
+            self.bytes <= TARGETS_BYTES_MAX,
+            "its targets and their labels need over {} MiB: divide them among several files, URLs or filters",
+            TARGETS_BYTES_MAX >> 20
+        );
+        self.targets.push(labels);
+        Ok(())
     }
-    targets
+}
+
+/// Returns the targets of groups, with a label that names their source.
+fn with_source(
+    groups: &[TargetGroup],
+    label: &str,
+    source: &str,
+) -> anyhow::Result<Vec<DiscoveredLabels>> {
+    let mut list = TargetList::default();
+    for mut labels in groups.iter().flat_map(TargetGroup::label_sets) {
+        labels.insert(label.to_owned(), source.to_owned());
+        list.push(labels)?;
+    }
+    Ok(list.targets)
 }
 
 #[derive(Deserialize)]
@@ -211,9 +247,9 @@ fn read_files(
     let mut result = Ok(());
     for path in paths {
         let name = path.display().to_string();
-        match read_groups(&path) {
-            Ok(groups) => {
-                files.insert(path, with_source(&groups, "__meta_filepath", &name));
+        match read_groups(&path).and_then(|groups| with_source(&groups, "__meta_filepath", &name)) {
+            Ok(targets) => {
+                files.insert(path, targets);
             }
             Err(error) => result = result.and(Err(error.context(name))),
         }
@@ -250,7 +286,7 @@ async fn fetch_groups(
     let groups: Vec<TargetGroup> = fetch_json(url, settings, headers)
         .await
         .context("http_sd_configs")?;
-    Ok(with_source(&groups, "__meta_url", public_url.as_str()))
+    with_source(&groups, "__meta_url", public_url.as_str())
 }
 
 async fn fetch_json<T: DeserializeOwned>(
@@ -268,4 +304,19 @@ async fn fetch_json<T: DeserializeOwned>(
             error.line()
         )
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_labels_of_a_group_count_for_each_of_its_targets() {
+        let group = |count, label_bytes| TargetGroup {
+            targets: vec!["a:1".to_owned(); count],
+            labels: [("x".to_owned(), Some("x".repeat(label_bytes)))].into(),
+        };
+        assert!(with_source(&[group(10_000, 1000)], "source", "a").is_ok());
+        assert!(with_source(&[group(5000, 500_000)], "source", "a").is_err());
+    }
 }
