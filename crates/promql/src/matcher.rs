@@ -69,6 +69,15 @@ impl Matcher {
         }
     }
 
+    /// Creates a matcher that accepts each of some values.
+    #[must_use]
+    pub fn one_of(name: &str, values: BTreeSet<String>) -> Self {
+        Self {
+            kind: MatchKind::OneOf(values),
+            ..Self::equals(name, "")
+        }
+    }
+
     /// Creates the matcher `name!=""`.
     #[must_use]
     pub fn is_present(name: &str) -> Self {

@@ -702,10 +702,9 @@ impl HistoryReader {
 
         // The indexes have the labels of deleted series until their blocks are rewritten.
         let mut texts: BTreeSet<_> = texts.into_iter().collect();
-        for text in self.deleted_texts(name, &request.range)? {
-            if texts.contains(&text) && !self.has_text(name, &text, &request, &views)? {
-                texts.remove(&text);
-            }
+        let affected = &self.deleted_texts(name, &request.range)? & &texts;
+        for text in self.unused_texts(name, affected, &request, &views)? {
+            texts.remove(&text);
         }
         self.charge(0)?;
         Ok(texts)
@@ -738,23 +737,44 @@ impl HistoryReader {
         Ok(texts)
     }
 
-    /// Whether a selected series has this value of a label, or a label with this name. `views` are the derived series.
-    fn has_text(
+    /// Returns those values of a label, or those names of labels, that no selected series has. `views` are the derived
+    /// series.
+    fn unused_texts(
         &self,
         name: Option<&str>,
-        text: &str,
+        mut texts: BTreeSet<String>,
         request: &SelectRequest<'_>,
         views: &[SeriesView],
-    ) -> Result<bool, StoreError> {
-        let own = match name {
-            Some(name) => Matcher::equals(name, text),
-            None => Matcher::is_present(text),
+    ) -> Result<BTreeSet<String>, StoreError> {
+        let remove_used = |texts: &mut BTreeSet<String>, views: &[SeriesView]| {
+            for (label, value) in views.iter().flat_map(|view| view.labels.iter()) {
+                match name {
+                    Some(name) if name == label => texts.remove(value),
+                    Some(_) => false,
+                    None => texts.remove(label),
+                };
+            }
         };
-        if views.iter().any(|view| own.matches(&view.labels)) {
-            return Ok(true);
+        remove_used(&mut texts, views);
+
+        let further_matchers = match name {
+            Some(_) if texts.is_empty() => Vec::new(),
+            Some(name) => vec![Matcher::one_of(name, texts.clone())],
+            None => texts.iter().map(|name| Matcher::is_present(name)).collect(),
+        };
+        for matcher in further_matchers {
+            // The series of an earlier name usually have this one too.
+            if name.is_none() && !texts.contains(&matcher.name) {
+                continue;
+            }
+            let request = SelectRequest {
+                matchers: &[request.matchers, &[matcher]].concat(),
+                range: request.range.clone(),
+                is_last_only: true,
+            };
+            remove_used(&mut texts, &self.sender_views(&request)?);
         }
-        let matchers = [request.matchers, &[own]].concat();
-        Ok(!self.series(&matchers, request.range.clone())?.is_empty())
+        Ok(texts)
     }
 
     /// Returns the last sample in a range of each series that satisfies all matchers, unless the series has ended.

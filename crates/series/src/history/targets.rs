@@ -18,6 +18,9 @@ use crate::{KIND, kind};
 /// A producer repeats the description of a target within this time, unless it scrapes less often.
 const DESCRIPTION_INTERVAL_MS: i64 = 3_600_000 + LOOKBACK_MS;
 
+/// The number of recent descriptions of a target that are searched for other producers.
+const DESCRIPTIONS_READ_MAX: usize = 16;
+
 /// A target that is being scraped.
 #[derive(Debug)]
 pub struct ScrapedTarget {
@@ -86,22 +89,31 @@ impl HistoryReader {
                 .interval_ms
                 .saturating_mul(2)
                 .max(LOOKBACK_MS as u64);
-            if is_stale(up)
-                || now_ms.saturating_sub(last_scrape_ms) > lookback_ms.min(i64::MAX as u64) as i64
-            {
+            if now_ms.saturating_sub(last_scrape_ms) > lookback_ms.min(i64::MAX as u64) as i64 {
+                continue;
+            }
+
+            // The samples after a staleness marker are another sender's, or they would have a new description.
+            let described_ms = last.times.last().copied().unwrap_or(last_scrape_ms);
+            let since =
+                up_series[&labels].samples_within(&(described_ms..=i64::MAX), &self.budget)?;
+            if since.values.iter().copied().any(is_stale) {
                 continue;
             }
 
             let recent = series
                 .samples_within(&(now_ms - DESCRIPTION_INTERVAL_MS..=i64::MAX), &self.budget)?;
-            let producers = recent
+            let producers: BTreeSet<_> = recent
                 .values
                 .iter()
+                .rev()
+                .take(DESCRIPTIONS_READ_MAX)
                 .filter_map(|index| {
                     serde_json::from_slice::<TargetDescription>(recent.object(*index)).ok()
                 })
                 .map(|description| description.producer)
                 .collect();
+            self.charge(producers.iter().map(String::len).sum())?;
             targets.push(ScrapedTarget {
                 last_scrape_seconds: last_sample(durations.get(&labels))?
                     .map_or(0.0, |(_, seconds)| seconds),
