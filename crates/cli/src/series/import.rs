@@ -8,8 +8,9 @@
 )]
 
 use std::collections::BTreeMap;
+use std::fs::File;
 use std::io::{ErrorKind, IsTerminal};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use aklight_app::atomic_file;
@@ -21,6 +22,8 @@ use anyhow::{Context, bail};
 use backon::{ExponentialBuilder, Retryable};
 use clap::Args;
 use jiff::Timestamp;
+use nix::errno::Errno;
+use nix::fcntl::{Flock, FlockArg};
 use prost::Message;
 use reqwest::Url;
 use serde::{Deserialize, Serialize};
@@ -112,6 +115,7 @@ pub async fn run(args: &ImportArgs) -> anyhow::Result<()> {
     );
 
     let path = progress_path(args)?;
+    let _lock = lock(&path)?;
     let mut progress: ImportProgress = match std::fs::read(&path) {
         Err(error) if error.kind() == ErrorKind::NotFound => ImportProgress::default(),
         content => serde_json::from_slice(&content?)
@@ -162,16 +166,15 @@ pub async fn run(args: &ImportArgs) -> anyhow::Result<()> {
         }
         let count = sender.send_window(window).await.with_context(|| {
             format!(
-                "the history is imported until {}, and the same command continues there",
+                "the import has stopped at {}, where the same command continues",
                 format_time(next_ms)
             )
         })?;
 
         next_ms = last_ms + 1;
         progress.0.insert(key.clone(), next_ms);
-        atomic_file::write(&path, &serde_json::to_vec(&progress)?).with_context(|| {
-            format!("{} cannot be written: give --progress-file", path.display())
-        })?;
+        atomic_file::write(&path, &serde_json::to_vec(&progress)?)
+            .with_context(|| format!("{} cannot be written", path.display()))?;
         let factor = (WINDOW_SAMPLES as f64 / count.max(1) as f64).min(2.0);
         window_ms = ((window_ms as f64 * factor) as i64).clamp(WINDOW_MS_MIN, WINDOW_MS_MAX);
 
@@ -213,6 +216,27 @@ fn progress_path(args: &ImportArgs) -> anyhow::Result<PathBuf> {
     std::fs::create_dir_all(dir)
         .with_context(|| format!("{} cannot be created: give --progress-file", dir.display()))?;
     Ok(dir.join("import.json"))
+}
+
+/// Two imports would overwrite each other's progress.
+fn lock(progress_path: &Path) -> anyhow::Result<Flock<File>> {
+    let path = progress_path.with_added_extension("lock");
+    let file = File::create(&path).with_context(|| {
+        format!(
+            "{} cannot be written: give another --progress-file",
+            path.display()
+        )
+    })?;
+    match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
+        Ok(lock) => Ok(lock),
+        Err((_, Errno::EWOULDBLOCK)) => bail!(
+            "another import is running with {}: wait for it, or stop it",
+            progress_path.display()
+        ),
+        Err((_, errno)) => {
+            Err(errno).with_context(|| format!("{} cannot be locked", path.display()))
+        }
+    }
 }
 
 /// Returns about how many bytes a series takes in the records of a broker.
@@ -310,8 +334,7 @@ impl SampleSender {
                 self.refused_requests += 1;
             }
             Err(error) if is_refusal(&error) => {
-                return Err(error
-                    .context("samples were refused; --start or --skip-refused leaves them out"));
+                return Err(error.context("give --skip-refused to leave these samples out"));
             }
             Err(error) => return Err(error),
         }
