@@ -215,7 +215,7 @@ def test_a_failed_container_comes_first_and_its_page_says_why(page):
     expect(page.locator(".processes tbody tr")).to_have_count(16)
     expect(page.locator(".properties")).to_contain_text(os.uname().release)
     used = int(run("df", "--output=pcent", "/").split()[-1].rstrip("%"))
-    root = page.locator(".file-systems").get_by_role("rowheader", name="/", exact=True).locator("..")
+    root = page.locator(".file-systems").get_by_role("rowheader", name=re.compile(r"^\W(\s|$)")).locator("..")
     assert abs(float(root.locator("b").inner_text().rstrip("%")) - used) < 2
 
 
@@ -400,7 +400,7 @@ def test_a_target_shows_its_error_and_its_metric_is_pinned_and_gets_a_rule(page,
     follow(page, "node_load1")
     use_dialog(page, "Pin to overview", "Pin", {"Title": HOSTILE})
     follow(page, "Create rule")
-    rule = {"Name": "loaded", "PromQL expression": "node_load1 >= 0", "Options": "all", "Interval": "2s"}
+    rule = {"Name": "loaded", "PromQL expression": 'node_load1{job="node"} >= 0', "Options": "all", "Interval": "2s"}
     submit(page, "Preview the last week", rule)
     expect(page.get_by_role("heading", name=re.compile("in the last week"))).to_be_visible()
     press(page, "Save")

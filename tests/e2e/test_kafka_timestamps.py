@@ -80,7 +80,7 @@ def test_a_topic_can_use_the_time_of_the_broker(cluster):
     client = admin_client(cluster)
     partition = confluent.TopicPartition("events", 0)
     (newest,) = client.list_offsets({partition: admin.OffsetSpec.max_timestamp()}).values()
-    assert newest.exception().args[0].name() == "UNSUPPORTED_VERSION"
+    assert (newest.result().offset, newest.result().timestamp) == (0, time_ms)
 
 
 def test_a_part_of_a_large_batch_keeps_the_time_of_the_broker(cluster):

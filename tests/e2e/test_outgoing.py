@@ -20,7 +20,7 @@ class Handler(BaseHTTPRequestHandler):
 
     def respond(self, status, body=b"", **headers):
         self.send_response(status)
-        for name, value in (headers | {"Content-Length": len(body)}).items():
+        for name, value in (headers | {"Content-Length": len(body), "Content-Type": "text/plain"}).items():
             self.send_header(name, value)
         self.end_headers()
         self.wfile.write(body)
@@ -33,7 +33,7 @@ class Handler(BaseHTTPRequestHandler):
         if self.path == "/compressed":
             return self.respond(200, gzip.compress(b"compressed 1\n"), **{"Content-Encoding": "gzip"})
         if self.path == "/unframed":
-            return self.wfile.write(b"HTTP/1.0 200 OK\r\n\r\nunframed 1\n")
+            return self.wfile.write(b"HTTP/1.0 200 OK\r\nContent-Type: text/plain\r\n\r\nunframed 1\n")
         if self.path == "/slow":
             time.sleep(11)
         self.respond(200, b'answer{job="pushed"} 42\ngo_threads 7\n')
