@@ -8,7 +8,7 @@ use aklight_common::sample::is_stale;
 use aklight_common::series::{PREFIX, TargetDescription};
 use aklight_partition::StoreError;
 use aklight_promql::LOOKBACK_MS;
-use aklight_tsdb::{DAY_MS, LabelMatcher, SelectRange, SelectedSeries};
+use aklight_tsdb::{DAY_MS, LabelMatcher, Samples, SelectRange, SelectedSeries};
 use foldhash::HashMap;
 
 use super::HistoryReader;
@@ -36,6 +36,29 @@ pub struct ScrapedTarget {
     pub last_scrape_seconds: f64,
     /// The producers that have scraped a target with these labels within the last hour.
     pub producers: BTreeSet<String>,
+}
+
+/// Returns the producers that have lately described a target.
+fn recent_producers(series: &SelectedSeries, now_ms: i64) -> Result<BTreeSet<String>, StoreError> {
+    let times = now_ms - DESCRIPTION_INTERVAL_MS..=i64::MAX;
+    let chunks = series.chunks(&times)?;
+    let mut samples = Samples::default();
+    let mut producers = Vec::new();
+    for chunk in (0..chunks.infos.len()).rev().take(DESCRIPTIONS_READ_MAX) {
+        chunks.decode(chunk, &mut samples)?;
+        samples.retain(&times);
+
+        let newest = samples
+            .values
+            .iter()
+            .rev()
+            .take(DESCRIPTIONS_READ_MAX - producers.len());
+        let descriptions = newest.filter_map(|index| {
+            serde_json::from_slice::<TargetDescription>(samples.object(*index)).ok()
+        });
+        producers.extend(descriptions.map(|description| description.producer));
+    }
+    Ok(producers.into_iter().collect())
 }
 
 impl HistoryReader {
@@ -101,18 +124,7 @@ impl HistoryReader {
                 continue;
             }
 
-            let recent = series
-                .samples_within(&(now_ms - DESCRIPTION_INTERVAL_MS..=i64::MAX), &self.budget)?;
-            let producers: BTreeSet<_> = recent
-                .values
-                .iter()
-                .rev()
-                .take(DESCRIPTIONS_READ_MAX)
-                .filter_map(|index| {
-                    serde_json::from_slice::<TargetDescription>(recent.object(*index)).ok()
-                })
-                .map(|description| description.producer)
-                .collect();
+            let producers = recent_producers(&series, now_ms)?;
             self.charge(producers.iter().map(String::len).sum())?;
             targets.push(ScrapedTarget {
                 last_scrape_seconds: last_sample(durations.get(&labels))?
