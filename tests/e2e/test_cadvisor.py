@@ -136,6 +136,17 @@ def test_containers_have_the_series_of_cadvisor_from_their_start_to_their_end(se
     wait_for(lambda: servers.assert_close(seen, absolute=5) == 4)
 
 
+def test_a_container_with_long_labels_keeps_its_description(servers):
+    broker = servers.cluster[1]
+    # As JSON, each of these values is twice as long.
+    quotes = '"' * 1000
+    start_container("web", *(f"--label=long.{index}={quotes}" for index in range(40)))
+    wait_for(lambda: broker.values(f'container_last_seen{{{OWN}, container_label_long_0!=""}}'))
+
+    (container,) = broker.http("/api/overview").json()["containers"]["items"]
+    assert container["metrics"]["info"]["image"] == "debian:bookworm-slim"
+
+
 def test_a_host_has_the_series_of_node_exporter_and_cadvisor(servers):
     broker = servers.cluster[1]
     wait_for(lambda: broker.values("node_load5") and broker.values("aklight_host_agent_memory_bytes"))

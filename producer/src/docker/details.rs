@@ -51,7 +51,7 @@ const SHORT_ID_DIGITS: usize = 12;
 /// alphabetical order are omitted.
 const LABEL_BYTES_MAX: usize = 2_400;
 
-/// The maximum length of the labels that a container's series get. They are sent once a minute.
+/// The maximum length of the labels that a container's series get, as JSON. They are sent once a minute.
 const SERIES_LABEL_BYTES_MAX: usize = 16 << 10;
 
 /// The labels with which Docker Compose names a container's project and its service.
@@ -352,7 +352,7 @@ impl ContainerDetails {
         let mut bytes = 0;
         self.series_labels.clear();
         for (name, value) in selected {
-            bytes += name.len() + value.len() + r#""":"","#.len();
+            bytes += serde_json::to_vec(&[name, value]).map_or(0, |json| json.len());
             if bytes > SERIES_LABEL_BYTES_MAX {
                 tracing::warn!(
                     "the series of {} do not get its longest labels, such as {name:.100}",

@@ -34,8 +34,9 @@ const CONTAINER_TTL_MS: u64 = 3_600_000;
 const LIMIT_DEFAULT: usize = 100;
 const LIMIT_MAX: usize = 1000;
 
-/// The limits on what an entity holds. The records of a producer stay well below them.
-const PAYLOAD_BYTES_MAX: usize = 16 << 10;
+/// The limits on what an entity holds. The records of a producer stay well below them: a description has up to 16 KiB
+/// of labels for series, and 3 KiB of other fields.
+const PAYLOAD_BYTES_MAX: usize = 32 << 10;
 const METRICS_MAX: usize = 200;
 const ALERTS_MAX: usize = 50;
 
@@ -187,6 +188,12 @@ fn load(
             && let Some(entity) = entities.get_mut(&(host.to_owned(), container.to_owned()))
             && entity.metrics.len() < METRICS_MAX
         {
+            // The labels of a container's series would be most of the response.
+            if metric == "info"
+                && let Some(fields) = payload.as_object_mut()
+            {
+                fields.remove("labels");
+            }
             payload[MonitoredEntity::ARRIVAL_FIELD] = time.into();
             entity.metrics.insert(metric.to_owned(), payload);
         }
