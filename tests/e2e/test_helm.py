@@ -38,6 +38,7 @@ class KubeletHandler(BaseHTTPRequestHandler):
         token = self.headers.get("Authorization", "").removeprefix("Bearer ")
         is_allowed = self.path == "/metrics/cadvisor" and self.server.api.may_read_node_metrics(token)
         self.send_response(200 if is_allowed else 403)
+        self.send_header("Content-Type", "text/plain; version=0.0.4")
         self.send_header("Content-Length", str(len(SAMPLE)))
         self.end_headers()
         self.wfile.write(SAMPLE)
