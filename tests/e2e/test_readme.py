@@ -119,7 +119,9 @@ class TestFromSource:
             assert len(http("http://localhost:7070/cluster").json()["brokers"]) == 3
             # A target adds neither a host, nor a second scraper.
             wait_for(
-                lambda: http("http://localhost:7070/api/v1/query?query=node_cpu_seconds_total").json()["data"]["result"]
+                lambda: http("http://localhost:7070/api/v1/query?query=node_load1%7Bjob=%22node%22%7D").json()["data"][
+                    "result"
+                ]
             )
             assert len(last("metrics/docker/+/cpu")) == 2
             assert len(last("metrics/series/node/+")) == 1
@@ -270,7 +272,7 @@ class TestDailyUse:
         server.run(f"python -c '{connect.OTLP_APPLICATION}'")
         server.run(readme.next("targets add"))
         assert '"status":"success"' in server.run(readme.next("api/v1/query"))
-        wait_for(lambda: query(server, "node_cpu_seconds_total"))
+        wait_for(lambda: query(server, 'node_load1{job="node"}'))
         assert query(server, 'aklight_value{topic="metrics/shop/orders"}') == ["42"]
         assert query(server, "sales_total") == ["7"]
 
