@@ -7,7 +7,8 @@ import shlex
 
 import pytest
 
-from support import Cluster, free_port, run
+from support import Cluster, free_port, run, wait_for
+from support import sample_data as data
 from support.terminal import Terminal
 
 pytestmark = pytest.mark.xdist_group("cli")
@@ -89,6 +90,28 @@ def test_settings_are_listed_and_a_wrong_one_is_an_error(cli):
         cli("retention", "set", flag)
     limits = json.loads(cli("retention", "show", "-o", "json"))["retention"]
     assert (limits["series_ms"], limits["log_ms"]) == (90 * 86_400_000, 2 * 86_400_000)
+
+
+def test_status_and_containers_name_what_has_problems(start_cluster):
+    cluster = start_cluster(1)
+    assert "no consumer" in cluster.admin("status").lower()
+    hostile = data.container("idle-2", "a\x1b[2Jb", 1, 10)
+    with data.live_samples(cluster[1], [*data.CONTAINERS, hostile]):
+        wait_for(lambda: "Containers: 13, of which 10 running and 4 with problems" in cluster.admin("status"))
+        status = cluster.admin("status")
+        assert re.search(rf"critical +report on {data.PRODUCER}: OOM-killed \(.*137.*\); firing: container-oom", status)
+        assert "Firing alerts: 3" in status and "Alerting active" in status
+        assert json.loads(cluster.admin("status", "-o", "json"))["containers"]["with_problems"] == 4
+
+        listing = cluster.admin("ps")
+        assert len(listing.splitlines()) == 14 and "\x1b" not in listing
+        assert re.search(r"(?m)^postgres +\S+ +healthy.* 0 +\d+\.\d % +[\d.]+ Mi?B +1d +postgres:18$", listing), listing
+        assert re.search(r"(?m)^migrate .* 0 +- +- +- +shop/api", listing)
+        assert [line.split()[0] for line in cluster.admin("containers", "shop", "nginx").splitlines()[1:]] == [
+            "web-1",
+            "web-2",
+        ]
+    assert run(cluster.program, "version") == run(cluster.program, "--version")
 
 
 def test_every_command_with_a_result_has_the_flag_for_json(aklight, tmp_path):

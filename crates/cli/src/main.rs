@@ -19,6 +19,7 @@ mod cluster;
 mod completions_and_man;
 mod confirmation;
 mod consumers;
+mod containers;
 mod context;
 mod debug;
 mod doctor;
@@ -36,6 +37,7 @@ mod secret;
 mod secret_settings;
 mod series;
 mod settings;
+mod status;
 mod stream;
 mod tail;
 mod topics;
@@ -51,6 +53,7 @@ use aklight_app::logging::LogArgs;
 use aklight_app::settings::{EXIT_FAILED, EXIT_SUCCESS, parse, with_config_flag};
 use aklight_broker::BrokerArgs;
 use aklight_cli_support::connect::block_on;
+use aklight_cli_support::http::AdminArgs;
 use aklight_cli_support::login;
 use aklight_cli_support::output::OutputError;
 use aklight_consumer::ConsumerArgs;
@@ -83,11 +86,16 @@ enum Command {
     Producer(Box<ProducerArgs>),
     /// Read metrics, check them against rules, and send alerts
     Consumer(Box<ConsumerArgs>),
+    /// Show what has problems, and whether alerting works
+    Status(AdminArgs),
     /// Watch hosts and containers, live, in a terminal
     Top(top::TopArgs),
     /// List hosts, and add or remove one
     #[command(alias = "host")]
     Hosts(hosts::HostsArgs),
+    /// List containers, with their state and their use of CPU and memory
+    #[command(aliases = ["container", "ps"])]
+    Containers(containers::ContainersArgs),
     /// Evaluate a PromQL expression
     Query(query::QueryArgs),
     /// List, acknowledge and mute alerts, and test whether they arrive
@@ -161,6 +169,9 @@ enum Command {
     Debug(debug::DebugArgs),
     /// Generate load on this host, to see alerts fire
     Stress(StressArgs),
+    /// Print the version
+    #[command(hide = true)]
+    Version,
     /// Print the completion script for a shell
     #[command(hide = true)]
     Completions(completions_and_man::CompletionsArgs),
@@ -172,7 +183,7 @@ enum Command {
 /// The headings of `--help`, each with the first variant of [`Command`] below it.
 const HEADINGS: [(&str, &str); 6] = [
     ("serve", "Services"),
-    ("top", "Monitoring"),
+    ("status", "Monitoring"),
     ("topics", "Topics"),
     ("queue", "Queues and jobs"),
     ("cluster", "Administration"),
@@ -268,6 +279,9 @@ fn run(command: Command, log: &LogArgs) -> anyhow::Result<ExitCode> {
         Command::Rules(args) => return rules::run(&args),
         Command::Alerts(args) => return alerts::run(&args),
         Command::Produce(args) => block_on(produce::run(&args))?,
+        Command::Status(args) => block_on(status::run(&args))?,
+        Command::Containers(args) => block_on(containers::run(&args))?,
+        Command::Version => anstream::print!("{}", Cli::command().render_version()),
         Command::Hosts(args) => block_on(hosts::run(&args))?,
         Command::Query(args) => block_on(query::run(&args))?,
         Command::Channels(args) => block_on(settings::channels::run(args))?,

@@ -7,14 +7,16 @@ use std::process::Stdio;
 
 use crate::support::{aklight, run, temp_dir, unused_address};
 
-const COMMANDS: [&str; 37] = [
+const COMMANDS: [&str; 39] = [
     "serve",
     "up",
     "broker",
     "producer",
     "consumer",
+    "status",
     "top",
     "hosts",
+    "containers",
     "query",
     "alerts",
     "rules",
@@ -47,7 +49,7 @@ const COMMANDS: [&str; 37] = [
     "stress",
 ];
 
-const HIDDEN_COMMANDS: [&str; 2] = ["completions", "man"];
+const HIDDEN_COMMANDS: [&str; 3] = ["completions", "man", "version"];
 
 fn check(args: &[&str], code: i32, expected: &[&str]) {
     let output = run(args);

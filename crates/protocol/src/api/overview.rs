@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use crate::monitoring::Payload;
+use crate::monitoring::{ContainerStateSample, Payload};
 
 /// How much attention something needs. The most urgent level is the lowest.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -107,6 +107,13 @@ impl MonitoredEntity {
     #[must_use]
     pub fn payload<T: Payload>(&self, metric: &str) -> Option<T> {
         T::from_value(self.metrics.get(metric)?)
+    }
+
+    /// Whether this is a container that runs, by a recent sample.
+    #[must_use]
+    pub fn is_running(&self) -> bool {
+        let sample = self.payload::<ContainerStateSample>("state");
+        sample.is_some_and(|sample| sample.is_running) && self.state != "stale"
     }
 
     /// Returns when a broker received the newest payload of a metric, in Unix milliseconds.

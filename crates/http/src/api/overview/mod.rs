@@ -22,7 +22,7 @@ use axum::response::Response;
 use serde::Deserialize;
 use serde_json::Value;
 
-use self::status::{evaluate, is_running};
+use self::status::evaluate;
 use super::ReadContext;
 use super::latest::{JsonRecord, parse_patterns, read_json};
 use crate::problem::Problem;
@@ -57,7 +57,7 @@ const fn sort_metric(order: ContainerOrder) -> Option<&'static str> {
 /// Returns the number by which a container is sorted, if it has one.
 fn sort_number(container: &MonitoredEntity, order: ContainerOrder) -> Option<f64> {
     // The last samples of a stopped container are not its present use.
-    if order != ContainerOrder::Restarts && !is_running(container) {
+    if order != ContainerOrder::Restarts && !container.is_running() {
         return None;
     }
 
@@ -235,7 +235,7 @@ fn build(
         .partition(|entity| entity.container.is_empty());
     let running = containers
         .iter()
-        .filter(|container| is_running(container))
+        .filter(|container| container.is_running())
         .count();
     let unhealthy = containers
         .iter()
@@ -414,7 +414,7 @@ fn count_containers(entities: &mut Entities) {
         } else if let Some(host) = host.as_mut()
             && host.host == entity.host
         {
-            if is_running(entity) {
+            if entity.is_running() {
                 host.running += 1;
             }
             if entity.level <= StatusLevel::Warning {

@@ -28,11 +28,6 @@ fn alert_level(alert: &Value, now_ms: u64) -> StatusLevel {
     }
 }
 
-pub(super) fn is_running(entity: &MonitoredEntity) -> bool {
-    let sample = entity.payload::<ContainerStateSample>("state");
-    sample.is_some_and(|sample| sample.is_running) && entity.state != "stale"
-}
-
 /// Sets the state and the levels.
 pub(super) fn evaluate(entity: &mut MonitoredEntity, now_ms: u64) {
     let state_sample: ContainerStateSample = entity.payload("state").unwrap_or_default();
@@ -63,7 +58,7 @@ fn is_dismissed(entity: &MonitoredEntity) -> bool {
     let is_acknowledged =
         |alert| AlertRecord::from_value(alert).is_some_and(|alert| alert.acknowledged_by.is_some());
     !entity.container.is_empty()
-        && !is_running(entity)
+        && !entity.is_running()
         && !entity.alerts.is_empty()
         && entity.alerts.iter().all(is_acknowledged)
 }
