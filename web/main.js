@@ -7,6 +7,7 @@
 import { sendAlertAction } from './components/alert_list.js';
 import { closeDialog } from './components/dialog.js';
 import { openFinder } from './components/finder.js';
+import { icon } from './components/icon.js';
 import { emptyState, heading, link } from './components/layout.js';
 import { actionButton, showStatus } from './components/status_message.js';
 import { clearCurrentUser, currentUser, isAuthRequired, onLoggedOut } from './lib/api.js';
@@ -32,6 +33,7 @@ import { connectView } from './views/connect.js';
 import { consumersView } from './views/consumers.js';
 import { containerView } from './views/container.js';
 import { exploreView } from './views/explore.js';
+import { containersView, hostsView } from './views/fleet.js';
 import { hostView } from './views/host.js';
 import { jobsView } from './views/jobs.js';
 import { extractLinkToken, logInWithLink, loginForm, logOut } from './views/login.js';
@@ -62,6 +64,8 @@ const GROUPS = [
     title: 'Monitor',
     entries: [
       { name: '', title: 'Overview', draw: overviewView },
+      { name: 'hosts', title: 'Hosts', draw: hostsView },
+      { name: 'containers', title: 'Containers', draw: containersView },
       { name: 'alerts', title: 'Alerts', draw: alertsView },
       { name: 'checks', title: 'Checks', draw: checksView },
       { name: 'explore', title: 'Explore', draw: exploreView },
@@ -90,8 +94,8 @@ const GROUPS = [
 const ENTRIES = GROUPS.flatMap(({ entries }) => entries);
 /** @type {Route[]} */
 const OTHER_VIEWS = [
-  { name: 'h', parent: '', draw: hostView },
-  { name: 'c', parent: '', draw: containerView },
+  { name: 'h', parent: 'hosts', draw: hostView },
+  { name: 'c', parent: 'containers', draw: containerView },
 ];
 // How long the UI waits for its first response before it says so.
 const CONNECT_NOTICE_DELAY_MS = 3000;
@@ -144,6 +148,7 @@ function navigationEntry({ name, title }, selected, firing) {
   return el(
     'a',
     attributes,
+    icon(name || 'overview'),
     title,
     hasCount && el('span', { class: 'count', 'data-level': severityOf(firing[0]) }, firing.length),
   );
@@ -159,7 +164,7 @@ function navigationFooter(server) {
     el('a', { id: 'account', href: '#/access/account', onclick: closeMenu }, currentUser.name),
     actionButton('Log out', logOut, { id: 'logout' }),
   ];
-  const themeButton = el('button', { type: 'button', onclick: toggleTheme }, 'Light or dark');
+  const themeButton = el('button', { type: 'button', onclick: toggleTheme }, 'Theme');
   return el('div', { class: 'nav-footer' }, connectionStatus(server), account, themeButton);
 }
 
@@ -178,7 +183,7 @@ function navigation(selected, server, firing) {
     const links = entries.map((entry) => navigationEntry(entry, selected, firing));
     return el('div', { class: 'nav-group' }, el('p', {}, title), links);
   });
-  const icon = el('img', { src: 'page/icon.svg', width: 22, height: 22, alt: '' });
+  const logo = el('img', { src: 'page/icon.svg', width: 22, height: 22, alt: '' });
   const findButton = el(
     'button',
     { type: 'button', class: 'find', onclick: find },
@@ -192,7 +197,7 @@ function navigation(selected, server, firing) {
       { type: 'button', class: 'skip-link', onclick: () => main.focus() },
       'Skip to content',
     ),
-    el('a', { class: 'brand', href: '#/' }, icon, 'AKLight'),
+    el('a', { class: 'brand', href: '#/' }, logo, 'AKLight'),
     el(
       'nav',
       { 'aria-label': 'Views', 'data-open': isMenuOpen },

@@ -41,6 +41,8 @@ REPORT = f"{PROJECT}-report"
 # The fixture `examples` creates what these views show.
 VIEWS = {
     "overview": "#/",
+    "hosts": "#/hosts",
+    "containers": "#/containers",
     "host": "#/h/web1",
     "container": f"#/c/web1/{REPORT}",
     **{f"alerts-{part}": f"#/alerts/{part}" for part in ("active", "history", "silences", "deliveries", "rules")},
@@ -204,7 +206,7 @@ def expect_audit_entry(page, subject):
 
 
 def test_a_failed_container_comes_first_and_its_page_says_why(page):
-    expect(page.locator(".containers .group, .containers th.name a")).to_have_text(
+    expect(page.locator(".containers .group th, .containers th.name a")).to_have_text(
         ["Need attention", REPORT, PROJECT, WEB]
     )
     follow(page, REPORT)
@@ -552,7 +554,9 @@ def test_a_role_is_edited_and_the_audit_log_has_the_change(page):
 @pytest.mark.usefixtures("examples")
 def test_a_viewer_sees_every_view_and_can_change_nothing(viewer):
     # These buttons only change what is shown.
-    harmless = ".choices[role=group]:not([aria-label=Silence]) *, thead *, .more *, #query *, #position *"
+    harmless = (
+        ".choices[role=group]:not([aria-label=Silence]) *, thead *, .group *, .legend *, .more *, #query *, #position *"
+    )
     buttons = set()
     for view in VIEWS.values():
         open_view(viewer, view)

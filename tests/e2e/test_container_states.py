@@ -160,7 +160,7 @@ def open_container_in_top(terminal, name, *texts):
 
 
 def parse_bytes(text, prefix=""):
-    """Returns the first number of bytes after a prefix: 406000 for `↓ 406 kB/s`."""
+    """Returns the first number of bytes after a prefix: 406000 for `sent 406 kB/s`."""
     match = re.search(rf"{prefix}\s*([\d.]+)\s?([kKMGi]*B)", text)
     return match and float(match[1]) * UNITS[match[2]]
 
@@ -177,9 +177,9 @@ def parse_web_ui_row(cells):
         parse_number(cells["cpu"].partition("%")[0]),
         parse_bytes(cells["memory"]),
         parse_bytes(cells["memory"], "of"),
-        parse_bytes(cells["network"], "↓"),
-        parse_bytes(cells["network"], "↑"),
-        parse_bytes(cells["disk"], "w"),
+        parse_bytes(cells["network"], "received"),
+        parse_bytes(cells["network"], "sent"),
+        parse_bytes(cells["disk"], "written"),
         parse_number(cells["restarts"]),
     )
 

@@ -22,10 +22,12 @@ from support.browser import (
     press,
     row,
     screenshot_views,
+    submit,
     unexpected_errors,
     use_dialog,
     wait_for_js,
 )
+from support.prometheus import remote_write
 from support.sample_data import PRODUCER, now_ms, send
 
 # Anyone who may start a container can put such text into its labels and the name of its image.
@@ -181,6 +183,24 @@ def test_the_table_can_be_filtered(page, containers):
     expect(page.locator("#filter")).to_have_value("unhealthy")
 
 
+def test_a_project_has_totals_and_collapses(page, broker, containers):
+    blog = [data.container(f"blog-{index}", "ghost:6", 0, 100, project="blog") for index in range(8)]
+    send(broker, map(data.info, blog))
+    containers += blog
+    page.set_viewport_size({"width": 1440, "height": 900})
+    page.click("nav a[data-view=containers]")
+    expect(page.locator(CONTAINER_ROWS)).to_have_count(len(containers))
+    expect(page.locator(CONTAINER_ROWS).nth(19)).to_be_in_viewport(ratio=1)
+    expect(row(page, "blog")).to_contain_text(re.compile(r"8 of 8 running0\.0%[78]\d\d MiB"))
+
+    press(page, "blog")
+    for _ in ("live", "reloaded"):
+        expect(page.locator(CONTAINER_ROWS)).to_have_count(len(containers) - 8)
+        page.reload()
+    page.click("nav a[data-view=hosts]")
+    expect(page.locator(".hosts th a")).to_have_text([PRODUCER])
+
+
 def test_the_finder_opens_a_container(page):
     page.keyboard.press("Control+k")
     page.keyboard.insert_text("postgr")
@@ -263,7 +283,7 @@ def test_a_host_shows_its_usage_by_container_in_a_selected_range(history_page):
     means = [float(text.rstrip("%")) for text in page.locator("table.usage td:nth-child(2)").all_inner_texts()]
     assert len(means) > 3 and means[0] > 0 and means == sorted(means, reverse=True)
 
-    file_systems = [r"^/mnt/media.*95\.0%.*in (5 d|4 d 2\d h)", r"^/63\.4%183 GiB500 GiB.*not within a year"]
+    file_systems = [r"^/mnt/media.*95\.0%.*in (5 d|4 d 2\d h)", r"^/63\.4%183 GiB500 GiB.*not growing"]
     expect(page.locator(".file-systems tbody tr")).to_have_text([re.compile(text) for text in file_systems])
     expect(chart(page, "Disk space used").locator(".legend li")).to_have_text(["/ 63.4%", "/mnt/media 95.0%"])
     expect(chart(page, "Temperatures").locator(".legend")).to_contain_text(re.compile(r"nvme 4\d.* °C"))
@@ -365,10 +385,10 @@ def test_counters_are_rates_and_histograms_are_quantiles(page, broker):
     expect(row(page.locator(".metrics"), "latency")).to_have_text("latencyhistogram")
     for name, value in (("requests_total", r"^(9\.\d+|10(\.\d+)?)$"), ("latency", r"^1\.9$")):
         page.get_by_role("link", name=name, exact=True).click()
-        expect(page.locator(".series td")).to_have_text(re.compile(value))
+        expect(page.locator(".series td").last).to_have_text(re.compile(value))
     press(page, "p50")
     page.reload()
-    expect(page.locator(".series td")).to_have_text("1")
+    expect(page.locator(".series td").last).to_have_text("1")
 
 
 def test_promql_is_completed_and_its_error_is_shown(page, broker):
@@ -384,9 +404,86 @@ def test_promql_is_completed_and_its_error_is_shown(page, broker):
     expect(page.locator("main .error")).to_be_visible()
     editor.fill(editor.input_value() + "}")
     editor.press("Enter")
-    expect(page.locator(".series td")).to_have_text("0.004")
+    expect(page.locator(".series td").last).to_have_text("4 ms")
     assert not unexpected_errors(page, ["status of 400"])
     page.errors.clear()
+
+
+def test_explore_shows_the_largest_of_many_series_and_isolates_one(context, broker):
+    now = now_ms()
+    # The largest series is the last one in the order of the labels.
+    sizes = {f"api-{index:03}": index for index in range(1, 400)} | {"leaky": 900}
+    series = [
+        ({"__name__": "heap_bytes", "name": name, "id": f"0ca4546b3260-{mib}"}, [(now - 240_000, mib << 20)])
+        for name, mib in sizes.items()
+    ]
+    remote_write(broker.url, series)
+    page = open_page(context, f"{broker.url}/#/explore?expr=heap_bytes&last=5")
+    entries = page.locator(".legend li")
+    lines = page.locator(".plot path.line")
+    expect(lines).to_have_count(300)
+    expect(entries.first).to_have_text("leaky 900 MiB")
+    expect(entries.last).to_have_text("api-101 101 MiB")
+    expect(page.locator(".chart")).to_contain_text("Only the largest 300 series")
+
+    box = page.locator(".plot").bounding_box()
+    page.mouse.move(box["x"] + box["width"] / 2, box["y"] + 30, steps=2)
+    expect(page.locator(".tooltip span")).to_have_text(["leaky", *(f"api-{399 - rank}" for rank in range(9))])
+    page.mouse.down()
+    page.mouse.up()
+    expect(lines).to_have_count(1)
+    expect(page.locator(".legend [aria-pressed=true] span")).to_have_text(["leaky"])
+    entries.nth(1).get_by_role("button").click(modifiers=["Shift"])
+    expect(lines).to_have_count(2)
+    for count in (1, 300):
+        entries.nth(1).get_by_role("button").click()
+        expect(lines).to_have_count(count)
+    assert not unexpected_errors(page)
+
+
+def test_the_unit_of_an_expression_is_shown_only_where_it_is_certain(context, broker):
+    page = open_page(context, broker.url)
+    expected = {
+        'sum by (name) (heap_bytes{path=~"/a.*"})': "2.00 KiB",
+        "max(rate(sent_bytes_total[5m] offset 1d)) # 2 * 3": "2.05 kB/s",
+        "histogram_quantile(0.95, sum by (le) (rate(wait_milliseconds_bucket[5m])))": "2.05 s",
+        "size_bytes - free_bytes > 1e6": "2.00 KiB",
+        "free_bytes / size_bytes": "2048",
+        "count(heap_bytes)": "2048",
+        "rate(cpu_seconds_total[5m])": "2048",
+        "rate(wait_seconds_count[5m])": "2048",
+        "start_time_seconds": "2048",
+        "a_constructor": "2048",
+    }
+    script = "async expr => (await import('./page/lib/units.js')).unitOf(expr).format(2048)"
+    assert {expr: page.evaluate(script, expr) for expr in expected} == expected
+
+
+def test_a_time_range_is_typed_moved_and_widened(context, broker):
+    page = open_page(context, f"{broker.url}/#/explore")
+    use_dialog(page, "From and to", "Show", {"From": "2025-03-04T03:00", "To": "2025-03-04T02:00"})
+    expect(page.locator("dialog .error")).to_have_text("To: it must be later than From")
+    submit(page.locator("dialog"), "Show", {"To": "2025-03-04T03:30"})
+    expect(page.locator(".custom-range")).to_have_text("4 Mar 03:00:00 to 4 Mar 03:30:00")
+    for button, start, end in (
+        ("Earlier", "02:45", "03:15"),
+        ("Zoom out", "02:30", "03:30"),
+        ("Later", "03:00", "04:00"),
+    ):
+        press(page, button)
+        expect(page.locator(".custom-range")).to_have_text(f"4 Mar {start}:00 to 4 Mar {end}:00")
+
+
+@pytest.mark.parametrize(("minutes", "forecast"), [(20, "too little history"), (120, "not growing")])
+def test_one_large_file_gives_no_forecast(context, broker, minutes, forecast):
+    records = []
+    for age in range(minutes, -1, -1):
+        ts = now_ms() - age * 60_000
+        disk = {"ts": ts, "value": 0, "fs_used_percent": 96 if age < 14 else 20}
+        records += [("metrics/docker/nas/disk", "nas", disk), ("metrics/docker/nas/cpu", "nas", data.percent(1, ts=ts))]
+    send(broker, data.as_late(records))
+    page = open_page(context, f"{broker.url}/#/h/nas")
+    expect(page.locator(".file-systems td").last).to_have_text(forecast)
 
 
 def test_a_view_shows_that_it_is_loading_or_has_failed(page):

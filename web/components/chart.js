@@ -1,6 +1,7 @@
 // Charts of values over time. Each line has a band from the lowest to the highest value of each
 // step. All charts of a view share one cursor, which the pointer or the arrow keys move, and their
-// legends show the values at its time.
+// legends show the values at its time. A click on a line or on its entry in the legend hides the
+// other lines.
 //
 // If no points arrived for several steps, the line has a gap.
 
@@ -9,18 +10,18 @@ import { formatCompact, formatTime, joinPresent, NO_VALUE } from '../lib/format.
 import { loadQuery } from '../lib/history.js';
 import { gapThreshold, splitAtGaps, timeTicks, valueTicks } from '../lib/scale.js';
 import { retain } from '../lib/view_state.js';
+import { COLOR_COUNT, colored, legendEntry, swatch, tooltipRows } from './chart_legend.js';
 import { muted, whenLoaded } from './layout.js';
 import { pollRange, selectRange } from './time_range.js';
 
 // A line is never interrupted between points that are closer than this.
 const MIN_GAP_MS = 5000;
 
-const HEIGHT = 170;
+const DEFAULT_HEIGHT = 190;
 // The minimum distance in pixels that the pressed pointer must move to select a time range. A
 // shorter movement is a click.
 const MIN_DRAG_PX = 8;
 const MARGIN = { left: 64, right: 10, top: 10, bottom: 22 };
-const BASELINE = HEIGHT - MARGIN.bottom;
 // The width of a character in the labels of the scale, in pixels.
 const TICK_CHAR_PX = 7;
 // From this step on, in milliseconds, the last point cannot be taken for the current value.
@@ -31,7 +32,8 @@ const MAX_LIMIT_RATIO = 2.5;
 // The cursor names the marks that are at most this many pixels away.
 const MARK_DISTANCE_PX = 6;
 const QUERY_INTERVAL_MS = 5000;
-export const COLOR_COUNT = 8;
+// The distance between the pointer and the tooltip, in pixels.
+const TOOLTIP_OFFSET_PX = 14;
 
 /** @typedef {import('../lib/history.js').Point} Point */
 
@@ -55,6 +57,7 @@ function setCursor(time) {
  * @param {number} options.step
  * @param {{name: string, points: Point[], isRest?: boolean}[]} options.lines
  * @param {(value: number) => string} [options.format]
+ * @param {number} [options.height] That of the plot, in pixels.
  * @param {number} [options.minScale] The minimum for the top of the scale.
  * @param {boolean} [options.binary] Whether the steps of the scale are powers of two.
  * @param {{value: number, name: string}[]} [options.limits]
@@ -67,7 +70,14 @@ function setCursor(time) {
  */
 export function chart(options) {
   const instance = retain(`chart ${options.title}`, () => new Chart());
-  instance.options = { format: formatCompact, minScale: 1, limits: [], marks: [], ...options };
+  instance.options = {
+    format: formatCompact,
+    minScale: 1,
+    height: DEFAULT_HEIGHT,
+    limits: [],
+    marks: [],
+    ...options,
+  };
   instance.draw();
   return instance.root;
 }
@@ -97,7 +107,7 @@ export function queryChart(title, poller, options = {}) {
 
   const notes = [...poller.value.notes, poller.error && `Error: ${poller.error.message}`];
   const footer = [notes.filter(Boolean).map((note) => muted(note)), options.footer];
-  return chart({ title, ...poller.value, minScale: 1e-3, ...options, footer });
+  return chart({ title, minScale: 1e-3, ...poller.value, ...options, footer });
 }
 
 class Chart {
@@ -105,6 +115,16 @@ class Chart {
   options = null;
   width = 0;
   dragStart = null;
+  /**
+   * Where the pointer is, if it is over this chart.
+   *
+   * @type {{x: number, y: number} | null}
+   */
+  pointer = null;
+  /** The names of the lines that the user has chosen. Without any, all are shown. */
+  selection = new Set();
+  /** A line keeps its color when the order of the lines changes. */
+  colors = new Map();
 
   /**
    * Converts a time to a coordinate. It is null until the plot has been drawn.
@@ -125,22 +145,23 @@ class Chart {
     this.plot = createElement(
       el('svg', {
         class: 'plot',
-        height: HEIGHT,
         tabindex: 0,
         role: 'img',
         onpointermove: (event) => this.onPointerMove(event),
         onpointerleave: () => {
           this.dragStart = null;
+          this.pointer = null;
           setCursor(null);
         },
         onpointerdown: (event) => {
           this.dragStart = event.offsetX;
         },
-        onpointerup: (event) => this.endDrag(event.offsetX),
+        onpointerup: (event) => this.onPointerUp(event),
         onblur: () => setCursor(null),
         onkeydown: (event) => this.onKeyDown(event),
       }),
     );
+    this.tooltip = createElement(el('ul', { class: 'tooltip', 'aria-hidden': 'true' }));
     this.cursorLayer = createElement(el('g', {}), this.plot);
     this.root = createElement(el('figure', { class: 'card chart' }));
 
@@ -171,6 +192,7 @@ class Chart {
     // Browsers also report a pointer movement when the chart below the pointer is redrawn. Such an
     // event must not undo a selection by the arrow keys.
     if (event.movementX || event.movementY || cursorTime === null) {
+      this.pointer = { x: event.offsetX, y: event.offsetY };
       setCursor(this.timeAt(event.offsetX));
     }
   }
@@ -181,14 +203,37 @@ class Chart {
     return from + Math.min(1, Math.max(0, fraction)) * (to - from);
   }
 
-  endDrag(x) {
+  onPointerUp(event) {
     const { dragStart } = this;
+    const x = event.offsetX;
     this.dragStart = null;
-    if (dragStart === null || Math.abs(x - dragStart) < MIN_DRAG_PX) {
-      this.drawCursor();
-    } else {
+    if (dragStart !== null && Math.abs(x - dragStart) >= MIN_DRAG_PX) {
       selectRange(this.timeAt(Math.min(dragStart, x)), this.timeAt(Math.max(dragStart, x)));
+      return;
     }
+
+    // A finger touches a chart to read it.
+    const isClick = dragStart !== null && event.button === 0 && event.pointerType === 'mouse';
+    if (isClick && this.isSelectable && this.nearestValue) {
+      this.select(this.nearestValue.name, event);
+    } else {
+      this.drawCursor();
+    }
+  }
+
+  /** Shows only one line, or all again. With Shift, Ctrl or Cmd, adds or removes the line. */
+  select(name, { shiftKey, ctrlKey, metaKey }) {
+    if (shiftKey || ctrlKey || metaKey) {
+      const shown = new Set(this.shownLines.map((line) => line.name));
+      if (!shown.delete(name)) {
+        shown.add(name);
+      }
+      this.selection = shown;
+    } else {
+      const isAlone = this.selection.size === 1 && this.selection.has(name);
+      this.selection = new Set(isAlone ? [] : [name]);
+    }
+    this.draw();
   }
 
   onKeyDown(event) {
@@ -208,6 +253,38 @@ class Chart {
     return Math.max(3 * this.options.step, MIN_GAP_MS);
   }
 
+  get baseline() {
+    return this.options.height - MARGIN.bottom;
+  }
+
+  /** Stacked areas depend on each other, so none can be hidden. */
+  get isSelectable() {
+    return this.options.lines.length > 1 && !this.options.isStacked;
+  }
+
+  get shownLines() {
+    const selected = this.options.lines.filter(({ name }) => this.selection.has(name));
+    return selected.length > 0 ? selected : this.options.lines;
+  }
+
+  /** Gives each new line the first color that no other has. */
+  assignColors() {
+    const { lines } = this.options;
+    const kept = lines.filter(({ name }) => this.colors.has(name));
+    this.colors = new Map(kept.map(({ name }) => [name, this.colors.get(name)]));
+
+    const used = new Set(this.colors.values());
+    let next = 0;
+    for (const { name, isRest } of lines.filter((line) => !this.colors.has(line.name))) {
+      while (used.has(next)) {
+        next += 1;
+      }
+      const color = isRest ? -1 : next;
+      used.add(color);
+      this.colors.set(name, color);
+    }
+  }
+
   get right() {
     return this.width - MARGIN.right;
   }
@@ -224,15 +301,18 @@ class Chart {
   }
 
   draw() {
-    const { title, footer } = this.options;
+    const { title, footer, height, lines } = this.options;
+    this.assignColors();
+    this.legend.classList.toggle('long', lines.length > COLOR_COUNT + 1);
     render(
       this.root,
       el('figcaption', {}, el('h2', {}, title), this.summary),
-      this.plot,
+      el('div', { class: 'plot-area' }, this.plot, this.tooltip),
       this.legend,
       el('div', { class: 'chart-footer' }, footer),
     );
     this.plot.setAttribute('aria-label', title);
+    this.plot.setAttribute('height', height);
     if (this.width) {
       this.drawPlot();
       this.drawCursor();
@@ -240,7 +320,7 @@ class Chart {
   }
 
   drawPlot() {
-    const { lines } = this.options;
+    const lines = this.shownLines;
     const points = lines.flatMap((line) => line.points);
     const { ticks, limits } = valueScale(points, this.options);
     this.setScales(ticks);
@@ -249,7 +329,7 @@ class Chart {
     const noData = svgText(
       'no-data',
       (this.left + this.right) / 2,
-      (MARGIN.top + BASELINE) / 2,
+      (MARGIN.top + this.baseline) / 2,
       'middle',
       'No data',
     );
@@ -260,7 +340,7 @@ class Chart {
       this.drawTimeTicks(),
       this.drawHorizontal('axis', ticks[0]),
       points.length === 0 && noData,
-      lines.map((line, index) => this.drawLine(line, index)),
+      lines.map((line) => this.drawLine(line)),
       limits.map((limit) => this.drawLimit(limit)),
       this.marks.map((mark) => this.drawMark(mark)),
       this.cursorLayer,
@@ -278,7 +358,8 @@ class Chart {
     const bottom = ticks[0];
     const top = ticks.at(-1);
     this.x = (time) => left + ((right - left) * (Math.max(time, from) - from)) / (to - from);
-    this.y = (value) => BASELINE - ((BASELINE - MARGIN.top) * (value - bottom)) / (top - bottom);
+    this.y = (value) =>
+      this.baseline - ((this.baseline - MARGIN.top) * (value - bottom)) / (top - bottom);
   }
 
   /** Formats a value without zeros at the end of its decimal places. */
@@ -319,7 +400,9 @@ class Chart {
     const maxTicks = Math.max(2, Math.floor((this.right - this.left) / 90));
     return timeTicks(this.options.from, this.options.to, maxTicks)
       .filter(({ time }) => this.x(time) < this.right - 14)
-      .map(({ time, label }) => svgText('tick', this.x(time), HEIGHT - 5, 'middle', label));
+      .map(({ time, label }) =>
+        svgText('tick', this.x(time), this.options.height - 5, 'middle', label),
+      );
   }
 
   drawLimit({ value, name }) {
@@ -333,12 +416,12 @@ class Chart {
   }
 
   drawMark({ time, kind }) {
-    const path = `M${this.x(time).toFixed(1)} ${BASELINE}V${MARGIN.top - 2}l-3.5-6h7l-3.5 6`;
+    const path = `M${this.x(time).toFixed(1)} ${this.baseline}V${MARGIN.top - 2}l-3.5-6h7l-3.5 6`;
     return el('path', { class: `mark ${kind}`, d: path });
   }
 
-  drawLine(line, index) {
-    const color = colorOf(line, index);
+  drawLine(line) {
+    const color = this.colors.get(line.name);
     return splitAtGaps(line.points, this.minGap).map((segment) => this.drawSegment(segment, color));
   }
 
@@ -356,7 +439,7 @@ class Chart {
 
   drawPoint({ time, value }, color, radius) {
     return el('circle', {
-      class: `point ${color}`,
+      ...colored('point', color),
       cx: this.x(time),
       cy: this.y(value),
       r: radius,
@@ -364,9 +447,10 @@ class Chart {
   }
 
   drawSegment(points, color) {
-    const band = `M${this.pathThrough(points, 'max')}L${this.pathThrough([...points].reverse(), 'min')}Z`;
+    const band = () =>
+      `M${this.pathThrough(points, 'max')}L${this.pathThrough([...points].reverse(), 'min')}Z`;
     if (this.options.isStacked) {
-      return el('path', { class: `stacked-area ${color}`, d: band });
+      return el('path', { ...colored('stacked-area', color), d: band() });
     }
     if (points.length === 1) {
       return this.drawPoint(points[0], color, 2.5);
@@ -377,9 +461,10 @@ class Chart {
     const endX = this.x(points.at(-1).time).toFixed(1);
     const area = `M${startX} ${this.y(0)}L${mean}L${endX} ${this.y(0)}Z`;
     return [
-      this.isSingleLine && el('path', { class: `area ${color}`, d: area }),
-      el('path', { class: `band ${color}`, d: band }),
-      el('path', { class: `line ${color}`, d: `M${mean}` }),
+      this.shownLines.length === 1 && el('path', { ...colored('area', color), d: area }),
+      points.some(({ min, max }) => min < max) &&
+        el('path', { ...colored('band', color), d: band() }),
+      el('path', { ...colored('line', color), d: `M${mean}` }),
     ];
   }
 
@@ -396,15 +481,58 @@ class Chart {
       nearest(points, time, gapThreshold(points, this.minGap)),
     );
 
+    const shownLines = new Set(this.shownLines);
+    const values = lines.map((line, index) => ({
+      name: line.name,
+      color: this.colors.get(line.name),
+      point: nearestPoints[index],
+      text: this.describePoint(nearestPoints[index]),
+      isShown: shownLines.has(line),
+    }));
+    const visibleValues = values.filter(({ point, isShown }) => point && isShown);
+    this.nearestValue = this.findNearest(visibleValues);
+
+    const select = this.isSelectable ? (name, event) => this.select(name, event) : undefined;
     render(this.summary, this.summaryText(time, nearestPoints));
     render(
       this.legend,
-      !this.isSingleLine && this.lineEntries(nearestPoints),
+      !this.isSingleLine && values.map((value) => legendEntry(value, select)),
       this.markEntry('start', time),
       this.markEntry('alert', time),
     );
     this.plot.setAttribute('aria-label', joinPresent([title, this.summary.textContent], ': '));
-    render(this.cursorLayer, this.hasCursor && this.cursorShapes(time, nearestPoints));
+    render(this.cursorLayer, this.hasCursor && this.cursorShapes(time, visibleValues));
+    this.drawTooltip(visibleValues);
+  }
+
+  /** Returns the value of the line that is nearest to the pointer. */
+  findNearest(values) {
+    if (!this.pointer) {
+      return undefined;
+    }
+    const middleOf = (point) =>
+      this.options.isStacked ? (point.min + point.max) / 2 : point.value;
+    const distanceOf = ({ point }) => Math.abs(this.y(middleOf(point)) - this.pointer.y);
+    return [...values].sort((a, b) => distanceOf(a) - distanceOf(b))[0];
+  }
+
+  drawTooltip(values) {
+    const isShown = this.pointer && this.hasCursor && !this.isSingleLine && values.length > 0;
+    render(
+      this.tooltip,
+      isShown && [
+        el('li', { class: 'muted' }, formatTime(values[0].point.time)),
+        tooltipRows(values, this.nearestValue),
+      ],
+    );
+    if (!isShown) {
+      return;
+    }
+
+    const { x } = this.pointer;
+    const left =
+      x < this.width / 2 ? x + TOOLTIP_OFFSET_PX : x - TOOLTIP_OFFSET_PX - this.tooltip.offsetWidth;
+    this.tooltip.style.left = `${Math.max(0, Math.min(left, this.width - this.tooltip.offsetWidth))}px`;
   }
 
   /** @param {Point | undefined} point */
@@ -444,13 +572,6 @@ class Chart {
     return parts.join('  ');
   }
 
-  lineEntries(nearestPoints) {
-    return this.options.lines.map((line, index) => {
-      const value = el('b', {}, this.describePoint(nearestPoints[index]));
-      return el('li', {}, swatch(colorOf(line, index)), el('span', {}, line.name), ' ', value);
-    });
-  }
-
   /** The legend's entry for one kind of marks, with the texts of those near the cursor. */
   markEntry(kind, time) {
     const marks = this.marks.filter((mark) => mark.kind === kind);
@@ -464,53 +585,48 @@ class Chart {
     return el(
       'li',
       {},
-      swatch(`mark ${kind}`),
+      swatch({ class: `swatch mark ${kind}` }),
       kind,
       texts.length > 0 && el('b', {}, texts.join(', ')),
     );
   }
 
-  cursorShapes(time, nearestPoints) {
-    const { lines, isStacked } = this.options;
+  cursorShapes(time, values) {
     const x = this.x(time);
     const start = Math.min(this.dragStart ?? x, x);
     const end = Math.max(this.dragStart ?? x, x);
-    const drawNearest = (point, index) =>
-      point && this.drawPoint(point, colorOf(lines[index], index), 3.5);
+    const marked = values.length > COLOR_COUNT ? [this.nearestValue].filter(Boolean) : values;
     return [
       el('rect', {
         class: 'selection',
         x: start,
         width: end - start,
         y: MARGIN.top,
-        height: BASELINE - MARGIN.top,
+        height: this.baseline - MARGIN.top,
       }),
-      el('line', { class: 'cursor', x1: x, x2: x, y1: MARGIN.top, y2: BASELINE }),
-      !isStacked && nearestPoints.map(drawNearest),
+      el('line', { class: 'cursor', x1: x, x2: x, y1: MARGIN.top, y2: this.baseline }),
+      !this.options.isStacked &&
+        marked.map(({ point, color }) => this.drawPoint(point, color, 3.5)),
     ];
   }
 }
 
-/**
- * Returns the class of a line. A line with `isRest` sums up those that have no color of their own.
- */
-const colorOf = ({ isRest }, index) => `series-${isRest ? 'rest' : index % COLOR_COUNT}`;
-
 /** Returns the ticks of the vertical axis, and the limits that are drawn. */
-function valueScale(points, { limits, minScale, binary }) {
+function valueScale(points, { limits, minScale, binary, height }) {
   const lowest = points.reduce((min, point) => Math.min(min, point.min), 0);
   const highest = points.reduce((max, point) => Math.max(max, point.max), 0);
   const maxLimit = Math.max(highest * MAX_LIMIT_RATIO, minScale);
   const visibleLimits = limits.filter(({ value }) => value > 0 && value <= maxLimit);
   const top = Math.max(highest || 1, minScale, ...visibleLimits.map(({ value }) => value));
-  return { ticks: valueTicks(lowest, top, 4, binary), limits: visibleLimits };
+  return {
+    ticks: valueTicks(lowest, top, Math.max(4, height / 60), binary),
+    limits: visibleLimits,
+  };
 }
 
 function svgText(className, x, y, anchor, content) {
   return el('text', { class: className, x, y, 'text-anchor': anchor }, content);
 }
-
-const swatch = (className) => el('i', { class: `swatch ${className}`, 'aria-hidden': 'true' });
 
 /**
  * Returns the point that is nearest to `time`, if it is within `maxDistance`.

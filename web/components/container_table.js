@@ -9,15 +9,14 @@ import {
   formatPercent,
   formatRate,
   joinPresent,
-  NO_VALUE,
-  pluralize,
 } from '../lib/format.js';
 import { loadHistory } from '../lib/history.js';
 import { entityLink } from '../lib/overview.js';
 import { now } from '../lib/session.js';
 import { decodeLevel } from '../lib/topics.js';
 import { currentParameters, poll } from '../lib/view_state.js';
-import { badge, link, meter, small, usageLevel } from './layout.js';
+import { icon } from './icon.js';
+import { badge, link, muted, oneLine, small, usageLevel } from './layout.js';
 import { SPARKLINE_MS, sparkline } from './sparkline.js';
 import { showMore, table } from './table.js';
 
@@ -62,12 +61,19 @@ export function moreEntities(parameter, { items, matching }) {
  */
 export function stateOf({ level, state, alerts, detail }) {
   const rules = [...new Set(alerts.map(({ rule }) => rule))];
-  const firing = rules.length > 2 ? pluralize(alerts.length, 'alert') : rules.join(', ');
-  return [
+  const firing = el(
+    'small',
+    { class: 'firing', 'data-level': level },
+    icon('alerts'),
+    alerts.length,
+    el('span', { class: 'visually-hidden' }, ` firing: ${rules.join(', ')}`),
+  );
+  return oneLine(
+    joinPresent([state, detail, ...rules], ' · '),
     badge(level, state),
     detail && small(detail),
-    rules.length > 0 && el('small', { class: 'firing', 'data-level': level }, firing),
-  ];
+    alerts.length > 0 && firing,
+  );
 }
 
 /** Returns for how long a container has been running, in milliseconds. */
@@ -100,7 +106,11 @@ function groupOf({ level, info }) {
 function nameCell(entity, showsHost) {
   const image = entity.info.image?.replace(/^(sha256:.{12}).*/, '$1');
   const details = joinPresent([image, showsHost && decodeLevel(entity.host)], ' · ');
-  return [link(entityLink(entity), entity.name), small(details)];
+  return oneLine(
+    `${entity.name} · ${details}`,
+    link(entityLink(entity), entity.name),
+    small(details),
+  );
 }
 
 function sparklineOf(entity, metric, history) {
@@ -112,8 +122,8 @@ function sparklineOf(entity, metric, history) {
 }
 
 function usageCell({ trend, value, limit, percent }) {
-  const text = el('span', {}, el('b', {}, value), small(limit));
-  return [el('div', { class: 'pair' }, trend, text), meter(percent)];
+  const text = el('b', { 'data-level': usageLevel(percent) }, value);
+  return el('div', { class: 'pair' }, text, trend, small(limit));
 }
 
 function cpuCell(entity, history) {
@@ -121,40 +131,40 @@ function cpuCell(entity, history) {
   return usageCell({
     trend: sparklineOf(entity, 'cpu', history),
     value: formatPercent(entity.current('cpu')),
-    limit: cpus > 0 && `of ${cpus} CPU`,
+    limit: entity.isRunning && cpus > 0 && `of ${cpus} CPU`,
     percent: cpus > 0 ? entity.current('cpu', 'limit_percent') : undefined,
   });
 }
 
 function memoryCell(entity, history) {
   const limitBytes = entity.info.limit_bytes;
-  const percent = entity.current('memory');
-  const limit = limitBytes > 0 ? `of ${formatBytes(limitBytes)}` : formatPercent(percent);
   return usageCell({
     trend: sparklineOf(entity, 'memory', history),
     value: formatBytes(entity.current('memory', 'bytes')),
-    limit: entity.isRunning && limit,
-    percent,
+    limit: entity.isRunning && limitBytes > 0 && `of ${formatBytes(limitBytes)}`,
+    percent: entity.current('memory'),
   });
 }
 
-function rateLine(label, rate) {
-  const text = rate === undefined ? NO_VALUE : `${label} ${formatRate(rate)}`;
-  return el('div', { class: rate ? null : 'muted' }, text);
+/** Shows the sum of both directions. `fields` has the field of each by its name. */
+function rateCell(entity, metric, fields) {
+  const rate = entity.current(metric);
+  const directions = Object.entries(fields).map(
+    ([name, field]) => `${name} ${formatRate(entity.current(metric, field))}`,
+  );
+  const title = rate !== undefined && directions.join(', ');
+  return el('span', { class: rate ? null : 'muted', title }, formatRate(rate));
 }
 
-function networkCell(entity) {
-  return [
-    rateLine('↓', entity.current('network', 'rx_bytes_s')),
-    rateLine('↑', entity.current('network', 'tx_bytes_s')),
-  ];
+/** Returns a function that formats the sum of a field in some containers. */
+function totalOf(format, metric, field = 'value') {
+  return (entities) =>
+    format(entities.reduce((sum, entity) => sum + (entity.current(metric, field) ?? 0), 0));
 }
 
-function diskCell(entity) {
-  return [
-    rateLine('r', entity.current('disk', 'read_bytes_s')),
-    rateLine('w', entity.current('disk', 'written_bytes_s')),
-  ];
+function runningCount(entities) {
+  const running = entities.filter(({ isRunning }) => isRunning).length;
+  return `${formatCount(running)} of ${formatCount(entities.length)} running`;
 }
 
 function pidsCell(entity) {
@@ -183,21 +193,36 @@ export function containerTable(containers, { host = '+', showsHost = false }) {
       className: 'name',
       order: 'name',
     },
-    { title: 'State', cell: stateOf, className: 'state' },
+    { title: 'State', cell: stateOf, total: runningCount, className: 'state' },
     {
       title: 'CPU',
       cell: (entity) => cpuCell(entity, history),
+      total: totalOf(formatPercent, 'cpu'),
       className: 'num cpu',
       order: 'cpu',
     },
     {
       title: 'Memory',
       cell: (entity) => memoryCell(entity, history),
+      total: totalOf(formatBytes, 'memory', 'bytes'),
       className: 'num memory',
       order: 'memory',
     },
-    { title: 'Network', cell: networkCell, className: 'num optional network', order: 'network' },
-    { title: 'Disk I/O', cell: diskCell, className: 'num optional disk', order: 'disk' },
+    {
+      title: 'Network',
+      cell: (entity) => rateCell(entity, 'network', { received: 'rx_bytes_s', sent: 'tx_bytes_s' }),
+      total: totalOf(formatRate, 'network'),
+      className: 'num optional network',
+      order: 'network',
+    },
+    {
+      title: 'Disk I/O',
+      cell: (entity) =>
+        rateCell(entity, 'disk', { read: 'read_bytes_s', written: 'written_bytes_s' }),
+      total: totalOf(formatRate, 'disk'),
+      className: 'num optional disk',
+      order: 'disk',
+    },
     { title: 'PIDs', cell: pidsCell, className: 'num optional pids' },
     {
       title: 'Restarts',
@@ -212,6 +237,7 @@ export function containerTable(containers, { host = '+', showsHost = false }) {
       order: 'uptime',
     },
   ];
+  const isPartial = hasGroups && containers.items.length < containers.matching;
   return [
     table({
       name: 'containers',
@@ -224,5 +250,6 @@ export function containerTable(containers, { host = '+', showsHost = false }) {
       columns,
     }),
     moreEntities('containers', containers),
+    isPartial && muted('The totals cover only the containers that are listed.'),
   ];
 }

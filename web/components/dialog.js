@@ -77,10 +77,14 @@ export function formButton(title, options, attributes = {}) {
 
 /** A button for an action that cannot be undone. `prompt` says what will be lost. */
 export function confirmButton(title, prompt, submit) {
-  return formButton(title, () => ({
-    fields: [el('p', { class: 'wide' }, prompt)],
-    button: title,
-    isDestructive: true,
-    submit,
-  }));
+  return formButton(
+    title,
+    () => ({
+      fields: [el('p', { class: 'wide' }, prompt)],
+      button: title,
+      isDestructive: true,
+      submit,
+    }),
+    { class: 'opens-destructive' },
+  );
 }

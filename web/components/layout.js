@@ -22,6 +22,28 @@ export const dimmed = (text) => el('span', { class: 'muted' }, text);
 export const warningNotice = (text) => el('p', { class: 'notice', 'data-level': 'warning' }, text);
 export const buttons = (...children) => el('div', { class: 'buttons' }, children);
 
+/** Content that is cut off at the end of one line. The browser shows `text` on request. */
+export function oneLine(text, ...children) {
+  return el('div', { class: 'one-line', title: text }, children);
+}
+
+/**
+ * Large numbers at the top of a view.
+ *
+ * @param {{title: string, value: string, detail?: any, level?: any, percent?: number, href?: string}[]} figures
+ */
+export function keyFigures(figures) {
+  const drawFigure = ({ title, value, detail, percent, level = usageLevel(percent), href }) =>
+    el(
+      href ? 'a' : 'div',
+      { class: 'card', href },
+      small(title),
+      el('p', {}, el('b', { 'data-level': level }, value), ' ', dimmed(detail)),
+      meter(percent),
+    );
+  return el('div', { class: 'key-figures', key: 'key-figures' }, figures.map(drawFigure));
+}
+
 /** The first line of a view. main.js takes the title of the tab from it. */
 export function heading(title, ...children) {
   return el('div', { class: 'heading', key: 'heading' }, el('h1', {}, title), children);

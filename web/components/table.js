@@ -3,7 +3,9 @@
 
 import { el } from '../lib/dom.js';
 import { formatCount } from '../lib/format.js';
+import { groupBy } from '../lib/group_by.js';
 import { currentParameters, replaceParameters } from '../lib/view_state.js';
+import { icon } from './icon.js';
 import { muted } from './layout.js';
 
 // A browser draws many more rows than this too slowly.
@@ -15,6 +17,7 @@ const PAGE_ROWS = 100;
  * @typedef {object} Column
  * @property {string} title
  * @property {(row: any) => any} cell Returns the content for a row.
+ * @property {(rows: any[]) => any} [total] Returns the content for the heading of a group.
  * @property {string} [className]
  * @property {string} [order] The value of the parameter `sort` that orders the rows by this column.
  */
@@ -49,13 +52,35 @@ function cellsOf(row, columns) {
   });
 }
 
-function rowGroup(title, rowElements, columnCount) {
-  const heading = el('th', { scope: 'rowgroup', colspan: columnCount }, title);
+/** Returns the titles of the groups that are collapsed. The URL has one in each line. */
+const collapsedGroups = () => new Set(currentParameters().collapsed?.split('\n'));
+
+function toggleGroup(title) {
+  const titles = collapsedGroups();
+  if (!titles.delete(title)) {
+    titles.add(title);
+  }
+  replaceParameters({ collapsed: [...titles].join('\n') });
+}
+
+/** @param {Column[]} columns */
+function groupHeading(title, rows, columns, isOpen) {
+  const attributes = {
+    type: 'button',
+    'aria-expanded': String(isOpen),
+    onclick: () => toggleGroup(title),
+  };
+  const button = el('button', attributes, icon(isOpen ? 'down' : 'right'), title);
+  const totals = columns
+    .slice(1)
+    .map(({ title: label, total, className }) =>
+      el('td', { class: className, 'data-label': label }, total?.(rows)),
+    );
   return el(
-    'tbody',
-    { key: title },
-    title && el('tr', { class: 'group', key: 'group' }, heading),
-    rowElements,
+    'tr',
+    { class: 'group', key: 'group' },
+    el('th', { scope: 'rowgroup' }, button),
+    totals,
   );
 }
 
@@ -89,20 +114,17 @@ export function table({
   const columns = allColumns.filter(Boolean);
   const limit = Number(currentParameters()[`${name}-rows`]) || pageRows;
 
-  const groups = new Map();
-  for (const row of rows.slice(0, limit)) {
-    const title = group?.(row) ?? '';
-    if (!groups.has(title)) {
-      groups.set(title, []);
-    }
-    const attributes = { key: key?.(row), 'data-level': level?.(row) };
-    groups.get(title).push(el('tr', attributes, cellsOf(row, columns)));
-  }
+  const drawRow = (row) =>
+    el('tr', { key: key?.(row), 'data-level': level?.(row) }, cellsOf(row, columns));
 
+  const collapsed = collapsedGroups();
+  const groups = groupBy(rows.slice(0, limit), (row) => group?.(row) ?? '');
+  const bodies = [...groups].map(([title, members]) => {
+    const isOpen = !title || !collapsed.has(title);
+    const heading = title && groupHeading(title, members, columns, isOpen);
+    return el('tbody', { key: title }, heading, isOpen && members.map(drawRow));
+  });
   const head = el('thead', {}, el('tr', {}, columns.map(header)));
-  const bodies = [...groups].map(([title, rowElements]) =>
-    rowGroup(title, rowElements, columns.length),
-  );
   return [
     el(
       'div',

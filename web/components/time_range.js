@@ -2,10 +2,14 @@
 // chart. It is stored in the URL, so that a link shows the same range, and the browser's Back
 // button returns to the previous one.
 
+import { fieldError } from '../lib/api.js';
 import { el } from '../lib/dom.js';
-import { formatTime } from '../lib/format.js';
+import { formatTime, toLocalTime } from '../lib/format.js';
 import { now } from '../lib/session.js';
 import { currentParameters, POLL_INTERVAL_MS, poll, setParameters } from '../lib/view_state.js';
+import { formDialog } from './dialog.js';
+import { field } from './form.js';
+import { icon } from './icon.js';
 import { choices } from './layout.js';
 
 const MINUTE_MS = 60000;
@@ -70,7 +74,53 @@ export function pollRange(name, parameters, range, load, minIntervalMs = POLL_IN
   return poll(name, [parameters, range], () => load(boundsOf(range)), intervalMs);
 }
 
-export function timeRangePicker({ last = 0, from = 0, to = 0 }) {
+function askForRange(range) {
+  function submit(values) {
+    const from = new Date(values.from).getTime();
+    const to = new Date(values.to).getTime();
+    if (!(from > 0)) {
+      throw fieldError('from', 'it must be after 1970');
+    }
+    if (!(to > from)) {
+      throw fieldError('to', 'it must be later than From');
+    }
+    selectRange(from, to);
+  }
+
+  const { from, to } = boundsOf(range);
+  const options = { type: 'datetime-local', step: 1, required: true };
+  formDialog('Time range', {
+    fields: [field('from', 'From', options), field('to', 'To', options)],
+    values: { from: toLocalTime(from), to: toLocalTime(to) },
+    button: 'Show',
+    submit,
+  });
+}
+
+/** Moves the ends of a range by fractions of its length. It does not reach into the future. */
+function moveRange(range, fromFraction, toFraction) {
+  const bounds = boundsOf(range);
+  const length = bounds.to - bounds.from;
+  const to = bounds.to + toFraction * length;
+  const excess = Math.max(0, to - now());
+  selectRange(Math.max(1000, bounds.from + fromFraction * length - excess), to - excess);
+}
+
+function rangeButtons(range) {
+  const button = (title, name, onclick, disabled = false) =>
+    el('button', { type: 'button', title, 'aria-label': title, onclick, disabled }, icon(name));
+  return el(
+    'div',
+    { class: 'choices', role: 'group', 'aria-label': 'Change the time range' },
+    button('Earlier', 'left', () => moveRange(range, -0.5, -0.5)),
+    button('From and to', 'calendar', () => askForRange(range)),
+    button('Later', 'right', () => moveRange(range, 0.5, 0.5), Boolean(range.last)),
+    button('Zoom out', 'zoom-out', () => moveRange(range, -0.5, 0.5)),
+  );
+}
+
+export function timeRangePicker(range) {
+  const { last = 0, from, to } = range;
   return el(
     'div',
     { class: 'time-range' },
@@ -78,5 +128,6 @@ export function timeRangePicker({ last = 0, from = 0, to = 0 }) {
     choices('Time range', last, RANGES, (minutes) =>
       setParameters({ last: minutes, from: '', to: '' }),
     ),
+    rangeButtons(range),
   );
 }

@@ -25,6 +25,7 @@ const descriptions = new WeakMap();
  * - `key` identifies the element among siblings that change their order.
  * - `currentValue` replaces what the user has typed into an input, each time it changes.
  * - `widthPercent` is its width. The content security policy forbids the attribute `style`.
+ * - `hue` is its custom property `--hue`.
  *
  * A child is a description, a DOM node, a text, a number or a list of children. Null and booleans
  * are skipped.
@@ -59,6 +60,10 @@ function setProperty(element, name, value) {
   }
   if (name === 'widthPercent') {
     element.style.width = `${value}%`;
+    return;
+  }
+  if (name === 'hue') {
+    element.style.setProperty('--hue', value ?? '');
     return;
   }
 

@@ -75,6 +75,19 @@ export function formatCompact(value) {
     : String(Math.round(value * 100) / 100);
 }
 
+/** Formats seconds with three digits, in a unit that suits them: 247 ms. */
+export function formatSeconds(seconds) {
+  if (!isKnown(seconds)) {
+    return NO_VALUE;
+  }
+  const units = { d: 86400, h: 3600, min: 60, s: 1, ms: 1e-3, µs: 1e-6, ns: 1e-9 };
+  const [unit, size] = Object.entries(units).find(([, size]) => Math.abs(seconds) >= size) ?? [
+    's',
+    1,
+  ];
+  return `${Number((seconds / size).toPrecision(3))} ${unit}`;
+}
+
 // The units in AKLight's own samples that are not shown, because they stand for plain numbers.
 const DIMENSIONLESS_UNITS = new Set(['count', 'state', 'present', 'consumer']);
 
@@ -129,6 +142,12 @@ export function formatTime(ms) {
     return time;
   }
   return `${date.toLocaleDateString('en-GB', { day: 'numeric', month: 'short' })} ${time}`;
+}
+
+/** Formats a time as the value of an input of the type `datetime-local`. */
+export function toLocalTime(ms) {
+  const zoneOffsetMs = new Date(ms).getTimezoneOffset() * 60000;
+  return new Date(ms - zoneOffsetMs).toJSON()?.slice(0, 19);
 }
 
 /**

@@ -3,15 +3,19 @@
 
 import { get } from './api.js';
 import { joinPresent } from './format.js';
+import { groupBy } from './group_by.js';
 import { isNumber, parseRecord, parseRecords } from './records.js';
 import { parseTopic } from './topics.js';
+import { unitOf } from './units.js';
 
 // In a chart of one day, each point covers five minutes. The first point begins before the day, so
 // there is one more.
 const MAX_POINTS = 289;
 const MAX_ALERT_RECORDS = 1000;
-// More lines than this cannot be distinguished.
-const MAX_SERIES = 20;
+// A browser draws more lines than this too slowly.
+const MAX_SERIES = 300;
+// The largest series are found with steps that are this many times as long as those of the chart.
+const RANKING_STEP_FACTOR = 4;
 
 /**
  * One step of a line.
@@ -93,15 +97,41 @@ export function formatSeries({ __name__: name = '', ...labels }) {
 }
 
 /**
- * Returns one label that identifies each series of a result, or else all labels in which they
- * differ.
+ * Returns the label that best tells some series apart: the name of a container, or else the label
+ * with most values, and of those the shortest. Returns undefined if they have the same labels.
  */
-function distinguishingLabels(result) {
-  const valueCount = (label) => new Set(result.map(({ metric }) => metric[label])).size;
-  const labels = new Set(['name', ...result.flatMap(({ metric }) => Object.keys(metric))]);
-  const differing = [...labels].filter((label) => valueCount(label) > 1);
-  const identifying = differing.find((label) => valueCount(label) === result.length);
-  return identifying ? [identifying] : differing;
+function bestLabel(metrics) {
+  const candidates = [];
+  for (const label of new Set(metrics.flatMap(Object.keys))) {
+    const values = new Set(metrics.map((metric) => metric[label] ?? ''));
+    if (values.size > 1) {
+      candidates.push({ label, count: values.size, length: [...values].join('').length });
+    }
+  }
+
+  candidates.sort((a, b) => b.count - a.count || a.length - b.length);
+  return (candidates.find(({ label }) => label === 'name') ?? candidates[0])?.label;
+}
+
+/**
+ * Returns a name for the labels of each series. It has only the values that are needed to tell the
+ * series from the others.
+ *
+ * @param {Record<string, string>[]} metrics
+ * @returns {Map<Record<string, string>, string>}
+ */
+function shortNames(metrics, prefix = '') {
+  const label = bestLabel(metrics);
+  if (label === undefined) {
+    return new Map(metrics.map((metric) => [metric, prefix]));
+  }
+
+  const groups = groupBy(metrics, (metric) => metric[label] ?? '');
+  return new Map(
+    [...groups].flatMap(([value, group]) => [
+      ...shortNames(group, joinPresent([prefix, value], ' · ')),
+    ]),
+  );
 }
 
 /**
@@ -115,46 +145,65 @@ function sampleToPoint([seconds, text]) {
   return { time: seconds * 1000, value, min: value, max: value };
 }
 
-function describeWarning(warning) {
-  if (warning.includes('truncated')) {
-    return `Only the first ${MAX_SERIES} series are shown. Select fewer, or use sum or topk.`;
+const isTruncation = (warning) => warning.includes('truncated');
+
+/** Returns an expression for the series of `query` that reach the highest values in a range. */
+function largestSeries(query, rangeMs, stepMs) {
+  // A comment at the end of the expression must not include the parenthesis.
+  const operand = `(${query}\n)`;
+  const subquery = `${operand}[${rangeMs}ms:${RANKING_STEP_FACTOR * stepMs}ms] @ end()`;
+  return `${operand} and topk(${MAX_SERIES}, max_over_time(${subquery}))`;
+}
+
+/** Returns the series of a query, or the largest of them, and `notes` for the user. */
+async function loadSeries(query, { start, end, step }) {
+  const load = (expr) =>
+    get('api/v1/query_range', {
+      query: expr,
+      start: start / 1000,
+      end: end / 1000,
+      step: step / 1000,
+      limit: MAX_SERIES,
+    });
+
+  const { data, warnings = [], infos = [] } = await load(query);
+  const notes = [...warnings, ...infos].filter((note) => !isTruncation(note));
+  if (!warnings.some(isTruncation)) {
+    return { result: data.result, notes };
   }
-  return warning;
+
+  // Series that differ only in their names cannot be ranked.
+  const ranked = await load(largestSeries(query, end - start + step, step)).catch(() => null);
+  const hasRanks = ranked?.data.result.length > 0;
+  notes.push(
+    `Only the ${hasRanks ? 'largest' : 'first'} ${MAX_SERIES} series are shown. Select fewer, or use sum.`,
+  );
+  return { result: hasRanks ? ranked.data.result : data.result, notes };
 }
 
 /**
- * Evaluates PromQL. Each line is named by one label that identifies it, or else by all in which it
- * differs from the others. `notes` has the warnings.
+ * Evaluates PromQL. Returns the options of `chart`, with the lines that reach the highest values
+ * first. `notes` has the warnings.
  */
 export async function loadQuery(query, { from, to }) {
   const step = Math.max(1000, Math.ceil((to - from) / MAX_POINTS / 1000) * 1000);
   // The last step is at the end of the range, so that it shows the newest sample.
   const start = to - Math.floor((to - from) / step) * step;
-  const {
-    data,
-    warnings = [],
-    infos = [],
-  } = await get('api/v1/query_range', {
-    query,
-    start: start / 1000,
-    end: to / 1000,
-    step: step / 1000,
-    limit: MAX_SERIES,
-  });
+  const { result, notes } = await loadSeries(query, { start, end: to, step });
 
-  const labels = distinguishingLabels(data.result);
-  const lines = data.result.map(({ metric, values = [] }) => {
-    const series = formatSeries(metric);
-    const labelValues = labels.map((label) => metric[label]);
+  const names = shortNames(result.map(({ metric }) => metric));
+  const lines = result.map(({ metric, values = [] }) => {
+    const series = Object.keys(metric).length > 0 ? formatSeries(metric) : query;
     const points = values.map(sampleToPoint).filter((point) => isNumber(point.value));
-    return { name: joinPresent(labelValues, ' · ') || series, series, points };
+    const highest = Math.max(...points.map(({ value }) => value));
+    return { name: names.get(metric) || metric.name || series, series, points, highest };
   });
+  lines.sort((a, b) => b.highest - a.highest);
 
-  const notes = [...warnings, ...infos].map(describeWarning);
-  if (data.result.some(({ histograms }) => histograms)) {
+  if (result.some(({ histograms }) => histograms)) {
     notes.push('Native histograms cannot be drawn. Use histogram_quantile.');
   }
-  return { from, to, step, lines, notes };
+  return { from, to, step, lines, notes, ...unitOf(query) };
 }
 
 /** Returns the newest record of a topic, or null if it has none that can be shown. */

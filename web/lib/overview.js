@@ -100,9 +100,9 @@ function parseEntityList(list) {
 
 /**
  * Returns `hosts` and `containers`, each with `items`, `levels`, `total`, and the number that are
- * `matching`.
+ * `matching`; and the number of `running` containers.
  */
 export async function loadOverview(parameters) {
-  const { hosts, containers } = await get('api/overview', parameters);
-  return { hosts: parseEntityList(hosts), containers: parseEntityList(containers) };
+  const { hosts, containers, running } = await get('api/overview', parameters);
+  return { hosts: parseEntityList(hosts), containers: parseEntityList(containers), running };
 }

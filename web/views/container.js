@@ -4,7 +4,16 @@ import { alertMarks, entityAlerts } from '../components/alert_list.js';
 import { chart } from '../components/chart.js';
 import { uptimeOf } from '../components/container_table.js';
 import { describeEvent, eventList } from '../components/event_list.js';
-import { badge, card, heading, link, muted, properties, whenLoaded } from '../components/layout.js';
+import {
+  badge,
+  card,
+  heading,
+  keyFigures,
+  link,
+  muted,
+  properties,
+  whenLoaded,
+} from '../components/layout.js';
 import { silenceEntityButton } from '../components/silence_form.js';
 import { alertMeButton, withThresholds } from '../components/threshold_form.js';
 import { boundsOf, pollRange, selectedRange, timeRangePicker } from '../components/time_range.js';
@@ -15,6 +24,7 @@ import {
   formatCount,
   formatDuration,
   formatPercent,
+  formatRate,
   formatTime,
   formatValue,
 } from '../lib/format.js';
@@ -124,6 +134,27 @@ function containerCharts({ from, to, step, line }, entity, marks) {
   return [...special, ...generic].map((options) => chart({ from, to, step, marks, ...options }));
 }
 
+function containerFigures(entity) {
+  const { limit_cpus: cpus, limit_bytes: bytes } = entity.info;
+  const restarts = entity.number('restarts');
+  return keyFigures([
+    {
+      title: 'CPU',
+      value: formatPercent(entity.current('cpu')),
+      detail: cpus > 0 ? `limit ${cpus} CPU` : 'no limit',
+      percent: cpus > 0 ? entity.current('cpu', 'limit_percent') : undefined,
+    },
+    {
+      title: 'Memory',
+      value: formatBytes(entity.current('memory', 'bytes')),
+      detail: bytes > 0 ? `limit ${formatBytes(bytes)}` : 'no limit',
+      percent: bytes > 0 ? entity.current('memory') : undefined,
+    },
+    { title: 'Network', value: formatRate(entity.current('network')) },
+    { title: 'Restarts', value: formatCount(restarts), level: restarts > 0 && 'warning' },
+  ]);
+}
+
 function containerProperties(entity) {
   const { info, host } = entity;
   const uptime = uptimeOf(entity);
@@ -132,8 +163,6 @@ function containerProperties(entity) {
     ['Image', info.image],
     ['Host', link(entityLink({ host }), decodeLevel(host))],
     ['ID', info.id],
-    ['CPU limit', info.limit_cpus > 0 ? `${info.limit_cpus} CPU` : 'none'],
-    ['Memory limit', info.limit_bytes > 0 ? formatBytes(info.limit_bytes) : 'none'],
     [
       'Uptime',
       uptime !== undefined &&
@@ -141,7 +170,6 @@ function containerProperties(entity) {
     ],
     ['Failed health check', entity.metrics.get('state')?.health_output],
     ['Clock skew', formatSkew(entity.clockOffset)],
-    ['Restarts', formatCount(entity.number('restarts'))],
     ['Network', info.network],
     ['Source', info.source],
     // The values that were measured under the old name of a renamed container stay there.
@@ -215,7 +243,7 @@ export function containerView(host = '', container = '') {
 
   return [
     heading(decodeLevel(container), overview.value && state, actions, timeRangePicker(range)),
-    entity && [containerProperties(entity), entityAlerts(entity)],
+    entity && [containerFigures(entity), containerProperties(entity), entityAlerts(entity)],
     containerHistory(host, container, range),
   ];
 }

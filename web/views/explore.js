@@ -21,13 +21,7 @@ import { table } from '../components/table.js';
 import { LAST_HOUR, pollRange, selectedRange, timeRangePicker } from '../components/time_range.js';
 import { changeSetting, get } from '../lib/api.js';
 import { el } from '../lib/dom.js';
-import {
-  formatBytes,
-  formatCompact,
-  formatCount,
-  formatDuration,
-  formatValue,
-} from '../lib/format.js';
+import { formatCount, formatDuration, formatValue } from '../lib/format.js';
 import { loadHistory, loadLastRecord } from '../lib/history.js';
 import { isNumber, parseRecords } from '../lib/records.js';
 import { mayChangeRules, now } from '../lib/session.js';
@@ -44,6 +38,7 @@ import { sqlView } from './sql.js';
 const NAMES_INTERVAL_MS = 10000;
 const NAMES_RANGE_MS = 7 * 86400000;
 const MAX_CUSTOM_METRICS = 1000;
+const PLOT_HEIGHT = 360;
 const QUANTILE = /^histogram_quantile\(([\d.]+),/;
 // The ratio of a suggested threshold to the highest value in the chart. Such a threshold does not
 // fire immediately.
@@ -154,7 +149,7 @@ function topicChart(topic, range) {
         `Last value: ${format(latest.payload.value)}, ${formatDuration(now() - latest.time)} ago`,
       );
     const footer = [lastValue, buttons(chartButtons(topic, expr, lines, ruleOf))];
-    return chart({ title: topic, from, to, step, lines, format, footer });
+    return chart({ title: topic, from, to, step, lines, format, height: PLOT_HEIGHT, footer });
   });
 }
 
@@ -175,16 +170,29 @@ function quantilePicker(expr) {
   return choices('Quantile', quantile, quantiles, select);
 }
 
-function seriesTable(lines) {
-  const lastValue = ({ points }) =>
-    points.length > 0 && Number(points.at(-1).value.toPrecision(12));
+function seriesTable({ lines, format }) {
+  const mean = (values) => values.reduce((sum, value) => sum + value, 0) / values.length;
+  const column = (title, summarize) => ({
+    title,
+    cell: ({ points }) => format(summarize(points.map(({ value }) => value))),
+    className: 'num',
+  });
+  const nameCell = ({ name, series }) => [
+    name !== series && el('b', {}, name, ' '),
+    el('code', { title: series }, series),
+  ];
+
   return table({
     name: 'series',
     rows: lines,
+    pageRows: 20,
     key: ({ series }) => series,
     columns: [
-      { title: 'Labels', cell: ({ series }) => el('code', {}, series), className: 'name' },
-      { title: 'Last value', cell: lastValue, className: 'num' },
+      { title: 'Series', cell: nameCell, className: 'name' },
+      column('Min', (values) => Math.min(...values)),
+      column('Mean', mean),
+      column('Max', (values) => Math.max(...values)),
+      column('Last', (values) => values.at(-1)),
     ],
   });
 }
@@ -192,8 +200,6 @@ function seriesTable(lines) {
 function exprChart(expr, range) {
   const query = pollQuery('explore', expr, range);
   const lines = query.value?.lines ?? [];
-  const isBytes = /^\w+_bytes(\{[^}]*\})?$/.test(expr);
-  const format = isBytes ? formatBytes : formatCompact;
 
   // A comment at the end of the expression must not include the parenthesis.
   const operand = expr.includes('#') ? `(${expr}\n)` : `(${expr})`;
@@ -202,8 +208,8 @@ function exprChart(expr, range) {
     query.value &&
     buttons(quantilePicker(expr), chartButtons(expr.slice(0, 60), expr, lines, ruleOf));
   return [
-    queryChart('Result', query, { format, binary: isBytes, footer }),
-    lines.length > 0 && card('Series', seriesTable(lines)),
+    queryChart('Result', query, { height: PLOT_HEIGHT, footer }),
+    lines.length > 0 && card('Series', seriesTable(query.value)),
   ];
 }
 

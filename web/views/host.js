@@ -11,6 +11,7 @@ import {
   dimmed,
   emptyState,
   heading,
+  keyFigures,
   link,
   meter,
   muted,
@@ -57,7 +58,8 @@ const FIELDS = [
 // The time until a file system is full follows from its growth in this time, as in the built-in
 // rule.
 const TREND_MS = 6 * 3600000;
-const MIN_TREND_MS = 5 * 60000;
+// The growth must have continued in the last two periods of this length, so one large file is no trend.
+const RECENT_MS = 30 * 60000;
 const TREND_INTERVAL_MS = 60000;
 
 const DAY_MS = 86400000;
@@ -108,11 +110,17 @@ function describeForecast(points, usedPercent) {
   if (usedPercent >= 100) {
     return badge('critical', 'now');
   }
-  if (points.length < 3 || points.at(-1).time - points[0].time < MIN_TREND_MS) {
+  const pointsBefore = (end) => points.filter(({ time }) => time > end - RECENT_MS && time <= end);
+  const end = points.at(-1)?.time;
+  const periods = [pointsBefore(end - RECENT_MS), pointsBefore(end)];
+  if (periods.some((period) => period.length < 3)) {
     return dimmed('too little history');
   }
 
-  const slope = slopeOf(points);
+  const recentSlope = Math.min(...periods.map(slopeOf));
+  const overallSlope = slopeOf(points);
+  // The longer time gives the better estimate, unless it has a jump.
+  const slope = overallSlope > 2 * recentSlope ? recentSlope : overallSlope;
   const remainingMs = (100 - usedPercent) / slope;
   if (slope > 0 && remainingMs < MAX_FORECAST_MS) {
     return el(
@@ -121,7 +129,7 @@ function describeForecast(points, usedPercent) {
       `in ${formatDuration(remainingMs)}`,
     );
   }
-  return dimmed('not within a year');
+  return dimmed(slope > 0 ? 'not within a year' : 'not growing');
 }
 
 function loadTrend(host, clockOffset) {
@@ -376,12 +384,32 @@ function processTable({ metrics }) {
     { title: 'Memory', cell: ({ bytes }) => formatBytes(bytes), className: 'num' },
   ];
   const empty =
-    'The producer does not see the host’s processes. In a container, it needs “pid: host” for that.';
+    'The agent does not see the host’s processes. In a container, it needs “pid: host” for that.';
   return card(['Top processes', summary], table({ name: 'processes', rows, empty, columns }));
 }
 
 function describeSwap({ swap_bytes: usedBytes, swap_limit_bytes: totalBytes }) {
   return totalBytes ? `${formatBytes(usedBytes)} of ${formatBytes(totalBytes)}` : 'none';
+}
+
+function hostFigures(host) {
+  const usage = (title, percent, detail) => ({
+    title,
+    value: formatPercent(percent),
+    detail,
+    percent,
+  });
+  const [fullest] = host.fileSystems;
+  return keyFigures([
+    usage('CPU', host.current('cpu') / host.cpus, `of ${host.cpus} CPU`),
+    usage(
+      'Memory',
+      host.current('memory'),
+      `of ${formatBytes(host.number('memory', 'limit_bytes'))}`,
+    ),
+    usage('Fullest disk', fullest?.usedPercent, fullest?.mount),
+    { title: 'Network', value: formatRate(host.current('network')) },
+  ]);
 }
 
 function hostProperties(host) {
@@ -393,8 +421,6 @@ function hostProperties(host) {
   return properties([
     ['System', system.os],
     ['Kernel', system.kernel],
-    ['CPUs', host.cpus],
-    ['Memory', formatBytes(host.number('memory', 'limit_bytes'))],
     ['Uptime', hasUptime && formatDuration(system.uptime_s * 1000 + now() - system.time)],
     ['Load', system.value >= 0 && loads.map(formatCompact).join(' · ')],
     ['Swap', system.swap_limit_bytes >= 0 && describeSwap(system)],
@@ -425,6 +451,7 @@ export function hostView(name = '') {
       return emptyState('There is no such host', link('#/', 'Go to the overview'));
     }
     return [
+      hostFigures(host),
       hostProperties(host),
       entityAlerts(host),
       card('File systems', fileSystemTable(host)),

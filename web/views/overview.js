@@ -2,43 +2,21 @@
 
 import { alertList, endSilenceButton } from '../components/alert_list.js';
 import { pollQuery, queryChart } from '../components/chart.js';
-import {
-  containerParameters,
-  containerTable,
-  limitOf,
-  moreEntities,
-  stateOf,
-} from '../components/container_table.js';
+import { containerParameters, containerTable, limitOf } from '../components/container_table.js';
 import { confirmButton } from '../components/dialog.js';
 import {
   badge,
   buttons,
   card,
-  code,
-  dimmed,
-  emptyState,
   heading,
+  keyFigures,
   link,
-  meter,
-  muted,
   searchInput,
-  small,
-  usageLevel,
   whenLoaded,
 } from '../components/layout.js';
-import { table } from '../components/table.js';
-import { changeSetting, isAuthRequired, loadSettings } from '../lib/api.js';
+import { changeSetting, loadSettings } from '../lib/api.js';
 import { el } from '../lib/dom.js';
-import {
-  formatBytes,
-  formatCompact,
-  formatCount,
-  formatPercent,
-  formatRate,
-  formatTime,
-  pluralize,
-} from '../lib/format.js';
-import { entityLink, loadOverview } from '../lib/overview.js';
+import { formatCount, formatTime, pluralize } from '../lib/format.js';
 import {
   activeConsumers,
   isSilenced,
@@ -47,25 +25,16 @@ import {
   mayChangeRules,
   now,
   pollAlerts,
-  pollServer,
+  severityOf,
   silences,
 } from '../lib/session.js';
 import { currentParameters, linkTo, poll } from '../lib/view_state.js';
-import { addHostButton, otherVersionNote } from './add_host.js';
-import { formatSkew, removeHostButton } from './host.js';
+import { addHostButton } from './add_host.js';
+import { containerTotals, hostTable, noHosts, pollFleet } from './fleet.js';
 
-// The producers' default interval is one or two seconds.
-const OVERVIEW_INTERVAL_MS = 1000;
 const CHARTS_INTERVAL_MS = 30000;
 const HOST_ROWS = 10;
 const MAX_ALERTS = 3;
-const LEVEL_NAMES = {
-  critical: 'critical',
-  warning: 'with warnings',
-  info: 'starting or with notices',
-  ok: 'without problems',
-  off: 'not running',
-};
 
 function noAlertsSummary(consumers) {
   const maxOf = (name) => Math.max(0, ...consumers.map((consumer) => consumer[name] ?? 0));
@@ -128,82 +97,6 @@ function alertsSummary() {
   ];
 }
 
-function nameCell(host) {
-  return [
-    link(entityLink(host), host.name),
-    small(host.metrics.get('system')?.os),
-    el('small', { 'data-level': 'warning' }, formatSkew(host.clockOffset)),
-    otherVersionNote(host),
-  ];
-}
-
-function usageCell(percent, detail) {
-  return [
-    el('b', { 'data-level': usageLevel(percent) }, formatPercent(percent)),
-    ' ',
-    dimmed(detail),
-    meter(percent),
-  ];
-}
-
-function memoryCell(host) {
-  const total = formatBytes(host.number('memory', 'limit_bytes'));
-  return usageCell(host.current('memory'), `of ${total}`);
-}
-
-function containersCell({ running, problems }) {
-  return [
-    `${formatCount(running)} running`,
-    problems > 0 &&
-      el('small', { 'data-level': 'warning' }, `${formatCount(problems)} with problems`),
-  ];
-}
-
-function hostTable(hosts) {
-  const columns = [
-    { title: 'Host', cell: nameCell, className: 'name' },
-    {
-      title: 'State',
-      cell: (host) => [stateOf(host), host.isStale && removeHostButton(host)],
-      className: 'state',
-    },
-    {
-      title: 'CPU',
-      cell: (host) => usageCell(host.current('cpu') / host.cpus, `of ${host.cpus} CPU`),
-      className: 'num usage cpu',
-    },
-    { title: 'Memory', cell: memoryCell, className: 'num usage' },
-    {
-      title: 'Fullest disk',
-      cell: ({ fileSystems: [fullest] }) => usageCell(fullest?.usedPercent, fullest?.mount),
-      className: 'usage',
-    },
-    {
-      title: 'Load',
-      cell: (host) => formatCompact(host.current('system')),
-      className: 'num optional',
-    },
-    {
-      title: 'Network',
-      cell: (host) => formatRate(host.current('network')),
-      className: 'num optional',
-    },
-    { title: 'Containers', cell: containersCell, className: 'num' },
-  ];
-  return [
-    table({
-      name: 'hosts',
-      rows: hosts.items,
-      pageRows: Infinity,
-      key: ({ key }) => key,
-      level: ({ level }) => level,
-      empty: 'No matching hosts.',
-      columns,
-    }),
-    moreEntities('hosts', hosts),
-  ];
-}
-
 function unpinButton(setting) {
   const prompt = `Remove “${setting.value.title}” from the overview of all users?`;
   return confirmButton('Unpin', prompt, () => changeSetting('charts', setting));
@@ -230,36 +123,37 @@ function pinnedCharts() {
   return charts.length > 0 && el('div', { class: 'charts', key: 'charts' }, charts);
 }
 
-function noHosts() {
-  if (isAuthRequired()) {
-    return emptyState(
-      'No hosts yet',
-      muted('No producer has sent samples. An administrator can add a host.'),
-    );
-  }
-  return emptyState(
-    'No hosts yet',
-    muted('No producer has sent samples. Start one on the host that you want to monitor:'),
-    code(`aklight producer --brokers ${pollServer().value.line}`),
-  );
+function problemFigure(title, { total, levels: { critical = 0, warning = 0 } }, href) {
+  const count = critical + warning;
+  return {
+    title,
+    value: formatCount(count),
+    detail: `of ${formatCount(total)}`,
+    level: count > 0 && (critical > 0 ? 'critical' : 'warning'),
+    href,
+  };
 }
 
-function describeTotals({ total, matching, levels }) {
-  const all = pluralize(total, 'container');
-  const parts = [matching === total ? all : `${formatCount(matching)} of ${all}`];
-  for (const [level, name] of Object.entries(LEVEL_NAMES)) {
-    if (levels[level]) {
-      parts.push(`${formatCount(levels[level])} ${name}`);
-    }
-  }
-  return parts.join(' · ');
+function overviewFigures({ hosts, containers, running }) {
+  const firing = pollAlerts().value?.firing.filter((alert) => !isSilenced(alert));
+  return keyFigures([
+    {
+      title: 'Firing alerts',
+      value: formatCount(firing?.length),
+      level: firing?.length > 0 && severityOf(firing[0]),
+      href: '#/alerts',
+    },
+    problemFigure('Host problems', hosts, '#/hosts'),
+    problemFigure('Container problems', containers, '#/containers'),
+    { title: 'Running containers', value: formatCount(running), href: '#/containers' },
+  ]);
 }
 
 function overviewCards({ hosts, containers }, search) {
   if (hosts.total + containers.total === 0) {
     return [noHosts(), pinnedCharts()];
   }
-  const totals = el('p', { class: 'muted totals' }, describeTotals(containers));
+  const totals = containerTotals(containers);
   return [
     hosts.matching > 0 && card('Hosts', hostTable(hosts)),
     !search && pinnedCharts(),
@@ -269,14 +163,14 @@ function overviewCards({ hosts, containers }, search) {
 
 export function overviewView() {
   const { search, hosts: hostRows } = currentParameters();
-  const parameters = { ...containerParameters(), search, hosts: limitOf(hostRows, HOST_ROWS) };
-  const poller = poll('overview', parameters, () => loadOverview(parameters), OVERVIEW_INTERVAL_MS);
+  const poller = pollFleet({ ...containerParameters(), hosts: limitOf(hostRows, HOST_ROWS) });
   return [
     heading(
       'Overview',
       searchInput('Filter hosts and containers', 'Filter by name, image or state'),
       addHostButton(),
     ),
+    !search && poller.value?.hosts.total > 0 && overviewFigures(poller.value),
     !search && alertsSummary(),
     whenLoaded(poller, (overview) => overviewCards(overview, search)),
   ];

@@ -226,7 +226,7 @@ function targetTable(targets, scrapes) {
     name: 'targets',
     rows: targets,
     key: ({ name }) => name,
-    empty: 'No target yet. A target is a Prometheus exporter that the producer of a host scrapes.',
+    empty: 'No target yet. A target is a Prometheus exporter that the agent of a host scrapes.',
     columns: [
       { title: 'Target', cell: ({ name, value }) => [name, small(value.url)], className: 'name' },
       { title: 'Scraped by', cell: ({ value }) => decodeLevel(value.host) },

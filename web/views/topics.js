@@ -19,7 +19,7 @@ import { countCell, table } from '../components/table.js';
 import { fieldError, get, send } from '../lib/api.js';
 import { el } from '../lib/dom.js';
 import { EventStream } from '../lib/event_stream.js';
-import { COUNT, formatCount, formatTime } from '../lib/format.js';
+import { COUNT, formatCount, formatTime, toLocalTime } from '../lib/format.js';
 import { may } from '../lib/session.js';
 import {
   currentParameters,
@@ -303,12 +303,6 @@ async function loadRecords({ mode, match, to, before, partition, offset }) {
 
   const end = to || (await loadEndTime(match));
   return end ? get('api/records', { match, from: 0, to: end, before, ...page }) : { records: [] };
-}
-
-/** Formats a time as the value of an input of the type `datetime-local`. */
-function toLocalTime(ms) {
-  const zoneOffsetMs = new Date(ms).getTimezoneOffset() * 60000;
-  return new Date(ms - zoneOffsetMs).toJSON()?.slice(0, 19);
 }
 
 function positionForm({ mode, match, to, partition = '0', offset = '0' }) {

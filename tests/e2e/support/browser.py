@@ -125,8 +125,9 @@ def expect_connection(page, state, seconds=TIMEOUT):
 
 
 def container_table(page):
-    """Returns the text of the container table as {container: {column: text}}."""
-    cells = "Object.fromEntries([...r.cells].map(c => [[...c.classList].at(-1), c.innerText]))"
+    """Returns the text of the container table as {container: {column: text}}. The titles of rates are included."""
+    text = "c.querySelector('span[title]')?.title ?? c.innerText"
+    cells = f"Object.fromEntries([...r.cells].map(c => [[...c.classList].at(-1), {text}]))"
     return page.evaluate(f"Object.fromEntries({ROWS}.map(r => [r.querySelector('a').textContent, {cells}]))")
 
 
