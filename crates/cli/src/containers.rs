@@ -7,6 +7,7 @@ use aklight_client::OverviewOptions;
 use aklight_common::topic::unescape;
 use aklight_protocol::api::MonitoredEntity;
 use aklight_protocol::monitoring::{ContainerDescription, MemorySample, SampleHeader};
+use bytesize::ByteSize;
 use clap::Args;
 use serde_json::json;
 
@@ -78,15 +79,15 @@ fn container_row(container: &MonitoredEntity, now_ms: u64) -> Vec<String> {
     let cpu = value_of("cpu").map(|percent| format_value(percent, "percent"));
     let memory = container
         .payload::<MemorySample>("memory")
-        .map(|memory| format_value(memory.bytes as f64, "bytes"));
+        .map(|memory| ByteSize(memory.bytes).display().iec().to_string());
     let uptime = description
         .started
         .map(|started_ms| format_uptime(now_ms.saturating_sub(started_ms)));
 
     // The last samples of a container that has stopped are not its present use.
-    let if_running = |text: Option<String>| {
-        text.filter(|_| container.is_running())
-            .unwrap_or_else(|| "-".to_owned())
+    let if_running = |text: Option<String>| match text {
+        Some(text) if container.is_running() => text,
+        _ => "-".to_owned(),
     };
     vec![
         printable(unescape(&container.container)),
