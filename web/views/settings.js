@@ -313,7 +313,7 @@ function limitsCard({ retention, series_bytes_max: maxSeriesBytes }) {
       ['Metrics are kept for', describeLimit(retention.series_ms, maxSeriesBytes)],
       [
         'Messages are kept for',
-        describeLimit(retention.log_ms, retention.log_bytes, ' a partition'),
+        describeLimit(retention.log_ms, retention.log_bytes, ' per partition'),
       ],
     ]),
   );

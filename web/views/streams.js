@@ -69,7 +69,7 @@ function describeRetention({ effective: { cleanup, retention_ms: ms, retention_b
   if (!cleanup.includes('delete')) {
     return 'unlimited';
   }
-  const limits = [ms && formatDuration(ms), bytes && `${formatBytes(bytes)} a partition`];
+  const limits = [ms && formatDuration(ms), bytes && `${formatBytes(bytes)} per partition`];
   return joinPresent(limits, ' or ') || 'unlimited';
 }
 
