@@ -61,8 +61,8 @@ function setCursor(time) {
  * @param {number} [options.minScale] The minimum for the top of the scale.
  * @param {boolean} [options.binary] Whether the steps of the scale are powers of two.
  * @param {{value: number, name: string}[]} [options.limits]
- * @param {{time: number, text: string, kind: string}[]} [options.marks] The kind is `start` or
- *   `alert`.
+ * @param {{time: number, text: string, kind: string}[]} [options.marks] The kind is `start`,
+ *   `update` or `alert`.
  * @param {boolean} [options.isStacked] Whether each line is an area from `min` to `max`.
  * @param {(value: number) => string} [options.detail] Returns a text that follows the value of a
  *   single line.
@@ -497,8 +497,7 @@ class Chart {
     render(
       this.legend,
       !this.isSingleLine && values.map((value) => legendEntry(value, select)),
-      this.markEntry('start', time),
-      this.markEntry('alert', time),
+      ['start', 'update', 'alert'].map((kind) => this.markEntry(kind, time)),
     );
     this.plot.setAttribute('aria-label', joinPresent([title, this.summary.textContent], ': '));
     render(this.cursorLayer, this.hasCursor && this.cursorShapes(time, visibleValues));

@@ -17,6 +17,7 @@ import {
 import { silenceEntityButton } from '../components/silence_form.js';
 import { alertMeButton, withThresholds } from '../components/threshold_form.js';
 import { boundsOf, pollRange, selectedRange, timeRangePicker } from '../components/time_range.js';
+import { pollUpdates, updateMarks, updatesCard } from '../components/update_list.js';
 import { METRICS } from '../generated/metrics.js';
 import { get } from '../lib/api.js';
 import {
@@ -201,7 +202,8 @@ function eventsCard(poller) {
 }
 
 /** `entity` is undefined for a container that has been removed. */
-function containerDetails(key, entity, range, clockOffset) {
+function containerDetails({ host, container }, entity, range, clockOffset) {
+  const key = `${host}/${container}`;
   const match = `metrics/docker/${key}/+`;
   const history = pollRange('history', clockOffset, range, (bounds) =>
     loadHistory({ match, ...bounds, fields: FIELDS, clockOffset }),
@@ -212,13 +214,19 @@ function containerDetails(key, entity, range, clockOffset) {
     () => loadEvents(key, range, clockOffset),
     EVENTS_INTERVAL_MS,
   );
-  const marks = [...alertMarks([match], range), ...startMarks(events.value?.events ?? [])];
+  const updates = pollUpdates(host, container, range, clockOffset);
+  const marks = [
+    ...alertMarks([match], range),
+    ...startMarks(events.value?.events ?? []),
+    ...updateMarks(updates),
+  ];
 
   const charts = whenLoaded(history, (loaded) =>
     chartGrid(range, history.isOutdated, containerCharts(loaded, entity, marks)),
   );
   // The events say why a container does not run.
-  return entity?.isRunning ? [charts, eventsCard(events)] : [eventsCard(events), charts];
+  const parts = entity?.isRunning ? [charts, eventsCard(events)] : [eventsCard(events), charts];
+  return [updatesCard(updates), parts];
 }
 
 function pollContainer(host, container) {
@@ -230,7 +238,7 @@ export function containerHistory(host, container, range) {
   return whenLoaded(pollContainer(host, container), ({ hosts, containers }) => {
     const [entity] = containers.items;
     const clockOffset = (entity ?? hosts.items[0])?.clockOffset ?? 0;
-    return containerDetails(`${host}/${container}`, entity, range, clockOffset);
+    return containerDetails({ host, container }, entity, range, clockOffset);
   });
 }
 

@@ -20,7 +20,7 @@ use axum::middleware::from_fn_with_state;
 use axum::routing::{self, MethodRouter};
 
 use super::api::{
-    actions, custom_metrics, forget, history, last, overview, records, series, server,
+    actions, custom_metrics, forget, history, last, overview, records, series, server, updates,
 };
 use super::auth::{accounts, join, login, oauth, sessions};
 use super::auth_layer::{self, AuthLayer, RoutePolicy};
@@ -328,6 +328,7 @@ fn broker_routes() -> Vec<Route> {
         get!("/api/agent-upgrade", Authenticated, agents::upgrade_command).with_class(Interactive),
         get!("/api/storage", AllTopics(Read, "#"), server::storage).with_class(Interactive),
         get!("/api/history", AnyTopic(Read), history::handler).with_class(Interactive),
+        get!("/api/updates", AnyTopic(Read), updates::handler).with_class(Interactive),
         get!("/api/series", AnyTopic(Read), series::list).with_class(Interactive),
         post!("/api/series/flush", admin, series::flush).with_class(ClusterChanges),
         get!("/api/records", AnyTopic(Read), records::handler).with_class(Interactive),

@@ -164,6 +164,8 @@ pub struct ContainerInfo {
     pub id: String,
     /// The name of its image.
     pub image: String,
+    /// The id of that image.
+    pub image_id: String,
     /// Its project in Docker Compose.
     #[serde(rename = "com.docker.compose.project")]
     pub project: String,
@@ -189,6 +191,7 @@ impl From<ContainerDescription> for ContainerInfo {
         Self {
             id: description.full_id.unwrap_or(description.id),
             image: description.image.unwrap_or_default(),
+            image_id: description.image_id.unwrap_or_default(),
             project: description.project.unwrap_or_default(),
             service: description.service.unwrap_or_default(),
             started: description.started.unwrap_or_default() as f64,

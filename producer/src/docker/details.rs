@@ -44,7 +44,7 @@ pub(crate) const RUNNING: &str = "running";
 /// Podman's name for the state of a container that is being stopped.
 const STOPPING: &str = "stopping";
 
-/// The number of digits of a container's id that are shown, as in `docker ps`.
+/// The number of digits of a container's or an image's id that are shown, as in `docker ps`.
 const SHORT_ID_DIGITS: usize = 12;
 
 /// The maximum length of the labels in an `info` record that configure alerts. If they are longer, the last ones in
@@ -91,6 +91,8 @@ pub struct ContainerDetails {
     pub name: String,
     /// The name of the image, as it was given when the container was created.
     pub image: String,
+    /// The first digits of the image's id.
+    pub image_id: Option<String>,
     /// All labels.
     pub labels: BTreeMap<String, String>,
     /// When the container was created, in Unix milliseconds.
@@ -202,6 +204,10 @@ impl ContainerDetails {
                 .trim_start_matches('/')
                 .to_owned(),
             image: config.image.unwrap_or_default(),
+            image_id: inspected.image.map(|id| {
+                let digits = id.trim_start_matches("sha256:");
+                digits.chars().take(SHORT_ID_DIGITS).collect()
+            }),
             is_server: (has_ports || labels.contains_key(CHECK_LABEL)) && is_detached,
             labels,
             created_ms: unix_ms(inspected.created).unwrap_or(0),
@@ -369,6 +375,7 @@ impl ContainerDetails {
         let mut description = ContainerDescription {
             is_present: Some(true),
             image: Some(self.image.clone()),
+            image_id: self.image_id.clone(),
             created: Some(self.created_ms),
             started: self.started_ms,
             limit_cpus: Some(self.limit_cpus),

@@ -4,6 +4,7 @@
 //! - `GET /api/overview`: hosts and containers with their status (`overview`)
 //! - `GET /api/server`, `/api/storage`: the addresses and the disk use of this broker (`server`)
 //! - `GET /api/history`: values over a time range, reduced to a given number of time steps (`history`)
+//! - `GET /api/updates`: when a container has got another image, and what has changed (`updates`)
 //! - `GET /api/series`, `POST /api/series/flush`: the last sample of each series, and a flush on request (`series`)
 //! - `GET /api/records`: records of a time range, the newest first (`records`)
 //! - `POST /api/alerts/actions`: acknowledge, mute and unmute alerts (`actions`, `strict_actions`)
@@ -28,6 +29,7 @@ pub(super) mod records;
 pub(super) mod series;
 pub(super) mod server;
 mod strict_actions;
+pub(super) mod updates;
 
 use std::sync::Arc;
 

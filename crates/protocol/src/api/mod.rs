@@ -20,6 +20,7 @@ mod series;
 mod settings;
 mod stream;
 mod transaction;
+mod updates;
 
 pub use crate::severity::Severity;
 #[cfg(feature = "openapi")]
@@ -58,3 +59,4 @@ pub use stream::{
     CleanupPolicy, NewStream, StreamPartitionView, StreamSettings, StreamSettingsPatch, StreamView,
 };
 pub use transaction::{TransactionSelector, TransactionStatus, TransactionView};
+pub use updates::{ContainerUpdate, ContainerUpdates, ImageUsage};

@@ -37,6 +37,9 @@ pub struct ContainerDescription {
     /// The name of the image.
     #[serde(deserialize_with = "scalar", skip_serializing_if = "Option::is_none")]
     pub image: Option<String>,
+    /// The first twelve digits of the image's id, which changes with its content.
+    #[serde(deserialize_with = "scalar", skip_serializing_if = "Option::is_none")]
+    pub image_id: Option<String>,
     /// When the container was created.
     #[serde(deserialize_with = "scalar", skip_serializing_if = "Option::is_none")]
     pub created: Option<u64>,

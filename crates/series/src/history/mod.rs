@@ -12,6 +12,7 @@ mod promql;
 mod rows;
 mod targets;
 mod topics;
+mod updates;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
