@@ -1,5 +1,5 @@
 // Finds the unit of a PromQL expression from the names of its metrics, which end in their unit by
-// the conventions of Prometheus (https://prometheus.io/docs/practices/naming/).
+// the conventions of Prometheus ("Metric and label naming" in its documentation).
 
 import { formatBytes, formatCompact, formatPercent, formatRate, formatSeconds } from './format.js';
 
