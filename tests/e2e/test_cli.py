@@ -105,7 +105,7 @@ def test_status_and_containers_name_what_has_problems(start_cluster):
 
         listing = cluster.admin("ps")
         assert len(listing.splitlines()) == 14 and "\x1b" not in listing
-        assert re.search(r"(?m)^postgres +\S+ +healthy.* 0 +\d+\.\d % +[\d.]+ MiB +1day +postgres:18$", listing), listing
+        assert re.search(r"(?m)^postgres +\S+ +healthy.* 0 +\d+\.\d % +[\d.]+ MiB +1day +postgres:18$", listing)
         assert re.search(r"(?m)^migrate .* 0 +- +- +- +shop/api", listing)
         assert [line.split()[0] for line in cluster.admin("containers", "shop", "nginx").splitlines()[1:]] == [
             "web-1",
