@@ -10,6 +10,7 @@ mod action;
 mod alert;
 mod consumer;
 mod container;
+pub mod log;
 mod sample;
 mod scalar;
 pub mod topics;

@@ -1,0 +1,104 @@
+//! The records of logs. Each is one line: its payload is the text without the line break, and its headers have the rest.
+//!
+//! The topics begin with `$`, so neither `read #` nor a subscription to `#` covers them. Logs often contain secrets.
+
+use std::fmt;
+
+use aklight_common::record::Record;
+
+/// The prefix of all logs.
+pub const LOGS_PREFIX: &str = "$logs/";
+/// The pattern of all logs.
+pub const ALL_LOGS: &str = "$logs/#";
+/// The pattern of the logs of all containers.
+pub const CONTAINER_LOGS: &str = "$logs/docker/#";
+
+/// The header with the time at which the line was printed, in Unix nanoseconds as a decimal number.
+pub const TIME_HEADER: &str = "ts";
+/// The header of a record that stands for lines that were not stored. Its value is their number, and the payload says
+/// why they are missing.
+pub const SKIPPED_HEADER: &str = "skipped";
+/// The header of a line whose end is missing. Its value is the number of missing bytes.
+pub const TRUNCATED_HEADER: &str = "truncated";
+/// The header of a line of one of AKLight's own containers. Log rules ignore such lines, because they quote alerts.
+pub const OWN_HEADER: &str = "own";
+/// The header with the severity that the sender has given, such as `ERROR`.
+pub const LEVEL_HEADER: &str = "level";
+
+/// The greatest length of a stored line, in bytes. It is the default limit of Loki, too.
+pub const LINE_BYTES_MAX: usize = 256 << 10;
+
+/// The regular expression of the lines that count as errors, in the syntax of Go.
+pub const ERROR_LINE: &str = r"(?i)\b(error|fatal|panic|panicked|critical|traceback)\b|exception\b";
+
+/// A topic of logs. With wildcards in place of names, its text is a pattern.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[expect(
+    missing_docs,
+    reason = "the fields are the levels that each variant's comment shows"
+)]
+pub enum LogTopic<'a> {
+    /// `$logs/docker/{host}/{container}/{stream}`, where the stream is `stdout` or `stderr`.
+    Container {
+        host: &'a str,
+        container: &'a str,
+        stream: &'a str,
+    },
+    /// `$logs/otlp/{service}/{instance}`
+    Otlp { service: &'a str, instance: &'a str },
+}
+
+impl<'a> LogTopic<'a> {
+    /// Parses a topic. Returns `None` for other topics, including those that other shippers write below `$logs/`.
+    #[must_use]
+    pub fn parse(topic: &'a str) -> Option<Self> {
+        let mut levels = topic.strip_prefix(LOGS_PREFIX)?.split('/');
+        let topic = match levels.next()? {
+            "docker" => Self::Container {
+                host: levels.next()?,
+                container: levels.next()?,
+                stream: levels.next()?,
+            },
+            "otlp" => Self::Otlp {
+                service: levels.next()?,
+                instance: levels.next()?,
+            },
+            _ => return None,
+        };
+        levels.next().is_none().then_some(topic)
+    }
+}
+
+impl fmt::Display for LogTopic<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Container {
+                host,
+                container,
+                stream,
+            } => write!(f, "{LOGS_PREFIX}docker/{host}/{container}/{stream}"),
+            Self::Otlp { service, instance } => write!(f, "{LOGS_PREFIX}otlp/{service}/{instance}"),
+        }
+    }
+}
+
+/// Returns the value of a record's first header with this name.
+#[must_use]
+pub fn header<'a>(record: &Record<'a>, name: &str) -> Option<&'a [u8]> {
+    let mut headers = record.attributes.headers();
+    let (_, value) = headers.find(|(other, _)| *other == name)?;
+    Some(value)
+}
+
+/// Returns when a line was printed, in microseconds since the Unix epoch. For other records, and for a line whose
+/// sender's clock is ahead, it is the time at which the record was received.
+#[must_use]
+pub fn event_time_us(record: &Record<'_>) -> u64 {
+    if !record.topic.starts_with(LOGS_PREFIX) {
+        return record.time_us;
+    }
+    let printed_ns = header(record, TIME_HEADER)
+        .and_then(|digits| std::str::from_utf8(digits).ok())
+        .and_then(|digits| digits.parse::<u64>().ok());
+    printed_ns.map_or(record.time_us, |ns| record.time_us.min(ns / 1000))
+}
