@@ -22,6 +22,7 @@ use std::sync::atomic::Ordering;
 
 use aklight_common::RaftIndex;
 
+use crate::compressed::SegmentCodec;
 use crate::compressed::write::{StagedSegment, estimate_size, stage_compressed};
 use crate::disk::DiskFile;
 use crate::index::SegmentSummary;
@@ -45,6 +46,11 @@ pub struct CompressionReport {
 }
 
 impl Log {
+    /// Sets the codec of the segments that are compressed from now on, until the log is closed.
+    pub fn set_segment_codec(&self, codec: SegmentCodec) {
+        *self.shared().segment_codec.lock() = codec;
+    }
+
     /// Compresses the oldest sealed segment that qualifies. A segment qualifies if it is not compressed yet, ends at or
     /// before `upto`, and would shrink enough (see the module `compressed`). The caller guarantees that entries up to
     /// `upto` are never truncated. The call reads the segment twice and writes the smaller copy. The log's writer
@@ -139,7 +145,7 @@ impl SharedLog {
         if !segment.corruptions.lock().is_empty() {
             return Ok(None);
         }
-        estimate_size(&**file, segment.summary().size)
+        estimate_size(&**file, segment.summary().size, *self.segment_codec.lock())
     }
 
     /// Whether the disk has space for `bytes` in addition to what votes and checkpoints need.
@@ -177,7 +183,15 @@ impl SharedLog {
         }
 
         let now_us = self.clock.monotonic_us();
-        let staged = stage_compressed(&*self.disk, &segment.path, now_us, &**file, summary.size)?;
+        let codec = *self.segment_codec.lock();
+        let staged = stage_compressed(
+            &*self.disk,
+            &segment.path,
+            now_us,
+            &**file,
+            summary.size,
+            codec,
+        )?;
         let Some(staged) = staged else {
             return Ok(None);
         };

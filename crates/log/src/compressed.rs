@@ -1,4 +1,4 @@
-//! A compressed segment: the segment's bytes in lz4 blocks, in a file of the same name.
+//! A compressed segment: the segment's bytes in compressed blocks, in a file of the same name.
 //!
 //! A sealed segment may be compressed (see `compress`) once Raft can no longer truncate any of its entries. Its readers
 //! get a [`DiskFile`] that shows every batch at its original position. So positions, the index file and reports of
@@ -9,13 +9,13 @@
 //!  0             24   header
 //! 24                  blocks, each a 12-byte header and the stored bytes:
 //!                       4  number of the block, from 0
-//!                       4  bytes of the segment in it: 16384, fewer in the last one
-//!                       4  bytes stored: the same number if uncompressed, else in lz4's block format
+//!                       4  bytes of the segment in it: the codec's block size, fewer in the last one
+//!                       4  bytes stored: the same number if uncompressed, else an lz4 block or a zstd frame
 //! …     8 × blocks    block table: the position of each block
 //! end-24         24   a copy of the header
 //!
 //! header:  4  magic "LZAK"    4  crc32c over the rest of the header
-//!          8  bytes of the segment    4  blocks    4  codec: 1, lz4
+//!          8  bytes of the segment    4  blocks    4  codec: 1 for lz4, 2 for zstd
 //! ```
 //!
 //! A block has no checksum, because every batch has its own. If a block can be decoded only in part, the rest of the
@@ -25,26 +25,85 @@
 
 pub(crate) mod write;
 
+use std::cell::RefCell;
 use std::io::{self, IoSlice};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use crate::buffer::ReadBuffer;
 use crate::disk::{DiskFile, read_exact_at};
 use crate::format::MAGIC as BATCH_MAGIC;
 
-/// How many bytes of a segment a block holds. Larger blocks compress a little better: a producer's records shrink to a
-/// quarter in blocks of 16 KiB, and to a fifth in blocks of 256 KiB. But small blocks are cheaper to read, because
-/// reading even a single record means decoding the one or two whole blocks that hold it (docs/operations/scaling.md).
+/// How many bytes of a segment a block of lz4 holds. Larger blocks compress a little better: a producer's records
+/// shrink to a quarter in blocks of 16 KiB, and to a fifth in blocks of 256 KiB. But small blocks are cheaper to read,
+/// because reading even a single record means decoding the one or two whole blocks that hold it
+/// (docs/operations/scaling.md).
 pub(crate) const BLOCK_BYTES: usize = 16 << 10;
 
-/// The maximum number of blocks that one call decodes. Together, these blocks are about as large as a
-/// typical read request.
-const BLOCKS_PER_READ_MAX: u64 = 16;
+/// The same for zstd. Text takes a fifth less space than in blocks of 64 KiB.
+const ZSTD_BLOCK_BYTES: usize = 256 << 10;
+
+/// The maximum number of bytes that one call decodes. It is about the size of a typical read request.
+const READ_BYTES_MAX: usize = 256 << 10;
+
+/// How the sealed segments of a log are compressed.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum SegmentCodec {
+    /// For records that are read at any offset.
+    #[default]
+    Lz4 = 1,
+    /// For text that is mostly scanned. It takes half the space, but reading one record decodes a large block.
+    Zstd = 2,
+}
+
+impl SegmentCodec {
+    const fn block_bytes(self) -> usize {
+        match self {
+            Self::Lz4 => BLOCK_BYTES,
+            Self::Zstd => ZSTD_BLOCK_BYTES,
+        }
+    }
+
+    /// Decodes the stored bytes of a block as far as possible, and fills the remaining bytes of `into` with zeros.
+    fn decode(self, stored: &[u8], into: &mut [u8]) {
+        if stored.len() == into.len() {
+            into.copy_from_slice(stored);
+            return;
+        }
+        let decode_into = |into: &mut [u8]| match self {
+            Self::Lz4 => lz4_flex::block::decompress_into(stored, into).ok(),
+            Self::Zstd => zstd::bulk::decompress_to_buffer(stored, into).ok(),
+        };
+        if decode_into(into) != Some(into.len()) {
+            // A corrupt block is decoded again over zeros, because the decoder does not report how much it wrote. The
+            // checksums of the batches reveal the corruption.
+            into.fill(0);
+            decode_into(into);
+        }
+    }
+}
+
+/// The block of which a thread has last read a part. Its next read often needs another part.
+#[derive(Default)]
+struct DecodedBlock {
+    /// See [`CompressedFile::cache_id`]. It is 0 while there is no block.
+    cache_id: u64,
+    block: u64,
+    bytes: Vec<u8>,
+}
+
+thread_local! {
+    static LAST_BLOCK: RefCell<DecodedBlock> = RefCell::default();
+}
+
+fn new_cache_id() -> u64 {
+    static NEXT: AtomicU64 = AtomicU64::new(1);
+    NEXT.fetch_add(1, Ordering::Relaxed)
+}
 
 /// The magic number at the start of a compressed segment. An uncompressed segment starts with the magic number of a
 /// batch, and a single flipped bit cannot turn one into the other.
 const MAGIC: [u8; 4] = *b"LZAK";
-const LZ4: u32 = 1;
 const HEADER_BYTES: usize = 24;
 const BLOCK_HEADER_BYTES: usize = 12;
 const POSITION_BYTES: usize = 8;
@@ -83,7 +142,11 @@ pub(crate) fn open(file: Arc<dyn DiskFile>) -> io::Result<SegmentFile> {
         return Ok(raw);
     };
 
-    let CompressedHeader { bytes, blocks } = header;
+    let CompressedHeader {
+        bytes,
+        blocks,
+        codec,
+    } = header;
     // The table's position is computed from the file's size, so it is trusted only if the trailing header is intact.
     let table_position = if last == Some(header) {
         (size - HEADER_BYTES as u64).checked_sub(u64::from(blocks) * POSITION_BYTES as u64)
@@ -96,6 +159,8 @@ pub(crate) fn open(file: Arc<dyn DiskFile>) -> io::Result<SegmentFile> {
         file,
         bytes,
         blocks,
+        codec,
+        cache_id: new_cache_id().into(),
         table_position,
         blocks_end,
         scanned_positions: OnceLock::new(),
@@ -111,13 +176,18 @@ pub(crate) fn open(file: Arc<dyn DiskFile>) -> io::Result<SegmentFile> {
 struct CompressedHeader {
     bytes: u64,
     blocks: u32,
+    codec: SegmentCodec,
 }
 
 impl CompressedHeader {
     /// Returns the header for a segment of this length, or `None` if the segment is too long to be compressed.
-    fn for_len(bytes: u64) -> Option<Self> {
-        let blocks = u32::try_from(bytes.div_ceil(BLOCK_BYTES as u64)).ok()?;
-        Some(Self { bytes, blocks })
+    fn for_len(bytes: u64, codec: SegmentCodec) -> Option<Self> {
+        let blocks = u32::try_from(bytes.div_ceil(codec.block_bytes() as u64)).ok()?;
+        Some(Self {
+            bytes,
+            blocks,
+            codec,
+        })
     }
 
     fn encode(self) -> [u8; HEADER_BYTES] {
@@ -125,7 +195,7 @@ impl CompressedHeader {
         header[..4].copy_from_slice(&MAGIC);
         header[8..16].copy_from_slice(&self.bytes.to_le_bytes());
         header[16..20].copy_from_slice(&self.blocks.to_le_bytes());
-        header[20..].copy_from_slice(&LZ4.to_le_bytes());
+        header[20..].copy_from_slice(&(self.codec as u32).to_le_bytes());
         let crc = crc32c::crc32c(&header[8..]);
         header[4..8].copy_from_slice(&crc.to_le_bytes());
         header
@@ -135,10 +205,11 @@ impl CompressedHeader {
         let is_intact =
             header.starts_with(&MAGIC) && read_u32(&header[4..]) == crc32c::crc32c(&header[8..]);
         let bytes = u64::from(read_u32(&header[8..])) | u64::from(read_u32(&header[12..])) << 32;
-        let decoded = Self::for_len(bytes)?;
-        let is_supported =
-            read_u32(&header[16..]) == decoded.blocks && read_u32(&header[20..]) == LZ4;
-        (is_intact && is_supported).then_some(decoded)
+        let codec = [SegmentCodec::Lz4, SegmentCodec::Zstd]
+            .into_iter()
+            .find(|codec| *codec as u32 == read_u32(&header[20..]))?;
+        let decoded = Self::for_len(bytes, codec)?;
+        (is_intact && read_u32(&header[16..]) == decoded.blocks).then_some(decoded)
     }
 }
 
@@ -155,6 +226,9 @@ struct CompressedFile {
     /// The length of the segment before compression.
     bytes: u64,
     blocks: u32,
+    codec: SegmentCodec,
+    /// Identifies this file in [`LAST_BLOCK`]. It changes when caches are evicted.
+    cache_id: AtomicU64,
     /// The position of the block table; `None` if the end of the file is corrupt.
     table_position: Option<u64>,
     blocks_end: u64,
@@ -165,8 +239,8 @@ struct CompressedFile {
 impl CompressedFile {
     /// Returns the uncompressed size of a block in bytes.
     fn block_len(&self, block: u64) -> usize {
-        let remaining = self.bytes - block * BLOCK_BYTES as u64;
-        usize::try_from(remaining).map_or(BLOCK_BYTES, |remaining| remaining.min(BLOCK_BYTES))
+        let block_bytes = self.codec.block_bytes() as u64;
+        (self.bytes - block * block_bytes).min(block_bytes) as usize
     }
 
     /// Returns the file positions of `blocks` consecutive blocks, starting with block number `from`, followed by the
@@ -277,46 +351,28 @@ impl CompressedFile {
             &mut bytes,
             position + BLOCK_HEADER_BYTES as u64,
         )?;
-        decode(&bytes, into);
+        self.codec.decode(&bytes, into);
         Ok(())
     }
-}
 
-/// Decodes the stored bytes of a block as far as possible, and fills the remaining bytes of `into` with zeros.
-fn decode(stored: &[u8], into: &mut [u8]) {
-    if stored.len() == into.len() {
-        into.copy_from_slice(stored);
-        return;
-    }
-    if lz4_flex::block::decompress_into(stored, into).ok() != Some(into.len()) {
-        // A corrupt block is decoded again over zeros, because the decoder does not report how much it wrote. The
-        // checksums of the batches reveal the corruption.
-        into.fill(0);
-        let _ = lz4_flex::block::decompress_into(stored, into);
-    }
-}
-
-impl DiskFile for CompressedFile {
-    fn size(&self) -> io::Result<u64> {
-        Ok(self.bytes)
-    }
-
-    fn read_at(&self, buffer: &mut [u8], pos: u64) -> io::Result<usize> {
+    /// Decodes the blocks from `pos` on into `buffer`, and returns the number of bytes.
+    fn decode_at(&self, buffer: &mut [u8], pos: u64) -> io::Result<usize> {
         let read_len = (buffer.len() as u64).min(self.bytes.saturating_sub(pos));
         if read_len == 0 {
             return Ok(0);
         }
 
-        let first = pos / BLOCK_BYTES as u64;
+        let block_bytes = self.codec.block_bytes();
+        let first = pos / block_bytes as u64;
         let end_block = (pos + read_len)
-            .div_ceil(BLOCK_BYTES as u64)
-            .min(first + BLOCKS_PER_READ_MAX);
+            .div_ceil(block_bytes as u64)
+            .min(first + (READ_BYTES_MAX / block_bytes) as u64);
         let positions = self.read_positions(first, end_block - first)?;
         let from = positions.first().copied().unwrap_or_default();
         let end = positions.last().copied().unwrap_or_default();
         let is_plausible = positions.is_sorted()
             && end <= self.blocks_end
-            && end - from <= (end_block - first) * (BLOCK_HEADER_BYTES + BLOCK_BYTES) as u64;
+            && end - from <= (end_block - first) * (BLOCK_HEADER_BYTES + block_bytes) as u64;
         let len = if is_plausible {
             usize::try_from(end - from).unwrap_or(0)
         } else {
@@ -330,7 +386,7 @@ impl DiskFile for CompressedFile {
         for (nth, block) in (first..end_block).enumerate() {
             let position = positions.get(nth).copied().unwrap_or(u64::MAX);
             let len = self.block_len(block);
-            let skip = ((pos + filled as u64) % BLOCK_BYTES as u64) as usize;
+            let skip = ((pos + filled as u64) % block_bytes as u64) as usize;
             let take = (len - skip).min(buffer.len() - filled);
             let target = if take == len {
                 &mut buffer[filled..filled + take]
@@ -347,7 +403,7 @@ impl DiskFile for CompressedFile {
             let stored =
                 header.and_then(|(header, rest)| rest.get(..self.stored_len(header, block)?));
             match stored {
-                Some(stored) => decode(stored, target),
+                Some(stored) => self.codec.decode(stored, target),
                 None => self.decode_by_scan(block, target)?,
             }
 
@@ -359,7 +415,43 @@ impl DiskFile for CompressedFile {
         Ok(filled)
     }
 
+    /// Like [`Self::decode_at`], but keeps the decoded block for the thread's next read.
+    fn read_cached(&self, buffer: &mut [u8], pos: u64) -> io::Result<usize> {
+        let block_bytes = self.codec.block_bytes() as u64;
+        let block = pos / block_bytes;
+        let cache_id = self.cache_id.load(Ordering::Relaxed);
+        LAST_BLOCK.with_borrow_mut(|last| {
+            if last.cache_id != cache_id || last.block != block {
+                last.cache_id = 0;
+                last.bytes.resize(self.block_len(block), 0);
+                self.decode_at(&mut last.bytes, block * block_bytes)?;
+                last.cache_id = cache_id;
+                last.block = block;
+            }
+
+            let rest = &last.bytes[(pos % block_bytes) as usize..];
+            let len = rest.len().min(buffer.len());
+            buffer[..len].copy_from_slice(&rest[..len]);
+            Ok(len)
+        })
+    }
+}
+
+impl DiskFile for CompressedFile {
+    fn size(&self) -> io::Result<u64> {
+        Ok(self.bytes)
+    }
+
+    fn read_at(&self, buffer: &mut [u8], pos: u64) -> io::Result<usize> {
+        if self.codec == SegmentCodec::Zstd && pos < self.bytes {
+            self.read_cached(buffer, pos)
+        } else {
+            self.decode_at(buffer, pos)
+        }
+    }
+
     fn evict_cache(&self) {
+        self.cache_id.store(new_cache_id(), Ordering::Relaxed);
         self.file.evict_cache();
     }
 
@@ -406,7 +498,7 @@ mod tests {
     /// Returns the content of a file, and a disk with a compressed copy of it. The content consists
     /// of `runs`, each given as a byte and a length. Most runs repeat their byte, which compresses
     /// well. Runs of a byte below 16 hold random bytes instead, which do not compress.
-    fn compressed_copy(runs: &[(u8, usize)]) -> (Vec<u8>, MemoryDisk) {
+    fn compressed_copy(runs: &[(u8, usize)], codec: SegmentCodec) -> (Vec<u8>, MemoryDisk) {
         let mut content = Vec::new();
         for (byte, len) in runs {
             let mut noise = u32::from(*byte).wrapping_mul(2_654_435_761) + 1;
@@ -425,12 +517,16 @@ mod tests {
         let file = shared.create(Path::new(PATH)).expect("created");
         crate::disk::write_all_at(&*file, &mut [IoSlice::new(&content)], 0).expect("written");
         let len = content.len() as u64;
-        stage_compressed(&*shared, Path::new(PATH), 7, &*file, len).expect("compressed");
+        stage_compressed(&*shared, Path::new(PATH), 7, &*file, len, codec).expect("compressed");
         (content, disk)
     }
 
     fn runs() -> impl Strategy<Value = Vec<(u8, usize)>> {
         prop::collection::vec((any::<u8>(), 1_usize..20_000), 1..30)
+    }
+
+    fn codecs() -> impl Strategy<Value = SegmentCodec> {
+        prop_oneof![Just(SegmentCodec::Lz4), Just(SegmentCodec::Zstd)]
     }
 
     proptest! {
@@ -439,9 +535,10 @@ mod tests {
         #[test]
         fn every_range_round_trips(
             runs in runs(),
+            codec in codecs(),
             ranges in prop::collection::vec((any::<prop::sample::Index>(), 1_usize..400_000), 1..20),
         ) {
-            let (content, disk) = compressed_copy(&runs);
+            let (content, disk) = compressed_copy(&runs, codec);
             let Ok(file) = disk.shared().open(&staged_path()) else {
                 // No compressed copy is made if it would save too little space. Such an input leaves nothing to check.
                 return Ok(());
@@ -463,10 +560,11 @@ mod tests {
         #[test]
         fn a_corrupt_file_reads_fully_and_deterministically(
             runs in runs(),
+            codec in codecs(),
             corruption in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..60),
             truncate_at in prop::option::of(any::<prop::sample::Index>()),
         ) {
-            let (_, disk) = compressed_copy(&runs);
+            let (_, disk) = compressed_copy(&runs, codec);
             let path = staged_path();
             let Some(len) = disk.contents(&path).map(|bytes| bytes.len()) else { return Ok(()) };
             let file = disk.shared().open(&path).expect("exists");

@@ -70,6 +70,7 @@ mod writer_handle;
 pub use checkpoint::read as read_checkpoint;
 pub use chunk::{BatchChunk, ChunkTimestamps};
 pub use compress::CompressionReport;
+pub use compressed::SegmentCodec;
 pub use disk::{Disk, DiskFile, MemoryDisk, RealDisk, disk_bytes};
 pub use error::{DiskSpaceError, LogError, OpenError, ReadError};
 pub use format::{BODY_BYTES_MAX, Batch, BatchHeader, BatchKind, HEADER_BYTES};

@@ -126,6 +126,7 @@ fn new_shared_log(
         disk,
         dir: dir.to_owned(),
         segment_bytes: AtomicU64::new(options.segment_bytes),
+        segment_codec: Mutex::default(),
         state: RwLock::new(LogState::new(
             std::mem::take(&mut recovered.segments),
             TailCache::new((!is_driven).then(|| TAIL_BUDGET.share(log.clone()))),

@@ -26,6 +26,7 @@ use aklight_common::{Offset, RaftIndex, Term};
 use parking_lot::{Condvar, Mutex, RwLock};
 
 use crate::cache_budget::CacheOwner;
+use crate::compressed::SegmentCodec;
 use crate::disk::Disk;
 use crate::error::{DiskSpaceError, LogError};
 use crate::format::{BODY_BYTES_MAX, Batch, BatchKind, HEADER_BYTES};
@@ -92,6 +93,7 @@ pub(crate) struct SharedLog {
     pub options: LogOptions,
     /// Takes the place of `options.segment_bytes`, because `Log::set_segment_bytes` can change it.
     pub segment_bytes: AtomicU64,
+    pub segment_codec: Mutex<SegmentCodec>,
     pub clock: SharedClock,
     pub state: RwLock<LogState>,
     pub status: Mutex<WriterStatus>,

@@ -7,7 +7,7 @@ use std::io::{self, IoSlice};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::{BLOCK_BYTES, BLOCK_HEADER_BYTES, CompressedHeader, HEADER_BYTES, SegmentFile, open};
+use super::{BLOCK_HEADER_BYTES, CompressedHeader, HEADER_BYTES, SegmentCodec, SegmentFile, open};
 use crate::disk::{Disk, DiskFile, read_exact_at, write_all_at};
 use crate::double_write::temp_path;
 
@@ -18,6 +18,9 @@ const COMPRESSED_PERCENT_MAX: u64 = 80;
 /// About this many blocks, spread over the whole segment, are compressed first to estimate how much compression would
 /// save.
 const SAMPLE_BLOCKS: u64 = 16;
+
+/// On logs, this level saves a tenth more than the default of 3, in three times the time. Decoding is as fast.
+const ZSTD_LEVEL: i32 = 6;
 
 /// About how many bytes are written at once.
 const WRITE_BYTES: usize = 1 << 20;
@@ -65,8 +68,9 @@ pub(crate) fn stage_compressed(
     now_us: u64,
     source: &dyn DiskFile,
     bytes: u64,
+    codec: SegmentCodec,
 ) -> io::Result<Option<StagedSegment>> {
-    let Some(header) = CompressedHeader::for_len(bytes) else {
+    let Some(header) = CompressedHeader::for_len(bytes, codec) else {
         return Ok(None);
     };
     let temp_path = path.with_extension(format!("{now_us}.new"));
@@ -123,8 +127,12 @@ fn saves_enough(compressed: u64, bytes: u64) -> bool {
 
 /// Estimates the compressed size of a segment from a few blocks spread over it. Returns `None` if compression saves too
 /// little.
-pub(crate) fn estimate_size(source: &dyn DiskFile, bytes: u64) -> io::Result<Option<u64>> {
-    let Some(header) = CompressedHeader::for_len(bytes) else {
+pub(crate) fn estimate_size(
+    source: &dyn DiskFile,
+    bytes: u64,
+    codec: SegmentCodec,
+) -> io::Result<Option<u64>> {
+    let Some(header) = CompressedHeader::for_len(bytes, codec) else {
         return Ok(None);
     };
 
@@ -195,9 +203,9 @@ impl BlockEncoder {
         header: CompressedHeader,
         number: u64,
     ) -> io::Result<&[u8]> {
-        let pos = number * BLOCK_BYTES as u64;
-        let len = usize::try_from(header.bytes - pos)
-            .map_or(BLOCK_BYTES, |remaining| remaining.min(BLOCK_BYTES));
+        let block_bytes = header.codec.block_bytes() as u64;
+        let pos = number * block_bytes;
+        let len = (header.bytes - pos).min(block_bytes) as usize;
         self.raw.resize(len, 0);
         read_exact_at(source, &mut self.raw, pos)?;
         self.stored.resize(
@@ -206,7 +214,11 @@ impl BlockEncoder {
         );
 
         let (block_header, body) = self.stored.split_at_mut(BLOCK_HEADER_BYTES);
-        let compressed_len = lz4_flex::block::compress_into(&self.raw, body).unwrap_or(len);
+        let compressed_len = match header.codec {
+            SegmentCodec::Lz4 => lz4_flex::block::compress_into(&self.raw, body).ok(),
+            SegmentCodec::Zstd => zstd::bulk::compress_to_buffer(&self.raw, body, ZSTD_LEVEL).ok(),
+        };
+        let compressed_len = compressed_len.unwrap_or(len);
         let stored = if compressed_len < len {
             compressed_len
         } else {
@@ -217,7 +229,7 @@ impl BlockEncoder {
         let values = [number, len as u64, stored as u64];
         for (field, value) in block_header.chunks_mut(4).zip(values) {
             // Each value fits into a `u32`: `CompressedHeader::for_len` limits the block's `number`, and the two
-            // lengths are at most `BLOCK_BYTES`.
+            // lengths are at most that of a block.
             field.copy_from_slice(&(value as u32).to_le_bytes());
         }
         Ok(&self.stored[..BLOCK_HEADER_BYTES + stored])
