@@ -27,6 +27,46 @@ pub fn one_line(text: &str) -> Cow<'_, str> {
     Cow::Owned(text.replace(is_control_char, "\u{fffd}"))
 }
 
+/// Returns a line that a program has printed as it would look in a terminal, without colors: escape sequences are
+/// removed, and other control characters except for tabs are replaced. Source: ECMA-48, sections 5.4 and 5.6.
+#[must_use]
+pub fn without_escape_sequences(line: &str) -> String {
+    const ESCAPE: char = '\x1b';
+    const BELL: char = '\x07';
+
+    let mut plain = String::with_capacity(line.len());
+    let mut chars = line.strip_suffix('\r').unwrap_or(line).chars().peekable();
+    while let Some(c) = chars.next() {
+        if c == ESCAPE && chars.next_if_eq(&'[').is_some() {
+            while chars.next_if(|c| (' '..='?').contains(c)).is_some() {}
+            chars.next_if(|c| ('@'..='~').contains(c));
+        } else if c == ESCAPE && chars.next_if_eq(&']').is_some() {
+            // A command for the terminal, such as a link, ends with a bell or with an escape and a backslash.
+            if chars.find(|c| matches!(*c, BELL | ESCAPE)) == Some(ESCAPE) {
+                chars.next_if_eq(&'\\');
+            }
+        } else if c != '\t' && is_control_char(c) {
+            plain.push(char::REPLACEMENT_CHARACTER);
+        } else {
+            plain.push(c);
+        }
+    }
+    plain
+}
+
+/// Returns a line of a log in the form in which a notification or a report quotes it.
+#[must_use]
+pub fn quote_line(line: &[u8]) -> String {
+    /// A notification has about three times as much space for an alert.
+    const CHARS_MAX: usize = 240;
+    /// The rest of a longer line is not looked at.
+    const BYTES_MAX: usize = 16 << 10;
+
+    let start = String::from_utf8_lossy(&line[..line.len().min(BYTES_MAX)]);
+    let plain = without_escape_sequences(&start).replace('\t', " ");
+    shorten(plain.trim(), CHARS_MAX, |_| 1).into_owned()
+}
+
 /// Returns the text with its control characters in the form `\u009b`, except for line feeds. JSON keeps its meaning,
 /// because it has such characters only in strings.
 #[must_use]
@@ -103,6 +143,14 @@ pub fn with_causes(error: &dyn std::error::Error) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_quoted_line_has_no_effect_in_a_terminal() {
+        let line =
+            "\x1b[1;31merror\x1b[0m:\t\x1b]8;;file:///x\x1b\\link\x1b]0;title\x07 \x1bc\u{9b}\r";
+        assert_eq!(quote_line(line.as_bytes()), "error: link \u{fffd}c\u{fffd}");
+        assert_eq!(quote_line(&[b'x'; 100_000]).chars().count(), 240);
+    }
 
     #[test]
     fn only_control_characters_are_replaced() {

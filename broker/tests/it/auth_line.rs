@@ -17,7 +17,7 @@ use crate::support::cluster::Cluster;
 use crate::support::{BrokerProcess, LineClient, wait_until};
 
 /// A line for each command but `AUTH` and `QUIT`, and the reply to a key without any permission.
-const COMMANDS: [(&str, &str); 30] = [
+const COMMANDS: [(&str, &str); 32] = [
     ("REGISTER_PRODUCER|p", "ERR|forbidden"),
     ("REGISTER_CONSUMER|c|1", "ERR|forbidden"),
     ("FORGET_CONSUMER|c", "ERR|forbidden"),
@@ -47,6 +47,11 @@ const COMMANDS: [(&str, &str); 30] = [
     ("SETTINGS|channels", "ERR|forbidden"),
     ("TIMESTAMPS", "OK"),
     ("CHECKS", "ERR|forbidden"),
+    (
+        r#"COUNT|{"pattern":"$logs/#","regex":"a","from_ms":0,"step_ms":1}"#,
+        "ERR|forbidden",
+    ),
+    ("UPDATES|nas|web", "ERR|forbidden"),
     ("JOIN|x", "ERR|bad_command"),
 ];
 
@@ -82,6 +87,8 @@ fn command_index(command: &Command<'_>) -> Option<usize> {
         Command::Settings { .. } => 26,
         Command::Timestamps => 27,
         Command::Checks => 28,
+        Command::Count { .. } => 29,
+        Command::Updates { .. } => 30,
         Command::Join { .. } => COMMANDS.len() - 1,
     })
 }

@@ -890,18 +890,18 @@ fn records_are_paged_without_losing_one() {
         let Some(next) = page["next"].as_str() else {
             break;
         };
-        before = format!("&before={next}");
+        before = format!("&cursor={next}");
     }
 
     assert_eq!(numbers.len(), 300);
     numbers.sort_unstable();
     assert_eq!(numbers, (0..300).collect::<Vec<_>>());
-    let (status, text) = get(broker.http, "/api/records?match=a&before=yesterday");
+    let (status, text) = get(broker.http, "/api/records?match=a&cursor=yesterday");
     assert_eq!((status, text.contains("next")), (400, true), "{text}");
 }
 
 #[test]
-fn records_over_the_read_budget_come_with_the_next_request() {
+fn records_that_do_not_fit_into_a_page_come_with_the_next_request() {
     let (_dir, broker) = start_broker(&[]);
     let mut client = broker.connect();
     let fill = "x".repeat(1_000_000);
@@ -912,20 +912,14 @@ fn records_over_the_read_budget_come_with_the_next_request() {
     client.expect_acks(72);
     let page = json(broker.http, "/api/records?match=t&limit=20");
     let returned = page["records"].as_array().expect("a list").len();
-
-    // If the writes were slow, the read limit ends the search at the boundary of a period, before 20 records are found.
-    let omitted = page["omitted"].as_u64().expect("a count") as usize;
-    assert!(
-        returned < 20 && returned + omitted <= 20,
-        "{returned} and {omitted}"
-    );
+    assert!((1..20).contains(&returned), "{returned}");
 
     let number = |record: &Value| record["payload"]["n"].as_u64().expect("a number");
     let oldest = number(&page["records"][returned - 1]);
     let next = page["next"].as_str().expect("more");
     let older = json(
         broker.http,
-        &format!("/api/records?match=t&limit=1&before={next}"),
+        &format!("/api/records?match=t&limit=1&cursor={next}"),
     );
     assert_eq!(number(&older["records"][0]), oldest - 1);
 }
@@ -954,10 +948,8 @@ fn records_that_do_not_fit_into_a_response_are_not_buffered() {
     assert_eq!(reply["omitted"], 55);
 
     let reply = json(broker.http, "/api/records?match=t/%23");
-    assert_eq!(
-        (&reply["records"][0]["topic"], &reply["omitted"]),
-        (&json!("t/59"), &json!(55))
-    );
+    assert_eq!(reply["records"][0]["topic"], "t/59");
+    assert!(reply["next"].is_string());
     let after = broker.peak_kib();
     assert!(after < before + 130_000, "{before} KiB became {after}");
 }

@@ -528,7 +528,7 @@ fn the_api_of_the_web_ui_reads_across_streams() {
 
     let page = client.get("/api/records?match=logs/%23&limit=1");
     let older = client.get(&format!(
-        "/api/records?match=logs/%23&before={}",
+        "/api/records?match=logs/%23&cursor={}",
         text(&page["next"])
     ));
     assert_eq!(column(&older["records"], "payload"), json!([2, 1, 0]));

@@ -42,6 +42,7 @@ impl HostScope {
             format!("info/docker/{name}/+"),
             format!("events/docker/{name}/+"),
             format!("history/events/docker/{name}/+"),
+            format!("$logs/docker/{name}/+/+"),
         ];
         patterns.into_iter().flat_map(|text| Pattern::new(&text))
     }

@@ -28,6 +28,7 @@ mod fetch;
 mod forget;
 mod hosts;
 mod job;
+mod logs;
 mod produce;
 mod progress;
 mod query;
@@ -96,6 +97,9 @@ enum Command {
     /// List containers, with their state and their use of CPU and memory
     #[command(aliases = ["container", "ps"])]
     Containers(containers::ContainersArgs),
+    /// Show and search what containers have printed
+    #[command(alias = "log")]
+    Logs(Box<logs::LogsArgs>),
     /// Evaluate a PromQL expression
     Query(query::QueryArgs),
     /// List, acknowledge and mute alerts, and test whether they arrive
@@ -269,6 +273,7 @@ fn run(command: Command, log: &LogArgs) -> anyhow::Result<ExitCode> {
         Command::Work(args) => return work::run(&args),
         Command::Stress(args) => return aklight_stress::run(args),
         Command::Top(args) => return top::run(&args),
+        Command::Logs(args) => return logs::run(&args),
         Command::Tail(args) => return tail::run(&args),
         Command::Sql(args) => return job::sql::run(&args),
         Command::Job(args) => return job::run(&args),

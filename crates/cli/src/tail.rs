@@ -51,11 +51,18 @@ pub struct TailArgs {
 
 /// Prints records until the user ends the program.
 pub fn run(args: &TailArgs) -> anyhow::Result<ExitCode> {
+    print_until_stopped(print_records(args))
+}
+
+/// Runs `print` until it returns an exit code, a signal arrives, or standard output has no reader any more.
+pub fn print_until_stopped(
+    print: impl Future<Output = anyhow::Result<u8>>,
+) -> anyhow::Result<ExitCode> {
     let exit_code = block_on(async {
         let mut interrupt = signal(SignalKind::interrupt())?;
         let mut terminate = signal(SignalKind::terminate())?;
         tokio::select! {
-            result = print_records(args) => result,
+            result = print => result,
             Some(()) = interrupt.recv() => Ok(EXIT_INTERRUPTED),
             Some(()) = terminate.recv() => Ok(EXIT_SUCCESS),
             () = stdout_closed() => Ok(EXIT_SUCCESS),

@@ -35,7 +35,7 @@ use tokio::time::timeout;
 
 pub use self::accounts::AccountChange;
 pub use self::cluster::Fault;
-pub use self::queries::{HistoryOptions, OverviewOptions};
+pub use self::queries::{HistoryOptions, OverviewOptions, SearchOptions};
 pub use self::queues::QueueOptions;
 use super::config::{ClientConfig, default_http_address};
 use super::error::ClientError;

@@ -14,7 +14,9 @@ use aklight_common::limits::FETCH_RECORDS_MAX;
 use aklight_common::record::RecordAttributesBuf;
 use aklight_common::topic::check_topic;
 use aklight_common::{Offset, PartitionId, Pattern, Topic, boxed};
-use aklight_protocol::api::{CheckStatus, SettingView};
+use aklight_protocol::api::{
+    CheckStatus, ContainerUpdate, LineCountRequest, LineCounts, SettingView,
+};
 use aklight_protocol::wire::{
     Command, ErrorCode, Line, LineDecoder, ProduceOptions, Reply, WireError,
 };
@@ -169,6 +171,36 @@ impl Client {
     #[doc(hidden)]
     pub async fn checks(&mut self) -> Result<Vec<CheckStatus>, ClientError> {
         self.request_json_rows(&Command::Checks).await
+    }
+
+    /// Counts the lines for a log rule.
+    #[doc(hidden)]
+    pub async fn count_lines(
+        &mut self,
+        request: &LineCountRequest,
+    ) -> Result<LineCounts, ClientError> {
+        let request = serde_json::to_vec(request).unwrap_or_default().into();
+        let mut rows = self.request_json_rows(&Command::Count { request }).await?;
+        Ok(rows.pop().unwrap_or_default())
+    }
+
+    /// Returns the updates of a container in the last hour, the newest first. The names are topic levels.
+    #[doc(hidden)]
+    pub async fn updates(
+        &mut self,
+        host: &str,
+        container: &str,
+    ) -> Result<Vec<ContainerUpdate>, ClientError> {
+        if let Some(name) = [host, container]
+            .into_iter()
+            .find(|name| Topic::new(name).is_err())
+        {
+            return Err(ClientError::InvalidInput(format!(
+                "{name:?} is not a topic level"
+            )));
+        }
+        self.request_json_rows(&Command::Updates { host, container })
+            .await
     }
 
     async fn request_json_rows<T: serde::de::DeserializeOwned + Send>(

@@ -63,7 +63,9 @@ mod tls;
 mod types;
 
 #[cfg(feature = "admin")]
-pub use admin::{AccountChange, AdminClient, Fault, HistoryOptions, OverviewOptions, QueueOptions};
+pub use admin::{
+    AccountChange, AdminClient, Fault, HistoryOptions, OverviewOptions, QueueOptions, SearchOptions,
+};
 pub use aklight_common::queue::Receipt;
 pub use aklight_common::record::{RecordAttributes, RecordAttributesBuf};
 pub use aklight_common::{BrokerId, Offset, PartitionId, Pattern, Topic};

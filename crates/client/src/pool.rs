@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use aklight_common::limits::SEQUENCE_WINDOW;
 use aklight_common::{Offset, PartitionOffsets, Pattern, boxed};
+use aklight_protocol::api::{ContainerUpdate, LineCountRequest, LineCounts};
 use aklight_protocol::wire::{Command, ErrorCode, ProducerMode, Reply};
 use parking_lot::Mutex;
 
@@ -202,6 +203,24 @@ impl ConnectionPool {
         step_ms: u64,
     ) -> Result<Vec<QuerySample>, ClientError> {
         with_retry!(self, client => client.query(promql, times.clone(), step_ms).await)
+    }
+
+    /// Like [`Client::count_lines`].
+    #[doc(hidden)]
+    #[boxed]
+    pub async fn count_lines(&self, request: &LineCountRequest) -> Result<LineCounts, ClientError> {
+        with_retry!(self, client => client.count_lines(request).await)
+    }
+
+    /// Like [`Client::updates`].
+    #[doc(hidden)]
+    #[boxed]
+    pub async fn updates<'a>(
+        &'a self,
+        host: &'a str,
+        container: &'a str,
+    ) -> Result<Vec<ContainerUpdate>, ClientError> {
+        with_retry!(self, client => client.updates(host, container).await)
     }
 
     /// Like [`Client::history`].

@@ -18,6 +18,7 @@ use aklight_partition::read::queries::{
     BatchesQuery, LossQuery, OffsetForTimeQuery, RecordsQuery, ReleaseRetainedQuery,
     ReplicaStartQuery, RetainedQuery, TimeRangeQuery, TopicsQuery,
 };
+use aklight_partition::read::search::SearchQuery;
 use aklight_raft::peer_message::{seal, verify_checksum, with_checksum};
 use aklight_raft::{MESSAGE_BYTES_MAX, PeerError};
 use aklight_series::queries::{
@@ -57,7 +58,8 @@ fn decode_query(name: &str, bytes: &[u8]) -> Result<Box<dyn ErasedQuery>, PeerEr
         TopicsQuery,
         LossQuery,
         OffsetForTimeQuery,
-        TimeRangeQuery
+        TimeRangeQuery,
+        SearchQuery
     );
     dispatch!(
         RetainedQuery,

@@ -38,7 +38,7 @@ pub(super) fn parse_request(headers: &HeaderMap, body: &Bytes) -> Result<GrpcReq
     let unsupported = |text| Err(Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, text));
     match body.split_first_chunk() {
         _ if !is_grpc(headers) => {
-            unsupported("this path is for gRPC: send OTLP over HTTP to /v1/metrics")
+            unsupported("this path is for gRPC: send OTLP over HTTP to /v1/metrics or /v1/logs")
         }
         Some(([1, _, _, _, _], _)) if header_text(headers, "grpc-encoding") != Some("gzip") => {
             unsupported("compress the request with gzip, or not at all")
@@ -90,7 +90,7 @@ pub(super) async fn convert_error(response: Response) -> Response {
         .unwrap_or_default();
     let problem: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
     let text = if is_unknown {
-        "AKLight stores only metrics: turn off the export of traces and logs"
+        "AKLight stores only metrics and logs: turn off the export of traces"
     } else {
         problem["detail"].as_str().unwrap_or_default()
     };

@@ -24,6 +24,7 @@ use super::api::{
 };
 use super::auth::{accounts, join, login, oauth, sessions};
 use super::auth_layer::{self, AuthLayer, RoutePolicy};
+use super::ingest::otlp::logs;
 use super::ingest::{otlp, remote_write};
 use super::limits::{ConnectionContext, RequestClass};
 use super::messages::{
@@ -165,6 +166,13 @@ fn metrics_routes() -> Vec<Route> {
             "/opentelemetry.proto.collector.metrics.v1.MetricsService/Export",
             writer,
             otlp::export_grpc
+        )
+        .with_class(Messages),
+        post!("/v1/logs", writer, logs::export_logs).with_class(Messages),
+        post!(
+            "/opentelemetry.proto.collector.logs.v1.LogsService/Export",
+            writer,
+            logs::export_logs_grpc
         )
         .with_class(Messages),
         post!("/api/v1/write", writer, remote_write::write).with_class(Messages),
@@ -332,6 +340,7 @@ fn broker_routes() -> Vec<Route> {
         get!("/api/series", AnyTopic(Read), series::list).with_class(Interactive),
         post!("/api/series/flush", admin, series::flush).with_class(ClusterChanges),
         get!("/api/records", AnyTopic(Read), records::handler).with_class(Interactive),
+        get!("/api/records/counts", AnyTopic(Read), records::counts).with_class(Interactive),
         post!(
             "/api/alerts/actions",
             AllTopics(Write, ACTIONS),

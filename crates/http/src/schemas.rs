@@ -42,11 +42,18 @@ pub(super) struct Records {
     /// The number of records that did not fit into the response.
     omitted: u64,
     records: Vec<Record>,
-    /// Only from `/api/records`: false if the search ended early, because the request reached its read limit.
-    #[schema(nullable = false)]
-    whole: Option<bool>,
-    /// Only from `/api/records`: if there may be older records, the value to give as `before`.
-    next: Option<String>,
+}
+
+#[derive(ToSchema, serde::Serialize)]
+pub(super) struct FoundRecords {
+    /// The broker's time, in Unix milliseconds.
+    now: u64,
+    /// Always 0: a record that does not fit begins the next page.
+    omitted: u64,
+    #[schema(value_type = Vec<Record>)]
+    records: Vec<Value>,
+    #[serde(flatten)]
+    progress: aklight_protocol::api::SearchProgress,
 }
 
 /// A number, or an object with a value. `ts` is its time in Unix milliseconds; the default is now.

@@ -8,6 +8,7 @@ use std::collections::{BTreeSet, HashMap};
 
 use aklight_common::{Offset, Topic};
 use aklight_protocol::api::{NewStream, StreamSettings};
+use aklight_protocol::monitoring::log::LOGS_PREFIX;
 use aklight_store::{ChangeMode, TopicLayout};
 use futures_util::future::join_all;
 use tokio::task::consume_budget;
@@ -189,7 +190,7 @@ async fn create_topic(
     validate_only: bool,
 ) -> Result<(), KafkaError> {
     let topic = topic?;
-    if topic.as_str().starts_with('$') {
+    if topic.as_str().starts_with('$') && !topic.as_str().starts_with(LOGS_PREFIX) {
         return Err(KafkaError::new(
             INVALID_TOPIC,
             "topics that begin with $ are reserved",

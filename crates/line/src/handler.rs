@@ -58,6 +58,12 @@ pub(super) struct CommandHandler {
     has_reported_stall: bool,
 }
 
+/// UPDATES reports those of this many milliseconds. A later alert seldom has to do with the update.
+const RECENT_UPDATE_MS: i64 = 3_600_000;
+
+/// How long UPDATES searches records. A notification waits for the reply for a second.
+const UPDATES_SEARCH_TIME: std::time::Duration = std::time::Duration::from_millis(400);
+
 /// A subscriber is notified after this time that a partition cannot be read. A repair or a retry often takes less.
 const STALL_DELAY: Duration = Duration::from_secs(5);
 
@@ -495,16 +501,32 @@ impl CommandHandler {
             }
             Command::Checks => {
                 let checks = self.store.checks().await?;
-                let ms = self.store.now_ms();
-                for check in &checks {
-                    let name = check.name.as_bytes().into();
-                    let payload = serde_json::to_vec(check).unwrap_or_default().into();
-                    self.out.push(&Reply::Row { name, ms, payload });
-                }
-                self.out.push(&Reply::End {
-                    count: checks.len() as u64,
-                    next: None,
-                });
+                self.reply_json_rows(checks.iter().map(|check| (check.name.as_str(), check)));
+            }
+            Command::Count { request } => {
+                let request = serde_json::from_slice(&request).map_err(|error| {
+                    ErrorCode::BadCommand.with_message(&format!(
+                        "the request is not valid: {:.200}",
+                        error.to_string()
+                    ))
+                })?;
+                let counts = self.store.count_lines(request).await?;
+                self.reply_json_rows([("", &counts)].into_iter());
+            }
+            Command::Updates { host, container } => {
+                let now_ms = self.store.now_ms().cast_signed();
+                // The host's clock may be ahead.
+                let times = now_ms - RECENT_UPDATE_MS..=now_ms + RECENT_UPDATE_MS;
+                let report = self
+                    .store
+                    .updates(
+                        host.to_owned(),
+                        container.to_owned(),
+                        times,
+                        UPDATES_SEARCH_TIME,
+                    )
+                    .await?;
+                self.reply_json_rows(report.updates.iter().map(|update| ("", update)));
             }
             Command::Settings { scope } => {
                 let settings = self.store.settings().list_to_apply(scope).await?;
@@ -569,6 +591,22 @@ impl CommandHandler {
         if let Some(consumer) = &self.consumer {
             consumer.save_patterns(&mut self.subscriptions);
         }
+    }
+
+    /// Replies with a row for each name and value.
+    fn reply_json_rows<'v, T: serde::Serialize + 'v>(
+        &mut self,
+        rows: impl Iterator<Item = (&'v str, &'v T)>,
+    ) {
+        let ms = self.store.now_ms();
+        let mut count = 0;
+        for (name, value) in rows {
+            let name = name.as_bytes().into();
+            let payload = serde_json::to_vec(value).unwrap_or_default().into();
+            self.out.push(&Reply::Row { name, ms, payload });
+            count += 1;
+        }
+        self.out.push(&Reply::End { count, next: None });
     }
 
     fn reply_positions(&mut self, positions: &PartitionOffsets) {

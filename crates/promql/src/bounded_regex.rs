@@ -140,6 +140,31 @@ impl BoundedRegex {
         Ok(self.regex.is_match(text))
     }
 
+    /// Like [`Self::is_match`], but for a text of any length. A text that is too long for one search is searched in
+    /// parts that overlap by half. So a match is found if it is shorter than that half: 256 KiB for a usual expression,
+    /// and 2 KiB for the largest.
+    ///
+    /// # Errors
+    /// If the budget is exhausted.
+    pub fn is_match_in_parts(&self, text: &str) -> Result<bool, BudgetError> {
+        let part_bytes = (MATCH_COST_MAX / self.size_bytes as u64) as usize;
+        let mut start = 0;
+        loop {
+            self.budget.check()?;
+            if text.len() - start <= part_bytes {
+                return Ok(self.regex.is_match_at(text, start));
+            }
+
+            // The end of a part is not the end of the text, so a match that touches it is left to the next part.
+            let end = text.floor_char_boundary(start + part_bytes);
+            let match_end = self.regex.shortest_match_at(&text[..end], start);
+            if match_end.is_some_and(|match_end| match_end < end) {
+                return Ok(true);
+            }
+            start = text.floor_char_boundary(start + part_bytes / 2);
+        }
+    }
+
     pub(crate) fn captures<'a>(&self, text: &'a str) -> Result<Option<Captures<'a>>, BudgetError> {
         self.check_search(text, self.regex.captures_len())?;
         Ok(self.regex.captures(text))
@@ -192,6 +217,21 @@ fn may_ignore_case(text: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_long_text_is_searched_in_parts() {
+        let matches = |pattern, text: &str| {
+            let regex = BoundedRegex::new(pattern, &Budget::unlimited()).expect("valid");
+            regex.is_match_in_parts(text).expect("within the budget")
+        };
+        let part = "a".repeat(512 << 10);
+        let across_parts = format!("{}needle{part}", &part[3..]);
+
+        assert!(matches("needle", &across_parts));
+        assert!(!matches("^needle", &across_parts));
+        assert!(!matches("a$", &format!("{part}{part}b")));
+        assert!(matches("b$", &format!("{part}{part}b")));
+    }
 
     #[test]
     fn classes_cover_only_ascii_as_in_go() {

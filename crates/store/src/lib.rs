@@ -96,10 +96,13 @@ pub mod reading {
     pub use aklight_partition::read::barrier::{READ_TIMEOUT, ReadScope};
     pub use aklight_partition::read::latest::{LatestRecord, LatestRecords};
     pub use aklight_partition::read::pattern_watch::PatternWatch;
+    pub use aklight_partition::read::record_matcher::RecordMatcher;
     pub use aklight_partition::read::scan::{IsolationLevel, ScanChunk, TopicFilter, TopicScan};
     pub use aklight_partition::read::subscription::{
         MATCH_NODES_MAX, PendingRecords, PushResult, SUBSCRIPTIONS_MAX, SubscriptionSet,
     };
+
+    pub use crate::handle::{FoundRecord, SEARCH_TIME, SearchRequest, Searcher};
 }
 
 /// The messages between brokers, and their transport.

@@ -75,6 +75,9 @@ const REMOTE_POLLS_MAX: usize = 1000;
 /// slow down producers. One account may have all but one of them.
 const QUERIES_MAX: usize = 3;
 
+/// The number of searches that run at a time, each on one core. A page of logs needs two: for lines and for counts.
+const SEARCHES_MAX: usize = 3;
+
 /// The function that opens the log in a directory. It also starts the thread that writes the log, unless a simulation
 /// runs the log without one.
 pub type OpenLogFn =
@@ -386,6 +389,8 @@ impl NodeContext {
             subscription_quota: Default::default(),
             recent_metadata: Default::default(),
             queries: AccountSemaphore::new(QUERIES_MAX, QUERIES_MAX - 1),
+            searches: AccountSemaphore::new(SEARCHES_MAX, SEARCHES_MAX - 1),
+            line_counts: AccountSemaphore::new(SEARCHES_MAX, SEARCHES_MAX - 1),
             partitions,
             metadata,
             authenticator: self.environment.authenticator.clone(),

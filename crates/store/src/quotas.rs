@@ -30,7 +30,7 @@ const RECOUNT_INTERVAL_MS: u64 = 1000;
 pub fn limits_bytes(streams: &StreamTable, partition: PartitionId) -> bool {
     streams
         .for_partition(partition)
-        .is_some_and(|stream| stream.is_default() || stream.is_containers())
+        .is_some_and(|stream| stream.is_default() || stream.is_containers() || stream.is_logs())
 }
 
 /// The retained records that one account has written.

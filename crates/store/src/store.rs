@@ -53,6 +53,10 @@ pub struct Store {
     pub(crate) recent_metadata: aklight_series::RecentMetadata,
     /// Limits how many queries read the series stores at a time.
     pub(crate) queries: AccountSemaphore,
+    /// Limits how many searches of records run at a time.
+    pub(crate) searches: AccountSemaphore,
+    /// The same for the requests of log rules.
+    pub(crate) line_counts: AccountSemaphore,
     /// The number of partitions for which this broker has file descriptors.
     pub(crate) partitions_max: AtomicUsize,
     /// The `StateOwner::token` of each open connection that may use a client's saved state. If a state names a

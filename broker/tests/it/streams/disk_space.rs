@@ -80,6 +80,32 @@ fn retained_and_unfinished_messages_do_not_keep_a_full_disk_full() {
 
 #[test]
 #[ignore = "needs root, to mount a tmpfs"]
+fn logs_are_deleted_before_other_records_even_if_they_take_less_space() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let _mounted = Tmpfs::mount(dir.path(), "48m");
+    let broker = BrokerProcess::start_with(&dir.path().join("data"), &SMALL_SEGMENTS);
+    wait_until("the stream of logs exists", || {
+        get(broker.http, "/streams/log-lines").0 == 200
+    });
+    let mut client = broker.connect();
+    for key in KEYS {
+        (0..120).for_each(|_| client.acked(&large_record("orders", key)));
+    }
+
+    wait_within(LONG_TIMEOUT, "the oldest lines are deleted", || {
+        wait_for_ack(
+            &mut client,
+            &large_record("$logs/docker/nas/web/stdout", "a"),
+        );
+        offsets(broker.http, "log-lines")[0].start > 0
+    });
+    let others = offsets(broker.http, "default");
+    assert!(others.iter().all(|offsets| offsets.start == 0));
+    assert!(offsets(broker.http, "log-lines")[0].end < 240);
+}
+
+#[test]
+#[ignore = "needs root, to mount a tmpfs"]
 fn retained_messages_have_a_quota_that_clearing_frees() {
     let dir = tempfile::tempdir().expect("a directory");
     let _mounted = Tmpfs::mount(dir.path(), "32m");

@@ -3,7 +3,10 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use aklight_protocol::api::{ContainerOrder, History, LatestRecords, Overview, QueryResponse};
+use aklight_protocol::api::{
+    ContainerOrder, History, LatestRecords, Overview, QueryResponse, RecordFilter, SearchCursor,
+    SearchOrder, SearchPage,
+};
 
 use super::{AdminClient, with_query};
 use crate::error::ClientError;
@@ -44,6 +47,25 @@ pub struct HistoryOptions {
     pub points: u64,
     /// How far the clock that set the timestamps is behind the broker's. Negative if it is ahead.
     pub clock_lag_ms: i64,
+}
+
+/// Which records [`AdminClient::search`] returns.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct SearchOptions {
+    /// The patterns of the topics, at most 16.
+    pub patterns: Vec<String>,
+    /// The conditions on keys and payloads.
+    pub filter: RecordFilter,
+    /// The start of the range, in Unix milliseconds.
+    pub from_ms: u64,
+    /// The end of the range, if it has one.
+    pub to_ms: Option<u64>,
+    /// Which records come first.
+    pub order: SearchOrder,
+    /// The maximum number of records, from 1 to 1000.
+    pub limit: usize,
+    /// The cursor of the previous page.
+    pub cursor: Option<SearchCursor>,
 }
 
 impl AdminClient {
@@ -148,6 +170,36 @@ impl AdminClient {
         if let Some(from) = &from {
             parameters.push(("from", from.as_str()));
         }
+        self.get(&with_query("/api/records", &parameters)).await
+    }
+
+    /// Returns a page of a search. Each payload is a string with its exact text.
+    ///
+    /// # Errors
+    /// Fails in the same cases as [`Self::get`].
+    pub async fn search(&self, options: &SearchOptions) -> Result<SearchPage, ClientError> {
+        let filter = &options.filter;
+        let order = match options.order {
+            SearchOrder::Newest => "newest",
+            SearchOrder::Oldest => "oldest",
+        };
+        let values = [
+            ("match", Some(options.patterns.join("|"))),
+            ("from", Some(options.from_ms.to_string())),
+            ("to", options.to_ms.map(|ms| ms.to_string())),
+            ("contains", filter.contains.clone()),
+            ("regex", filter.regex.clone()),
+            ("exclude", filter.exclude.clone()),
+            ("ignore_case", Some(filter.ignore_case.to_string())),
+            ("order", Some(order.to_owned())),
+            ("limit", Some(options.limit.to_string())),
+            ("cursor", options.cursor.as_ref().map(ToString::to_string)),
+            ("payload", Some("text".to_owned())),
+        ];
+        let parameters: Vec<_> = values
+            .iter()
+            .filter_map(|(name, value)| Some((*name, value.as_deref()?)))
+            .collect();
         self.get(&with_query("/api/records", &parameters)).await
     }
 

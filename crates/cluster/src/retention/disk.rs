@@ -7,8 +7,9 @@
 //! records are down to a tenth of the disk, so that an endlessly growing file cannot displace all of them at once.
 //! Before the broker deletes records for lack of space, it compresses segments and gives a warning.
 //!
-//! When space is short, the stream that uses most loses its oldest records. The streams of one account count as one, so
-//! that more streams give an account no larger share. The streams `audit` and `state` are never shortened, and neither
+//! When space is short, logs lose their oldest lines, down to a small rest. Then the stream that uses most loses its
+//! oldest records. The streams of one account count as one, so that more streams give an account no larger share.
+//! The streams `audit` and `state` are never shortened, and neither
 //! is a stream without limits or with tiered storage. Such a stream refuses records instead, before other streams lose
 //! theirs. The blocks of the series stores count as used space, and crate `aklight-series` keeps them within three
 //! quarters of it. The records after an open transaction cannot be deleted either, so a partition with too many of them
@@ -42,6 +43,9 @@ const UNSTABLE_PERCENT: u64 = 10;
 /// The samples that are not in blocks yet count as at most this percentage of the disk.
 const UNFLUSHED_PERCENT: u64 = 5;
 
+/// When space is short, logs keep this percentage of the space for records, so that the newest lines can still be read.
+const LOGS_REST_PERCENT: u64 = 1;
+
 /// The quota for retained records, as a percentage of the space for records.
 const RETAINED_PERCENT: u64 = 10;
 
@@ -69,6 +73,8 @@ struct DiskShare {
     /// The partitions of streams without limits, and their size in bytes.
     unlimited: Vec<Arc<Partition>>,
     unlimited_bytes: u64,
+    /// Whether the deletable partitions include one with logs.
+    has_logs: bool,
 }
 
 /// Returns the disk space that records and blocks take, or will take after a flush, in bytes.
@@ -163,8 +169,7 @@ impl RetentionTask {
             let Some(stream) = streams.for_partition(partition.id) else {
                 continue;
             };
-            let has_share = stream.is_default() || stream.holds_samples() || !stream.is_built_in();
-            if !has_share {
+            if !stream.shares_disk() {
                 continue;
             }
 
@@ -189,6 +194,7 @@ impl RetentionTask {
             } else {
                 share.deletable.push(partition.clone());
                 share.deletable_bytes += partition.bytes();
+                share.has_logs |= stream.holds_logs();
             }
         }
         shares.into_values().collect()
@@ -266,8 +272,8 @@ impl RetentionTask {
         }
     }
 
-    /// Deletes the oldest records of the share that is furthest above an equal division of `bytes_max`. Returns whether
-    /// that has freed space.
+    /// Deletes the oldest lines of logs, or else the oldest records of the share that is furthest above an equal
+    /// division of `bytes_max`. Returns whether that has freed space.
     async fn delete_oldest(&self, bytes_max: u64, used: u64) -> bool {
         // A stream may have been given an unlimited retention.
         if !self.partitions.confirm_settings().await {
@@ -281,14 +287,26 @@ impl RetentionTask {
                 .iter()
                 .any(|partition| partition.start() < partition.end())
         });
-        shares.sort_by_key(|share| Reverse(share.deletable_bytes));
+        shares.sort_by_key(|share| (!share.has_logs, Reverse(share.deletable_bytes)));
 
         let protected = used.saturating_sub(shares.iter().map(|share| share.deletable_bytes).sum());
-        let equal_share = bytes_max.saturating_sub(protected) / shares.len().max(1) as u64;
-        for mut share in shares
-            .into_iter()
-            .filter(|share| share.deletable_bytes > equal_share)
-        {
+        let other_shares = shares.iter().filter(|share| !share.has_logs).count();
+        let logs_rest = bytes_max / 100 * LOGS_REST_PERCENT;
+        let logs_bytes: u64 = shares
+            .iter()
+            .filter(|share| share.has_logs)
+            .map(|share| share.deletable_bytes)
+            .sum();
+        let equal_share = bytes_max.saturating_sub(protected + logs_bytes.min(logs_rest))
+            / other_shares.max(1) as u64;
+        let has_excess = |share: &DiskShare| {
+            if share.has_logs {
+                logs_bytes > logs_rest
+            } else {
+                share.deletable_bytes > equal_share
+            }
+        };
+        for mut share in shares.into_iter().filter(has_excess) {
             share
                 .deletable
                 .sort_by_cached_key(|partition| Reverse(deletable_bytes(partition)));

@@ -6,7 +6,7 @@
 //! - `GET /api/history`: values over a time range, reduced to a given number of time steps (`history`)
 //! - `GET /api/updates`: when a container has got another image, and what has changed (`updates`)
 //! - `GET /api/series`, `POST /api/series/flush`: the last sample of each series, and a flush on request (`series`)
-//! - `GET /api/records`: records of a time range, the newest first (`records`)
+//! - `GET /api/records`, `/api/records/counts`: a search of records by time and content (`records`)
 //! - `POST /api/alerts/actions`: acknowledge, mute and unmute alerts (`actions`, `strict_actions`)
 //! - `POST /api/forget`: hide a host or a consumer that was permanently removed (`forget`)
 //! - `POST /metrics/TOPIC`: store a value of a custom metric (`custom_metrics`)
@@ -39,7 +39,7 @@ use aklight_net::response_budget::ResponseBudget;
 use aklight_store::StoreHandle;
 use aklight_store::account_semaphore::{AccountPermit, AccountSemaphore};
 use aklight_store::history::HistoryReader;
-use aklight_store::reading::ReadScope;
+use aklight_store::reading::{ReadScope, Searcher};
 use axum::extract::{ConnectInfo, FromRequestParts};
 use axum::http::header;
 use axum::http::request::Parts;
@@ -133,6 +133,15 @@ impl ReadContext {
         });
         let json = task.await.map_err(|_| Problem::shutting_down())??;
         Ok(self.respond(json))
+    }
+
+    /// Like [`Self::read`], for a search. Searches have permits of their own.
+    pub(super) async fn search(
+        self,
+        topics: &[Pattern],
+        search: impl FnOnce(&Searcher) -> Result<Vec<u8>, Problem> + Send + 'static,
+    ) -> Result<Response, Problem> {
+        Ok(self.respond(self.store.search(topics, search).await?))
     }
 
     /// Like [`Self::read`], for the series store.

@@ -168,8 +168,7 @@ impl<K: Ord> RecordPage<K> {
                 attributes: owned.attributes.get(),
                 ..Record::new(&owned.topic, &owned.key, &owned.payload)
             };
-            let mut json = Vec::new();
-            put_record(&mut json, owned.location, &record, format);
+            let json = record_json(owned.location, &record, format);
 
             // A comma follows each record.
             bytes += json.len() + 1;
@@ -180,6 +179,17 @@ impl<K: Ord> RecordPage<K> {
         }
         encoded
     }
+}
+
+/// Returns one record as JSON.
+pub(super) fn record_json(
+    location: RecordLocation,
+    record: &Record<'_>,
+    format: PayloadFormat,
+) -> Vec<u8> {
+    let mut json = Vec::new();
+    put_record(&mut json, location, record, format);
+    json
 }
 
 fn put_record(

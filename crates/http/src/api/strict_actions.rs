@@ -8,6 +8,7 @@ use aklight_app::format::format_time;
 use aklight_app::settings::nearest;
 use aklight_common::Pattern;
 use aklight_common::limits::{ACTION_BYTES_MAX, TOPIC_BYTES_MAX};
+use aklight_protocol::monitoring::log::selects_alert;
 use aklight_protocol::monitoring::{
     ALL_RULES, ActionKind, ActionRecord, AlertState, ConsumerStatus, MonitoringTopic, MuteStatus,
     Payload as _, topics,
@@ -172,7 +173,7 @@ async fn check_firing(
     let alerts = MonitoringTopic::Alert { rule, topic: "#" };
     let alerts = alerts.pattern().map_err(Problem::bad_request)?;
     let is_match = move |alert: &AlertSummary| {
-        alert.state == Some(AlertState::Firing) && pattern.matches(&alert.topic)
+        alert.state == Some(AlertState::Firing) && selects_alert(&pattern, &alert.topic)
     };
     if find_alerts(store, permit, alerts, is_match)
         .await?

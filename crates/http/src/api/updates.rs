@@ -1,11 +1,10 @@
 //! `GET /api/updates?host=HOST&container=NAME&from=MS&to=MS`: the times at which a container has got another image.
 
-use aklight_protocol::monitoring::MonitoringTopic;
+use aklight_store::reading::SEARCH_TIME;
 use axum::extract::Query;
 use axum::response::Response;
 use serde::Deserialize;
 
-use super::latest::parse_patterns;
 use super::{ReadContext, UnixMillis};
 use crate::problem::Problem;
 
@@ -31,7 +30,7 @@ pub(crate) struct UpdatesQuery {
     to: Option<UnixMillis>,
 }
 
-/// Returns the updates of a container, with its use of CPU and memory and its restarts before and after each.
+/// Returns the updates of a container, with what it used and printed, and its alerts, before and after each.
 ///
 /// An update is a change of the image's id. A restart is none, and neither is a new container of the same image.
 #[cfg_attr(test, utoipa::path(get, path = "/api/updates", params(UpdatesQuery),
@@ -46,14 +45,6 @@ pub(crate) async fn handler(
         from,
         to,
     } = query;
-    if [&host, &container]
-        .iter()
-        .any(|level| level.is_empty() || level.contains(['/', '+', '#']))
-    {
-        return Err(Problem::bad_request(
-            "host and container must each be one name, without /, + and #",
-        ));
-    }
     let to = to.map_or(context.store.now_ms(), |UnixMillis(ms)| ms);
     let from = from.map_or(to.saturating_sub(DEFAULT_RANGE_MS), |UnixMillis(ms)| ms);
     if from >= to {
@@ -62,24 +53,8 @@ pub(crate) async fn handler(
         )));
     }
 
-    // Otherwise figures that the principal may not read would appear to be missing.
-    let descriptions = MonitoringTopic::ContainerInfo {
-        host: &host,
-        container: &container,
-    };
-    let samples = MonitoringTopic::ContainerSample {
-        host: &host,
-        container: &container,
-        metric: "+",
-    };
-    for topic in [descriptions, samples] {
-        context.authorize_series(&parse_patterns(&[&topic.to_string()])?)?;
-    }
-    context
-        .query(move |reader| {
-            let updates =
-                reader.updates(&host, &container, &(from.cast_signed()..=to.cast_signed()))?;
-            serde_json::to_vec(&updates).map_err(Problem::internal)
-        })
-        .await
+    let times = from.cast_signed()..=to.cast_signed();
+    let store = &context.store;
+    let updates = store.updates(host, container, times, SEARCH_TIME).await?;
+    Ok(context.respond(serde_json::to_vec(&updates).map_err(Problem::internal)?))
 }

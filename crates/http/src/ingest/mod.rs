@@ -1,4 +1,4 @@
-//! Stores the metrics that OpenTelemetry (`otlp`) and Prometheus (`remote_write`) send.
+//! Stores the metrics that OpenTelemetry (`otlp`) and Prometheus (`remote_write`) send, and the logs of the former.
 //!
 //! Each protocol decodes its request into a [`SampleBatch`], which checks the samples and turns them into records.
 
@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use aklight_common::budget::{Budget, DEPTH_MAX};
 use aklight_store::StoreHandle;
-use aklight_store::account_semaphore::AccountSemaphore;
+use aklight_store::account_semaphore::{AccountPermit, AccountSemaphore};
 use aklight_store::history::{Point, RejectedPoints, SampleBatch};
 use axum::http::StatusCode;
 use bytes::Buf;
@@ -40,6 +40,8 @@ const FIELDS_MAX: usize = 1_000_000;
 /// The state that all OTLP and remote write requests share.
 pub(super) struct IngestState {
     permits: AccountSemaphore,
+    /// Logs have their own, so that a flood of lines delays no sample.
+    log_permits: AccountSemaphore,
     start_times: StartTimes,
 }
 
@@ -47,9 +49,19 @@ impl Default for IngestState {
     fn default() -> Self {
         Self {
             permits: AccountSemaphore::new(REQUESTS_MAX, ACCOUNT_REQUESTS_MAX),
+            log_permits: AccountSemaphore::new(REQUESTS_MAX, ACCOUNT_REQUESTS_MAX),
             start_times: StartTimes::default(),
         }
     }
+}
+
+async fn acquire(
+    permits: &AccountSemaphore,
+    store: &StoreHandle,
+) -> Result<AccountPermit, Problem> {
+    timeout(QUEUE_TIMEOUT, permits.acquire(store.principal().name()))
+        .await
+        .map_err(|_| Problem::unavailable("too many concurrent ingest requests: try again"))
 }
 
 /// Stores the samples that `decode` adds to a batch. Returns the rejections. All other samples are stored.
@@ -58,10 +70,7 @@ async fn store(
     store: StoreHandle,
     decode: impl Fn(&mut SampleBatch) -> Result<(), Problem> + Send + 'static,
 ) -> Result<RejectedPoints, Problem> {
-    let acquire = state.ingest.permits.acquire(store.principal().name());
-    let permit = timeout(QUEUE_TIMEOUT, acquire)
-        .await
-        .map_err(|_| Problem::unavailable("too many concurrent ingest requests: try again"))?;
+    let permit = acquire(&state.ingest.permits, &store).await?;
 
     // The decoder notices only after a moment that the client has left, so it holds the permit too.
     let permit = Arc::new(permit);

@@ -8,6 +8,7 @@ use aklight_common::limits::HEADERS_MAX;
 use aklight_common::record::Record;
 use aklight_common::{Pattern, Topic};
 use aklight_protocol::api::{DoneResponse, Encoding, NewStream};
+use aklight_protocol::monitoring::log::LOGS_PREFIX;
 use aklight_store::ChangeMode;
 use axum::Json;
 use axum::body::Bytes;
@@ -35,7 +36,7 @@ pub(crate) struct TopicPath {
 
 /// Checks the name of a topic that a client wants to create, delete or publish to.
 fn parse_topic(name: &str) -> Result<Topic, Problem> {
-    if name.starts_with('$') {
+    if name.starts_with('$') && !name.starts_with(LOGS_PREFIX) {
         return Err(Problem::bad_request(
             "topics that begin with '$' are the broker's own: for a queue, use /messages/messages/queue/NAME",
         ));

@@ -1,5 +1,6 @@
 //! Reading: new records as they arrive ([`subscription`]), the latest record of each topic ([`latest`]), the records of
-//! a time range ([`time_range`]), and records one after another ([`scan`]). `reader` reads batches for all of them.
+//! a time range ([`time_range`]), those that meet conditions ([`search`]), and records one after another ([`scan`]).
+//! `reader` reads batches for all of them.
 //! `ingest_time` determines when a record was received. [`pattern_watch`] lets thousands of subscribers skip new
 //! records that do not match. [`lag`] counts the records that a consumer has not read.
 //!
@@ -17,8 +18,10 @@ pub mod latest;
 pub mod pattern_watch;
 pub mod queries;
 pub mod reader;
+pub mod record_matcher;
 pub mod remote;
 pub mod scan;
+pub mod search;
 pub mod subscription;
 pub mod subscription_quota;
 pub mod time_range;

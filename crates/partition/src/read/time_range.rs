@@ -50,7 +50,7 @@ impl TopicSet {
         Self::new(topics)
     }
 
-    fn new(topics: impl Iterator<Item = String>) -> Self {
+    pub(super) fn new(topics: impl Iterator<Item = String>) -> Self {
         let names = topics
             .map(|topic| topic.into_bytes().into_boxed_slice())
             .collect();
@@ -58,14 +58,14 @@ impl TopicSet {
         Self { names, prefix }
     }
 
-    fn contains(&self, name: &[u8]) -> bool {
+    pub(super) fn contains(&self, name: &[u8]) -> bool {
         name.starts_with(self.prefix.needle()) && self.names.contains(name)
     }
 
     /// Whether a batch may have a record on one of the matching topics. A batch contains the full name of each of its
     /// topics, so its bytes can be searched without decoding them. The search may miss a name in a corrupt batch, but
     /// the records of such a batch could not be returned anyway.
-    fn may_match_batch(&self, batch: &Batch) -> bool {
+    pub(super) fn may_match_batch(&self, batch: &Batch) -> bool {
         self.prefix.find(batch.uncompressed()).is_some()
     }
 }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use aklight_common::{PartitionId, Pattern};
 use aklight_protocol::api::StreamSettings;
 use aklight_protocol::jobs::ORDERED_TOPICS;
+use aklight_protocol::monitoring::log::LOGS_PREFIX;
 use aklight_raft::EntryId;
 use serde::{Deserialize, Serialize};
 
@@ -200,7 +201,7 @@ impl StreamTable {
                 replicas,
             } => {
                 let old = self.by_id(*stream).ok_or_else(deleted_error)?;
-                if !old.holds_samples() {
+                if !old.holds_samples() && !old.is_logs() {
                     refuse_built_in(old, "get more partitions")?;
                 }
                 let count = old.partition_count();
@@ -269,7 +270,10 @@ impl StreamTable {
     /// Checks that the stream of a partition allows the deletion of records.
     fn check_deletes_records(&self, partition: PartitionId) -> Result<(), StoreError> {
         let stream = self.for_partition(partition).ok_or_else(deleted_error)?;
-        refuse_built_in(stream, "have records deleted")?;
+        // A container may have printed a secret.
+        if !stream.is_logs() {
+            refuse_built_in(stream, "have records deleted")?;
+        }
         if !stream.settings.cleanup.deletes() {
             return Err(StoreError::Refused(format!(
                 "the stream {} is only compacted: write tombstones, or set its cleanup policy to compact,delete",
@@ -356,9 +360,12 @@ impl StreamTable {
         }
 
         for (index, claim) in new.topics.iter().enumerate() {
-            if claim.as_str().starts_with('$') && !new.is_built_in() {
-                let text =
-                    format!("{claim} cannot be claimed: topics that begin with $ are reserved");
+            let is_reserved =
+                claim.as_str().starts_with('$') && !claim.as_str().starts_with(LOGS_PREFIX);
+            if is_reserved && !new.is_built_in() {
+                let text = format!(
+                    "{claim} cannot be claimed: topics that begin with $ are reserved, except for those below $logs/"
+                );
                 return Err(StoreError::Invalid(text));
             }
 
@@ -391,8 +398,7 @@ impl StreamTable {
     fn check_claim_conflicts(&self, claim: &Pattern) -> Result<(), StoreError> {
         for stream in self.iter() {
             let name = &stream.name;
-            let is_exclusive =
-                stream.is_built_in() && !stream.is_default() && !stream.holds_samples();
+            let is_exclusive = !stream.shares_disk();
             for other in &stream.topics {
                 let reason = match (other.covers(claim), claim.covers(other)) {
                     (true, true) => format!("the stream {name} already claims {other}"),

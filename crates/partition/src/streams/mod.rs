@@ -24,6 +24,7 @@ use std::sync::Arc;
 use aklight_common::tree::PatternTree;
 use aklight_common::{BrokerId, Offset, PartitionId, Pattern};
 use aklight_protocol::api::StreamSettings;
+use aklight_protocol::monitoring::log::LOGS_PREFIX;
 use aklight_protocol::monitoring::topics::{
     ALERT_HISTORY, ALL_ACTIONS, ALL_ALERTS, ALL_EVENTS, ALL_INFOS, ALL_PINGS, ALL_SAMPLES,
     CONSUMER_STATUSES, EVENT_HISTORY, NOTIFICATION_LOGS,
@@ -55,13 +56,18 @@ pub const HISTORY_STREAM: &str = "history";
 /// The stream of [`CONTAINER_TOPICS`]. A cluster can be configured to leave these in `default`.
 pub const CONTAINERS_STREAM: &str = "containers";
 
+/// The stream of the lines that containers and applications print. It is created together with `containers`. The name
+/// `logs` is left to users.
+pub const LOGS_STREAM: &str = "log-lines";
+
 /// The names of the built-in streams, except for that of series.
-const RESERVED_NAMES: [&str; 5] = [
+const RESERVED_NAMES: [&str; 6] = [
     DEFAULT_STREAM,
     AUDIT_STREAM,
     STATE_STREAM,
     HISTORY_STREAM,
     CONTAINERS_STREAM,
+    LOGS_STREAM,
 ];
 
 /// The topics of hosts and their containers. All records of a host go to one partition, whatever their keys. So they
@@ -220,6 +226,24 @@ impl Stream {
     /// have its history.
     pub fn holds_samples(&self) -> bool {
         self.is_series() || self.is_containers()
+    }
+
+    /// Whether this is the built-in stream of logs.
+    pub fn is_logs(&self) -> bool {
+        self.name == LOGS_STREAM
+    }
+
+    /// Whether the stream is for logs: the built-in one, or one that claims a part of its topics.
+    pub fn holds_logs(&self) -> bool {
+        self.topics
+            .iter()
+            .all(|claim| claim.as_str().starts_with(LOGS_PREFIX))
+    }
+
+    /// Whether the stream grows with what is monitored or sent. The other built-in ones are small, and a lack of disk
+    /// space never shortens them.
+    pub fn shares_disk(&self) -> bool {
+        self.is_default() || self.holds_samples() || self.is_logs() || !self.is_built_in()
     }
 
     /// Whether the brokers create this stream by themselves.

@@ -1,6 +1,6 @@
 //! Validates the settings of a stream, and fills in their defaults.
 
-use aklight_log::Retention;
+use aklight_log::{Retention, SegmentCodec};
 use aklight_protocol::api::{CleanupPolicy, StreamSettings};
 
 use super::{AUDIT_STREAM, HISTORY_STREAM, Stream};
@@ -22,6 +22,10 @@ const AUDIT_RETENTION_MS: u64 = 90 * 24 * HOUR_MS;
 const SERIES_RETENTION_MS: u64 = 6 * HOUR_MS;
 const CONTAINERS_RETENTION_MS: u64 = 24 * HOUR_MS;
 const SAMPLES_BYTES: u64 = 1 << 30;
+
+/// The default limits of the stream `log-lines`. Two weeks of 50 lines a second take about this much space.
+const LOGS_RETENTION_MS: u64 = 14 * 24 * HOUR_MS;
+const LOGS_BYTES: u64 = 2 << 30;
 
 /// The default size limit of the streams `audit`, `state` and `history`. A lack of disk space never shortens them, so
 /// the limit is also at most `1 / BUILT_IN_DISK_DIVISOR` of the disk.
@@ -100,6 +104,8 @@ impl Stream {
             age_ms
         } else if self.name == AUDIT_STREAM {
             AUDIT_RETENTION_MS
+        } else if self.is_logs() {
+            LOGS_RETENTION_MS
         } else if self.name == HISTORY_STREAM {
             defaults.series_retention_ms
         } else if self.holds_samples() {
@@ -125,6 +131,8 @@ impl Stream {
             self.settings.retention_bytes
         } else if self.holds_samples() {
             Some(SAMPLES_BYTES.min(defaults.retention.bytes.unwrap_or(u64::MAX)))
+        } else if self.is_logs() {
+            Some(LOGS_BYTES)
         } else if self.is_built_in() && !self.is_default() {
             let share = defaults
                 .disk_bytes
@@ -140,11 +148,24 @@ impl Stream {
         bytes.filter(|bytes| *bytes > 0)
     }
 
+    /// Returns how the sealed segments of the stream are compressed.
+    pub fn segment_codec(&self) -> SegmentCodec {
+        if self.holds_logs() {
+            SegmentCodec::Zstd
+        } else {
+            SegmentCodec::Lz4
+        }
+    }
+
+    fn can_be_tiered(&self) -> bool {
+        self.is_default() || self.is_logs() || !self.is_built_in()
+    }
+
     /// Returns the size of the log above which its oldest segments are moved to the object store, if they are.
     fn local_bytes(&self, defaults: &StreamDefaults) -> Option<u64> {
         let settings = &self.settings;
         let is_tiered = settings.cleanup == CleanupPolicy::Delete
-            && (self.is_default() || !self.is_built_in())
+            && self.can_be_tiered()
             && settings
                 .kafka_configs
                 .get("remote.storage.enable")
@@ -222,9 +243,9 @@ impl Stream {
         if settings
             .local_retention_bytes
             .is_some_and(|bytes| bytes > 0)
-            && (self.is_built_in() || settings.cleanup.compacts())
+            && (!self.can_be_tiered() || settings.cleanup.compacts())
         {
-            let text = "a compacted or built-in stream keeps all its records on the local disk: omit the local retention size";
+            let text = "a compacted stream, or a built-in one other than log-lines, keeps all its records on the local disk: omit the local retention size";
             return Err(StoreError::Invalid(text.to_owned()));
         }
         if settings

@@ -16,6 +16,7 @@ mod join_token;
 mod overview;
 mod query;
 mod queue;
+mod search;
 mod series;
 mod settings;
 mod stream;
@@ -44,10 +45,16 @@ pub use forget::ForgetRequest;
 pub use history::{History, HistorySeries};
 pub use join_token::JoinToken;
 pub use overview::{ContainerOrder, EntityList, MonitoredEntity, Overview, StatusLevel};
-pub use query::{LatestRecords, QueryPoint, QueryResponse, QueryResult, QuerySeries, RecordView};
+pub use query::{
+    LatestRecords, QueryPoint, QueryResponse, QueryResult, QuerySeries, RecordView, SearchPage,
+};
 pub use queue::{
     Encoding, PeekedMessage, PeekedMessages, PurgeResponse, Queues, ReceiveResponse,
     ReceivedMessage, RedriveResponse,
+};
+pub use search::{
+    LineCountRequest, LineCounts, LinePosition, QuotedLine, RecordCounts, RecordFilter,
+    SearchCursor, SearchOrder, SearchProgress, StepCount,
 };
 pub use series::SeriesDeletion;
 pub use settings::{
@@ -59,4 +66,4 @@ pub use stream::{
     CleanupPolicy, NewStream, StreamPartitionView, StreamSettings, StreamSettingsPatch, StreamView,
 };
 pub use transaction::{TransactionSelector, TransactionStatus, TransactionView};
-pub use updates::{ContainerUpdate, ContainerUpdates, ImageUsage};
+pub use updates::{ContainerUpdate, ContainerUpdates, ErrorsStatus, ImageUsage, NewError};

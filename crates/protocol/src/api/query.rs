@@ -6,6 +6,8 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Number, Value};
 
+use super::SearchProgress;
+
 /// The response of `/api/last`, `/api/series` and `/api/records`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LatestRecords {
@@ -18,12 +20,24 @@ pub struct LatestRecords {
     pub records: Vec<RecordView>,
 }
 
+/// The response of a search with `/api/records`.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+pub struct SearchPage {
+    /// The broker's time, in Unix milliseconds.
+    pub now: u64,
+    /// The records, in the order of the search.
+    pub records: Vec<RecordView>,
+    /// How far the search has come.
+    #[serde(flatten)]
+    pub progress: SearchProgress,
+}
+
 /// A record in a response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecordView {
     /// The topic.
     pub topic: String,
-    /// When a broker received the record, in Unix milliseconds.
+    /// When a broker received the record, or when a line of a log was printed. In Unix milliseconds.
     pub time: u64,
     /// The payload as JSON, or as a string if it is not JSON.
     pub payload: Value,

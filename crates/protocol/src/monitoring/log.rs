@@ -5,6 +5,9 @@
 use std::fmt;
 
 use aklight_common::record::Record;
+use aklight_common::{Pattern, PatternError};
+
+use super::MonitoringTopic;
 
 /// The prefix of all logs.
 pub const LOGS_PREFIX: &str = "$logs/";
@@ -82,12 +85,62 @@ impl fmt::Display for LogTopic<'_> {
     }
 }
 
-/// Returns the value of a record's first header with this name.
+/// Returns the topic without the name of a container's stream, so that it is the same for both. Any other topic is its
+/// own source.
 #[must_use]
-pub fn header<'a>(record: &Record<'a>, name: &str) -> Option<&'a [u8]> {
-    let mut headers = record.attributes.headers();
-    let (_, value) = headers.find(|(other, _)| *other == name)?;
-    Some(value)
+pub fn source_of(topic: &str) -> &str {
+    match (LogTopic::parse(topic), topic.rsplit_once('/')) {
+        (Some(LogTopic::Container { .. }), Some((container, _))) => container,
+        _ => topic,
+    }
+}
+
+/// The container that a result of [`source_of`] names. Both fields are topic levels.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ContainerSource<'a> {
+    /// The host.
+    pub host: &'a str,
+    /// The container.
+    pub container: &'a str,
+}
+
+impl<'a> ContainerSource<'a> {
+    /// Parses `$logs/docker/{host}/{container}`.
+    #[must_use]
+    pub fn parse(source: &'a str) -> Option<Self> {
+        let levels = source.strip_prefix(LOGS_PREFIX)?.strip_prefix("docker/")?;
+        let (host, container) = levels.split_once('/')?;
+        (!container.contains('/')).then_some(Self { host, container })
+    }
+
+    /// Returns the pattern of both streams of the container.
+    ///
+    /// # Errors
+    /// If a name is not valid in a pattern, or the pattern is too long.
+    pub fn pattern(self) -> Result<Pattern, PatternError> {
+        let streams = LogTopic::Container {
+            host: self.host,
+            container: self.container,
+            stream: "+",
+        };
+        Pattern::new(&streams.to_string())
+    }
+}
+
+/// Whether the pattern of a silence or an acknowledgement selects the alerts of a topic. Wildcards do not match
+/// `$logs`. But a pattern for everything, or for all samples of a host or a container, is also meant for the alerts of
+/// its lines.
+#[must_use]
+pub fn selects_alert(pattern: &Pattern, topic: &str) -> bool {
+    let selects_container = ContainerSource::parse(topic).is_some_and(|source| {
+        let as_sample = MonitoringTopic::ContainerSample {
+            host: source.host,
+            container: source.container,
+            metric: "log",
+        };
+        pattern.matches(&as_sample.to_string())
+    });
+    pattern.matches(topic) || pattern.as_str() == "#" || selects_container
 }
 
 /// Returns when a line was printed, in microseconds since the Unix epoch. For other records, and for a line whose
@@ -97,7 +150,9 @@ pub fn event_time_us(record: &Record<'_>) -> u64 {
     if !record.topic.starts_with(LOGS_PREFIX) {
         return record.time_us;
     }
-    let printed_ns = header(record, TIME_HEADER)
+    let printed_ns = record
+        .attributes
+        .header(TIME_HEADER)
         .and_then(|digits| std::str::from_utf8(digits).ok())
         .and_then(|digits| digits.parse::<u64>().ok());
     printed_ns.map_or(record.time_us, |ns| record.time_us.min(ns / 1000))

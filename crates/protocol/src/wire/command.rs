@@ -265,6 +265,18 @@ pub enum Command<'a> {
         /// Their times in Unix milliseconds.
         times: RangeInclusive<u64>,
     },
+    /// Counts the lines for a log rule.
+    Count {
+        /// A [`LineCountRequest`](crate::api::LineCountRequest) as JSON.
+        request: Cow<'a, [u8]>,
+    },
+    /// Requests the reports of a container's updates in the last hour.
+    Updates {
+        /// The host, as a topic level.
+        host: &'a str,
+        /// The container, as a topic level.
+        container: &'a str,
+    },
     /// Closes the connection.
     Quit,
 }
@@ -378,6 +390,22 @@ impl<'a> Command<'a> {
                 let [from, to] = split_exact(rest, "DIGEST|from_ms|to_ms")?;
                 Ok(Self::Digest {
                     times: times_field(from, to)?,
+                })
+            }
+            b"COUNT" => {
+                let [request] = split_with_rest(rest, "COUNT|request")?;
+                let request = unescape(request).map_err(|_| bad_escape("request"))?;
+                Ok(Self::Count { request })
+            }
+            b"UPDATES" => {
+                let [host, container] = split_exact(rest, "UPDATES|host|container")?;
+                let name = |field| {
+                    std::str::from_utf8(field)
+                        .map_err(|_| ErrorCode::BadCommand.with_message("a name is not UTF-8"))
+                };
+                Ok(Self::Updates {
+                    host: name(host)?,
+                    container: name(container)?,
                 })
             }
             b"QUIT" => split_exact(rest, "QUIT").map(|[]| Self::Quit),
@@ -770,6 +798,13 @@ impl Command<'_> {
             }
             Self::ForgetConsumer { id } => put_fields(out, &[b"FORGET_CONSUMER", id.as_bytes()]),
             Self::Checks => put_fields(out, &[b"CHECKS"]),
+            Self::Count { request } => {
+                out.extend_from_slice(b"COUNT");
+                put_escaped(out, request);
+            }
+            Self::Updates { host, container } => {
+                put_fields(out, &[b"UPDATES", host.as_bytes(), container.as_bytes()]);
+            }
             Self::Settings { scope } => put_fields(out, &[b"SETTINGS", scope.as_bytes()]),
             Self::Join { token } => put_fields(out, &[b"JOIN", token]),
             Self::Produce {

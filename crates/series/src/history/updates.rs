@@ -7,8 +7,10 @@ use std::collections::VecDeque;
 use std::ops::RangeInclusive;
 
 use aklight_common::Pattern;
+use aklight_common::topic::unescape;
 use aklight_partition::StoreError;
-use aklight_protocol::api::{ContainerUpdate, ContainerUpdates, ImageUsage};
+use aklight_promql::{Annotations, Query, QueryResult};
+use aklight_protocol::api::{ContainerUpdate, ContainerUpdates, ErrorsStatus, ImageUsage};
 use aklight_protocol::monitoring::MonitoringTopic;
 use aklight_tsdb::{DAY_MS, LabelMatcher, Samples, SelectedSeries};
 
@@ -44,6 +46,7 @@ struct ImagePeriods {
 
 impl HistoryReader {
     /// Returns the updates of a container in a range of Unix milliseconds. `host` and `container` are topic levels.
+    /// The figures that come from records, and the summary, are left empty.
     ///
     /// # Errors
     /// `Invalid` if they are not, and the errors of every query.
@@ -76,6 +79,9 @@ impl HistoryReader {
                 time,
                 before: self.image_usage(host, container, before, &earlier)?,
                 after: self.image_usage(host, container, after, &later)?,
+                new_errors: Vec::new(),
+                errors_status: ErrorsStatus::default(),
+                summary: String::new(),
             });
             end_ms = time;
         }
@@ -164,11 +170,38 @@ impl HistoryReader {
         Ok(ImageUsage {
             image: period.image.clone(),
             image_id: period.image_id.clone(),
+            from: *times.start(),
+            to: *times.end(),
             cpu_percent: mean(&values("cpu", "value")?),
             memory_bytes: mean(&memory),
             memory_bytes_max: memory.iter().copied().reduce(f64::max),
             restarts: (!restarts.is_empty()).then(|| increases.sum::<f64>() as u64),
+            alerts: None,
+            check_success_percent: self.check_success_percent(host, container, times)?,
         })
+    }
+
+    fn check_success_percent(
+        &self,
+        host: &str,
+        container: &str,
+        times: &RangeInclusive<i64>,
+    ) -> Result<Option<f64>, StoreError> {
+        let quoted =
+            |level: &str| serde_json::Value::from(String::from_utf8_lossy(&unescape(level)));
+        let expr = format!(
+            "100 * avg(avg_over_time(probe_success{{host={},container={}}}[{}ms]))",
+            quoted(host),
+            quoted(container),
+            (times.end() - times.start()).max(1)
+        );
+        let result = Query::parse(&expr, &self.budget)
+            .and_then(|query| query.instant_query(*times.end(), self, &mut Annotations::default()))
+            .map_err(|error| StoreError::Unavailable(error.to_string()))?;
+        match result {
+            QueryResult::Vector(series) => Ok(series.first().and_then(|(_, value)| value.float())),
+            _ => Ok(None),
+        }
     }
 }
 

@@ -12,11 +12,12 @@ use aklight_partition::StoreError;
 use aklight_partition::partition::Partition;
 use aklight_partition::read::barrier::{self, READ_TIMEOUT, ReadScope};
 use aklight_partition::streams::{
-    AUDIT_STREAM, CONTAINER_TOPICS, CONTAINERS_STREAM, HISTORY_STREAM, HISTORY_TOPICS,
+    AUDIT_STREAM, CONTAINER_TOPICS, CONTAINERS_STREAM, HISTORY_STREAM, HISTORY_TOPICS, LOGS_STREAM,
     REPLICAS_DEFAULT, SERIES_STREAM_ID, SERIES_TOPICS, STATE_STREAM, STATE_TOPICS, Stream,
     StreamChange, StreamTable,
 };
 use aklight_protocol::api::StreamSettings;
+use aklight_protocol::monitoring::log::ALL_LOGS;
 use aklight_raft::{GroupId, Role};
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
@@ -180,24 +181,32 @@ pub async fn enable_streams(store: &Store) -> Result<(), StoreError> {
         (STATE_STREAM, &STATE_TOPICS),
         (HISTORY_STREAM, &HISTORY_TOPICS),
     ] {
-        let exists = || store.partitions.streams().get(name).is_some();
-        if exists() {
-            continue;
-        }
-
-        store.metadata.barrier(READ_TIMEOUT).await?;
-        let creation = super::creation(store, built_in_stream(random_id(), name, topics), 1);
-
-        // Another broker may have created it.
-        if let Err(error) = change_streams(store, creation).await
-            && !exists()
-        {
-            return Err(error);
-        }
+        enable_stream(store, name, topics).await?;
     }
     scale_container_stream(store).await?;
     // Creating it here gives it the same partition in every new cluster.
-    enable_series(store).await
+    enable_series(store).await?;
+
+    if store.has_container_stream {
+        enable_stream(store, LOGS_STREAM, &[ALL_LOGS]).await?;
+    }
+    Ok(())
+}
+
+/// Creates a built-in stream with one partition, unless it exists.
+async fn enable_stream(store: &Store, name: &str, topics: &[&str]) -> Result<(), StoreError> {
+    let exists = || store.partitions.streams().get(name).is_some();
+    if exists() {
+        return Ok(());
+    }
+
+    store.metadata.barrier(READ_TIMEOUT).await?;
+    let creation = super::creation(store, built_in_stream(random_id(), name, topics), 1);
+    match change_streams(store, creation).await {
+        // Another broker may have created it.
+        Err(_) if exists() => Ok(()),
+        result => result,
+    }
 }
 
 /// Creates the stream `containers` if this broker is configured to, and adds partitions when the cluster has grown.
@@ -323,7 +332,12 @@ pub async fn enable_streams_now(store: &Store) -> Result<(), StoreError> {
 
 /// Creates the built-in streams as soon as the metadata has a leader.
 pub async fn create_built_in_streams(store: Arc<Store>) {
-    while store.partitions.streams().by_id(SERIES_STREAM_ID).is_none() {
+    let has_all = || {
+        let streams = store.partitions.streams();
+        let has_logs = !store.has_container_stream || streams.get(LOGS_STREAM).is_some();
+        has_logs && streams.by_id(SERIES_STREAM_ID).is_some()
+    };
+    while !has_all() {
         let is_leader = matches!(store.metadata.group().role(), Role::Leader(_));
         // A success without the stream means that the table of streams is full.
         let is_refused = is_leader

@@ -3,6 +3,7 @@
 //! ```text
 //! server ─▶ store.handle(principal) ─┬─ writer, write       records in
 //!                                    ├─ subscribe, scan, …  records out: live, latest, retained, by offset or time
+//!                                    ├─ search, updates     records by their content; reports of updates
 //!                                    ├─ queue, queues       work queues
 //!                                    ├─ transaction         one transactional id
 //!                                    ├─ checks              the states of checks and heartbeats
@@ -34,11 +35,13 @@ mod offsets;
 mod partitions;
 mod queues;
 mod read;
+mod search;
 mod series;
 mod settings;
 mod streams;
 mod topics;
 mod transactions;
+mod updates;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -63,6 +66,7 @@ pub use offsets::{CreateTimeRange, OffsetRange, RecordVisitor};
 pub use partitions::{PartitionView, PartitionsHandle, Reassignment};
 pub use queues::{OutgoingMessage, QueueHandle};
 pub use read::TimeRangeReader;
+pub use search::{FoundRecord, SEARCH_TIME, SearchRequest, Searcher};
 pub use series::SeriesHandle;
 pub use settings::SettingsHandle;
 pub use streams::{ChangeMode, HistoryPolicy, StreamsHandle};

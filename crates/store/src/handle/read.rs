@@ -7,7 +7,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use aklight_auth::Acl;
+use aklight_auth::{Acl, Permission};
 use aklight_common::record::Record;
 use aklight_common::{Offset, PartitionId, PartitionOffsets, Pattern, boxed};
 use aklight_partition::StoreError;
@@ -21,6 +21,7 @@ use aklight_partition::read::scan::{TopicFilter, TopicScan, topic_filter};
 use aklight_partition::read::subscription::{DeliverFn, PushResult, SubscriptionSet};
 use aklight_partition::read::time_range::{self, TopicSet};
 use aklight_partition::read::{RecordSink, barrier, reader, remote};
+use aklight_protocol::monitoring::log::{CONTAINER_LOGS, LogTopic};
 use tokio::sync::watch;
 
 use super::StoreHandle;
@@ -52,7 +53,7 @@ impl StoreHandle {
     }
 
     /// Returns patterns for the topics that match one of `patterns` and that the principal may read.
-    fn readable(&self, patterns: &[Pattern]) -> Result<Vec<Pattern>, StoreError> {
+    pub(super) fn readable(&self, patterns: &[Pattern]) -> Result<Vec<Pattern>, StoreError> {
         let acl = self.authorize_read(patterns)?;
         Ok(patterns
             .iter()
@@ -218,11 +219,27 @@ impl StoreHandle {
     /// Returns the topics that match one of the patterns, sorted by name. Each topic comes with the position of
     /// its newest record.
     ///
+    /// An agent must know where to continue the log of a container, but its key need not reveal any line. So these
+    /// topics are also returned if the principal may only write them, and their records then have no payload.
+    ///
     /// # Errors
     /// When the principal may read none of these topics, or a partition cannot be reached.
     #[boxed]
     pub async fn latest(&self, patterns: &[Pattern]) -> Result<LatestRecords, StoreError> {
-        latest::find_latest(&self.store.partitions, self.readable(patterns)?).await
+        let acl = self.principal.acl()?;
+        let mut allowed: Vec<_> = Pattern::new(CONTAINER_LOGS)
+            .iter()
+            .flat_map(|logs| {
+                patterns
+                    .iter()
+                    .filter_map(|pattern| pattern.intersection(logs))
+            })
+            .flat_map(|logs| acl.granted(Permission::Write, &logs))
+            .collect();
+        if allowed.is_empty() || patterns.iter().any(|pattern| self.may_read_any(pattern)) {
+            allowed.extend(self.readable(patterns)?);
+        }
+        latest::find_latest(&self.store.partitions, allowed).await
     }
 
     /// Like [`Self::latest`], for synchronous code.
@@ -254,8 +271,22 @@ impl StoreHandle {
             &self.store.partitions,
             positions,
             |partition, offset, record| {
-                if acl.can_read(record.topic.as_bytes()) {
+                let topic = record.topic.as_bytes();
+                if acl.can_read(topic) {
                     sink(partition, offset, record);
+                    count += 1;
+                } else if acl.can_write(topic)
+                    && matches!(
+                        LogTopic::parse(record.topic),
+                        Some(LogTopic::Container { .. })
+                    )
+                {
+                    let without_text = Record {
+                        key: b"",
+                        payload: b"",
+                        ..*record
+                    };
+                    sink(partition, offset, &without_text);
                     count += 1;
                 }
             },

@@ -9,7 +9,8 @@
 //! | checks | `read #` | `admin #` | the permission to report as one of the check's hosts |
 //! | retention | `read #` | `admin #` | |
 //!
-//! A rule needs `read #`, because a consumer evaluates it with its own permissions.
+//! A rule needs `read #`, because a consumer evaluates it with its own permissions. For the same reason, a log rule
+//! needs the permission to read its logs.
 
 use std::collections::BTreeMap;
 
@@ -20,6 +21,7 @@ use aklight_partition::StoreError;
 use aklight_partition::read::barrier::{READ_TIMEOUT, SHORT_READ_TIMEOUT};
 use aklight_protocol::api::{RetentionSetting, SettingKind, SettingView, StorageView};
 use aklight_protocol::monitoring::MonitoringTopic;
+use aklight_protocol::monitoring::log::ALL_LOGS;
 use aklight_protocol::monitoring::topics::ACTIONS;
 use aklight_tsdb::DAY_MS;
 use serde_json::{Map, Value};
@@ -278,6 +280,17 @@ impl SettingsHandle<'_> {
         fields: Option<Map<String, Value>>,
     ) -> Result<(), StoreError> {
         self.authorize_change(kind)?;
+        if kind == SettingKind::Rules
+            && let Some(rule) = fields.as_ref().filter(|rule| rule.contains_key("lines"))
+        {
+            let pattern = rule.get("match").and_then(Value::as_str);
+            self.authorize_all(
+                "save a log rule",
+                Permission::Read,
+                pattern.unwrap_or(ALL_LOGS),
+            )?;
+        }
+
         let metadata = &self.handle.store.metadata;
         let key = setting_key(kind, name);
         if replaces == 0

@@ -63,6 +63,7 @@ impl NodeContext {
                     partition.log.set_segment_bytes(
                         stream.policy(&partitions.stream_defaults()).segment_bytes,
                     );
+                    partition.log.set_segment_codec(stream.segment_codec());
                 }
             }
 
@@ -180,12 +181,11 @@ impl NodeContext {
         else {
             return Ok(());
         };
-        let policy = streams
-            .for_partition(id)
-            .map(|stream| stream.policy(&partitions.stream_defaults()));
         partitions.insert(id, group, state_machine, |partition| {
-            if let Some(policy) = policy {
+            if let Some(stream) = streams.for_partition(id) {
+                let policy = stream.policy(&partitions.stream_defaults());
                 partition.log.set_segment_bytes(policy.segment_bytes);
+                partition.log.set_segment_codec(stream.segment_codec());
                 partition.set_quota(if policy.is_unlimited() {
                     FIRST_QUOTA_BYTES
                 } else {

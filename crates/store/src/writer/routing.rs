@@ -57,7 +57,7 @@ impl RecordRouter {
         // Compaction works within a partition, and treats all records without a key as having the same one.
         let compacts = stream.settings.cleanup.compacts();
         let hash = match record.sequence {
-            _ if stream.is_containers() => topic_hash(stream, record.topic),
+            _ if stream.is_containers() || stream.holds_logs() => topic_hash(stream, record.topic),
             _ if !record.key.is_empty() => stream.key_hash(record.key),
             Some(ProducerSequence { producer, sequence }) => {
                 let by_topic = topic_hash(stream, record.topic);
@@ -222,9 +222,9 @@ fn moving_error(stream: &Stream) -> StoreError {
 }
 
 /// Hashes the levels of a topic by which a stream partitions the messages of MQTT. In the stream `containers` that is
-/// the host, and it applies to all records.
+/// the host, and it applies to all records. So it does for logs, where it is the host or the service.
 fn topic_hash(stream: &Stream, topic: &str) -> u64 {
-    if stream.is_containers() {
+    if stream.is_containers() || stream.holds_logs() {
         let host = topic.split('/').nth(2).unwrap_or_default();
         return stream.key_hash(host.as_bytes());
     }

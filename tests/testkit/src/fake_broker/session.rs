@@ -270,6 +270,8 @@ impl BrokerState {
             Command::Query { .. }
             | Command::History { .. }
             | Command::Settings { .. }
+            | Command::Count { .. }
+            | Command::Updates { .. }
             | Command::Checks => Reply::End {
                 count: 0,
                 next: None,

@@ -13,6 +13,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use bytes::Bytes;
+use opentelemetry_proto::tonic::logs::v1::{LogRecord, SeverityNumber};
 use opentelemetry_proto::tonic::metrics::v1::metric::Data;
 use opentelemetry_proto::tonic::metrics::v1::{
     AggregationTemporality, ExponentialHistogram, Gauge, Histogram, Metric, Sum, Summary,
@@ -90,6 +91,15 @@ pub fn parse_metric(json: &[u8]) -> Result<Metric, Error> {
         unit: fields.unit,
         data,
         ..Metric::default()
+    })
+}
+
+/// Reads a `LogRecord`.
+pub fn parse_log_record(json: &[u8]) -> Result<LogRecord, Error> {
+    LogRecord::deserialize(JsonField {
+        name: "logRecords",
+        json: str::from_utf8(json).map_err(Error::custom)?,
+        depth: 0,
     })
 }
 
@@ -202,6 +212,12 @@ impl<'de> Deserializer<'de> for JsonField<'_, 'de> {
                     None => self.parse_number()?,
                 };
                 visitor.visit_i32(number)
+            }
+            ("severityNumber", _) => {
+                match SeverityNumber::from_str_name(self.json.trim_matches('"')) {
+                    Some(severity) => visitor.visit_i32(severity.into()),
+                    None => visitor.visit_i32(self.parse_number()?),
+                }
             }
             (name, _) if DOUBLE_FIELDS.contains(&name) => visitor.visit_f64(self.parse_number()?),
             _ => serde_json::Deserializer::from_str(self.json)

@@ -1,9 +1,10 @@
 //! OTLP (<https://opentelemetry.io/docs/specs/otlp/>) over gRPC, and over HTTP as Protocol Buffers or JSON.
 //!
 //! `json` decodes the JSON form, `names` converts metric names to those of Prometheus, and `series` turns
-//! points into samples. The response has the encoding of the request.
+//! points into samples. `logs` stores log records. The response has the encoding of the request.
 
 mod json;
+pub(crate) mod logs;
 mod names;
 mod series;
 mod start_times;
@@ -27,6 +28,7 @@ use opentelemetry_proto::tonic::metrics::v1::{ExponentialHistogramDataPoint, Met
 use opentelemetry_proto::tonic::resource::v1::Resource;
 use prost::Message;
 use serde::Deserialize;
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 pub(super) use start_times::StartTimes;
 
@@ -69,19 +71,9 @@ pub(crate) async fn export(
     headers: HeaderMap,
     body: Bytes,
 ) -> Result<Response, Problem> {
-    let unsupported = |text| Err(Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, text));
-    let is_json = match media_type(&headers) {
-        "application/json" => true,
-        PROTOBUF => false,
-        _ => return unsupported("send Content-Type: application/x-protobuf or application/json"),
-    };
-    let is_gzip = match header_text(&headers, CONTENT_ENCODING).unwrap_or_default() {
-        "gzip" => true,
-        "" | "identity" => false,
-        _ => return unsupported("compress the body with gzip, or not at all"),
-    };
-
-    let response = match store_request(state, store, body, is_json, is_gzip).await {
+    let body = EncodedBody::from_http(&headers, body)?;
+    let is_json = body.is_json;
+    let response = match store_request(state, store, body).await {
         Ok(partial_success) => {
             // The generated type would write `"partialSuccess": null`.
             let json = match &partial_success {
@@ -94,13 +86,7 @@ pub(crate) async fn export(
                 is_json,
             )
         }
-        Err(problem) => {
-            let status = RpcStatus {
-                message: problem.text.clone(),
-            };
-            let json = json!({ "message": status.message });
-            problem.with_body(encode_response(&status, json, is_json))
-        }
+        Err(problem) => encode_error(problem, is_json),
     };
     Ok(response)
 }
@@ -118,9 +104,8 @@ pub(crate) async fn export_grpc(
     headers: HeaderMap,
     body: Bytes,
 ) -> Result<Response, Problem> {
-    let GrpcRequest { message, is_gzip } = grpc::parse_request(&headers, &body)?;
-    let is_json = false;
-    let partial_success = store_request(state, store, message, is_json, is_gzip).await?;
+    let body = EncodedBody::from_grpc(&headers, &body)?;
+    let partial_success = store_request(state, store, body).await?;
     Ok(grpc::response(&ExportMetricsServiceResponse {
         partial_success,
     }))
@@ -130,16 +115,14 @@ pub(crate) async fn export_grpc(
 async fn store_request(
     state: SharedState,
     store: StoreHandle,
-    body: Bytes,
-    is_json: bool,
-    is_gzip: bool,
+    body: EncodedBody,
 ) -> Result<Option<ExportMetricsPartialSuccess>, Problem> {
     let shared = state.clone();
     let account = store.principal().name().to_owned();
     let add = move |batch: &mut SampleBatch| {
-        let request = parse_request(body.clone(), is_json, is_gzip, &batch.budget)?;
+        let request = body.parse(&batch.budget)?;
         let context = series::RequestContext {
-            is_json,
+            is_json: body.is_json,
             account: &account,
             start_times: &shared.ingest.start_times,
         };
@@ -187,45 +170,107 @@ fn parse_name(bytes: &[u8], is_json: bool) -> String {
     name.unwrap_or_default().name
 }
 
-fn parse_request(
-    mut body: Bytes,
+/// The outer message of a request.
+trait ExportMessage: Message + Default + DeserializeOwned {
+    /// The name of its only field in Protocol Buffers, in quotes.
+    const SNAKE_CASE_FIELD: &'static str;
+
+    fn is_empty(&self) -> bool;
+}
+
+impl ExportMessage for ExportRequest {
+    const SNAKE_CASE_FIELD: &'static str = "\"resource_metrics\"";
+
+    fn is_empty(&self) -> bool {
+        self.resource_metrics.is_empty()
+    }
+}
+
+/// The body of a request, as it was sent.
+struct EncodedBody {
+    bytes: Bytes,
     is_json: bool,
     is_gzip: bool,
-    budget: &Budget,
-) -> Result<ExportRequest, Problem> {
-    if is_gzip {
-        let mut decompressed = Vec::new();
-        let read = MultiGzDecoder::new(&body[..])
-            .take(DECODED_BYTES_MAX as u64 + 1)
-            .read_to_end(&mut decompressed);
-        read.map_err(|error| Problem::bad_request(format!("the body is not gzip: {error}")))?;
-        body = decompressed.into();
+}
+
+impl EncodedBody {
+    fn from_http(headers: &HeaderMap, bytes: Bytes) -> Result<Self, Problem> {
+        let unsupported = |text| Err(Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, text));
+        let is_json = match media_type(headers) {
+            "application/json" => true,
+            PROTOBUF => false,
+            _ => {
+                return unsupported(
+                    "send Content-Type: application/x-protobuf or application/json",
+                );
+            }
+        };
+        let is_gzip = match header_text(headers, CONTENT_ENCODING).unwrap_or_default() {
+            "gzip" => true,
+            "" | "identity" => false,
+            _ => return unsupported("compress the body with gzip, or not at all"),
+        };
+        Ok(Self {
+            bytes,
+            is_json,
+            is_gzip,
+        })
     }
 
-    // Every message in JSON begins with a brace or a bracket, so their count is an upper bound for the number of
-    // messages.
-    let message_count = || memchr::memchr2_iter(b'{', b'[', &body).count();
-    if body.len() > DECODED_BYTES_MAX || (is_json && message_count() > FIELDS_MAX) {
-        return Err(too_large());
-    }
-    if !is_json {
-        check_size(&body)?;
-        budget
-            .charge(count_fields(&body, METRIC_DEPTH) * FIELD_BYTES)
-            .map_err(|_| too_large())?;
-        return decode(body);
+    fn from_grpc(headers: &HeaderMap, body: &Bytes) -> Result<Self, Problem> {
+        let GrpcRequest { message, is_gzip } = grpc::parse_request(headers, body)?;
+        Ok(Self {
+            bytes: message,
+            is_json: false,
+            is_gzip,
+        })
     }
 
-    let request: ExportRequest =
-        serde_json::from_slice(&body).map_err(|error| invalid("the body", &error))?;
-    // Unknown fields are ignored, so such a request would succeed and store nothing.
-    let has_snake_case = || memchr::memmem::find(&body, b"\"resource_metrics\"").is_some();
-    if request.resource_metrics.is_empty() && has_snake_case() {
-        return Err(Problem::bad_request(
-            "field names must be in camelCase, as in resourceMetrics",
-        ));
+    fn parse<M: ExportMessage>(&self, budget: &Budget) -> Result<M, Problem> {
+        let mut body = self.bytes.clone();
+        if self.is_gzip {
+            let mut decompressed = Vec::new();
+            let read = MultiGzDecoder::new(&body[..])
+                .take(DECODED_BYTES_MAX as u64 + 1)
+                .read_to_end(&mut decompressed);
+            read.map_err(|error| Problem::bad_request(format!("the body is not gzip: {error}")))?;
+            body = decompressed.into();
+        }
+
+        // Every message in JSON begins with a brace or a bracket, so their count is an upper bound for the number of
+        // messages.
+        let message_count = || memchr::memchr2_iter(b'{', b'[', &body).count();
+        if body.len() > DECODED_BYTES_MAX || (self.is_json && message_count() > FIELDS_MAX) {
+            return Err(too_large());
+        }
+        if !self.is_json {
+            check_size(&body)?;
+            budget
+                .charge(count_fields(&body, METRIC_DEPTH) * FIELD_BYTES)
+                .map_err(|_| too_large())?;
+            return decode(body);
+        }
+
+        let request: M =
+            serde_json::from_slice(&body).map_err(|error| invalid("the body", &error))?;
+        // Unknown fields are ignored, so such a request would succeed and store nothing.
+        let has_snake_case =
+            || memchr::memmem::find(&body, M::SNAKE_CASE_FIELD.as_bytes()).is_some();
+        if request.is_empty() && has_snake_case() {
+            return Err(Problem::bad_request(
+                "field names must be in camelCase, as in resourceMetrics",
+            ));
+        }
+        Ok(request)
     }
-    Ok(request)
+}
+
+fn encode_error(problem: Problem, is_json: bool) -> Response {
+    let status = RpcStatus {
+        message: problem.text.clone(),
+    };
+    let json = json!({ "message": status.message });
+    problem.with_body(encode_response(&status, json, is_json))
 }
 
 fn invalid(subject: &str, error: &serde_json::Error) -> Problem {

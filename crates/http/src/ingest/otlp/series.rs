@@ -138,29 +138,11 @@ pub(super) fn add(
             .resource
             .as_ref()
             .map_or(&[][..], |resource| &resource.attributes);
-        let find = |key| {
-            attributes
-                .iter()
-                .find(|attribute| attribute.key == key)
-                .map(to_text)
-                .filter(|text| !text.is_empty())
-        };
-        let [namespace, name, instance] = IDENTITY_KEYS.map(find);
-        let job = [namespace, name]
-            .into_iter()
-            .flatten()
-            .collect::<Vec<_>>()
-            .join("/");
-        let has_id = instance.is_some();
-
-        let instance = instance.unwrap_or_else(|| {
-            INSTANCE_ATTRIBUTES
-                .into_iter()
-                .filter_map(find)
-                .collect::<Vec<_>>()
-                .join(":")
-                .into()
-        });
+        let ResourceIdentity {
+            job,
+            instance,
+            has_id,
+        } = ResourceIdentity::new(attributes);
         let source = [
             ("job".into(), Cow::from(job)),
             ("instance".into(), instance),
@@ -186,6 +168,37 @@ pub(super) fn add(
         ordinal = converter.ordinal;
     }
     Ok(())
+}
+
+/// What sends the metrics or the logs of a resource.
+pub(super) struct ResourceIdentity<'a> {
+    pub(super) job: String,
+    pub(super) instance: Cow<'a, str>,
+    /// Whether the resource has a `service.instance.id`.
+    has_id: bool,
+}
+
+impl<'a> ResourceIdentity<'a> {
+    pub(super) fn new(attributes: &'a [KeyValue]) -> Self {
+        let find = |key| {
+            attributes
+                .iter()
+                .find(|attribute| attribute.key == key)
+                .map(to_text)
+                .filter(|text| !text.is_empty())
+        };
+        let [namespace, name, id] = IDENTITY_KEYS.map(find);
+        let job_parts: Vec<_> = [namespace, name].into_iter().flatten().collect();
+        let from_location = || {
+            let parts: Vec<_> = INSTANCE_ATTRIBUTES.into_iter().filter_map(find).collect();
+            parts.join(":").into()
+        };
+        Self {
+            job: job_parts.join("/"),
+            has_id: id.is_some(),
+            instance: id.unwrap_or_else(from_location),
+        }
+    }
 }
 
 /// Whether an attribute of a resource becomes a label of all its series. `has_id` is whether the resource has a
@@ -259,7 +272,7 @@ fn to_text(attribute: &KeyValue) -> Cow<'_, str> {
     }
 }
 
-fn to_json(value: &AnyValue) -> Option<Value> {
+pub(super) fn to_json(value: &AnyValue) -> Option<Value> {
     use any_value::Value::*;
 
     let entry = |attribute: &KeyValue| {
