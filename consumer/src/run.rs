@@ -11,12 +11,14 @@ mod activity;
 mod clock_jump;
 mod cluster;
 mod lease_task;
+mod log_rules;
 mod probe;
 mod process;
 mod replies;
 mod rule_groups;
 mod settings_sync;
 mod subscription;
+mod update_reports;
 
 use std::collections::VecDeque;
 use std::process::ExitCode;
@@ -40,6 +42,7 @@ use aklight_rules::query::RuleGroup;
 use anyhow::bail;
 use clock_jump::ClockJumpDetector;
 use lease_task::{LeaseTask, lease_changed};
+use log_rules::{LogRuleRunner, next_log_result};
 use process::SignalHandlers;
 pub use process::run;
 use rule_groups::{GroupRunner, next_evaluation};
@@ -156,6 +159,8 @@ impl ConsumerSettings {
             config,
             clock_jumps: ClockJumpDetector::new(Arc::clone(&clock)),
             clock,
+            lines_counted_ms: engine.last_evaluation_ms(),
+            log_rule_runner: None,
             engine,
             lease_task,
             groups,
@@ -318,6 +323,9 @@ struct MainLoop {
     groups: Vec<RuleGroup>,
     group_runner: Option<GroupRunner>,
     recorded_results: rule_groups::RecordedResults,
+    log_rule_runner: Option<LogRuleRunner>,
+    /// When this consumer has last evaluated log rules. It is `None` if it had none, or another consumer has since.
+    lines_counted_ms: Option<u64>,
     /// The subscription to the topics. It is opened when this consumer acquires the lease.
     subscription: Option<Consumer>,
     /// The patterns of the topics that the consumer has subscribed to.
@@ -363,6 +371,7 @@ impl MainLoop {
             keep_alive.send_if_due();
             self.check_lease().await?;
             let can_receive = !self.has_buffered_record();
+            let can_evaluate = self.can_evaluate();
             tokio::select! {
                 () = std::future::ready(()), if self.is_evaluating && !self.buffered.is_empty() => self.process_buffered().await?,
                 event = next_event(&mut self.subscription), if can_receive => match event {
@@ -377,6 +386,7 @@ impl MainLoop {
                 Some(stored) = self.settings_updates.recv() => self.on_stored_settings(stored).await,
                 Some(request) = self.replies.recv() => self.on_reply(request),
                 Some(evaluation) = next_evaluation(&mut self.group_runner) => self.on_evaluation(&evaluation),
+                Some(result) = next_log_result(&mut self.log_rule_runner), if can_evaluate => self.on_log_result(&result),
                 code = signals.next() => match code {
                     Some(code) => break code,
                     None => self.reload().await,
@@ -541,6 +551,7 @@ impl MainLoop {
                 self.engine.on_restarts(&restarts, now_ms);
             }
         }
+        self.update_log_rules(now_ms);
         self.report_progress();
         self.report_status();
         self.ticks = self.ticks.wrapping_add(1);

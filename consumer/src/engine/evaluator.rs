@@ -63,7 +63,7 @@ pub(super) struct AlertEvaluator {
 /// Returns the patterns of the records that a rule needs: its own, and then those of the sources of its series.
 fn stored_patterns(rule: &Rule) -> impl Iterator<Item = Pattern> {
     let mut patterns = Vec::new();
-    if !rule.is_query() {
+    if rule.reads_records() {
         patterns.push(rule.pattern.clone());
         patterns.extend(source_patterns(&rule.pattern));
     }

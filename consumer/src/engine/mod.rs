@@ -38,6 +38,7 @@ use aklight_protocol::monitoring::topics::{ACTIONS, EVENTS_PREFIX, INFO_PREFIX, 
 use aklight_protocol::monitoring::{ChannelError, ConsumerStatus, LeaseState};
 use aklight_rules::container::{BROKERS, belongs_to_host};
 use aklight_rules::container_names::ContainerUpdate;
+use aklight_rules::log_rule::LogEvaluation;
 use aklight_rules::query::RuleEvaluation;
 use aklight_rules::routing::ChannelRoute;
 use aklight_rules::sample::{Sample, SampleError};
@@ -318,6 +319,26 @@ impl Engine {
     pub fn on_evaluation(&mut self, evaluation: &RuleEvaluation, now_ms: u64) {
         let transitions = self.evaluator.apply_evaluation(evaluation, now_ms);
         self.on_transitions(&transitions, now_ms);
+    }
+
+    /// Returns the log rules, including those of labels.
+    pub fn log_rules(&self) -> impl Iterator<Item = &Arc<Rule>> {
+        self.evaluator.rules.log_rules()
+    }
+
+    /// Processes an evaluation of a log rule.
+    pub fn on_line_counts(&mut self, rule: &Rule, evaluation: &LogEvaluation, now_ms: u64) {
+        self.evaluator.context.record_lines(rule, evaluation);
+        let transitions = self
+            .evaluator
+            .rules
+            .apply_line_counts(rule, evaluation, now_ms);
+        self.on_transitions(&transitions, now_ms);
+    }
+
+    /// Returns about when the last sample was evaluated, or `None` if that is not known.
+    pub(crate) fn last_evaluation_ms(&self) -> Option<u64> {
+        Some(self.evaluator.rules.newest_ms()).filter(|ms| *ms > 0)
     }
 
     /// Limits the series that rules evaluate to those whose own topic or whose source's topic matches a pattern.

@@ -90,6 +90,9 @@ impl MainLoop {
         if let Some(runner) = &self.group_runner {
             status.rules_version = runner.version();
             status.rule_warnings.extend(runner.warnings());
+            if let Some(log_runner) = &self.log_rule_runner {
+                status.rule_warnings.extend(log_runner.warnings());
+            }
             status.rule_warnings.extend(self.settings.warnings());
             status
                 .rule_warnings
@@ -314,6 +317,7 @@ impl MainLoop {
             Ok(predecessor) => {
                 let now_ms = self.now_ms();
                 self.engine.take_over(&predecessor, now_ms);
+                self.lines_counted_ms = None;
                 true
             }
             Err(error) => {

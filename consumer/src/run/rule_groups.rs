@@ -594,7 +594,7 @@ impl RunnerState {
     }
 }
 
-fn describe(error: ClientError) -> String {
+pub(super) fn describe(error: ClientError) -> String {
     match error {
         ClientError::Rejected(error) => error.text,
         other => other.to_string(),

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use aklight_client::{Client, ClientConfig, ClientError};
+use aklight_client::{Client, ClientConfig, ClientError, ConnectionPool};
 use aklight_notify::sender::{DeliveryEvent, NotificationSender};
 use aklight_notify::{NOTIFICATIONS_MAX, Notifier, RetryPolicy};
 use aklight_protocol::api::{AppliedSettings, SettingKind, SettingView};
@@ -22,6 +22,7 @@ use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
 
 use super::replies::{ReplyPoller, ReplyRequest};
+use super::update_reports::add_update_reports;
 use super::{ConsumerContext, MainLoop};
 use crate::ConsumerArgs;
 use crate::engine::NotifierHandle;
@@ -203,7 +204,15 @@ impl EffectiveSettings {
 
         let sender =
             NotificationSender::new(&args.id, notifier, self.policy.clone(), Arc::clone(clock));
-        tasks.spawn(sender.with_ui_url(ui_url).run(queue, self.events.clone()));
+        let (with_reports, sender_queue) = mpsc::channel(NOTIFICATIONS_MAX);
+        // An idle connection may have been closed, so one retry is needed.
+        let pool = ConnectionPool::with_retries(self.context.config.clone(), 1);
+        tasks.spawn(add_update_reports(pool, queue, with_reports));
+        tasks.spawn(
+            sender
+                .with_ui_url(ui_url)
+                .run(sender_queue, self.events.clone()),
+        );
         RunningChannel {
             revision,
             handle,

@@ -7,6 +7,7 @@ use aklight_common::labels::Labels;
 use aklight_common::metrics::Metric;
 use aklight_common::text::{one_line, shorten};
 use aklight_common::{Topic, TopicError};
+use aklight_protocol::api::LinePosition;
 use aklight_protocol::monitoring::{
     AlertRecord, AlertState, MonitoringTopic, Payload as _, topics,
 };
@@ -37,6 +38,8 @@ pub enum ValueKind {
     Increase,
     /// The mean over a time window.
     Mean,
+    /// The number of lines in a time window that match the regular expression in `measure`.
+    Lines,
 }
 
 /// A change that may cause a notification: an alert fires, is still firing, or resolves.
@@ -85,6 +88,13 @@ pub struct Alert {
     /// The labels and annotations, if the rule is a PromQL rule.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub details: Option<Arc<AlertDetails>>,
+    /// Where the newest matching line is, if the rule is a log rule.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub line: Option<LinePosition>,
+    /// Further details that quote logs. Only notifications have them, because users who may not read logs can read the
+    /// records of alerts.
+    #[serde(skip)]
+    pub log_context: String,
 }
 
 impl Alert {
@@ -123,6 +133,8 @@ impl Alert {
             context: String::new(),
             custom_text: String::new(),
             details: change.details.clone(),
+            line: None,
+            log_context: String::new(),
         }
     }
 
@@ -220,6 +232,7 @@ impl Alert {
             consumer: consumer.to_owned(),
             text: describe(&Self {
                 since_ms,
+                log_context: String::new(),
                 ..self.clone()
             }),
             sample_ts: state.map(|state| state.sample_ms).filter(|ms| *ms > 0),
@@ -230,6 +243,7 @@ impl Alert {
             ),
             annotations: details.map(|details| details.annotations.clone()),
             non_finite_value: details.and_then(|details| details.non_finite_value.clone()),
+            line: self.line,
             acknowledged_by: handling.acknowledged_by.clone(),
             muted_until: handling.muted_until_ms,
             inhibited_by: handling.inhibited_by.clone(),
@@ -261,6 +275,8 @@ impl Alert {
             context: String::new(),
             custom_text: String::new(),
             details: None,
+            line: None,
+            log_context: String::new(),
         }
     }
 }
@@ -289,6 +305,14 @@ impl ConditionText {
                     measure: String::new(),
                     unit: String::new(),
                     limit: String::new(),
+                };
+            }
+            Condition::Log(log) => {
+                return Self {
+                    value_kind: ValueKind::Lines,
+                    measure: log.regex.clone(),
+                    unit: String::new(),
+                    limit: format!("{} in {}", log.count.fire, format_duration(log.window_ms)),
                 };
             }
             Condition::Absent { after_ms } => {
@@ -418,12 +442,13 @@ pub fn describe(alert: &Alert) -> String {
         _ => None,
     };
     let context = context.as_ref().unwrap_or(&alert.context);
-    let context = if context.is_empty() {
-        String::new()
-    } else {
-        format!("; {context}")
-    };
-    truncate_line(&format!("{}{elapsed}{late}{context}", summarize(alert)))
+    let mut text = format!("{}{elapsed}{late}", summarize(alert));
+    for details in [context, &alert.log_context] {
+        if !details.is_empty() {
+            text += &format!("; {details}");
+        }
+    }
+    truncate_line(&text)
 }
 
 /// Describes what happened in a few words, without the duration and without the container's details in `alert.context`.
@@ -475,6 +500,7 @@ pub fn summarize(alert: &Alert) -> String {
             format!("{measured} is back at {value}, limit {limit}")
         }
         (false, ValueKind::Value) => format!("{measured} is {value}, limit {limit}"),
+        (false, ValueKind::Lines) => summarize_lines(alert, &name),
         (false, ValueKind::Mean) => format!("{measured} was {value} on average, limit {limit}"),
         (false, ValueKind::Increase) => match restart_window(alert) {
             Some(window) if alert.value == 0.0 => format!("{name} has not restarted in {window}"),
@@ -486,6 +512,20 @@ pub fn summarize(alert: &Alert) -> String {
         (false, ValueKind::Equality) if is_resolved => format!("{name}: no longer {limit}"),
         (false, ValueKind::Equality) => format!("{name}: {limit}"),
     }
+}
+
+fn summarize_lines(alert: &Alert, name: &str) -> String {
+    /// A longer expression would leave no space for the line.
+    const REGEX_CHARS_MAX: usize = 60;
+
+    let regex = shorten(&alert.measure, REGEX_CHARS_MAX, |_| 1);
+    let lines = match alert.value as u64 {
+        0 => "no line that matches".to_owned(),
+        1 => "1 line that matches".to_owned(),
+        count => format!("{count} lines that match"),
+    };
+    let (_, window) = alert.limit.rsplit_once(" in ").unwrap_or_default();
+    format!("{name} printed {lines} \"{regex}\" in {window}")
 }
 
 /// Adds the labels whose values a summary does not mention, because many summaries are the same for all series.

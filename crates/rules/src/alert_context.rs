@@ -13,6 +13,7 @@ use std::collections::{HashMap, VecDeque};
 use aklight_common::Topic;
 use aklight_common::metrics::Metric;
 use aklight_common::text::shorten;
+use aklight_protocol::api::QuotedLine;
 use aklight_protocol::monitoring::{
     ContainerEventKind, ContainerEventRecord, ContainerStateSample, UNHEALTHY,
 };
@@ -20,8 +21,9 @@ use aklight_protocol::monitoring::{
 use crate::alert::Alert;
 use crate::evaluator::CONTAINERS_MAX;
 use crate::fields::FAILED;
+use crate::log_rule::LogEvaluation;
 use crate::sample::Sample;
-use crate::{ChangeKind, Container, TopicSubject};
+use crate::{ChangeKind, Container, Rule, TopicSubject};
 
 /// The metrics of a container that the details are taken from.
 pub const METRICS: [Metric; 3] = [Metric::Cpu, Metric::Memory, Metric::State];
@@ -50,6 +52,8 @@ pub struct AlertContext {
     containers: HashMap<Container, ContainerHistory>,
     /// The field `error` of each topic's newest sample, such as the reason why a scrape has failed.
     errors: HashMap<Topic, String>,
+    /// The newest matching line of each source, by the name of the log rule.
+    lines: HashMap<String, HashMap<Topic, QuotedLine>>,
 }
 
 #[derive(Debug, Default)]
@@ -139,6 +143,19 @@ impl AlertContext {
         }
     }
 
+    /// Keeps the newest lines of an evaluation of a log rule, to be quoted in its alerts.
+    pub fn record_lines(&mut self, rule: &Rule, evaluation: &LogEvaluation) {
+        let lines = self.lines.entry(rule.name.clone()).or_default();
+        // The labels of all containers have rules of the same name.
+        lines.retain(|source, _| !rule.counts_lines_of(source.as_str()));
+        for (source, counted) in &evaluation.sources {
+            lines.insert(source.clone(), counted.newest.clone());
+        }
+        if lines.is_empty() {
+            self.lines.remove(&rule.name);
+        }
+    }
+
     /// Keeps an event of a container, to be added to later alerts. An event that does not say how a container exited
     /// (`start`, for example) does not change what is known about its exit.
     pub fn record_event(&mut self, container: Container, event: &Sample, now_ms: u64) {
@@ -214,6 +231,14 @@ impl AlertContext {
             return;
         }
 
+        if let Some(newest) = self
+            .lines
+            .get(&alert.rule)
+            .and_then(|lines| lines.get(&topic))
+        {
+            alert.line = Some(newest.position);
+            alert.log_context = format!("newest: {}", newest.text);
+        }
         if let Some(error) = self.errors.get(&topic) {
             alert.context.clone_from(error);
         }

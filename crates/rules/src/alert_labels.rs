@@ -7,6 +7,7 @@ use aklight_common::labels::Labels;
 use aklight_common::series;
 use aklight_common::topic::unescape;
 use aklight_protocol::monitoring::MonitoringTopic;
+use aklight_protocol::monitoring::log::{ContainerSource, LogTopic};
 
 use crate::Rule;
 use crate::container::{CHANNELS, CHECKS, host_of};
@@ -65,6 +66,13 @@ fn of_topic(topic: &str) -> Labels {
     }) = MonitoringTopic::parse(topic)
     {
         Labels::new([("host", &*text(host)), ("container", &*text(container))])
+    } else if let Some(ContainerSource { host, container }) = ContainerSource::parse(topic) {
+        Labels::new([("host", &*text(host)), ("container", &*text(container))])
+    } else if let Some(LogTopic::Otlp { service, instance }) = LogTopic::parse(topic) {
+        let value = |level| series::level_value(level).unwrap_or_default();
+        Labels::default()
+            .with("job", &value(service))
+            .with("instance", &value(instance))
     } else if let Some(host) = host_of(topic) {
         Labels::new([("host", &*text(host))])
     } else if topic.starts_with(CHECKS) {

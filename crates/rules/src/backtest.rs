@@ -18,12 +18,13 @@ use crate::alert::Alert;
 use crate::alert_context::AlertContext;
 use crate::container_names::{ContainerNames, ContainerUpdate};
 use crate::evaluator::{ContainerLabels, EvalResult};
+use crate::log_rule::LogEvaluation;
 use crate::query::{QueryRule, RULE_BYTES_MAX, RuleGroup};
 use crate::sample::{Sample, SampleError};
 use crate::series::SeriesExpander;
 use crate::silence::Silence;
 use crate::template::no_queries;
-use crate::{AlertTransition, RuleEvaluator, RuleSet, Severity, TopicSubject};
+use crate::{AlertTransition, Rule, RuleEvaluator, RuleSet, Severity, TopicSubject};
 
 /// Between two records, the simulated clock advances in steps of this many milliseconds. The steps are larger if the
 /// records are far apart.
@@ -203,6 +204,18 @@ impl Backtest {
     #[must_use]
     pub fn label_errors(&self) -> &[String] {
         &self.label_errors
+    }
+
+    /// Replays an evaluation of a log rule.
+    pub(crate) fn process_line_counts(
+        &mut self,
+        rule: &Rule,
+        evaluation: &LogEvaluation,
+        at_ms: u64,
+    ) -> Vec<BacktestAlert> {
+        self.now_ms = at_ms;
+        let transitions = self.evaluator.apply_line_counts(rule, evaluation, at_ms);
+        self.to_alerts(&transitions, "")
     }
 
     /// Advances the simulated clock to `at_ms`. Returns the alerts that fire or resolve meanwhile.

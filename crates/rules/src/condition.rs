@@ -14,6 +14,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::log_rule::LogCondition;
 use crate::sample::Sample;
 use crate::threshold::{Comparison, Threshold};
 
@@ -27,6 +28,8 @@ pub enum Condition {
     Value(ValueCondition),
     /// A series is in the result of a PromQL query. The condition gets 1 if it is, and 0 if it is not.
     Query(ValueCondition),
+    /// Too many lines of a log match.
+    Log(LogCondition),
     /// No sample arrived.
     Absent {
         /// The time without a sample after which the rule fires, in milliseconds.

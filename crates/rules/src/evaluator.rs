@@ -10,6 +10,7 @@
 //! At most `TOPICS_MAX` topics are evaluated, and labels are kept for at most [`CONTAINERS_MAX`] containers. Each
 //! source has a [`quota`] of both.
 
+mod log_rules;
 mod queries;
 pub mod quota;
 mod removed_containers;
@@ -21,6 +22,7 @@ use std::sync::Arc;
 
 use aklight_common::metrics::Metric;
 use aklight_common::{Pattern, Topic};
+use aklight_protocol::monitoring::log::LOGS_PREFIX;
 use aklight_protocol::monitoring::topics::{
     ACTIONS_PREFIX, ALERTS_PREFIX, DELIVERIES_PREFIX, SAMPLES_PREFIX,
 };
@@ -132,6 +134,7 @@ pub struct MonitoredCounts {
 pub struct RuleEvaluator {
     rules: Vec<Arc<Rule>>,
     containers: BTreeMap<Container, ContainerRules>,
+    removed_labels: BTreeMap<Container, log_rules::RemovedLabels>,
     topics: BTreeMap<Topic, Vec<(Arc<Rule>, AlertInstanceState)>>,
     duplicate_ids: DuplicateIdDetector,
     /// The metrics for which labels have defined rules. None is removed, because a container often comes back.
@@ -214,14 +217,16 @@ impl RuleEvaluator {
         !self.new_states(topic).is_empty()
     }
 
-    /// Evaluates a sample by every rule that matches its topic.
-    pub fn evaluate(&mut self, topic: &Topic, sample: &Sample, now_ms: u64) -> EvalResult {
-        let states = if let Some(states) = self.topics.get_mut(topic) {
-            states
-        } else {
+    /// Returns the states of a topic. They are created if it is new.
+    fn admit_topic(
+        &mut self,
+        topic: &Topic,
+        now_ms: u64,
+    ) -> Result<&mut Vec<(Arc<Rule>, AlertInstanceState)>, EvalResult> {
+        if !self.topics.contains_key(topic) {
             let states = self.new_states(topic);
             if states.is_empty() {
-                return EvalResult::NoRule;
+                return Err(EvalResult::NoRule);
             }
 
             let source = SampleSource::from_topic(topic.as_str());
@@ -234,9 +239,23 @@ impl RuleEvaluator {
                 .topic_quota
                 .admit(source, used, TOPICS_MAX, existing, now_ms)
             {
-                return EvalResult::TooManyTopics;
+                return Err(EvalResult::TooManyTopics);
             }
-            self.topics.entry(topic.clone()).or_insert(states)
+            self.topics.insert(topic.clone(), states);
+        }
+        self.topics.get_mut(topic).ok_or(EvalResult::NoRule)
+    }
+
+    /// Evaluates a sample by every rule that matches its topic.
+    pub fn evaluate(&mut self, topic: &Topic, sample: &Sample, now_ms: u64) -> EvalResult {
+        let states = match self.topics.get_mut(topic) {
+            Some(states) => states,
+            None => {
+                if let Err(refusal) = self.admit_topic(topic, now_ms) {
+                    return refusal;
+                }
+                self.topics.entry(topic.clone()).or_default()
+            }
         };
 
         let counted = self.duplicate_ids.count(topic, sample, now_ms);
@@ -267,6 +286,7 @@ impl RuleEvaluator {
     /// stopped. Also ends the alerts of rules that were removed.
     pub fn tick(&mut self, now_ms: u64, receiving_since_ms: u64) -> Vec<AlertTransition> {
         let mut transitions = self.report_refusals(now_ms);
+        transitions.extend(self.reapply_log_rules(now_ms));
         for OrphanedAlert { topic, rule, state } in std::mem::take(&mut self.orphaned) {
             if let Some(change) = cancel_alert(&state, RULE_REMOVED, now_ms) {
                 transitions.push(AlertTransition::new(&rule, &topic, change));
@@ -312,6 +332,7 @@ impl RuleEvaluator {
         now_ms: u64,
     ) -> (Vec<AlertTransition>, Vec<String>) {
         let ContainerLabels { container, labels } = labels;
+        self.removed_labels.remove(&container);
         let bytes: usize = labels
             .iter()
             .map(|(name, text)| name.len() + text.len())
@@ -364,16 +385,19 @@ impl RuleEvaluator {
             );
         }
 
-        (self.reapply_rules(&container, now_ms), errors)
+        (
+            self.reapply_rules(&self.topics_of(&container), now_ms),
+            errors,
+        )
     }
 
-    /// Matches the topics of a container against the rules again. A rule that still applies keeps its state, and the
-    /// alerts of the others are cancelled.
-    fn reapply_rules(&mut self, container: &Container, now_ms: u64) -> Vec<AlertTransition> {
+    /// Matches topics against the rules again. A rule that still applies keeps its state, and the alerts of the others
+    /// are cancelled.
+    fn reapply_rules(&mut self, topics: &[Topic], now_ms: u64) -> Vec<AlertTransition> {
         let mut transitions = Vec::new();
-        for topic in self.topics_of(container) {
-            let initial = self.new_states(&topic);
-            let Some(states) = self.topics.get_mut(&topic) else {
+        for topic in topics {
+            let initial = self.new_states(topic);
+            let Some(states) = self.topics.get_mut(topic) else {
                 continue;
             };
             let before = std::mem::replace(states, initial);
@@ -386,7 +410,7 @@ impl RuleEvaluator {
                 if let Some((_, target)) = kept {
                     *target = state;
                 } else if let Some(change) = cancel_alert(&state, RULE_REMOVED, now_ms) {
-                    transitions.push(AlertTransition::new(&rule, &topic, change));
+                    transitions.push(AlertTransition::new(&rule, topic, change));
                 }
             }
         }
@@ -699,6 +723,10 @@ impl RuleEvaluator {
             .any(|prefix| topic.as_str().starts_with(prefix))
         {
             return Vec::new();
+        }
+
+        if topic.as_str().starts_with(LOGS_PREFIX) {
+            return self.new_log_states(topic);
         }
 
         let is_query_of_topic =

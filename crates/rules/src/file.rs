@@ -13,13 +13,15 @@ use aklight_app::settings::nearest;
 use aklight_checks::schedule::Schedule;
 use aklight_common::Pattern;
 use aklight_common::labels::Labels;
+use aklight_protocol::monitoring::log::{ALL_LOGS, LOGS_PREFIX};
 use aklight_protocol::rule_groups::NAME_BYTES_MAX;
 use aklight_protocol::wire::command::check_client_id;
 use toml::de::{DeTable, DeValue};
 
-use crate::condition::{Condition, ValueCondition, WindowFunction};
+use crate::condition::{Condition, Predicate, ValueCondition, WindowFunction};
 use crate::error::{ErrorCollector, suggest};
 use crate::inhibition::InhibitRule;
+use crate::log_rule::{self, LogCondition};
 use crate::query::{INTERVAL_MS_MIN, QueryRule, QueryRuleKind, RuleGroup};
 use crate::sample::VALUE;
 use crate::silence::{self, Silence};
@@ -29,7 +31,7 @@ use crate::values::{
 use crate::{Rule, RuleErrors, RuleSet, Severity};
 
 /// The keys that a rule may have in a rules file.
-pub const KEYS: [&str; 22] = [
+pub const KEYS: [&str; 24] = [
     "name",
     "enabled",
     "match",
@@ -42,6 +44,8 @@ pub const KEYS: [&str; 22] = [
     "average",
     "repeat",
     "absent",
+    "lines",
+    "window",
     "expr",
     "interval",
     "summary",
@@ -352,7 +356,10 @@ impl<'a, 'i, 'm> TableParser<'a, 'i, 'm> {
     /// Returns the name of a rule that is disabled. Its TOML table may hold a complete rule, or just the name of a
     /// built-in rule.
     fn disabled_name(&mut self) -> Option<String> {
-        if self.table.contains_key("match") || self.table.contains_key("expr") {
+        if ["match", "expr", "lines"]
+            .into_iter()
+            .any(|key| self.table.contains_key(key))
+        {
             return self.parse_rule().map(|(rule, _)| rule.name);
         }
         if self.is_inhibition() {
@@ -457,16 +464,21 @@ impl<'a, 'i, 'm> TableParser<'a, 'i, 'm> {
                 &["interval", "summary"],
                 "applies only to a rule with 'expr'",
             );
-            let pattern = self.required(
-                "a rule",
-                "match",
-                "match = \"metrics/docker/+/cpu\"",
-                |text| {
-                    Pattern::new(text)
-                        .map_err(|error| format!("'{text}' is not a pattern: {error}"))
-                },
-            );
-            (pattern, self.parse_condition(), None)
+            if self.table.contains_key("lines") {
+                (self.parse_log_pattern(), self.parse_log_condition(), None)
+            } else {
+                self.refuse_keys(&["window"], "applies only to a rule with 'lines'");
+                let example = "match = \"metrics/docker/+/cpu\"";
+                let pattern = self.required("a rule", "match", example, |text| {
+                    if text.starts_with(LOGS_PREFIX) {
+                        return Err(
+                            "a rule for logs needs 'lines': write lines = \"(?i)error\"".to_owned()
+                        );
+                    }
+                    parse_pattern(text)
+                });
+                (pattern, self.parse_condition(), None)
+            }
         };
 
         let repeat_ms = self.optional("repeat", parse_duration_ms);
@@ -499,7 +511,7 @@ impl<'a, 'i, 'm> TableParser<'a, 'i, 'm> {
         labels: &Labels,
     ) -> Option<RuleGroup> {
         let threshold_keys = [
-            "match", "field", "fire", "clear", "increase", "average", "absent",
+            "match", "field", "fire", "clear", "increase", "average", "absent", "lines", "window",
         ];
         self.refuse_keys(&threshold_keys, "does not apply to a rule with 'expr'");
         let interval_ms = self.optional("interval", |text| match parse_duration_ms(text)? {
@@ -529,6 +541,31 @@ impl<'a, 'i, 'm> TableParser<'a, 'i, 'm> {
             rules: vec![rule],
             ..RuleGroup::default()
         })
+    }
+
+    fn parse_log_pattern(&mut self) -> Option<Pattern> {
+        if !self.table.contains_key("match") {
+            return Pattern::new(ALL_LOGS).ok();
+        }
+        self.optional("match", |text| {
+            let pattern = parse_pattern(text)?;
+            log_rule::check_pattern(&pattern)?;
+            Ok(pattern)
+        })
+    }
+
+    fn parse_log_condition(&mut self) -> Option<Condition> {
+        let other_keys = ["field", "increase", "average", "absent"];
+        self.refuse_keys(&other_keys, "does not apply to a rule with 'lines'");
+        let window_ms = self.optional("window", log_rule::parse_window_ms);
+        let mut condition = self.optional("lines", LogCondition::new)?;
+
+        condition.window_ms = window_ms.unwrap_or(condition.window_ms);
+        condition.count = self.parse_value_condition(Some(condition.count.fire))?;
+        if let Err(error) = log_rule::check_count(&condition.count) {
+            self.error_at("fire", error);
+        }
+        Some(Condition::Log(condition))
     }
 
     /// Reports each of these keys that the table has.
@@ -589,12 +626,12 @@ impl<'a, 'i, 'm> TableParser<'a, 'i, 'm> {
                 let after_ms = self.optional("absent", parse_duration_ms)?;
                 Some(Condition::Absent { after_ms })
             }
-            (true, false) => self.parse_value_condition().map(Condition::Value),
+            (true, false) => self.parse_value_condition(None).map(Condition::Value),
         }
     }
 
-    fn parse_value_condition(&mut self) -> Option<ValueCondition> {
-        let fire = self.optional("fire", parse_predicate);
+    fn parse_value_condition(&mut self, default_fire: Option<Predicate>) -> Option<ValueCondition> {
+        let fire = self.optional("fire", parse_predicate).or(default_fire);
         let clear = self.optional("clear", parse_predicate);
         let for_ms = self.optional("for", parse_duration_ms).unwrap_or(0);
         let clear_for_ms = self.optional("clear_for", parse_duration_ms).unwrap_or(0);
@@ -620,7 +657,7 @@ impl<'a, 'i, 'm> TableParser<'a, 'i, 'm> {
         });
 
         let fire = fire?;
-        let is_number = matches!(fire, super::Predicate::Number(_));
+        let is_number = matches!(fire, Predicate::Number(_));
         if increase.is_some() && !is_number {
             self.error_at(
                 "increase",
@@ -728,6 +765,10 @@ impl<'a, 'i, 'm> TableParser<'a, 'i, 'm> {
             .map_or(self.span.start, |value| value.span().start);
         self.errors.add(position, text);
     }
+}
+
+fn parse_pattern(text: &str) -> Result<Pattern, String> {
+    Pattern::new(text).map_err(|error| format!("'{text}' is not a pattern: {error}"))
 }
 
 fn suggest_key(key: &str) -> String {

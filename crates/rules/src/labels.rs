@@ -10,6 +10,7 @@
 //! aklight.alert.health              "unhealthy for 1m"
 //! aklight.alert.restarts            "> 3 in 10m"
 //! aklight.alert.absent              "30s"
+//! aklight.alert.log                 "(?i)panic"          (a regular expression for its lines)
 //! aklight.alert.severity            "critical"           (of all alerts of this container)
 //! aklight.alert.notify              "phone,email"        (of all alerts of this container)
 //! ```
@@ -18,7 +19,8 @@
 //! rules on the same aspect. A label with the text `off` disables the general rules on its aspect. A label's rule is
 //! named after the label, with `label-` in place of `aklight.alert.` and with dots changed to hyphens. The labels
 //! `severity` and `notify` also apply to the general rules that stay in effect, because a container may be important
-//! and have no limits of its own.
+//! and have no limits of its own. The rule of the label `log` replaces no general rule, because it is about other
+//! lines.
 //!
 //! This module does no I/O: it turns labels into rules, aspects and errors. An invalid label is reported with a
 //! suggested correction, and the general rules stay in effect.
@@ -27,11 +29,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use aklight_common::metrics::Metric;
 use aklight_common::{Pattern, Topic};
+use aklight_protocol::monitoring::log::ContainerSource;
 
 use crate::condition::{Condition, Predicate, ValueCondition, WindowFunction};
 use crate::container::{Container, TopicSubject};
 use crate::error::suggest;
 use crate::inline_rule::InlineRule;
+use crate::log_rule::LogCondition;
 use crate::sample::VALUE;
 use crate::threshold::{Comparison, Threshold};
 use crate::values::{by_name, parse_channel_name};
@@ -54,9 +58,13 @@ const STATE: &str = "state";
 const HEALTH: &str = "health";
 const RESTARTS: &str = "restarts";
 const ABSENT: &str = "absent";
+pub(crate) const LOG: &str = "log";
 
 /// The name of the rule of the label `absent`. For it, only the samples of a running container count.
 pub const ABSENT_RULE: &str = "label-absent";
+
+/// The name of the rule of the label `log`.
+pub const LOG_RULE: &str = "label-log";
 
 /// The valid words of a `state` label: `failed`, or a state of the container engine.
 const STATES: [&str; 7] = [
@@ -115,7 +123,7 @@ pub fn aspect<'a>(rule: &'a Rule, topic: &'a Topic) -> Option<&'a str> {
         Condition::Absent { .. } => Some(ABSENT),
         Condition::Value(condition) if metric == STATE && condition.field == HEALTH => Some(HEALTH),
         Condition::Value(_) => Some(metric),
-        Condition::Query(_) => None,
+        Condition::Query(_) | Condition::Log(_) => None,
     }
 }
 
@@ -154,7 +162,9 @@ pub fn parse(container: &Container, labels: &BTreeMap<String, String>) -> LabelR
         let aspect = label.split('.').next().unwrap_or_default();
         match parse_rule(container, label, text) {
             Ok(rule) => {
-                parsed.overridden.insert(aspect.to_owned());
+                if aspect != LOG || rule.is_none() {
+                    parsed.overridden.insert(aspect.to_owned());
+                }
                 if let Some(rule) = rule {
                     let rule = parsed.applied_to(&rule);
                     parsed.rules.push(rule);
@@ -169,7 +179,7 @@ pub fn parse(container: &Container, labels: &BTreeMap<String, String>) -> LabelR
 /// Returns the fields that the samples of `aspect` have besides `value`. `aspect` names a metric or another property of
 /// a container, such as `health`. Returns `None` if the name is unknown.
 fn fields_of(aspect: &str) -> Option<&'static [&'static str]> {
-    if [STATE, HEALTH, RESTARTS, ABSENT].contains(&aspect) {
+    if [STATE, HEALTH, RESTARTS, ABSENT, LOG].contains(&aspect) {
         return Some(&[]);
     }
     let metric = Metric::CONTAINER_METRICS
@@ -190,7 +200,7 @@ fn parse_rule(container: &Container, label: &str, text: &str) -> Result<Option<R
         valid.retain(|name| ![STATE, RESTARTS].contains(name));
         let valid = valid.join(", ");
         return Err(format!(
-            "there is no '{aspect}': write one of {valid}, state, health, restarts, absent, severity, notify"
+            "there is no '{aspect}': write one of {valid}, state, health, restarts, absent, log, severity, notify"
         ));
     };
     if field != VALUE && !fields.contains(&field) {
@@ -210,6 +220,16 @@ fn parse_rule(container: &Container, label: &str, text: &str) -> Result<Option<R
     }
 
     let with_label_text = |error: String| format!("'{text}': {error}");
+    if aspect == LOG {
+        let source = ContainerSource {
+            host: &container.producer,
+            container: &container.name,
+        };
+        let pattern = source.pattern().map_err(|error| error.to_string())?;
+        let condition = Condition::Log(LogCondition::new(text).map_err(with_label_text)?);
+        return Ok(Some(Rule::new(LOG_RULE.to_owned(), pattern, condition)));
+    }
+
     let (condition, repeat_ms) = match aspect {
         ABSENT => {
             // A rule can detect missing samples only in a topic that has had samples before. So this rule watches the
@@ -340,6 +360,7 @@ mod tests {
         } = &parsed.rules[0];
         let condition = match condition {
             Condition::Absent { after_ms } => format!("absent {after_ms}"),
+            Condition::Log(log) => format!("lines {}", log.regex),
             Condition::Value(m) | Condition::Query(m) => format!(
                 "{} {} for {} clear {} hold {} in {:?}",
                 m.field, m.fire, m.for_ms, m.clear, m.clear_for_ms, m.window
@@ -428,7 +449,7 @@ mod tests {
             (
                 "memroy",
                 "> 90",
-                "there is no 'memroy': write one of cpu, memory, disk, network, pids, throttling, pressure, swap, state, health, restarts, absent, severity, notify",
+                "there is no 'memroy': write one of cpu, memory, disk, network, pids, throttling, pressure, swap, state, health, restarts, absent, log, severity, notify",
             ),
             (
                 "severity",

@@ -10,7 +10,7 @@
 //! whether a [`silence`] or another alert ([`inhibition`]) holds its notifications back.
 //!
 //! A PromQL rule ([`query`]) is evaluated by a broker, and its results go to the same state machines. Such rules may
-//! also come from a [rule file of Prometheus](prometheus_file).
+//! also come from a [rule file of Prometheus](prometheus_file). For a [log rule](log_rule), a broker counts lines.
 //!
 //! Invariants: a name and a topic belong to one rule. Names contain no slash and no wildcard, because they are parts of
 //! topics. No value meets both the `fire` condition and the `clear` condition of a rule.
@@ -36,6 +36,7 @@ pub mod file;
 pub mod inhibition;
 mod inline_rule;
 mod labels;
+pub mod log_rule;
 pub mod preview;
 pub mod prometheus_file;
 pub mod query;
@@ -64,6 +65,7 @@ pub use duplicate_ids::DUPLICATES_FIELD;
 pub use error::RuleErrors;
 pub use evaluator::{AlertTransition, RuleEvaluator};
 pub use file::{DEFAULTS, defaults};
+pub use labels::LOG_RULE;
 use serde::{Deserialize, Serialize};
 pub use state_machine::{ChangeKind, StateChange};
 pub(crate) use threshold::{Comparison, Threshold};
@@ -159,11 +161,19 @@ impl Rule {
         matches!(self.condition, Condition::Query(_))
     }
 
+    /// Whether the consumer evaluates the records of the rule's topics. For other rules it asks a broker.
+    pub const fn reads_records(&self) -> bool {
+        matches!(
+            self.condition,
+            Condition::Value(_) | Condition::Absent { .. }
+        )
+    }
+
     /// Returns the field that the rule compares, if it compares one.
     pub fn field(&self) -> Option<&str> {
         match &self.condition {
             Condition::Value(condition) => Some(&condition.field),
-            Condition::Absent { .. } | Condition::Query(_) => None,
+            Condition::Absent { .. } | Condition::Query(_) | Condition::Log(_) => None,
         }
     }
 
@@ -171,6 +181,7 @@ impl Rule {
     pub const fn clear_for_ms(&self) -> u64 {
         match &self.condition {
             Condition::Value(condition) | Condition::Query(condition) => condition.clear_for_ms,
+            Condition::Log(condition) => condition.count.clear_for_ms,
             Condition::Absent { .. } => 0,
         }
     }

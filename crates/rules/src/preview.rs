@@ -9,11 +9,13 @@ pub use aklight_client::QuerySample;
 use aklight_common::Topic;
 use aklight_common::budget::Budget;
 use aklight_common::sample::ChartPoint;
+use aklight_protocol::api::StepCount;
 use serde::Serialize;
 
 use crate::alert::summarize;
 use crate::backtest::{Backtest, BacktestAlert};
 use crate::container::container_of;
+use crate::log_rule::LineWindow;
 use crate::{ChangeKind, Comparison, Condition, Predicate, RuleSet, WindowFunction};
 
 /// An alert ends with the last sample of its topic, if that is older than this many milliseconds.
@@ -150,6 +152,43 @@ impl RulePreview {
             .process_results((group, rule), times, samples, &self.budget)?;
         self.record(alerts);
         Ok(())
+    }
+
+    /// Replays the counts of a log rule, from the first one up to `now_ms`.
+    ///
+    /// # Errors
+    /// If there are too many sources, or the budget is exhausted.
+    pub fn process_line_counts(
+        &mut self,
+        mut window: LineWindow,
+        mut steps: Vec<StepCount>,
+        now_ms: u64,
+    ) -> Result<(), String> {
+        let Some(rule) = self.rules.list.first().cloned() else {
+            return Ok(());
+        };
+        steps.sort_by_key(|step| step.start_ms);
+        let mut steps = steps.into_iter().peekable();
+
+        let mut at_ms = 0;
+        loop {
+            self.budget.check().map_err(|error| error.to_string())?;
+            let next_ms = steps.peek().map(|step| step.start_ms);
+            at_ms = if window.is_empty() && self.open.is_empty() {
+                next_ms.unwrap_or(u64::MAX)
+            } else {
+                at_ms + window.request.step_ms
+            };
+            if at_ms > now_ms {
+                return Ok(());
+            }
+
+            let due = std::iter::from_fn(|| steps.next_if(|step| step.start_ms <= at_ms));
+            window.add(due.collect())?;
+            let evaluation = window.evaluate(at_ms, true);
+            let alerts = self.backtest.process_line_counts(&rule, &evaluation, at_ms);
+            self.record(alerts);
+        }
     }
 
     fn record(&mut self, alerts: Vec<BacktestAlert>) {

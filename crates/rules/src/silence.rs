@@ -5,6 +5,7 @@
 use aklight_checks::schedule::Schedule;
 use aklight_common::Pattern;
 use aklight_protocol::api::FieldError;
+use aklight_protocol::monitoring::log::selects_alert;
 use aklight_protocol::monitoring::{ALL_RULES, MuteSchedule, MuteScope, MuteStatus};
 use jiff::civil::Time;
 use serde::{Deserialize, Serialize};
@@ -169,7 +170,7 @@ impl Silence {
     #[must_use]
     pub fn covers_topic(&self, rule: &str, topic: &str) -> bool {
         (self.definition.rule == ALL_RULES || self.definition.rule == rule)
-            && self.pattern.matches(topic)
+            && selects_alert(&self.pattern, topic)
     }
 
     /// Whether the silence is for this alert.

@@ -46,6 +46,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::condition::{CounterIncrease, FieldValue, ValueCondition, WindowFunction, WindowMean};
 use crate::container::CHECKS;
+use crate::log_rule::LogCondition;
 use crate::query::{AlertDetails, RuleEvaluation};
 use crate::sample::Sample;
 use crate::{Condition, Rule};
@@ -405,7 +406,7 @@ impl<'a> RuleInput<'a> {
         let at_ms = sample.at_ms.unwrap_or(now_ms).min(SAMPLE_TIME_MS_MAX);
         let (value, field_value) = match &rule.condition {
             Condition::Absent { .. } => (sample.value, None),
-            Condition::Query(_) => return None,
+            Condition::Query(_) | Condition::Log(_) => return None,
             Condition::Value(value_condition) => match value_condition.field_value(sample)? {
                 FieldValue::Number(number) => (number, Some(FieldValue::Number(number))),
                 word @ FieldValue::Text(_) => (sample.value, Some(word)),
@@ -472,7 +473,12 @@ pub fn on_sample(
     let event_ms = if delayed { at_ms.min(now_ms) } else { now_ms };
     let (kind, started_ms) = match (&rule.condition, field_value) {
         (
-            Condition::Value(value_condition) | Condition::Query(value_condition),
+            Condition::Value(value_condition)
+            | Condition::Query(value_condition)
+            | Condition::Log(LogCondition {
+                count: value_condition,
+                ..
+            }),
             Some(mut field_value),
         ) => {
             let reordered_ms = before.sample_ms.saturating_sub(at_ms);

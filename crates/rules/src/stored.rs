@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use aklight_protocol::api::FieldError;
+use aklight_protocol::monitoring::log::LOGS_PREFIX;
 use aklight_protocol::rule_groups::rule_name;
 use serde_json::Value;
 
@@ -31,13 +32,13 @@ pub fn parse(name: &str, fields: &Value) -> Result<RuleSet, FieldError> {
             ));
         }
         if key == "match"
-            && value
-                .as_str()
-                .is_some_and(|pattern| pattern.starts_with('$'))
+            && value.as_str().is_some_and(|pattern| {
+                pattern.starts_with('$') && !pattern.starts_with(LOGS_PREFIX)
+            })
         {
             return Err(FieldError::new(
                 key,
-                "rules do not apply to topics that begin with $. For a queue, write a PromQL rule on aklight_queue_messages",
+                "rules do not apply to topics that begin with $, except for logs. For a queue, write a PromQL rule on aklight_queue_messages",
             ));
         }
         keys.push((key, value.clone()));

@@ -5,6 +5,7 @@
 use aklight_common::metrics::Metric;
 use aklight_common::topic::unescape;
 use aklight_common::{Topic, series};
+use aklight_protocol::monitoring::log::{ContainerSource, LogTopic};
 use aklight_protocol::rule_groups::ALERT_TOPIC_PREFIX;
 
 use crate::TopicSubject;
@@ -15,6 +16,19 @@ use crate::container::{BROKERS, CHANNELS, CHECKS, CONSUMERS, PROCESSES, host_of}
 #[must_use]
 pub fn describe_subject(topic: &str) -> String {
     let text = |level: &str| String::from_utf8_lossy(&unescape(level)).into_owned();
+    if let Some(ContainerSource { host, container }) = ContainerSource::parse(topic) {
+        return format!("{} on {}", text(container), text(host));
+    }
+    match LogTopic::parse(topic) {
+        Some(LogTopic::Otlp {
+            service,
+            instance: "-",
+        }) => return text(service),
+        Some(LogTopic::Otlp { service, instance }) => {
+            return format!("{} on {}", text(service), text(instance));
+        }
+        _ => {}
+    }
     if let Some(id) = topic.strip_prefix(BROKERS) {
         return format!("broker {}", text(id));
     }

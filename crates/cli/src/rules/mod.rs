@@ -66,6 +66,12 @@ struct AddArgs {
     /// Fire when a topic gets no record for this long
     #[arg(long, value_name = "DURATION")]
     absent: Option<String>,
+    /// Fire when a container prints a line that matches this regular expression
+    #[arg(long, value_name = "REGEX")]
+    lines: Option<String>,
+    /// With --lines: the time in which --fire counts them; 5m by default
+    #[arg(long, value_name = "DURATION")]
+    window: Option<String>,
     /// Fire for each series that this PromQL expression returns
     #[arg(long, value_name = "PROMQL")]
     expr: Option<String>,
@@ -114,6 +120,8 @@ impl AddArgs {
             fire: self.fire.clone(),
             clear: self.clear.clone(),
             absent: self.absent.clone(),
+            lines: self.lines.clone(),
+            window: self.window.clone(),
             expr: self.expr.clone(),
             r#for: self.r#for.clone(),
             severity: self.severity.clone(),
@@ -196,10 +204,19 @@ pub fn check(CheckRulesArgs { file, output }: &CheckRulesArgs) -> anyhow::Result
 fn run_backtest(args: &BacktestArgs) -> anyhow::Result<ExitCode> {
     let rules = aklight_consumer::load_rules(&args.file)?;
     let docker = Pattern::new("+/docker/#")?;
-    let is_default_scope = rules
+    let is_default_scope = rules.list.iter().all(|rule| {
+        docker.covers(&rule.pattern) || rule.has_built_in_pattern() || !rule.reads_records()
+    });
+    for rule in rules
         .list
         .iter()
-        .all(|rule| docker.covers(&rule.pattern) || rule.has_built_in_pattern() || rule.is_query());
+        .filter(|rule| rule.log_condition().is_some())
+    {
+        anstream::eprintln!(
+            "the log rule {} is not tested: preview it in the web UI",
+            rule.name
+        );
+    }
     let pattern = match &args.pattern {
         Some(pattern) => pattern.clone(),
         None if is_default_scope => docker,

@@ -12,10 +12,11 @@ use aklight_common::record::Record;
 use aklight_common::{PartitionOffsets, Pattern, Topic};
 use aklight_promql::{Annotations, EvalSteps, Query};
 use aklight_protocol::api::FieldError;
+use aklight_rules::log_rule::LineWindow;
 use aklight_rules::preview::{FiringPeriod, QuerySample, RulePreview};
 use aklight_rules::{RuleSet, stored};
-use aklight_store::StoreHandle;
 use aklight_store::history::{ChartRequest, HistoryReader};
+use aklight_store::{StoreHandle, block_on};
 use axum::Json;
 use axum::body::Bytes;
 use axum::http::{HeaderMap, StatusCode};
@@ -133,9 +134,14 @@ impl PreviewRun {
         {
             return self.replay_query(reader, &rule.definition.expr, group.interval_ms);
         }
-        let Some(pattern) = rules.list.first().map(|rule| &rule.pattern) else {
+        let Some(rule) = rules.list.first() else {
             return Ok(());
         };
+        let pattern = &rule.pattern;
+        if let Some(condition) = rule.log_condition() {
+            let window = LineWindow::new(pattern, condition, self.response.from);
+            return self.replay_lines(store, window, reader.budget());
+        }
 
         // The series store has only the top-level fields of the topics below metrics/.
         let has_history = pattern.as_str().starts_with("metrics/")
@@ -148,6 +154,40 @@ impl PreviewRun {
         } else {
             self.replay_records(store, pattern, reader.budget())
         }
+    }
+
+    fn replay_lines(
+        &mut self,
+        store: &StoreHandle,
+        mut window: LineWindow,
+        budget: &Budget,
+    ) -> Result<(), Problem> {
+        /// The memory of a step with its topic and its line, in bytes.
+        const STEP_BYTES: usize = 1 << 10;
+
+        let mut steps = Vec::new();
+        loop {
+            let counts = block_on(store.count_lines(window.request.clone()))?;
+            budget
+                .charge(counts.steps.len() * STEP_BYTES)
+                .map_err(aklight_promql::Error::from)?;
+            steps.extend(counts.steps);
+            window.request.cursor = counts.cursor;
+            if counts.is_complete {
+                break;
+            }
+            if Instant::now() >= self.deadline {
+                self.response.incomplete = Some(
+                    "the logs are large, so only their oldest lines of the week were examined"
+                        .to_owned(),
+                );
+                break;
+            }
+        }
+
+        self.preview
+            .process_line_counts(window, steps, store.now_ms())
+            .map_err(|error| Problem::new(StatusCode::CONFLICT, error).with_field("lines"))
     }
 
     fn replay_query(

@@ -136,6 +136,10 @@ pub struct RuleSetting {
     pub clear: Option<String>,
     /// The alert fires when a topic gets no record for this long.
     pub absent: Option<String>,
+    /// The regular expression of the lines that a log rule counts.
+    pub lines: Option<String>,
+    /// The time in which it counts them. The default is five minutes.
+    pub window: Option<String>,
     /// The alert fires for each series that this PromQL expression returns.
     pub expr: Option<String>,
     /// How long the condition must hold.

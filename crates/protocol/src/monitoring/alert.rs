@@ -4,6 +4,7 @@ use aklight_common::labels::Labels;
 use serde::{Deserialize, Serialize};
 
 use super::{Payload, or_default};
+use crate::api::LinePosition;
 use crate::severity::Severity;
 
 /// The state of an alert.
@@ -97,6 +98,13 @@ pub struct AlertRecord {
         skip_serializing_if = "Option::is_none"
     )]
     pub non_finite_value: Option<String>,
+    /// For a log rule: where the newest matching line is. Its text is left out, because more users may read alerts than
+    /// logs.
+    #[serde(
+        deserialize_with = "or_default",
+        skip_serializing_if = "Option::is_none"
+    )]
+    pub line: Option<LinePosition>,
     /// The user who has acknowledged the alert.
     #[serde(
         deserialize_with = "or_default",

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use aklight_common::quota::QuotaUsage;
 use aklight_common::{Topic, series};
+use aklight_protocol::monitoring::log::ContainerSource;
 use serde_json::json;
 
 use super::{AlertTransition, EvalResult, RuleEvaluator};
@@ -41,6 +42,9 @@ impl<'a> SampleSource<'a> {
     pub fn from_topic(topic: &'a str) -> Self {
         if let Some(host) = host_of(topic) {
             return Self::from_host(host);
+        }
+        if let Some(source) = ContainerSource::parse(topic) {
+            return Self::from_host(source.host);
         }
         // The check of a container is called `CONTAINER@HOST`.
         if let Some((_, host)) = topic

@@ -13,7 +13,8 @@ use std::sync::Arc;
 
 use aklight_common::Topic;
 
-use super::{AlertTransition, RuleEvaluator};
+use super::log_rules::RemovedLabels;
+use super::{AlertTransition, CONTAINERS_MAX, RuleEvaluator};
 use crate::state_machine::{AlertInstanceState, end_alert};
 use crate::{Container, Rule};
 
@@ -29,7 +30,16 @@ const RETENTION_MS: u64 = 3_600_000;
 impl RuleEvaluator {
     /// Removes a container with its labels and alert states. Returns the alerts that end because of that.
     pub fn remove(&mut self, container: &Container, now_ms: u64) -> Vec<AlertTransition> {
-        self.containers.remove(container);
+        if let Some(entry) = self.containers.remove(container)
+            && self.removed_labels.len() < CONTAINERS_MAX
+        {
+            let removed = RemovedLabels {
+                entry,
+                removed_ms: now_ms,
+            };
+            self.removed_labels.insert(container.clone(), removed);
+        }
+
         let mut transitions = Vec::new();
         for topic in self.topics_of(container) {
             let Some(states) = self.topics.get_mut(&topic) else {

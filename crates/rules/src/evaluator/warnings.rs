@@ -72,11 +72,11 @@ impl RuleEvaluator {
         let mut by_name: BTreeMap<_, _> = self
             .rules
             .iter()
-            .filter(|rule| !rule.is_query())
+            .filter(|rule| rule.reads_records())
             .map(|rule| (rule.name.as_str(), unmatched(&**rule)))
             .collect();
         for (topic, states) in &self.topics {
-            for (rule, state) in states.iter().filter(|(rule, _)| !rule.is_query()) {
+            for (rule, state) in states.iter().filter(|(rule, _)| rule.reads_records()) {
                 let matches = by_name
                     .entry(&rule.name)
                     .or_insert_with(|| unmatched(&**rule));
