@@ -195,6 +195,9 @@ impl SearchQuery {
                 page
             }
         };
+        if !page.is_finished && page.reached_us.is_none() {
+            page.reached_us = search.time_at(Offset(page.position));
+        }
         page.end = end.0;
         page.has_gaps = search.reader.has_gaps;
         Ok(Some(page))
@@ -219,7 +222,7 @@ struct BatchReader<'a> {
     has_gaps: bool,
 }
 
-/// Consecutive batches. The first may begin before `from`.
+/// Consecutive batches. The first may begin before `from`, and the last may end after the requested range.
 struct BatchRun {
     from: Offset,
     batches: Vec<Batch>,
@@ -245,10 +248,19 @@ impl<'a> BatchReader<'a> {
             next
         };
 
+        if from >= offsets.end {
+            offsets.start = offsets.end;
+            let batches = Vec::new();
+            return Ok(BatchRun { from, batches });
+        }
+
+        // The log returns only batches that end within the range of a read, but that of a search may end in a batch.
         let bytes_max = self.read_ahead.next(next, from);
-        let read = reader::read_with_byte_limit(self.partition, from, offsets.end, bytes_max);
+        let read =
+            reader::read_with_byte_limit(self.partition, from, self.partition.end(), bytes_max);
         let (batches, resume) = match read {
-            Ok(batches) => {
+            Ok(mut batches) => {
+                batches.retain(|batch| batch.header.base_offset < offsets.end);
                 let end = batches.last().map(|last| last.header.end_offset());
                 (batches, end.unwrap_or(offsets.end))
             }
@@ -349,6 +361,19 @@ impl PartitionSearch<'_> {
         Ok(late_end)
     }
 
+    /// Returns when the batch at an offset was received, if it can be read.
+    fn time_at(&self, offset: Offset) -> Option<u64> {
+        let batches =
+            reader::read_with_byte_limit(self.partition, offset, self.partition.end(), 1).ok()?;
+        batches.first().map(|batch| self.batch_time_us(batch))
+    }
+
+    fn batch_time_us(&self, batch: &Batch) -> u64 {
+        let header = &batch.header;
+        self.times
+            .ingest_time_us(header.base_offset, header.first_time_us)
+    }
+
     fn with_ingest_time<'r>(&self, offset: Offset, record: Record<'r>) -> Record<'r> {
         Record {
             time_us: self.times.ingest_time_us(offset, record.time_us),
@@ -397,11 +422,7 @@ impl PartitionSearch<'_> {
             }
         }
 
-        let time_of = |batch: &Batch| {
-            let header = &batch.header;
-            self.times
-                .ingest_time_us(header.base_offset, header.first_time_us)
-        };
+        let time_of = |batch| self.batch_time_us(batch);
         let mut with_records = batches.iter().filter(|batch| batch.header.records > 0);
         let first_time_us = with_records.next().map(time_of);
         Ok(ReadSummary {

@@ -45,7 +45,7 @@ const RECORDS_BYTES_MAX: usize = 32 << 20;
 /// The body is an `ExportLogsServiceRequest`, and may be compressed with gzip. It needs the permission to write
 /// `$logs/otlp/SERVICE/INSTANCE`. If a record is rejected, none is stored.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/logs",
-    request_body(content((Object = "application/json", example = serde_json::json!({"resourceLogs": []})),
+    request_body(content((Object = "application/json", example = json!({"resourceLogs": []})),
         (String = "application/x-protobuf"))),
     responses(
         (status = 200, description = "An `ExportLogsServiceResponse`",
