@@ -450,7 +450,7 @@ def test_benchmark_500_checks_of_which_100_hang(start_cluster, processes, site, 
             page = broker.http("/api/records?" + urlencode(query)).json()
             for record in page["records"]:
                 times.setdefault(record["topic"], []).append(record["time"])
-            query = page.get("next") and query | {"before": page["next"]}
+            query = page.get("next") and query | {"cursor": page["next"]}
         return max(later - earlier for series in times.values() for earlier, later in pairwise(sorted(series)))
 
     print(f"\nlongest gap of a check (10 s): {longest_gap_ms('metrics/series/check/+')} ms")

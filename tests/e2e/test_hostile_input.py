@@ -35,7 +35,7 @@ RESIDENT_BYTES_MAX = 512 << 20
 
 
 def add_account(cluster, name):
-    topics = [f"{name}/#", f"metrics/{name}/#", f"metrics/series/{name}/#", f"$queue/{name}"]
+    topics = [f"{name}/#", f"metrics/{name}/#", f"metrics/series/{name}/#", f"$queue/{name}", f"$logs/otlp/{name}/#"]
     permissions = [f"{permission} {topic}" for permission in ("read", "write", "admin") for topic in topics]
     return cluster.key_with(f"{name}-key", *permissions, f"work {name}", f"producer {name}*", f"consumer {name}*")
 
@@ -53,7 +53,7 @@ class Target:
         """Creates the account's data, which an earlier request may have deleted."""
         self.broker.http("/streams", json={"name": OWN, "topics": [OWN]}, key=self.key, check=False)
         with self.broker.connect(key=self.key) as connection:
-            for topic in (OWN, f"$queue/{OWN}"):
+            for topic in (OWN, f"$queue/{OWN}", f"$logs/otlp/{OWN}/x"):
                 connection.request(f"PRODUCE|{topic}||{'x' * 50_000}")
             connection.request(f"PRODUCE|metrics/{OWN}/x||1")
 

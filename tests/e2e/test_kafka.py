@@ -441,7 +441,7 @@ def test_one_confluent_client_writes_and_reads_millions_of_records(cluster, scal
 
 @pytest.mark.full
 def test_collectd_and_rsyslog_write_while_brokers_restart(cluster, processes, tmp_path, scaled):
-    """Needs Debian's collectd-core and rsyslog-kafka."""
+    """Needs Debian's collectd-core."""
     port = free_port()
     servers = cluster.kafka_addresses
     (tmp_path / "collectd.conf").write_text(f"""

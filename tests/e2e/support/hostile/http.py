@@ -11,10 +11,12 @@ import botocore.session
 from support.hostile.values import OWN, Field, Request, exchange
 
 RULE = {"expr": "m", "for": "1m", "summary": "{{$value}}"}
+LOG_RULE = {"match": f"$logs/otlp/{OWN}/#", "lines": "x", "window": "1m", "fire": "> 0"}
 # The values with which an example passes the first checks, by the names of their fields.
 EXAMPLES = {
     "name": [OWN],
-    "match": [f"metrics/{OWN}/#"],
+    "match": [f"metrics/{OWN}/#", f"$logs/otlp/{OWN}/#"],
+    "cursor": ["0:0"],
     "match[]": ["m"],
     "query": ["m"],
     "start": [int(time.time()) - 3600],
@@ -25,7 +27,7 @@ EXAMPLES = {
     "topic": [f"{OWN}/x"],
     "receipt": ["0.1"],
     "wait": [0],
-    "rule": [RULE, {"match": f"metrics/{OWN}/#", "fire": "> 1", "for": "1m"}, OWN],
+    "rule": [RULE, {"match": f"metrics/{OWN}/#", "fire": "> 1", "for": "1m"}, LOG_RULE, OWN],
 }
 
 

@@ -1,5 +1,6 @@
 """The commands in the table of docs/reference/protocol.md."""
 
+import json
 import re
 from functools import partial
 from pathlib import Path
@@ -12,6 +13,7 @@ EXAMPLES = {
     "pattern": f"metrics/{OWN}/#",
     "payload": "1",
     "promql": "m",
+    "request": json.dumps({"pattern": f"$logs/otlp/{OWN}/#", "regex": "x", "from_ms": 0, "step_ms": 1}),
     "headers": "a=b",
     "cumulative": "cumulative",
     "persistent": "1",

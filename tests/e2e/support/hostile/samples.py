@@ -8,6 +8,7 @@ from functools import partial
 
 import snappy
 from google.protobuf.descriptor import FieldDescriptor as Type
+from opentelemetry.proto.collector.logs.v1.logs_service_pb2 import ExportLogsServiceRequest
 from opentelemetry.proto.collector.metrics.v1.metrics_service_pb2 import ExportMetricsServiceRequest
 
 from support.hostile.http import send_http
@@ -71,11 +72,11 @@ def otlp_example(descriptor, metric_type):
     return example
 
 
-def send_otlp(media_type, broker, key, fields, corrupt=bytes):
+def send_otlp(media_type, broker, key, fields, corrupt=bytes, path="/v1/metrics"):
     fields = with_current_time(fields)
     body = corrupt(encode(fields) if media_type == PROTOBUF else json.dumps(fields).encode())
     headers = {"Content-Type": media_type, "Content-Encoding": "gzip"}
-    return send_http(broker, key, "POST", "/v1/metrics", headers, gzip.compress(body, 1))
+    return send_http(broker, key, "POST", path, headers, gzip.compress(body, 1))
 
 
 def otlp_requests(_broker):
@@ -84,6 +85,8 @@ def otlp_requests(_broker):
     for media_type in (PROTOBUF, "application/json"):
         for field in metric.oneofs_by_name["data"].fields:
             yield Request(media_type, otlp_example(descriptor, field.name), partial(send_otlp, media_type))
+        logs = otlp_example(ExportLogsServiceRequest.DESCRIPTOR, OWN)
+        yield Request(f"logs as {media_type}", logs, partial(send_otlp, media_type, path="/v1/logs"))
 
 
 def message(**fields):
