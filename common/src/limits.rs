@@ -1,6 +1,6 @@
 //! Limits that more than one crate must agree on, each with its reason.
 
-/// The maximum size of a record of `actions/alerts`, in bytes. A consumer repeats mutes in its lease
+/// The maximum size of a record of `actions/alerts`, in bytes. A consumer repeats silences in its lease
 /// record, which must stay below the limit of a record. The HTTP API accepts 4 KiB, and adds the time and the account.
 pub const ACTION_BYTES_MAX: usize = 4_400;
 

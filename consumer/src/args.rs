@@ -35,7 +35,7 @@ pub struct ConsumerArgs {
     /// The topics to subscribe to: '+' stands for one level, '#' for all below. Topics that rules name are added,
     /// unless you change the default: then only the given topics are read, so that consumers can share the work.
     /// Without info/docker/#, rules in containers' labels are ignored; without events/docker/#, alerts do not say how a
-    /// container ended; without actions/alerts, alerts cannot be acknowledged or muted
+    /// container ended; without actions/alerts, alerts cannot be acknowledged or silenced
     #[arg(
         long,
         env = "AKLIGHT_PATTERNS",

@@ -24,7 +24,7 @@
 //! the topic moves to the stream `state`. Consumers of all releases must agree on this rule, or both of two competitors
 //! could store a record. A consumer that finds no lease record begins with 1.
 //!
-//! Brokers keep the newest lease record beyond their retention, and it includes the rules and mutes that users have
+//! Brokers keep the newest lease record beyond their retention, and it includes the rules and silences that users have
 //! entered. So a consumer that takes over copies these fields into its own records, and marks them as `restoring`,
 //! until its engine has restored them. If it is restarted before that, it takes over again.
 //!
@@ -181,7 +181,7 @@ pub struct Lease {
     has_evaluated: bool,
     /// How many times this consumer has taken over from another one.
     takeovers: u32,
-    /// This consumer's status, such as its rules and mutes. Each of its lease records includes the status.
+    /// This consumer's status, such as its rules and silences. Each of its lease records includes the status.
     status: watch::Receiver<ConsumerStatus>,
 }
 

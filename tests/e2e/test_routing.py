@@ -197,15 +197,15 @@ def test_an_invalid_selector_or_schedule_is_refused_with_its_field(cluster):
     assert refused_field("/settings/rules/a", "PUT", **{"inhibit": "{}", "while": '{a=~"("}'}) == "while"
     assert refused_field("/settings/rules/a", "PUT", **HOT, labels=["team"]) == "labels"
 
-    mute = {"action": "mute", "rule": "+", "match": "#"}
+    silence = {"action": "silence", "rule": "+", "match": "#"}
     window = {"cron": "0 2 * * *", "duration": "1h"}
     for field, change in {
         "schedule": {"cron": "0 2 30 2 *"},
         "duration": {"duration": "soon"},
         "zone": {"zone": "Berlin"},
     }.items():
-        assert refused_field("/api/alerts/actions", "POST", **mute, schedule=window | change) == field
-    assert refused_field("/api/alerts/actions", "POST", **mute, schedule=window, selector="{a}") == "selector"
+        assert refused_field("/api/alerts/actions", "POST", **silence, schedule=window | change) == field
+    assert refused_field("/api/alerts/actions", "POST", **silence, schedule=window, selector="{a}") == "selector"
 
 
 def test_commands_silence_by_labels_and_name_rules_that_cannot_work(cluster, receiver):
@@ -221,13 +221,13 @@ def test_commands_silence_by_labels_and_name_rules_that_cannot_work(cluster, rec
     assert "exists (built in)" in cluster.admin("rules", "add", "cpu-high", "--match=a", "--fire=> 1", fails=True)
 
     silence = ['--selector={team="db"}', "--schedule=* * * * *", "--window=2m", "--zone=Europe/Berlin"]
-    cluster.admin("alerts", "mute", *silence)
-    wait_for(lambda: consumer_status(cluster)["mutes"])
+    cluster.admin("alerts", "silence", *silence)
+    wait_for(lambda: consumer_status(cluster)["silences"])
     cluster[1].request("PRODUCE|metrics/room/a||90")
     assert rules_of(wait_for(lambda: delivered(receiver, "phone"))) == ["web"]
 
     assert "--schedule '* * * * *' --window '2m' --zone Europe/Berlin" in cluster.admin(
-        "alerts", "unmute", silence[0], fails=True
+        "alerts", "unsilence", silence[0], fails=True
     )
-    cluster.admin("alerts", "unmute", *silence)
+    cluster.admin("alerts", "unsilence", *silence)
     wait_for(lambda: rules_of(delivered(receiver, "phone")) == ["db", "web"])

@@ -156,7 +156,7 @@ def test_a_rule_file_notifies_a_webhook_when_a_file_system_fills(installation, p
     assert [line.split()[1] for line in lines if "FilesystemFull" in line] == ["FIRING", "RESOLVED"], lines
 
 
-def test_an_alert_survives_failed_queries_a_reload_and_a_takeover_and_can_be_muted(installation):
+def test_an_alert_survives_failed_queries_a_reload_and_a_takeover_and_can_be_silenced(installation):
     def write(name, value, **labels):
         samples = [(int(time.time() * 1000), value)]
         remote_write(installation.broker.url, [({"__name__": name, "instance": "a", **labels}, samples)], key)
@@ -188,8 +188,8 @@ def test_an_alert_survives_failed_queries_a_reload_and_a_takeover_and_can_be_mut
     assert [installation.rule(name)["state"] for name in names] == ["firing", "firing"]
     assert len(installation.notified()) == 2
 
-    installation.cluster.admin("alerts", "mute", "RecordedHot", "--for=1h")
-    wait_for(lambda: "RecordedHot" in str(installation.broker.listing("LAST|consumers/+")).split("mutes")[1])
+    installation.cluster.admin("alerts", "silence", "RecordedHot", "--for=1h")
+    wait_for(lambda: "RecordedHot" in str(installation.broker.listing("LAST|consumers/+")).split("silences")[1])
     write("sensor_info", "stale", model="old")
     write("temperature", 20)
     labels = {"alertname": "Hot", "instance": "a", "host": "a", "severity": "warning"}

@@ -109,7 +109,7 @@ def test_replies_on_whatsapp_work_once_and_only_from_a_recipient(start_cluster):
         broker.http("/settings/channels/phone", json=channel, method="PUT")
         cluster.admin("rules", "add", "hot", "--match=metrics/oven", "--fire=> 200")
         env = {"TWILIO_BASE_URL": twilio.env["TWILIO_BASE_URL"]}
-        twilio.receive(recipient, "mute 2h")
+        twilio.receive(recipient, "silence 2h")
         consumer = start_consumer(cluster, env=env)
 
         def sent():
@@ -120,16 +120,16 @@ def test_replies_on_whatsapp_work_once_and_only_from_a_recipient(start_cluster):
             return broker.http("/api/last?match=alerts/hot/%23").json()["records"][0]["payload"]
 
         wait_for(lambda: broker.http("/metrics/oven", b"250") and sent() and twilio.inbound_polls, interval=1)
-        twilio.receive("+34600000666", "mute 2h")
+        twilio.receive("+34600000666", "silence 2h")
         twilio.receive(recipient, "Status")
         twilio.receive(recipient, "ack")
         wait_for(lambda: sent() == ["***", "Firing", "Acknowledged"])
         wait_for(lambda: alert().get("acknowledged_by", "").endswith("01"))
-        assert "muted_until" not in alert()
+        assert "silenced_until" not in alert()
 
         # A consumer on another host takes over.
         assert consumer.stop() == 0
         start_consumer(cluster, "elsewhere", env)
-        twilio.receive(recipient, "mute 2h")
-        wait_for(lambda: abs(alert().get("muted_until", 0) - data.now_ms() - 2 * data.HOUR) < 120_000)
-        wait_for(lambda: sent() == ["***", "Firing", "Acknowledged", "Muted"])
+        twilio.receive(recipient, "silence 2h")
+        wait_for(lambda: abs(alert().get("silenced_until", 0) - data.now_ms() - 2 * data.HOUR) < 120_000)
+        wait_for(lambda: sent() == ["***", "Firing", "Acknowledged", "Silenced"])

@@ -346,7 +346,7 @@ def test_the_alerts_view_shows_consumers_silences_history_and_notifications(page
     expect(row(page, "All rules")).to_contain_text("anna")
     press(row(page, "All rules"), "End silence")
     expect_status(page, "ended")
-    assert last_action(broker)["action"] == "unmute"
+    assert last_action(broker)["action"] == "unsilence"
     open_view(page, "#/alerts/deliveries")
     delivery = row(page, "container-unhealthy").filter(has=page.get_by_role("cell", name="webhook"))
     expect(delivery).to_contain_text("ntfy returned 502")
@@ -662,7 +662,7 @@ def malformed_records():
         ("metrics/docker/odd/__proto__", "", {"ts": now, "value": 1}),
         *data.with_history([("events/docker/odd/thing", "", event)]),
         *data.alerts("odd"),
-        ("actions/alerts", "", dict(ts=now, action="mute", rule="odd", match="odd/#", by="odd", until=now + 1000)),
+        ("actions/alerts", "", dict(ts=now, action="silence", rule="odd", match="odd/#", by="odd", until=now + 1000)),
         ("consumers/odd", "", {"ts": now, "until": now}),
     ]
     for topic, _, payload in valid:
@@ -675,7 +675,7 @@ def malformed_records():
     yield "alerts/x", "k", {"state": "firing", "rule": "r", "topic": 5, "ts": 1}
     # A matcher that backtracks would never finish with this topic and this pattern.
     yield "alerts/long", "k", {"ts": now, "state": "firing", "rule": "long", "topic": "a" * 3000}
-    yield "actions/alerts", "k", dict(ts=now, action="mute", rule="+", match="+a" * 30 + "b", until=now + data.HOUR)
+    yield "actions/alerts", "k", dict(ts=now, action="silence", rule="+", match="+a" * 30 + "b", until=now + data.HOUR)
 
 
 def test_malformed_records_do_not_affect_valid_ones(page, broker):
@@ -742,7 +742,7 @@ def open_through_proxy(context, broker, containers, processes, tmp_path):
     return start
 
 
-def mute_first_alert(page):
+def silence_first_alert(page):
     open_view(page, "#/alerts")
     page.get_by_role("button", name="Silence for 1 h").first.click()
 
@@ -756,7 +756,7 @@ def test_the_ui_works_behind_a_proxy(open_through_proxy, locations, path):
     page = open_through_proxy(locations, path)
     expect_connection(page, "live")
     expect_at_least(page.locator(CONTAINER_ROWS), 1)
-    mute_first_alert(page)
+    silence_first_alert(page)
     expect_status(page, "Silenced for 1 h")
 
 
@@ -768,7 +768,7 @@ def test_an_unknown_host_name_is_reported_with_the_flag_that_allows_it(open_thro
 def test_an_unknown_origin_can_read_and_its_rejected_action_is_explained(open_through_proxy):
     page = open_through_proxy(FORWARD, host="mon.example.com")
     expect_connection(page, "live")
-    mute_first_alert(page)
+    silence_first_alert(page)
     expect_status(page, "--http-hosts mon.example.com")
 
 

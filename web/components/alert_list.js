@@ -39,7 +39,7 @@ export async function sendAlertAction(action, confirmation) {
 
 export function endSilenceButton(silence) {
   return actionButton('End silence', () =>
-    sendAlertAction({ action: 'unmute', ...silenceIdentity(silence) }, 'The silence is ended.'),
+    sendAlertAction({ action: 'unsilence', ...silenceIdentity(silence) }, 'The silence is ended.'),
   );
 }
 
@@ -81,7 +81,7 @@ function acknowledgeButton({ rule, topic }) {
 
 function silenceButton({ rule, topic }, hours) {
   function silence() {
-    const action = { action: 'mute', until: now() + hours * HOUR_MS, rule, match: topic };
+    const action = { action: 'silence', until: now() + hours * HOUR_MS, rule, match: topic };
     return sendAlertAction(action, `Silenced for ${hours} h.`);
   }
 
@@ -164,7 +164,7 @@ function notesOf(alert) {
     notes.push(`acknowledged by ${alert.acknowledged_by}`);
   }
   if (isSilenced(alert)) {
-    notes.push(`silenced until ${formatTime(alert.muted_until)}`);
+    notes.push(`silenced until ${formatTime(alert.silenced_until)}`);
   }
   return notes;
 }

@@ -129,7 +129,7 @@ function whatsappFields(setting) {
     field('from', 'From', { required: true, placeholder: '+14155238886' }),
     field('to', 'To', {
       required: true,
-      help: 'Separated by commas. These numbers may reply ack, mute 2h and status',
+      help: 'Separated by commas. These numbers may reply ack, silence 2h and status',
     }),
     field('content_sid', 'Template SID', { help: 'For messages outside the 24-hour window' }),
   ];

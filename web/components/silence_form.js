@@ -98,7 +98,7 @@ function storeSilence(values) {
     throw fieldError('duration', `write ${DURATION.example}`);
   }
   const action = {
-    action: 'mute',
+    action: 'silence',
     rule,
     match,
     reason,

@@ -51,7 +51,7 @@ const TIMESTAMP_FIELDS = new Set([
   'started',
   'last_ts',
   'until',
-  'muted_until',
+  'silenced_until',
   'from',
 ]);
 const NUMBER_LIST_FIELDS = new Set(['last_cpu', 'last_memory', 'last_memory_bytes']);
@@ -89,8 +89,8 @@ function isValidField(name, value) {
   if (STRING_LIST_FIELDS.has(name)) {
     return isList(value, (item) => typeof item === 'string');
   }
-  if (name === 'mutes') {
-    return isList(value, isValidMute);
+  if (name === 'silences') {
+    return isList(value, isValidSilence);
   }
   if (name === 'channel_errors') {
     return isList(value, (error) => hasValidFields(error, 'channel', 'reason', 'undelivered'));
@@ -108,13 +108,13 @@ function isValidField(name, value) {
   return isNumber(value) || typeof value === 'boolean';
 }
 
-function isValidMute(mute) {
-  if (!hasValidFields(mute, 'rule', 'match', 'by', 'reason')) {
+function isValidSilence(silence) {
+  if (!hasValidFields(silence, 'rule', 'match', 'by', 'reason')) {
     return false;
   }
-  const present = ['until', 'from', 'selector'].filter((name) => (mute[name] ?? null) !== null);
-  const isValidSchedule = !mute.schedule || hasValidFields(mute.schedule, 'cron', 'duration');
-  return hasValidFields(mute, ...present) && isValidSchedule;
+  const present = ['until', 'from', 'selector'].filter((name) => (silence[name] ?? null) !== null);
+  const isValidSchedule = !silence.schedule || hasValidFields(silence.schedule, 'cron', 'duration');
+  return hasValidFields(silence, ...present) && isValidSchedule;
 }
 
 /** Whether `object` has all of these fields, with valid values. */

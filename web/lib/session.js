@@ -115,13 +115,15 @@ export function silenceIdentity({ rule, match, selector, from, schedule }) {
 export function silences() {
   const endOf = ({ until }) => until ?? Number.MAX_SAFE_INTEGER;
   const all = activeConsumers()
-    .flatMap(({ mutes = [] }) => mutes)
-    .filter((mute) => endOf(mute) > now());
-  const distinct = new Map(all.map((mute) => [JSON.stringify(silenceIdentity(mute)), mute]));
+    .flatMap(({ silences = [] }) => silences)
+    .filter((silence) => endOf(silence) > now());
+  const distinct = new Map(
+    all.map((silence) => [JSON.stringify(silenceIdentity(silence)), silence]),
+  );
   return [...distinct.values()].sort((a, b) => endOf(a) - endOf(b));
 }
 
-export const isSilenced = (alert) => alert.muted_until > now();
+export const isSilenced = (alert) => alert.silenced_until > now();
 
 /** Returns `critical`, `warning`, `info` or `none`. */
 export const severityOf = ({ severity }) => (SEVERITIES.includes(severity) ? severity : 'critical');

@@ -603,17 +603,17 @@ fn the_key_of_a_host_writes_only_about_that_host() {
 #[test]
 fn actions_are_audited_and_stored_with_the_account_that_wrote_them() {
     let (fixture, broker) = start_with_auth();
-    let mute = r##"{"action":"mute","rule":"+","match":"#","by":"ada","until":5}"##;
+    let silence = r##"{"action":"silence","rule":"+","match":"#","by":"ada","until":5}"##;
     let oncall = fixture.log_in_with(&broker, "oncall", &["read #", "write #"]);
     for (account, mut client) in [("oncall", oncall), (ROOT, fixture.root(broker.address))] {
         // The action is not the first record of its batch.
-        client.send(&format!("PRODUCE|a||1\nPRODUCE|actions/alerts||{mute}"));
+        client.send(&format!("PRODUCE|a||1\nPRODUCE|actions/alerts||{silence}"));
         client.expect_acks(2);
         let stored = client.listing("LAST|actions/alerts").remove(0);
         let by = format!(r#""by":"{account}""#);
         assert!(stored.contains(&by) && !stored.contains("ada"), "{stored}");
 
-        fixture.wait_for_audit(&broker, account, "act on alerts: mute + for # until 5");
+        fixture.wait_for_audit(&broker, account, "act on alerts: silence + for # until 5");
         // A consumer would read this array as the fields of an action.
         client.refused(
             r##"PRODUCE|actions/alerts||["test","+","#","ada"]"##,

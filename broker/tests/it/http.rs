@@ -340,10 +340,12 @@ fn streams_never_take_every_connection() {
 fn an_alert_action_becomes_a_record() {
     let (_dir, broker) = start_broker(&[]);
     let until = now_ms() + 3_600_000;
-    let action = json!({"action": "mute", "rule": "cpu-high", "match": "metrics/docker/+/cpu", "until": until, "reason": "a \\ night"});
+    let action = json!({
+        "action": "silence", "rule": "cpu-high", "match": "metrics/docker/+/cpu", "until": until, "reason": "a \\ night"
+    });
     let (status, text) = post(broker.http, "/api/alerts/actions", &action.to_string());
     assert_eq!(
-        (status, text.contains("muted: cpu-high")),
+        (status, text.contains("silenced: cpu-high")),
         (200, true),
         "{text}"
     );
@@ -409,7 +411,7 @@ fn invalid_requests_get_a_reason() {
     let (status, text) = post(
         broker.http,
         "/api/alerts/actions",
-        r#"{"action":"mute","rule":"a","match":"a"}"#,
+        r#"{"action":"silence","rule":"a","match":"a"}"#,
     );
     assert_eq!((status, text.contains("set until")), (400, true), "{text}");
 }

@@ -1,27 +1,28 @@
-//! The actions of users on alerts: acknowledge, mute, unmute, test and retry. Each action is a record in the topic
-//! `actions/alerts`.
+//! The actions of users on alerts: acknowledge, silence, unsilence, test and retry. Each action is a record in the
+//! topic `actions/alerts`.
 //!
-//! An acknowledged alert sends no notifications until it resolves. A muted alert sends none until the mute expires,
-//! when the changes that still apply are reported. Every consumer keeps the acknowledgements and mutes in its state.
+//! An acknowledged alert sends no notifications until it resolves. A silenced alert sends none until the silence
+//! expires, when the changes that still apply are reported. Every consumer keeps the acknowledgements and silences in
+//! its state.
 //!
 //! This module does no I/O.
 
 use aklight_common::limits::ACTION_BYTES_MAX;
 use aklight_protocol::api::FieldError;
 use aklight_protocol::monitoring::{
-    ActionKind, ActionRecord, MuteStatus, RULE_ACTION_MESSAGE, is_rule_action,
+    ActionKind, ActionRecord, RULE_ACTION_MESSAGE, SilenceStatus, is_rule_action,
 };
 use aklight_rules::silence::Silence;
 
 /// An action of a user on alerts.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum AlertAction {
-    /// Acknowledges the firing alerts that `selection` would mute.
+    /// Acknowledges the firing alerts that `selection` would silence.
     Acknowledge { selection: Silence, by: String },
-    /// Mutes the matching alerts.
-    Mute(Silence),
-    /// Removes a mute.
-    Unmute(MuteStatus),
+    /// Silences the matching alerts.
+    Silence(Silence),
+    /// Removes a silence.
+    Unsilence(SilenceStatus),
     /// Sends the notifications that have failed again, without waiting.
     Retry,
     /// Sends a test notification through every channel that is configured.
@@ -44,11 +45,11 @@ pub(crate) enum ActionError {
     TooLong,
     #[error(transparent)]
     Field(#[from] FieldError),
-    #[error("a mute needs 'until', Unix time in milliseconds, or a schedule")]
+    #[error("a silence needs 'until', Unix time in milliseconds, or a schedule")]
     MissingUntil,
     #[error("{RULE_ACTION_MESSAGE}")]
     RuleAction,
-    #[error("there is no action '{0}': write acknowledge, mute, unmute, test or retry")]
+    #[error("there is no action '{0}': write acknowledge, silence, unsilence, test or retry")]
     Unknown(String),
 }
 
@@ -56,9 +57,9 @@ impl AlertAction {
     /// Parses an action from the payload of a record. `now_ms` is the current time if the record has just arrived, and
     /// `None` if it is older.
     ///
-    /// The record of a mute has two times: `ts`, when it was written, and `until`, when the mute ends. Both come
-    /// from the writer's clock, which may be wrong. So if the record has just arrived, the mute begins at `now_ms`
-    /// and lasts for `until` minus `ts`. An older mute, or one with `from` or without `ts`, ends at `until`.
+    /// The record of a silence has two times: `ts`, when it was written, and `until`, when the silence ends. Both come
+    /// from the writer's clock, which may be wrong. So if the record has just arrived, the silence begins at `now_ms`
+    /// and lasts for `until` minus `ts`. An older silence, or one with `from` or without `ts`, ends at `until`.
     pub(crate) fn parse(payload: &[u8], now_ms: Option<u64>) -> Result<Self, ActionError> {
         if payload.len() > ACTION_BYTES_MAX {
             return Err(ActionError::TooLong);
@@ -71,17 +72,17 @@ impl AlertAction {
             record.until = Some(now_ms.saturating_add(until_ms.saturating_sub(ts)));
         }
 
-        let mute = record.to_mute();
+        let silence = record.to_silence();
         match record.action {
             ActionKind::Acknowledge => Ok(Self::Acknowledge {
-                selection: mute.try_into()?,
+                selection: silence.try_into()?,
                 by: record.by,
             }),
-            ActionKind::Mute if mute.until.is_none() && mute.scope.schedule.is_none() => {
+            ActionKind::Silence if silence.until.is_none() && silence.scope.schedule.is_none() => {
                 Err(ActionError::MissingUntil)
             }
-            ActionKind::Mute => Ok(Self::Mute(mute.try_into()?)),
-            ActionKind::Unmute => Ok(Self::Unmute(mute)),
+            ActionKind::Silence => Ok(Self::Silence(silence.try_into()?)),
+            ActionKind::Unsilence => Ok(Self::Unsilence(silence)),
             ActionKind::Retry => Ok(Self::Retry),
             ActionKind::Test => Ok(Self::Test {
                 by: record.by,
@@ -103,16 +104,16 @@ mod tests {
     }
 
     #[test]
-    fn a_mute_that_has_just_arrived_keeps_its_duration() {
+    fn a_silence_that_has_just_arrived_keeps_its_duration() {
         let until_ms = |text: &str, now_ms| match AlertAction::parse(text.as_bytes(), now_ms) {
-            Ok(AlertAction::Mute(mute)) => mute.definition().until,
+            Ok(AlertAction::Silence(silence)) => silence.definition().until,
             other => panic!("{other:?}"),
         };
-        let text = r#"{"ts":1,"action":"mute","rule":"+","match":"a","until":5}"#;
+        let text = r#"{"ts":1,"action":"silence","rule":"+","match":"a","until":5}"#;
         assert_eq!(until_ms(text, None), Some(5));
         assert_eq!(until_ms(text, Some(1_000)), Some(1_004));
 
-        let planned = r#"{"ts":1,"action":"mute","rule":"+","match":"a","from":3,"until":5}"#;
+        let planned = r#"{"ts":1,"action":"silence","rule":"+","match":"a","from":3,"until":5}"#;
         assert_eq!(until_ms(planned, Some(1_000)), Some(5));
     }
 
@@ -122,7 +123,10 @@ mod tests {
             parse("acknowledge", "a/b"),
             Ok(AlertAction::Acknowledge { .. })
         ));
-        assert!(matches!(parse("unmute", "a/b"), Ok(AlertAction::Unmute(_))));
+        assert!(matches!(
+            parse("unsilence", "a/b"),
+            Ok(AlertAction::Unsilence(_))
+        ));
         assert!(matches!(
             parse("test", "#"),
             Ok(AlertAction::Test { channel: None, .. })
@@ -130,7 +134,7 @@ mod tests {
         assert_eq!(parse("retry", "#"), Ok(AlertAction::Retry));
 
         assert_eq!(parse("add_rule", "a/b"), Err(ActionError::RuleAction));
-        assert_eq!(parse("mute", "a"), Err(ActionError::MissingUntil));
+        assert_eq!(parse("silence", "a"), Err(ActionError::MissingUntil));
         assert!(matches!(
             parse("acknowledge", "a#"),
             Err(ActionError::Field(_))

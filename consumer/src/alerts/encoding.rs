@@ -4,7 +4,7 @@
 //! In some lines, a JSON object takes the whole rest of the line.
 //!
 //! ```text
-//! AKLIGHT-CONSUMER|6
+//! AKLIGHT-CONSUMER|7
 //! # …what the lines mean, for humans…
 //! consumer|consumer1
 //! producer|consumer1.alerts.1795229527000|next sequence number|next notification id
@@ -13,7 +13,7 @@
 //! labels|{JSON}         the labels of a container that define rules
 //! name|{JSON}           the last known name of a container
 //! state|{JSON}          the state of a topic under a rule
-//! mute|{JSON}           a mute that a user set
+//! silence|{JSON}        a silence that a user set
 //! print|{JSON}          an alert that the console has yet to show
 //! notified|{JSON}       an alert, and what each recipient knows of it
 //! event|{JSON}          an alert event that the broker has not stored yet
@@ -38,7 +38,7 @@ use serde_json::{Value, json};
 use super::ConsumerState;
 
 /// The format version of a consumer's files. Files of any other version are refused, and left unchanged.
-const VERSION: u32 = 6;
+const VERSION: u32 = 7;
 /// The first line of the state file, without the version.
 const HEADER: &str = "AKLIGHT-CONSUMER|";
 const COMMENT: &str = "\
@@ -167,7 +167,7 @@ fn write_repeated_lines(
     for ((topic, partition), offset) in listed.collect::<BTreeMap<_, _>>() {
         let _ = writeln!(text, "topic|{topic}|{partition}|{offset}");
     }
-    write_json_lines(text, "mute", &state.mutes);
+    write_json_lines(text, "silence", &state.silences);
     write_json_lines(text, "print", &state.unprinted);
     write_json_lines(text, "notified", &state.notification_log);
     write_json_lines(text, "event", &state.alert_events);
@@ -287,7 +287,7 @@ fn parse_line(state: &mut ConsumerState, line: &str) -> Option<()> {
         }
         "labels" => state.labels.push(serde_json::from_str(rest).ok()?),
         "name" => state.names.push(serde_json::from_str(rest).ok()?),
-        "mute" => state.mutes.push(serde_json::from_str(rest).ok()?),
+        "silence" => state.silences.push(serde_json::from_str(rest).ok()?),
         "print" => state.unprinted.push(serde_json::from_str(rest).ok()?),
         "state" => state.alert_states.push(serde_json::from_str(rest).ok()?),
         "notified" => state
@@ -315,7 +315,7 @@ pub(crate) fn has_other_version(content: &[u8]) -> bool {
 
 #[cfg(test)]
 pub(super) mod tests {
-    use aklight_protocol::monitoring::MuteStatus;
+    use aklight_protocol::monitoring::SilenceStatus;
     use aklight_rules::alert::{Alert, ValueKind};
     use aklight_rules::container_names::ContainerNames;
     use aklight_rules::evaluator::ContainerLabels;
@@ -412,13 +412,13 @@ pub(super) mod tests {
             &Sample::parse(br#"{"value":1,"id":"a"}"#).expect("a sample"),
         );
         state.names = names.iter().collect();
-        let mute = MuteStatus {
+        let silence = SilenceStatus {
             rule: "+".to_owned(),
             r#match: "metrics/#".to_owned(),
             until: Some(13),
-            ..MuteStatus::default()
+            ..SilenceStatus::default()
         };
-        state.mutes.push(mute.try_into().expect("a mute"));
+        state.silences.push(silence.try_into().expect("a silence"));
         state.alert_events.push_back(AlertEvent {
             sequence: 1,
             topic: "alerts/cpu-high/x".to_owned(),

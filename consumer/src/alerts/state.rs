@@ -70,7 +70,7 @@ pub struct ConsumerState {
     pub(crate) names: Vec<NamedContainer>,
     /// The state of each alert instance.
     pub(crate) alert_states: Vec<AlertState>,
-    pub(crate) mutes: Vec<Silence>,
+    pub(crate) silences: Vec<Silence>,
     /// The alerts that the console has yet to show.
     pub(crate) unprinted: Vec<Alert>,
     pub(crate) notification_log: Vec<LoggedAlert>,
@@ -96,7 +96,7 @@ impl ConsumerState {
             labels: Vec::new(),
             names: Vec::new(),
             alert_states: Vec::new(),
-            mutes: Vec::new(),
+            silences: Vec::new(),
             unprinted: Vec::new(),
             notification_log: Vec::new(),
             alert_events: VecDeque::new(),

@@ -277,7 +277,7 @@ mod tests {
         let first_size = size();
 
         let removed = state.alert_states.remove(7);
-        state.mutes.clear();
+        state.silences.clear();
         state.reset_partition(PartitionId(0), Offset(0));
         store.write(&state).expect("written");
         assert_eq!(read(), Ok(state.clone()));

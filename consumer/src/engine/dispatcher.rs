@@ -130,7 +130,7 @@ impl Dispatcher {
             .map(|logged| (AlertKey::of(&logged.alert), logged))
             .collect();
         let mut dispatcher = Self {
-            silences: Silences::new(std::mem::take(&mut state.mutes)),
+            silences: Silences::new(std::mem::take(&mut state.silences)),
             inhibit_rules: Vec::new(),
             unusable_channels: Vec::new(),
             events: AlertEventQueue::new(outputs.alert_events, state),
@@ -159,7 +159,7 @@ impl Dispatcher {
     /// Copies the dispatcher's part of the state into `state`.
     pub(super) fn save(&self, state: &mut ConsumerState) {
         self.events.save(state);
-        state.mutes = self.silences.mutes().to_vec();
+        state.silences = self.silences.user_silences().to_vec();
         state.unprinted.clone_from(&self.unprinted);
         state.notification_log = self.log.values().cloned().collect();
         state.next_notification_id = self.next_notification_id;
@@ -258,7 +258,7 @@ impl Dispatcher {
             .get(&key)
             .map(|logged| logged.handling.clone())
             .unwrap_or_default();
-        handling.muted_until_ms = self.silences.active(now_ms).until_ms(&alert);
+        handling.silenced_until_ms = self.silences.active(now_ms).until_ms(&alert);
         handling.has_no_data = false;
         handling.is_recovering = false;
         self.record_alert(evaluator, &alert, &handling);

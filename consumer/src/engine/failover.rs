@@ -1,8 +1,8 @@
 //! Reads the state of another consumer with the same id from the records that it stored at the broker. This is needed
 //! for a takeover, because its state file is on another host or lost.
 //!
-//! **Mutes** come from the newest status record, which outlives retention. The stored actions are then applied again,
-//! because the status may not show the last ones yet.
+//! **Silences** come from the newest status record, which outlives retention. The stored actions are then applied
+//! again, because the status may not show the last ones yet.
 //!
 //! **Alerts.** The records of alerts do not say which topics were receiving samples. So a rule that fires on missing
 //! samples watches every matching topic that has a stored sample. The time without samples is counted from the
@@ -48,7 +48,7 @@ pub struct PredecessorState {
     pub alerts: Vec<Message>,
     /// The newest record of `consumers/{id}`.
     pub status: Option<Message>,
-    /// The records of users' actions, such as mutes and acknowledgements, the oldest first.
+    /// The records of users' actions, such as silences and acknowledgements, the oldest first.
     pub actions: Vec<Message>,
     /// The records that say whether the earlier consumer's notifications were delivered.
     pub deliveries: Vec<Message>,
@@ -57,15 +57,15 @@ pub struct PredecessorState {
 }
 
 impl PredecessorState {
-    /// Returns the valid mutes of the newest status.
-    pub(super) fn mutes(&self) -> impl Iterator<Item = Silence> {
+    /// Returns the valid silences of the newest status.
+    pub(super) fn silences(&self) -> impl Iterator<Item = Silence> {
         let status = self
             .status
             .as_ref()
             .and_then(|message| ConsumerStatus::from_json(&message.payload));
         status
             .unwrap_or_default()
-            .mutes
+            .silences
             .into_iter()
             .flat_map(Silence::try_from)
     }
@@ -243,7 +243,7 @@ impl RestoredAlert {
             consumer: record.consumer,
             handling: AlertHandlingState {
                 acknowledged_by: record.acknowledged_by,
-                muted_until_ms: record.muted_until,
+                silenced_until_ms: record.silenced_until,
                 inhibited_by: record.inhibited_by,
                 has_no_data: record.no_data,
                 is_recovering: record.recovering,

@@ -59,7 +59,7 @@ use tracing::{info, warn};
 use crate::alerts::actions::ActionError;
 use crate::alerts::notification_log::AlertKey;
 use crate::alerts::{AlertAction, AlertEvent, ConsumerState, StateFile};
-use crate::status::{NAMES_MAX, mute_statuses};
+use crate::status::{NAMES_MAX, silence_statuses};
 
 /// The smallest jump of the system clock, in milliseconds, that is treated as a step. Normal drift and its correction
 /// stay below one second between two checks. Smaller jumps can be ignored, because hardly any rule uses such a short
@@ -194,12 +194,12 @@ impl Engine {
         self.dispatcher.drop_outdated(predecessor);
         self.checkpointer.clear_offsets();
 
-        // Mutes are applied before the descriptions of containers, so that a rename extends them to the new name.
-        for mute in predecessor.mutes() {
-            self.dispatcher.silences.mute(mute, now_ms);
+        // Silences are applied before the descriptions of containers, so that a rename extends them to the new name.
+        for silence in predecessor.silences() {
+            self.dispatcher.silences.add(silence, now_ms);
         }
         for message in &predecessor.actions {
-            if let Ok(action @ (AlertAction::Mute(_) | AlertAction::Unmute(_))) =
+            if let Ok(action @ (AlertAction::Silence(_) | AlertAction::Unsilence(_))) =
                 AlertAction::parse(&message.payload, None)
             {
                 self.apply_action(action, now_ms);
@@ -371,10 +371,10 @@ impl Engine {
         self.on_transitions(&transitions, now_ms);
     }
 
-    /// Called every half second. Removes expired mutes. While a broker is connected, also checks the conditions that
+    /// Called every half second. Removes expired silences. While a broker is connected, also checks the conditions that
     /// become true just as time passes, such as a host that has stopped sending samples.
     pub fn on_tick(&mut self, now_ms: u64) {
-        if self.dispatcher.silences.expire_mutes(now_ms) {
+        if self.dispatcher.silences.remove_ended(now_ms) {
             self.checkpointer.mark_dirty();
         }
         let transitions = self.evaluator.tick(now_ms);
@@ -531,9 +531,9 @@ impl Engine {
         self.evaluator.rules.topic_count()
     }
 
-    /// Whether the mutes or the errors of channels differ from those in a status.
+    /// Whether the silences or the errors of channels differ from those in a status.
     pub(crate) fn has_changed_since(&self, status: &ConsumerStatus) -> bool {
-        status.mutes != mute_statuses(self.dispatcher.silences.mutes())
+        status.silences != silence_statuses(self.dispatcher.silences.user_silences())
             || status.channel_errors != self.dispatcher.channel_errors()
     }
 
@@ -591,7 +591,7 @@ impl Engine {
                 .map(str::to_owned)
                 .collect(),
             channel_errors: self.dispatcher.channel_errors(),
-            mutes: mute_statuses(self.dispatcher.silences.mutes()),
+            silences: silence_statuses(self.dispatcher.silences.user_silences()),
             rules_version: 0,
             takeovers: 0,
         }
@@ -674,10 +674,10 @@ impl Engine {
 
     fn apply_action(&mut self, action: AlertAction, now_ms: u64) {
         match action {
-            AlertAction::Mute(mute) => {
-                self.dispatcher.silences.mute(mute, now_ms);
+            AlertAction::Silence(silence) => {
+                self.dispatcher.silences.add(silence, now_ms);
             }
-            AlertAction::Unmute(mute) => self.dispatcher.silences.unmute(&mute),
+            AlertAction::Unsilence(silence) => self.dispatcher.silences.remove(&silence),
             AlertAction::Acknowledge { selection, by } => {
                 let selected = self
                     .dispatcher
@@ -740,7 +740,7 @@ impl Engine {
 
     /// Handles a record that describes a container (`info/docker/…`). The record either holds the container's labels,
     /// which may define rules, or indicates that the container was removed or renamed. The alerts of a renamed
-    /// container continue under the new name, with their mutes and acknowledgements, and without a notification.
+    /// container continue under the new name, with their silences and acknowledgements, and without a notification.
     fn on_info(&mut self, container: Container, info: &Sample, now_ms: u64) {
         match self.evaluator.names.on_info(&container, info) {
             ContainerUpdate::Removed => {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use aklight_app::format::format_duration;
 use aklight_notify::render::whatsapp_list;
-use aklight_protocol::monitoring::MuteStatus;
+use aklight_protocol::monitoring::SilenceStatus;
 use aklight_rules::alert::Alert;
 use aklight_rules::routing::select_channels;
 use aklight_rules::silence::Silence;
@@ -13,21 +13,21 @@ use aklight_rules::{ChangeKind, Channel};
 use super::Engine;
 use crate::alerts::notification_log::AlertKey;
 
-const USAGE: &str = "Reply with: ack, mute 2h (at most 30d), or status.";
+const USAGE: &str = "Reply with: ack, silence 2h (at most 30d), or status.";
 
-/// How long `mute` lasts without a duration.
-const MUTE_DEFAULT: Duration = Duration::from_hours(1);
+/// How long `silence` lasts without a duration.
+const SILENCE_DEFAULT: Duration = Duration::from_hours(1);
 
-/// The longest mute. A longer one is more likely a typing error: `2M` is two months.
-const MUTE_MAX: Duration = Duration::from_hours(30 * 24);
+/// The longest silence. A longer one is more likely a typing error: `2M` is two months.
+const SILENCE_MAX: Duration = Duration::from_hours(30 * 24);
 
-/// The shortest mute. A shorter one would end before its confirmation arrives.
-const MUTE_MIN: Duration = Duration::from_secs(1);
+/// The shortest silence. A shorter one would end before its confirmation arrives.
+const SILENCE_MIN: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ReplyCommand {
     Acknowledge,
-    Mute(Duration),
+    Silence(Duration),
     Status,
 }
 
@@ -41,11 +41,11 @@ impl ReplyCommand {
         Some(match (word, rest, duration) {
             ("ack", "", _) => Ok(Self::Acknowledge),
             ("status", "", _) => Ok(Self::Status),
-            ("mute", "", _) => Ok(Self::Mute(MUTE_DEFAULT)),
-            ("mute", _, Some(time)) if (MUTE_MIN..=MUTE_MAX).contains(&time) => {
-                Ok(Self::Mute(time))
+            ("silence", "", _) => Ok(Self::Silence(SILENCE_DEFAULT)),
+            ("silence", _, Some(time)) if (SILENCE_MIN..=SILENCE_MAX).contains(&time) => {
+                Ok(Self::Silence(time))
             }
-            ("ack" | "status" | "mute" | "help", ..) => Err(USAGE),
+            ("ack" | "status" | "silence" | "help", ..) => Err(USAGE),
             _ => return None,
         })
     }
@@ -77,21 +77,21 @@ impl Engine {
                 }
                 "Acknowledged".to_owned()
             }
-            ReplyCommand::Mute(duration) => {
+            ReplyCommand::Silence(duration) => {
                 let ms = u64::try_from(duration.as_millis()).unwrap_or_default();
                 alerts.retain(|alert| {
-                    let mute = Silence::try_from(MuteStatus {
+                    let silence = Silence::try_from(SilenceStatus {
                         rule: alert.rule.clone(),
                         r#match: alert.topic.clone(),
                         by: by.to_owned(),
                         until: Some(now_ms + ms),
                         reason: "reply on WhatsApp".to_owned(),
-                        ..MuteStatus::default()
+                        ..SilenceStatus::default()
                     });
-                    mute.is_ok_and(|mute| self.dispatcher.silences.mute(mute, now_ms))
+                    silence.is_ok_and(|silence| self.dispatcher.silences.add(silence, now_ms))
                 });
                 self.dispatcher.mark_urgent();
-                format!("Muted for {}", format_duration(ms))
+                format!("Silenced for {}", format_duration(ms))
             }
         };
 
@@ -114,14 +114,14 @@ mod tests {
 
     #[test]
     fn only_whole_commands_are_executed() {
-        let mute = |hours| Some(Ok(ReplyCommand::Mute(Duration::from_hours(hours))));
+        let silence = |hours| Some(Ok(ReplyCommand::Silence(Duration::from_hours(hours))));
         for (text, command) in [
             (" Ack. ", Some(Ok(ReplyCommand::Acknowledge))),
             ("STATUS", Some(Ok(ReplyCommand::Status))),
-            ("Mute 2H", mute(2)),
-            ("mute", mute(1)),
-            ("mute 2", Some(Err(USAGE))),
-            ("mute 31d", Some(Err(USAGE))),
+            ("Silence 2H", silence(2)),
+            ("silence", silence(1)),
+            ("silence 2", Some(Err(USAGE))),
+            ("silence 31d", Some(Err(USAGE))),
             ("ack the disk one", Some(Err(USAGE))),
             ("join blue-whale", None),
             ("", None),

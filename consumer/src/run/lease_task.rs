@@ -72,7 +72,7 @@ impl MainLoop {
     }
 
     /// Updates the consumer's status, and logs a summary. The status is sent to the topic `consumers/{id}` at regular
-    /// intervals, and at once if the mutes or the errors of channels have changed.
+    /// intervals, and at once if the silences or the errors of channels have changed.
     pub(super) fn report_status(&mut self) {
         let period = (1 + self.engine.topic_count() / STATUS_TOPICS_PER_TICK).min(STATUS_TICKS_MAX);
         let has_changed = self.lease_task.as_ref().is_some_and(|task| {

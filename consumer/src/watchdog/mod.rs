@@ -8,7 +8,7 @@
 //! The watchdog does not know the ways in which alerting can fail. It only measures the time since the last evaluation
 //! (`EvalProgress`), and adds the cause if one was reported. It must work when nothing else does, so it has its own
 //! thread, runtime and HTTP clients, needs no broker, and leaves the disk and the console to other threads. Its
-//! notifications bypass the engine, so mutes, quiet hours and the routing of rules do not apply to them.
+//! notifications bypass the engine, so silences, quiet hours and the routing of rules do not apply to them.
 //!
 //! An open incident is saved in a file if the disk allows it. A consumer that is restarted, which is how many incidents
 //! end, then reports the recovery and does not report the failure again.

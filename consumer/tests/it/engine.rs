@@ -849,8 +849,9 @@ fn extreme_timestamps_do_not_stop_the_consumer() {
     harness.payload("info/docker/p/web", &info(""));
     harness.feed(WEB, 99.0);
 
-    let mute = r#"{"action":"mute","rule":"+","match":"metrics/#","until":18446744073709551615}"#;
-    harness.payload("actions/alerts", mute);
+    let silence =
+        r#"{"action":"silence","rule":"+","match":"metrics/#","until":18446744073709551615}"#;
+    harness.payload("actions/alerts", silence);
     let removal = format!(r#"{{"ts":{},"value":0,"id":"abc"}}"#, u64::MAX);
     harness.payload("info/docker/p/web", &removal);
     for case in 0..TIMES.len().pow(3) {

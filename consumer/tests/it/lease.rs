@@ -49,13 +49,13 @@ async fn the_lease_survives_the_move_to_another_partition() {
     assert_eq!(attempt(&mut first).await, HeldByOther);
 }
 
-/// The newest lease record may be the only copy of the mutes.
+/// The newest lease record may be the only copy of the silences.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_successor_repeats_the_status_of_its_predecessor_until_it_has_restored_it() {
     let broker = FakeBroker::start_ordered();
     broker.append(
         "consumers/c1",
-        r#"{"instance":"first","state":"ended","mutes":[{"by":"anna"}]}"#,
+        r#"{"instance":"first","state":"ended","silences":[{"by":"anna"}]}"#,
         1,
     );
 
@@ -79,12 +79,12 @@ async fn a_successor_repeats_the_status_of_its_predecessor_until_it_has_restored
         Lease::new(&config, "c1", "second", SystemClock::shared(), status).expect("an id");
     for took_over in [true, false] {
         assert_eq!(attempt(&mut restarted).await, Acquired { took_over });
-        assert_eq!(newest()["mutes"][0]["by"], "anna");
+        assert_eq!(newest()["silences"][0]["by"], "anna");
     }
 
     status_tx.send_modify(|status| status.takeovers = 1);
     attempt(&mut restarted).await;
-    assert_eq!(newest()["mutes"], serde_json::json!([]));
+    assert_eq!(newest()["silences"], serde_json::json!([]));
     assert_eq!(
         attempt(&mut lease(&broker, "second")).await,
         Acquired { took_over: false }
@@ -114,25 +114,26 @@ async fn renewals_share_a_connection() {
     );
 }
 
-/// The record that renews a consumer's lease also says what the consumer watches and what is muted. The web UI shows
+/// The record that renews a consumer's lease also says what the consumer watches and what is silenced. The web UI shows
 /// this information.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lease_record_has_the_status_and_is_renewed_on_a_mute() {
+async fn a_lease_record_has_the_status_and_is_renewed_on_a_silence() {
     let (broker, dir) = broker_and_dir();
     let consumer = ConsumerProcess::register(&broker, dir.path(), &["--samples"], &[]).await;
     broker.sample("nas", now_ms(), 5.0);
     broker.append("metrics/docker/nas/web/memory", r#"{"value":5}"#, 0);
     let until_ms = now_ms() + 3_600_000;
-    let mute =
-        format!(r#"{{"action":"mute","rule":"+","match":"a/#","by":"anna","until":{until_ms}}}"#);
-    broker.append("actions/alerts", &mute, 0);
+    let silence = format!(
+        r#"{{"action":"silence","rule":"+","match":"a/#","by":"anna","until":{until_ms}}}"#
+    );
+    broker.append("actions/alerts", &silence, 0);
 
     let newest = || {
         let record = broker.lock().leases().last().map(|record| record.text());
         record.and_then(|record| serde_json::from_str::<serde_json::Value>(&record).ok())
     };
-    until("it is muted", || {
-        newest().is_some_and(|record| record["mutes"][0]["by"] == "anna")
+    until("it is silenced", || {
+        newest().is_some_and(|record| record["silences"][0]["by"] == "anna")
     })
     .await;
 

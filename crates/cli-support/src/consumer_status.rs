@@ -11,8 +11,8 @@ use aklight_common::clock::{Clock as _, SystemClock};
 use aklight_common::{Offset, PartitionId, Pattern, boxed};
 use aklight_protocol::api::RecordView;
 use aklight_protocol::monitoring::{
-    ALL_RULES, ConsumerLease, ConsumerStatus, LeaseState, MonitoringTopic, MuteStatus,
-    Payload as _, STATUS_STALE_AFTER_MS, topics,
+    ALL_RULES, ConsumerLease, ConsumerStatus, LeaseState, MonitoringTopic, Payload as _,
+    STATUS_STALE_AFTER_MS, SilenceStatus, topics,
 };
 use serde::de::IgnoredAny;
 
@@ -132,44 +132,48 @@ impl ConsumerInfo {
             .map(|error| printable(format!("The channel {} fails: {error}", error.channel)))
     }
 
-    /// Returns the consumer's mutes (silences, in Alertmanager). Each has a rule, topics, an end time, a user and a
+    /// Returns the consumer's silences. Each has a rule, topics, an end time, a user and a
     /// reason.
-    pub fn mutes(&self) -> impl Iterator<Item = &MuteStatus> {
-        self.status.mutes.iter()
+    pub fn silences(&self) -> impl Iterator<Item = &SilenceStatus> {
+        self.status.silences.iter()
     }
 }
 
-/// Says when a mute is in effect, as in `until 2027-01-01T00:00:00.000Z`.
-pub fn format_mute_times(mute: &MuteStatus) -> String {
-    let schedule = mute.scope.schedule.as_ref().map(|schedule| {
+/// Says when a silence is in effect, as in `until 2027-01-01T00:00:00.000Z`.
+pub fn format_silence_times(silence: &SilenceStatus) -> String {
+    let schedule = silence.scope.schedule.as_ref().map(|schedule| {
         let zone = schedule.zone.as_deref().unwrap_or("UTC");
         format!("for {} at '{}' ({zone})", schedule.duration, schedule.cron)
     });
-    let from = mute
+    let from = silence
         .scope
         .from
         .map(|ms| format!("from {}", format_time(ms)));
-    let until = mute.until.map(|ms| format!("until {}", format_time(ms)));
+    let until = silence.until.map(|ms| format!("until {}", format_time(ms)));
     Vec::from_iter([schedule, from, until].into_iter().flatten()).join(" ")
 }
 
-/// Formats a mute as one line: its times, the user, the rule, the topics and the reason.
-pub fn format_mute(mute: &MuteStatus) -> String {
-    let rule = if mute.rule == ALL_RULES {
+/// Formats a silence as one line: its times, the user, the rule, the topics and the reason.
+pub fn format_silence(silence: &SilenceStatus) -> String {
+    let rule = if silence.rule == ALL_RULES {
         "every rule"
     } else {
-        &mute.rule
+        &silence.rule
     };
-    let times = format_mute_times(mute);
-    let mut text = format!("Muted {times} by {}: {rule} for {}", mute.by, mute.r#match);
+    let times = format_silence_times(silence);
+    let mut text = format!(
+        "Silenced {times} by {}: {rule} for {}",
+        silence.by, silence.r#match
+    );
     text.extend(
-        mute.scope
+        silence
+            .scope
             .selector
             .iter()
             .map(|selector| format!(" with {selector}")),
     );
-    if !mute.reason.is_empty() {
-        text += &format!(" ({})", mute.reason);
+    if !silence.reason.is_empty() {
+        text += &format!(" ({})", silence.reason);
     }
     printable(text.as_bytes())
 }

@@ -1,8 +1,8 @@
-//! `aklight alerts`: shows, acknowledges and mutes alerts, and tests the delivery of notifications.
+//! `aklight alerts`: shows, acknowledges and silences alerts, and tests the delivery of notifications.
 //!
 //! The command reads the newest records under three topic prefixes, from any broker: `alerts/` (the alerts),
 //! `consumers/` (the state of the consumers), and `deliveries/` (notification results). [`actions`] acknowledges and
-//! mutes alerts, and [`test_notification`] sends test notifications.
+//! silences alerts, and [`test_notification`] sends test notifications.
 
 mod actions;
 mod test_notification;
@@ -10,10 +10,10 @@ mod test_notification;
 use std::collections::BTreeSet;
 use std::process::ExitCode;
 
-use actions::{ActionArgs, MuteArgs, RetryArgs, UnmuteArgs};
+use actions::{ActionArgs, RetryArgs, SilenceArgs, UnsilenceArgs};
 use aklight_app::format::{format_time, format_value};
 use aklight_cli_support::connect::{BrokerListArgs, block_on};
-use aklight_cli_support::consumer_status::{ConsumerInfo, fetch_consumers, format_mute};
+use aklight_cli_support::consumer_status::{ConsumerInfo, fetch_consumers, format_silence};
 use aklight_cli_support::output::{Format, Output, OutputArgs, printable};
 use aklight_client::Message;
 use aklight_common::clock::{Clock as _, SystemClock};
@@ -36,16 +36,16 @@ pub struct AlertsArgs {
 
 #[derive(Debug, Subcommand)]
 enum AlertsCommand {
-    /// Show which consumers are running, which alerts are firing, and what is muted
+    /// Show which consumers are running, which alerts are firing, and what is silenced
     List(ListArgs),
     /// Send a test notification through every channel and show each result
     Test(Box<SendTestArgs>),
     /// Acknowledge an alert: no more reminders until it is resolved
     Ack(ActionArgs),
     /// Suppress notifications for a while; alerts that are still firing at the end are sent then
-    Mute(MuteArgs),
-    /// End a mute
-    Unmute(UnmuteArgs),
+    Silence(SilenceArgs),
+    /// End a silence
+    Unsilence(UnsilenceArgs),
     /// Show whether notifications were delivered
     Deliveries(DeliveriesArgs),
     /// Send what has not arrived now, without waiting for the next attempt
@@ -78,8 +78,8 @@ pub fn run(args: &AlertsArgs) -> anyhow::Result<ExitCode> {
     match &args.command {
         AlertsCommand::List(args) => block_on(list(args))?,
         AlertsCommand::Ack(args) => actions::acknowledge(args)?,
-        AlertsCommand::Mute(args) => actions::mute(args)?,
-        AlertsCommand::Unmute(args) => actions::unmute(args)?,
+        AlertsCommand::Silence(args) => actions::silence(args)?,
+        AlertsCommand::Unsilence(args) => actions::unsilence(args)?,
         AlertsCommand::Test(args) => return test_notification::run(args),
         AlertsCommand::Deliveries(args) => block_on(list_deliveries(args))?,
         AlertsCommand::Retry(args) => block_on(actions::retry(args))?,
@@ -143,7 +143,7 @@ fn alert_row(alert: &AlertRecord, consumers: &[ConsumerInfo], now_ms: u64) -> Ve
     ]
 }
 
-/// Prints the consumers and their mutes.
+/// Prints the consumers and their silences.
 fn show_consumers(output: &mut Output, consumers: &[ConsumerInfo]) -> anyhow::Result<()> {
     if !consumers.iter().any(|consumer| consumer.is_active) {
         output.line(NO_CONSUMER_MESSAGE)?;
@@ -155,28 +155,28 @@ fn show_consumers(output: &mut Output, consumers: &[ConsumerInfo]) -> anyhow::Re
         }
     }
 
-    let mutes: BTreeSet<_> = consumers
+    let silences: BTreeSet<_> = consumers
         .iter()
-        .flat_map(ConsumerInfo::mutes)
-        .map(format_mute)
+        .flat_map(ConsumerInfo::silences)
+        .map(format_silence)
         .collect();
-    for mute in mutes {
-        output.line(&mute)?;
+    for silence in silences {
+        output.line(&silence)?;
     }
     Ok(())
 }
 
-/// Describes who acknowledged the alert, until when it is muted, and whether its consumer has stopped running.
+/// Describes who acknowledged the alert, until when it is silenced, and whether its consumer has stopped running.
 fn handling_status(alert: &AlertRecord, consumers: &[ConsumerInfo], now_ms: u64) -> String {
     let mut notes = Vec::new();
     if let Some(by) = &alert.acknowledged_by {
         notes.push(format!("by {by}"));
     }
-    // The end of a mute does not change the record.
-    if let Some(until) = alert.muted_until
+    // The end of a silence does not change the record.
+    if let Some(until) = alert.silenced_until
         && until > now_ms
     {
-        notes.push(format!("muted until {}", format_time(until)));
+        notes.push(format!("silenced until {}", format_time(until)));
     }
     if let Some(rule) = &alert.inhibited_by {
         notes.push(format!("inhibited by {rule}"));
@@ -261,12 +261,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mute_is_shown_only_until_it_ends() {
+    fn a_silence_is_shown_only_until_it_ends() {
         let alert = AlertRecord {
-            muted_until: Some(2_000),
+            silenced_until: Some(2_000),
             ..AlertRecord::default()
         };
-        assert!(handling_status(&alert, &[], 1_999).starts_with("muted until"));
+        assert!(handling_status(&alert, &[], 1_999).starts_with("silenced until"));
         assert_eq!(handling_status(&alert, &[], 2_000), "");
     }
 }

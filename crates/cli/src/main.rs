@@ -102,7 +102,7 @@ enum Command {
     Logs(Box<logs::LogsArgs>),
     /// Evaluate a PromQL expression
     Query(query::QueryArgs),
-    /// List, acknowledge and mute alerts, and test whether they arrive
+    /// List, acknowledge and silence alerts, and test whether they arrive
     #[command(alias = "alert")]
     Alerts(alerts::AlertsArgs),
     /// List and add alert rules, and test them on stored records

@@ -65,7 +65,7 @@ pub struct GroupStatus {
 /// The maximum length of a rule's name in bytes. It leaves space for the rest of the topic `alerts/{rule}/{topic}`.
 pub const NAME_BYTES_MAX: usize = 64;
 
-/// Returns the name under which the alerts of a PromQL rule are recorded and muted. It is one topic level.
+/// Returns the name under which the alerts of a PromQL rule are recorded and silenced. It is one topic level.
 #[must_use]
 pub fn rule_name(alert_name: &str) -> String {
     alert_name[..alert_name.floor_char_boundary(NAME_BYTES_MAX)]

@@ -245,7 +245,7 @@ impl Alert {
             non_finite_value: details.and_then(|details| details.non_finite_value.clone()),
             line: self.line,
             acknowledged_by: handling.acknowledged_by.clone(),
-            muted_until: handling.muted_until_ms,
+            silenced_until: handling.silenced_until_ms,
             inhibited_by: handling.inhibited_by.clone(),
             no_data: handling.has_no_data,
             recovering: handling.is_recovering,
@@ -403,8 +403,8 @@ fn format_threshold(threshold: &Threshold, unit: &str) -> String {
 pub struct AlertHandlingState {
     /// The user who acknowledged the alert.
     pub acknowledged_by: Option<String>,
-    /// The time until which the alert is muted, in Unix milliseconds.
-    pub muted_until_ms: Option<u64>,
+    /// The time until which the alert is silenced, in Unix milliseconds.
+    pub silenced_until_ms: Option<u64>,
     /// The rule of the alert that inhibits it.
     pub inhibited_by: Option<String>,
     /// Whether its samples have stopped.

@@ -4,7 +4,7 @@
 //! each record arrived. Between records the clock advances in steps, so that missing samples are detected at the time
 //! at which a running consumer would have detected them. This module does no I/O.
 //!
-//! The replay ignores grouping, reminders, mutes, inhibition and acknowledgements, because they affect notifications
+//! The replay ignores grouping, reminders, silences, inhibition and acknowledgements, because they affect notifications
 //! and not rules.
 
 use std::collections::BTreeMap;

@@ -1,8 +1,8 @@
 //! PromQL rules: their groups, and how the result of a query becomes alerts or recorded samples.
 //!
 //! Each series in the result of an alerting rule is an alert instance. Its topic is
-//! `promql/{rule id}/{job}/{instance}/{hash of the labels}`, so mutes, acknowledgements and the records under `alerts/`
-//! work as for threshold rules. Several rules may have one name, as in Prometheus; the id tells them apart.
+//! `promql/{rule id}/{job}/{instance}/{hash of the labels}`, so silences, acknowledgements and the records under
+//! `alerts/` work as for threshold rules. Several rules may have one name, as in Prometheus; the id tells them apart.
 
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};

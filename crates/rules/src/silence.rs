@@ -1,4 +1,4 @@
-//! Silences: times in which some alerts send no notification. The command line calls them mutes.
+//! Silences: times in which some alerts send no notification.
 //!
 //! An alert that still fires when its silence ends is sent then.
 
@@ -6,7 +6,7 @@ use aklight_checks::schedule::Schedule;
 use aklight_common::Pattern;
 use aklight_protocol::api::FieldError;
 use aklight_protocol::monitoring::log::selects_alert;
-use aklight_protocol::monitoring::{ALL_RULES, MuteSchedule, MuteScope, MuteStatus};
+use aklight_protocol::monitoring::{ALL_RULES, SilenceSchedule, SilenceScope, SilenceStatus};
 use jiff::civil::Time;
 use serde::{Deserialize, Serialize};
 
@@ -20,9 +20,9 @@ const SCHEDULE_BYTES_MAX: usize = 200;
 
 /// A valid silence.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-#[serde(try_from = "MuteStatus", into = "MuteStatus")]
+#[serde(try_from = "SilenceStatus", into = "SilenceStatus")]
 pub struct Silence {
-    definition: MuteStatus,
+    definition: SilenceStatus,
     pattern: Pattern,
     selector: Option<LabelSelector>,
     window: Option<RecurringWindow>,
@@ -34,11 +34,11 @@ struct RecurringWindow {
     duration_ms: u64,
 }
 
-impl TryFrom<MuteStatus> for Silence {
+impl TryFrom<SilenceStatus> for Silence {
     type Error = FieldError;
 
-    fn try_from(definition: MuteStatus) -> Result<Self, FieldError> {
-        let MuteScope {
+    fn try_from(definition: SilenceStatus) -> Result<Self, FieldError> {
+        let SilenceScope {
             selector,
             from,
             schedule,
@@ -62,7 +62,7 @@ impl TryFrom<MuteStatus> for Silence {
     }
 }
 
-fn parse_window(window: &MuteSchedule) -> Result<RecurringWindow, FieldError> {
+fn parse_window(window: &SilenceSchedule) -> Result<RecurringWindow, FieldError> {
     if window.cron.len() + window.duration.len() > SCHEDULE_BYTES_MAX {
         return Err(FieldError::new("schedule", "it is too long"));
     }
@@ -73,7 +73,7 @@ fn parse_window(window: &MuteSchedule) -> Result<RecurringWindow, FieldError> {
     })
 }
 
-impl From<Silence> for MuteStatus {
+impl From<Silence> for SilenceStatus {
     fn from(silence: Silence) -> Self {
         silence.definition
     }
@@ -103,26 +103,26 @@ impl Silence {
             ));
         }
         let except: Vec<_> = except.iter().map(|severity| severity.as_str()).collect();
-        let scope = MuteScope {
+        let scope = SilenceScope {
             selector: Some(format!("{{severity!~\"{}\"}}", except.join("|"))),
             from: None,
-            schedule: Some(MuteSchedule {
+            schedule: Some(SilenceSchedule {
                 cron: format!("{} {} * * *", from.minute(), from.hour()),
                 duration: format!("{minutes}m"),
                 zone: Some(zone.to_owned()),
             }),
         };
-        Self::try_from(MuteStatus {
+        Self::try_from(SilenceStatus {
             rule: ALL_RULES.to_owned(),
             r#match: "#".to_owned(),
             scope,
-            ..MuteStatus::default()
+            ..SilenceStatus::default()
         })
     }
 
     /// Returns the silence as users have defined it.
     #[must_use]
-    pub const fn definition(&self) -> &MuteStatus {
+    pub const fn definition(&self) -> &SilenceStatus {
         &self.definition
     }
 

@@ -10,8 +10,8 @@ use aklight_rules::subject::describe_subject;
 
 use super::record::unescape;
 
-/// How long the `m` key mutes an alert.
-const MUTE_DURATION_MS: u64 = 3_600_000;
+/// How long the `s` key silences an alert.
+const SILENCE_DURATION_MS: u64 = 3_600_000;
 
 #[derive(Debug, Clone)]
 pub struct Alert {
@@ -31,7 +31,7 @@ pub struct Alert {
     /// The user who acknowledged the alert.
     pub acknowledged_by: Option<String>,
     /// The time until which no notifications are sent.
-    pub muted_until_ms: Option<u64>,
+    pub silenced_until_ms: Option<u64>,
 }
 
 impl Alert {
@@ -69,7 +69,7 @@ impl Alert {
                 .as_deref()
                 .filter(|user| !user.is_empty())
                 .map(text),
-            muted_until_ms: alert.muted_until,
+            silenced_until_ms: alert.silenced_until,
         })
     }
 
@@ -85,9 +85,9 @@ impl Alert {
         !self.is_firing() && !self.is_pending()
     }
 
-    /// Returns how long the alert stays muted, if it is muted.
-    pub fn muted_ms(&self, now_ms: u64) -> Option<u64> {
-        self.muted_until_ms?
+    /// Returns how long the alert stays silenced, if it is silenced.
+    pub fn silenced_ms(&self, now_ms: u64) -> Option<u64> {
+        self.silenced_until_ms?
             .checked_sub(now_ms)
             .filter(|ms| *ms > 0)
     }
@@ -128,8 +128,8 @@ impl Alert {
 pub enum AlertAction {
     Acknowledge,
     /// Send no notifications of the alert for an hour.
-    Mute,
-    Unmute,
+    Silence,
+    Unsilence,
 }
 
 impl AlertAction {
@@ -138,12 +138,12 @@ impl AlertAction {
     pub fn to_record(self, alert: &Alert, by: &str, now_ms: u64) -> ActionRecord {
         let kind = match self {
             Self::Acknowledge => ActionKind::Acknowledge,
-            Self::Mute => ActionKind::Mute,
-            Self::Unmute => ActionKind::Unmute,
+            Self::Silence => ActionKind::Silence,
+            Self::Unsilence => ActionKind::Unsilence,
         };
         let mut record = ActionRecord::new(kind, &alert.rule, &alert.topic, by, now_ms);
-        if self == Self::Mute {
-            record.until = Some(now_ms + MUTE_DURATION_MS);
+        if self == Self::Silence {
+            record.until = Some(now_ms + SILENCE_DURATION_MS);
         }
         record
     }
@@ -152,8 +152,8 @@ impl AlertAction {
     pub fn verb(self) -> &'static str {
         match self {
             Self::Acknowledge => "acknowledge",
-            Self::Mute => "mute",
-            Self::Unmute => "unmute",
+            Self::Silence => "silence",
+            Self::Unsilence => "unsilence",
         }
     }
 
@@ -161,8 +161,8 @@ impl AlertAction {
     pub fn confirmation(self) -> &'static str {
         match self {
             Self::Acknowledge => "acknowledged",
-            Self::Mute => "muted for an hour:",
-            Self::Unmute => "no longer muted:",
+            Self::Silence => "silenced for an hour:",
+            Self::Unsilence => "no longer silenced:",
         }
     }
 }

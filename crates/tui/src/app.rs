@@ -355,8 +355,8 @@ impl App {
             (Page::Containers, None) => self.press_on_list(code),
             (Page::Alerts, _) => match code {
                 KeyCode::Char('a') => return self.act_on_alert(AlertAction::Acknowledge),
-                KeyCode::Char('m') => return self.act_on_alert(AlertAction::Mute),
-                KeyCode::Char('u') => return self.act_on_alert(AlertAction::Unmute),
+                KeyCode::Char('s') => return self.act_on_alert(AlertAction::Silence),
+                KeyCode::Char('u') => return self.act_on_alert(AlertAction::Unsilence),
                 KeyCode::Esc => self.switch_page(Page::Containers),
                 _ => {}
             },

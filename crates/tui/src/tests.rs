@@ -218,9 +218,9 @@ fn sample_app() -> App {
 }
 
 /// Returns the record in which a consumer describes itself.
-fn consumer(state: &str, mutes: &[Value]) -> RecordView {
+fn consumer(state: &str, silences: &[Value]) -> RecordView {
     let status = json!({ "state": state, "hosts": 1, "containers": 3, "rules": 12,
-                       "channels": ["console", "webhook"], "mutes": mutes });
+                       "channels": ["console", "webhook"], "silences": silences });
     record("consumers/c", 2, &status)
 }
 
@@ -521,7 +521,7 @@ fn longer_charts_show_the_peak_of_each_step() {
 }
 
 #[test]
-fn alerts_show_acknowledgements_and_mutes() {
+fn alerts_show_acknowledgements_and_silences() {
     let mut app = sample_app();
     let resolved = json!({ "state": "ok", "rule": "stopped", "severity": "warning", "text": "it is running again" });
     let resolved = record(
@@ -538,20 +538,20 @@ fn alerts_show_acknowledgements_and_mutes() {
     show_alerts(&mut app, vec![acknowledged], consumer("working", &[]));
     assert_shows(&mut app, 80, &["● acked", "acknowledged by bob@laptop"]);
 
-    let muted = alert("firing", &json!({ "muted_until": NOW_MS + 1_800_000 }));
-    show_alerts(&mut app, vec![muted], consumer("working", &[]));
-    assert_shows(&mut app, 80, &["● muted", "muted for 30m"]);
+    let silenced = alert("firing", &json!({ "silenced_until": NOW_MS + 1_800_000 }));
+    show_alerts(&mut app, vec![silenced], consumer("working", &[]));
+    assert_shows(&mut app, 80, &["● silenced", "silenced for 30m"]);
 }
 
 #[test]
-fn inactive_alerting_and_mutes_are_shown() {
+fn inactive_alerting_and_silences_are_shown() {
     let mut app = sample_app();
-    let mute = json!({ "rule": "+", "match": "metrics/#", "by": "ada", "until": NOW_MS + 60_000,
+    let silence = json!({ "rule": "+", "match": "metrics/#", "by": "ada", "until": NOW_MS + 60_000,
                        "reason": "deploy" });
     show_alerts(
         &mut app,
         vec![alert("firing", &json!({}))],
-        consumer("working", &[mute]),
+        consumer("working", &[silence]),
     );
     press(&mut app, "2");
 
@@ -668,10 +668,10 @@ fn an_alert_action_produces_a_record() {
     for (keys, fields) in [
         ("2a", json!({ "action": "acknowledge" })),
         (
-            "m",
-            json!({ "action": "mute", "until": NOW_MS + 3_600_000 }),
+            "s",
+            json!({ "action": "silence", "until": NOW_MS + 3_600_000 }),
         ),
-        ("u", json!({ "action": "unmute" })),
+        ("u", json!({ "action": "unsilence" })),
     ] {
         let expected = with_fields(common.clone(), &fields);
         let Some(KeyEffect::Request(BrokerRequest::AlertAction {

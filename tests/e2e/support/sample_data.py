@@ -245,9 +245,10 @@ def alerts(producer=PRODUCER):
 def consumer_status():
     """Returns the record that a consumer sends about itself every four seconds."""
     match = f"metrics/docker/{PRODUCER}/importer/#"
-    mute = dict(rule="+", match=match, by="anna", until=now_ms() + 2 * HOUR, reason="deploy")
+    silence = dict(rule="+", match=match, by="anna", until=now_ms() + 2 * HOUR, reason="deploy")
     status = dict(ts=now_ms(), value=1, unit="consumer", state="working", hosts=1, containers=12, rules=12)
-    return [("consumers/alerts", "consumers/alerts", status | dict(channels=["console", "webhook"], mutes=[mute]))]
+    status |= dict(channels=["console", "webhook"], silences=[silence])
+    return [("consumers/alerts", "consumers/alerts", status)]
 
 
 @contextmanager

@@ -200,7 +200,7 @@ fn a_transaction_cannot_write_where_it_would_delay_other_topics_or_metrics() {
         "logs.web",
         "metrics.temperature",
         "alerts.one",
-        "actions.mute",
+        "actions.silence",
         "_all_",
     ] {
         assert_eq!(

@@ -131,7 +131,7 @@ impl Dispatcher {
                 inhibitor.inhibited_by(&alert.labels)
             };
             let handling = AlertHandlingState {
-                muted_until_ms: silences.until_ms(alert),
+                silenced_until_ms: silences.until_ms(alert),
                 inhibited_by: inhibited_by.map(str::to_owned),
                 has_no_data: evaluator.has_no_data(alert),
                 ..logged.handling.clone()
@@ -140,7 +140,9 @@ impl Dispatcher {
             // Readers of the record see for themselves that the end of a silence has passed.
             let before = std::mem::replace(&mut logged.handling, handling);
             let recorded = AlertHandlingState {
-                muted_until_ms: before.muted_until_ms.filter(|until_ms| *until_ms > now_ms),
+                silenced_until_ms: before
+                    .silenced_until_ms
+                    .filter(|until_ms| *until_ms > now_ms),
                 ..before
             };
             if logged.is_firing() && logged.handling != recorded {
@@ -167,7 +169,7 @@ impl Dispatcher {
         for (key, logged) in &self.log {
             let rule = evaluator.rule_of(&logged.alert);
             let selected = self.selected_recipients(logged, rule);
-            let is_held = logged.handling.muted_until_ms.is_some()
+            let is_held = logged.handling.silenced_until_ms.is_some()
                 || logged.handling.inhibited_by.is_some()
                 || (evaluator.is_late(&logged.alert) && now_ms < logged.changed_ms + LATE_WAIT_MS);
 

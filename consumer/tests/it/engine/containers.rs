@@ -68,7 +68,7 @@ fn an_alert_follows_a_renamed_container_without_a_notification() {
         assert_eq!(harness.deliver(NOW_MS), 2);
 
         harness.send_action("acknowledge", "+", WEB, 0);
-        harness.send_action("mute", "+", "metrics/docker/+/web/cpu", NOW_MS + 60_000);
+        harness.send_action("silence", "+", "metrics/docker/+/web/cpu", NOW_MS + 60_000);
         harness.engine.commit(NOW_MS);
         harness.take_events("alerts/");
         for (n, (topic, payload)) in (0..).zip(infos) {

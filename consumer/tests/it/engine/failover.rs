@@ -93,9 +93,9 @@ fn a_successor_sends_only_suppressed_notifications() {
     let mut harness = TestEngine::new(RULES);
     harness.feed(CPU, 90.0);
     let until = NOW_MS + 50_000;
-    harness.send_action("mute", "+", "#", until);
+    harness.send_action("silence", "+", "#", until);
     harness.engine.commit(NOW_MS);
-    assert_eq!(harness.deliver(NOW_MS), 2, "sent before the mute");
+    assert_eq!(harness.deliver(NOW_MS), 2, "sent before the silence");
     assert!(
         !notifies_after_takeover(&harness.take_records(), RULES, later_ms),
         "already sent"
@@ -392,9 +392,9 @@ fn a_successor_continues_pending_durations_by_the_source_clock() {
 }
 
 #[test]
-fn a_successor_applies_mutes_to_a_renamed_container() {
-    let mute = format!(
-        r#"{{"action":"mute","rule":"+","match":"metrics/docker/+/web/#","until":{}}}"#,
+fn a_successor_applies_silences_to_a_renamed_container() {
+    let silence = format!(
+        r#"{{"action":"silence","rule":"+","match":"metrics/docker/+/web/#","until":{}}}"#,
         NOW_MS + 60_000
     );
     let last = r#"{"ts":1,"value":0,"id":"abc","renamed":"shop"}"#;
@@ -403,7 +403,7 @@ fn a_successor_applies_mutes_to_a_renamed_container() {
             message("info/docker/p/web", last),
             message("info/docker/p/shop", &info(r#","formerly":"web""#)),
         ],
-        actions: vec![message("actions/alerts", &mute)],
+        actions: vec![message("actions/alerts", &silence)],
         ..PredecessorState::default()
     };
     let mut harness = TestEngine::new(MEMORY_RULE);
@@ -414,15 +414,15 @@ fn a_successor_applies_mutes_to_a_renamed_container() {
 
 /// Retention has deleted all actions and deliveries. Only the newest record of each alert and of the consumer is left.
 #[test]
-fn a_successor_restores_mutes_from_the_status_and_repeats_no_notification() {
+fn a_successor_restores_silences_from_the_status_and_repeats_no_notification() {
     let mut first = TestEngine::new(RULES);
-    first.send_action("mute", "+", "shop/#", NOW_MS + HOUR_MS);
+    first.send_action("silence", "+", "shop/#", NOW_MS + HOUR_MS);
     first.feed(CPU, 90.0);
     assert_eq!(first.deliver(NOW_MS), 2);
 
     first.feed("metrics/docker/db/cpu", 90.0);
     let before = first.engine.status();
-    assert_eq!(before.mutes.len(), 1);
+    assert_eq!(before.silences.len(), 1);
     let status = Some(message(
         "consumers/c1",
         &serde_json::to_string(&before).expect("JSON"),
@@ -436,7 +436,7 @@ fn a_successor_restores_mutes_from_the_status_and_repeats_no_notification() {
     let mut second = TestEngine::new(RULES);
     second.take_over(&predecessor, NOW_MS);
     let after = second.engine.status();
-    assert_eq!(after.mutes, before.mutes);
+    assert_eq!(after.silences, before.silences);
     assert_eq!(
         second.take_alerts(|alert| alert.topic),
         ["metrics/docker/db/cpu"; 2],

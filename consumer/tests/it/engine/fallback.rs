@@ -171,11 +171,11 @@ fn an_already_resolved_alert_does_not_fall_back() {
     assert_eq!(harness.take_whatsapp_kinds(), []);
 }
 
-/// An e-mail about an alert is delayed, so a fallback channel reports the alert instead. A user then mutes the alert.
-/// During the mute, it ends and fires again without any notification. After the mute is removed, the alert ends a
-/// second time. The fallback channel must report this resolution.
+/// An e-mail about an alert is delayed, so a fallback channel reports the alert instead. A user then silences the
+/// alert. During the silence, it ends and fires again without any notification. After the silence is removed, the alert
+/// ends a second time. The fallback channel must report this resolution.
 #[test]
-fn a_fallback_channel_gets_the_resolution_after_a_mute() {
+fn a_fallback_channel_gets_the_resolution_after_a_silence() {
     let mut harness = TestEngine::new(EMAIL_RULE);
     harness.feed(CPU, 90.0);
     let id = harness.take_ids()[0];
@@ -188,13 +188,13 @@ fn a_fallback_channel_gets_the_resolution_after_a_mute() {
             r#"{{"ts":{NOW_MS},"action":"{action}","rule":"+","match":"metrics/#","by":"b","until":{until}}}"#
         )
     };
-    harness.payload("actions/alerts", &action_json("mute", NOW_MS + 60_000));
+    harness.payload("actions/alerts", &action_json("silence", NOW_MS + 60_000));
     for value in [10.0, 90.0] {
         harness.sample(CPU, value);
         harness.engine.commit(NOW_MS + 2);
     }
 
-    harness.payload("actions/alerts", &action_json("unmute", 0));
+    harness.payload("actions/alerts", &action_json("unsilence", 0));
     for value in [90.0, 10.0] {
         harness.sample(CPU, value);
         harness.engine.commit(NOW_MS + 3);

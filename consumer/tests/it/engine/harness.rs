@@ -190,7 +190,7 @@ impl TestEngine {
         self.engine.commit(now_ms);
     }
 
-    /// Passes an action of the user Anna to the engine. Only a mute uses `until`.
+    /// Passes an action of the user Anna to the engine. Only a silence uses `until`.
     pub fn send_action(&mut self, action: &str, rule: &str, pattern: &str, until: u64) {
         let record =
             json!({"action": action, "rule": rule, "match": pattern, "by": "anna", "until": until});

@@ -49,7 +49,7 @@ enum Step {
         channel: usize,
         host: Option<usize>,
     },
-    Mute {
+    Silence {
         host: usize,
         seconds: u64,
     },
@@ -68,7 +68,7 @@ fn step() -> impl Strategy<Value = Step> {
         5 => (0..HOSTS, any::<bool>()).prop_map(|(host, is_high)| Step::Sample { host, is_high }),
         2 => (channel(), any::<bool>()).prop_map(|(channel, is_broken)| Step::SetBroken { channel, is_broken }),
         2 => (channel(), prop::option::of(0..HOSTS)).prop_map(|(channel, host)| Step::Route { channel, host }),
-        1 => (0..HOSTS, 1..300_u64).prop_map(|(host, seconds)| Step::Mute { host, seconds }),
+        1 => (0..HOSTS, 1..300_u64).prop_map(|(host, seconds)| Step::Silence { host, seconds }),
         1 => Just(Step::Restart),
         1 => Just(Step::Takeover),
         6 => Just(Step::Tick),
@@ -105,7 +105,7 @@ struct World {
     receivers: [Receiver; CHANNELS.len()],
     unreported: Vec<DeliveryEvent>,
     is_firing: [bool; HOSTS],
-    muted_until_ms: [u64; HOSTS],
+    silenced_until_ms: [u64; HOSTS],
     /// How often the alert of each host has fired or resolved.
     changes: [usize; HOSTS],
     /// The events after which it may be unknown whether a notification has arrived.
@@ -128,7 +128,7 @@ impl World {
             receivers: Default::default(),
             unreported: Vec::new(),
             is_firing: [false; HOSTS],
-            muted_until_ms: [0; HOSTS],
+            silenced_until_ms: [0; HOSTS],
             changes: [0; HOSTS],
             interruptions: 0,
         };
@@ -165,13 +165,15 @@ impl World {
                 self.receivers[channel].selected_host = host;
                 self.start_channels();
             }
-            Step::Mute { host, seconds } => {
+            Step::Silence { host, seconds } => {
                 let until_ms = now_ms + seconds * 1000;
-                self.muted_until_ms[host] = until_ms;
+                self.silenced_until_ms[host] = until_ms;
                 let selector = format!("host=\"h{host}\"");
-                let mute = json!({"action": "mute", "rule": "+", "match": "#", "selector": selector, "until": until_ms});
+                let silence = json!({
+                    "action": "silence", "rule": "+", "match": "#", "selector": selector, "until": until_ms
+                });
                 self.harness
-                    .payload_at("actions/alerts", &mute.to_string(), now_ms);
+                    .payload_at("actions/alerts", &silence.to_string(), now_ms);
             }
             Step::Restart => {
                 let stopped = std::mem::replace(&mut self.harness, new_setup().standby(now_ms));
@@ -257,8 +259,10 @@ impl World {
 
     /// Lets some seconds pass, and asserts the invariant. It also holds for resolutions.
     fn check(&mut self) {
-        let is_muted = self.muted_until_ms.map(|until_ms| until_ms > self.now_ms);
-        // A retry or the end of a mute may begin something new at any time.
+        let is_silenced = self
+            .silenced_until_ms
+            .map(|until_ms| until_ms > self.now_ms);
+        // A retry or the end of a silence may begin something new at any time.
         let mut quiet_ticks = 0;
         while quiet_ticks < SETTLE_TICKS {
             self.tick(TICK_MS);
@@ -281,7 +285,7 @@ impl World {
             .enumerate()
             .filter(|(channel, _)| !is_failing(*channel))
         {
-            for host in (0..HOSTS).filter(|host| !is_muted[*host]) {
+            for host in (0..HOSTS).filter(|host| !is_silenced[*host]) {
                 let knows_firing = receiver.knows_firing(&topic_of(host));
                 if self.is_firing[host] {
                     assert!(

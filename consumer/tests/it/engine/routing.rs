@@ -101,7 +101,7 @@ fn a_failing_channel_is_reported_to_the_others_and_catches_up() {
         &[route("phone", None), route("chat", Some(r#"team="db""#))],
     );
     harness.payload(WEB_STATE, r#"{"value":0,"failed":1}"#);
-    harness.send_action("mute", "channel-failing", "#", NOW_MS + HOUR_MS);
+    harness.send_action("silence", "channel-failing", "#", NOW_MS + HOUR_MS);
     harness.engine.commit(NOW_MS);
     let id = harness.take_ids()[0];
     harness.fail(id, "the webhook returned 401");
@@ -178,8 +178,10 @@ fn an_alert_that_outlasts_the_window_of_a_silence_is_sent_when_that_ends() {
     let mut harness = start(&rules, &[route("phone", None)]);
     // `NOW_MS` is 02:52:07 UTC.
     let schedule = json!({"cron": "50 2 * * *", "duration": "3m"});
-    let mute = json!({"action": "mute", "rule": "+", "match": "#", "selector": r#"{team="db"}"#, "schedule": schedule});
-    harness.payload("actions/alerts", &mute.to_string());
+    let silence = json!({
+        "action": "silence", "rule": "+", "match": "#", "selector": r#"{team="db"}"#, "schedule": schedule
+    });
+    harness.payload("actions/alerts", &silence.to_string());
     harness.sample(CPU, 99.0);
 
     assert_eq!(
@@ -191,7 +193,7 @@ fn an_alert_that_outlasts_the_window_of_a_silence_is_sent_when_that_ends() {
         ["phone hot Fired"]
     );
     assert_eq!(
-        harness.engine.status().mutes.len(),
+        harness.engine.status().silences.len(),
         1,
         "it applies again tomorrow"
     );
@@ -235,7 +237,7 @@ fn an_alertmanager_keeps_an_alert_that_is_silenced_later() {
     harness.sample(WEB, 99.0);
     assert_eq!(delivered(&mut harness, NOW_MS).len(), 1);
 
-    harness.send_action("mute", "+", "#", NOW_MS + HOUR_MS);
+    harness.send_action("silence", "+", "#", NOW_MS + HOUR_MS);
     assert_eq!(
         delivered(&mut harness, NOW_MS + 60_000),
         ["alertmanager container-memory Reminder"]
@@ -294,7 +296,7 @@ fn an_alert_that_is_silenced_during_an_interrupted_notification_is_sent_afterwar
     assert_eq!(harness.take_ids().len(), 1);
 
     harness.set_channels(&routes);
-    harness.send_action("mute", "+", "metrics/docker/b/#", NOW_MS + 10_000);
+    harness.send_action("silence", "+", "metrics/docker/b/#", NOW_MS + 10_000);
     assert_eq!(delivered(&mut harness, NOW_MS), ["phone hot Fired"]);
     assert_eq!(
         delivered(&mut harness, NOW_MS + 10_000),

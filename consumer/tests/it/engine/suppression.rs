@@ -1,4 +1,4 @@
-//! Tests of mutes, acknowledgements and quiet hours.
+//! Tests of silences, acknowledgements and quiet hours.
 
 use super::*;
 
@@ -37,22 +37,22 @@ fn an_acknowledged_alert_sends_no_reminders() {
 }
 
 #[test]
-fn a_muted_alert_notifies_after_the_mute_if_still_firing() {
+fn a_silenced_alert_notifies_after_the_silence_if_still_firing() {
     let mut harness = TestEngine::new(RULES);
     let until = NOW_MS + 60_000;
-    let mute = format!(
-        r#"{{"ts":{NOW_MS},"action":"mute","rule":"+","match":"metrics/docker/#","by":"anna","until":{until}}}"#
+    let silence = format!(
+        r#"{{"ts":{NOW_MS},"action":"silence","rule":"+","match":"metrics/docker/#","by":"anna","until":{until}}}"#
     );
-    harness.payload("actions/alerts", &mute);
+    harness.payload("actions/alerts", &silence);
     harness.sample(CPU, 90.0);
     harness.feed("metrics/docker/other/cpu", 90.0);
     assert!(harness.take_requests().is_empty());
     assert_eq!(
         harness.printed().lines().count(),
         2,
-        "the console shows muted alerts too"
+        "the console shows silenced alerts too"
     );
-    assert_eq!(harness.take_events("alerts/")[0]["muted_until"], until);
+    assert_eq!(harness.take_events("alerts/")[0]["silenced_until"], until);
 
     harness.sample("metrics/docker/other/cpu", 10.0);
     let mut harness = harness.restart();
@@ -64,15 +64,15 @@ fn a_muted_alert_notifies_after_the_mute_if_still_firing() {
 }
 
 #[test]
-fn a_resolution_without_further_samples_is_sent_after_the_mute() {
+fn a_resolution_without_further_samples_is_sent_after_the_silence() {
     let mut harness = TestEngine::new(MEMORY_RULE);
     harness.feed(WEB, 99.0);
     assert_eq!(harness.take_requests().len(), 2);
     let until = NOW_MS + 60_000;
-    harness.send_action("mute", "+", "#", until);
+    harness.send_action("silence", "+", "#", until);
     harness.remove_web();
     harness.engine.commit(NOW_MS);
-    harness.assert_sent(0, "muted");
+    harness.assert_sent(0, "silenced");
     assert_eq!(harness.count_printed(RESOLVED), 1);
 
     harness.tick(until);
@@ -80,24 +80,24 @@ fn a_resolution_without_further_samples_is_sent_after_the_mute() {
     assert_eq!(notified, ["the container was removed"; 2]);
 }
 
-/// Alerts are muted for an hour, but a user removes the mute after 33 seconds. The notifications that the mute
+/// Alerts are silenced for an hour, but a user removes the silence after 33 seconds. The notifications that the silence
 /// suppressed are then sent without waiting for the rest of the hour.
 #[test]
-fn an_unmute_releases_a_deferred_resolution_and_reminder() {
+fn an_unsilence_releases_a_deferred_resolution_and_reminder() {
     let mut harness = TestEngine::new(&format!("{RULES}{MEMORY_RULE}")).connected();
     harness.sample(CPU, 90.0);
     harness.feed(WEB, 99.0);
     assert_eq!(harness.deliver(NOW_MS), 2);
 
     let until = NOW_MS + 3_600_000;
-    harness.send_action("mute", "+", "#", until);
+    harness.send_action("silence", "+", "#", until);
     harness.remove_web();
 
-    // A reminder is due every 30 s. The console shows it despite the mute, and only once.
+    // A reminder is due every 30 s. The console shows it despite the silence, and only once.
     for second in [30, 31, 32] {
         harness.tick(NOW_MS + second * 1000);
     }
-    harness.assert_sent(0, "muted");
+    harness.assert_sent(0, "silenced");
     assert_eq!(
         harness.printed().matches("for 30s now").count(),
         1,
@@ -105,12 +105,12 @@ fn an_unmute_releases_a_deferred_resolution_and_reminder() {
         harness.printed()
     );
 
-    // The notifications that wait for the end of the mute survive a restart.
+    // The notifications that wait for the end of the silence survive a restart.
     let now_ms = NOW_MS + 33_000;
     let mut harness = harness.stop().start(now_ms);
     harness.engine.set_receiving_since(Some(now_ms));
-    let unmute = r##"{"action":"unmute","rule":"+","match":"#","by":"anna"}"##;
-    harness.payload_at("actions/alerts", unmute, now_ms);
+    let unsilence = r##"{"action":"unsilence","rule":"+","match":"#","by":"anna"}"##;
+    harness.payload_at("actions/alerts", unsilence, now_ms);
     harness.tick(now_ms);
     assert_eq!(
         harness.take_whatsapp_kinds(),
@@ -122,11 +122,11 @@ fn an_unmute_releases_a_deferred_resolution_and_reminder() {
 }
 
 #[test]
-fn an_unmute_removes_the_mute() {
+fn an_unsilence_removes_the_silence() {
     let mut harness = TestEngine::new(RULES);
     let until = NOW_MS + 60_000;
-    harness.send_action("mute", "hot", "#", until);
-    harness.send_action("unmute", "hot", "#", 0);
+    harness.send_action("silence", "hot", "#", until);
+    harness.send_action("unsilence", "hot", "#", 0);
     harness.payload("actions/alerts", "invalid");
     harness.feed(CPU, 90.0);
     assert_eq!(harness.take_requests().len(), 2);
@@ -169,13 +169,13 @@ fn quiet_hours_defer_and_group_all_but_exempt_severities() {
     );
 }
 
-/// A test notification is sent at once, even in quiet hours or while everything is muted, because the user who
+/// A test notification is sent at once, even in quiet hours or while everything is silenced, because the user who
 /// requested it is waiting.
 #[test]
-fn a_test_notification_uses_every_channel_at_once_despite_mutes() {
+fn a_test_notification_uses_every_channel_at_once_despite_silences() {
     let mut harness = TestEngine::grouping(MEMORY_RULE, 5_000);
     let until = NOW_MS + 60_000;
-    harness.send_action("mute", "+", "#", until);
+    harness.send_action("silence", "+", "#", until);
     harness.send_action("test", "+", "#", 0);
     harness.engine.commit(NOW_MS);
 
@@ -190,10 +190,10 @@ fn a_test_notification_uses_every_channel_at_once_despite_mutes() {
 }
 
 #[test]
-fn an_alert_acknowledged_during_a_mute_is_not_sent_afterwards() {
+fn an_alert_acknowledged_during_a_silence_is_not_sent_afterwards() {
     let mut harness = TestEngine::new(RULES);
     let until = NOW_MS + 60_000;
-    for action in ["mute", "acknowledge"] {
+    for action in ["silence", "acknowledge"] {
         harness.send_action(action, "+", "#", until);
         harness.sample(CPU, 90.0);
     }
@@ -215,14 +215,19 @@ fn an_acknowledged_absence_is_recorded_with_its_current_duration() {
 }
 
 /// A notification about an alert is waiting to be sent. The notification is not sent if one of these things happens
-/// first: the alert is muted, the alert is acknowledged, quiet hours begin, or the rule is removed.
+/// first: the alert is silenced, the alert is acknowledged, quiet hours begin, or the rule is removed.
 #[test]
 fn a_pending_notification_is_withdrawn_when_suppressed() {
     let night = format!("[quiet]\nfrom = \"02:52\"\nto = \"02:53\"\nzone = \"UTC\"\n{EMAIL_RULE}");
     // `rules` are the rules in effect after the user's `action`. `later` lists the notifications that are expected a
     // minute later, when a new sample is still beyond the limit.
     for (what, action, rules, later) in [
-        ("muted", Some("mute"), EMAIL_RULE, vec![ChangeKind::Fired]),
+        (
+            "silenced",
+            Some("silence"),
+            EMAIL_RULE,
+            vec![ChangeKind::Fired],
+        ),
         ("acknowledged", Some("acknowledge"), EMAIL_RULE, vec![]),
         ("at night", None, &night, vec![ChangeKind::Fired]),
         ("without a rule", None, "", vec![]),
@@ -252,19 +257,19 @@ fn a_pending_notification_is_withdrawn_when_suppressed() {
     }
 }
 
-/// An alert ended while it was muted, and its container was removed, so no further sample can report the resolution.
-/// Users are notified of it when the mute ends.
+/// An alert ended while it was silenced, and its container was removed, so no further sample can report the resolution.
+/// Users are notified of it when the silence ends.
 #[test]
 fn a_suppressed_resolution_is_sent_after_the_container_is_removed() {
     let mut harness = TestEngine::new(MEMORY_RULE);
     harness.feed(WEB, 99.0);
     assert_eq!(harness.deliver(NOW_MS), 2);
     let until = NOW_MS + 60_000;
-    harness.send_action("mute", "+", "#", until);
+    harness.send_action("silence", "+", "#", until);
     harness.sample(WEB, 10.0);
     harness.remove_web();
     harness.engine.commit(NOW_MS);
-    harness.assert_sent(0, "muted");
+    harness.assert_sent(0, "silenced");
     harness.tick(until);
     assert_eq!(harness.take_emails().len(), 1);
 }

@@ -163,17 +163,17 @@ async fn fault_from_the_start(fault: Fault, cause: &str) {
     assert!(!consumer.log().contains("s3cret"), "{}", consumer.log());
 }
 
-/// The broker fails while the consumer evaluates rules, and all alerts are muted.
-async fn fault_while_muted(fault: Fault, cause: &str) {
+/// The broker fails while the consumer evaluates rules, and all alerts are silenced.
+async fn fault_while_silenced(fault: Fault, cause: &str) {
     let fixture = WatchdogFixture::new().await;
     let _consumer = fixture.start();
     until("registered", || fixture.broker.lock().registrations > 0).await;
-    let mute = serde_json::json!({
-        "action": "mute", "rule": "+", "match": "#", "by": "anna", "until": now_ms() + 3_600_000,
+    let silence = serde_json::json!({
+        "action": "silence", "rule": "+", "match": "#", "by": "anna", "until": now_ms() + 3_600_000,
     });
     fixture
         .broker
-        .append("actions/alerts", &mute.to_string(), 0);
+        .append("actions/alerts", &silence.to_string(), 0);
     until("the first heartbeat", || fixture.heartbeats() > 0).await;
     fixture.broker.set_fault(Some(fault));
 
@@ -362,10 +362,10 @@ async fn each_failure_of_alerting_sends_one_notification_and_one_on_recovery() {
         fault_from_the_start(Fault::Down, "no broker responds").boxed_local(),
         fault_from_the_start(Fault::KeyRevoked, "the key was revoked").boxed_local(),
         fault_from_the_start(Fault::DiskFull, "disk full").boxed_local(),
-        fault_while_muted(Fault::Down, "no broker responds").boxed_local(),
-        fault_while_muted(Fault::KeyRevoked, "the key was revoked").boxed_local(),
-        fault_while_muted(Fault::Paused, "has not evaluated").boxed_local(),
-        fault_while_muted(Fault::SubscriptionStalled, "delivers no records").boxed_local(),
+        fault_while_silenced(Fault::Down, "no broker responds").boxed_local(),
+        fault_while_silenced(Fault::KeyRevoked, "the key was revoked").boxed_local(),
+        fault_while_silenced(Fault::Paused, "has not evaluated").boxed_local(),
+        fault_while_silenced(Fault::SubscriptionStalled, "delivers no records").boxed_local(),
         blocked_main_loop().boxed_local(),
         one_full_partition().boxed_local(),
         unwritable_state().boxed_local(),

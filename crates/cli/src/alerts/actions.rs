@@ -1,17 +1,17 @@
-//! Acknowledges alerts, mutes them, and removes mutes.
+//! Acknowledges alerts, silences them, and removes silences.
 //!
 //! The broker stores each action as a record under `actions/alerts`, which every consumer reads. It refuses an action
-//! that names an unknown rule, topic or mute.
+//! that names an unknown rule, topic or silence.
 
 use std::time::Duration;
 
 use aklight_cli_support::connect::block_on;
-use aklight_cli_support::consumer_status::format_mute_times;
+use aklight_cli_support::consumer_status::format_silence_times;
 use aklight_cli_support::http::AdminArgs;
 use aklight_common::Pattern;
 use aklight_common::clock::{Clock as _, SystemClock};
 use aklight_protocol::monitoring::{
-    ALL_RULES, ActionKind, ActionRecord, MonitoringTopic, MuteSchedule, MuteScope,
+    ALL_RULES, ActionKind, ActionRecord, MonitoringTopic, SilenceSchedule, SilenceScope,
 };
 use anyhow::ensure;
 use clap::Args;
@@ -53,13 +53,13 @@ impl ActionArgs {
     }
 }
 
-/// When a mute is in effect.
+/// When a silence is in effect.
 #[derive(Debug, Default, Args)]
 struct TimeArgs {
-    /// When the mute begins, as in 2027-03-01T22:00:00Z [default: now]
+    /// When the silence begins, as in 2027-03-01T22:00:00Z [default: now]
     #[arg(long, value_name = "TIME", value_parser = parse_start)]
     from: Option<u64>,
-    /// Mute only in windows that begin at the times of this cron expression, as in '0 2 * * SUN'
+    /// Silence only in windows that begin at the times of this cron expression, as in '0 2 * * SUN'
     #[arg(long, value_name = "CRON", requires = "window")]
     schedule: Option<String>,
     /// The length of each window
@@ -78,21 +78,21 @@ fn parse_start(text: &str) -> Result<u64, String> {
 }
 
 #[derive(Debug, Args)]
-pub struct MuteArgs {
+pub struct SilenceArgs {
     #[command(flatten)]
     action: ActionArgs,
-    /// How long to mute [default: 1h; with --schedule, until it is removed]
-    #[arg(long = "for", value_name = "DURATION", value_parser = parse_mute_duration)]
+    /// How long to silence [default: 1h; with --schedule, until it is removed]
+    #[arg(long = "for", value_name = "DURATION", value_parser = parse_silence_duration)]
     duration: Option<Duration>,
     #[command(flatten)]
     times: TimeArgs,
-    /// The reason for the mute
+    /// The reason for the silence
     #[arg(long, default_value = "")]
     reason: String,
 }
 
 #[derive(Debug, Args)]
-pub struct UnmuteArgs {
+pub struct UnsilenceArgs {
     #[command(flatten)]
     action: ActionArgs,
     #[command(flatten)]
@@ -105,15 +105,14 @@ pub struct RetryArgs {
     admin: AdminArgs,
 }
 
-const MUTE_DURATION_DEFAULT: Duration = Duration::from_hours(1);
+const SILENCE_DURATION_DEFAULT: Duration = Duration::from_hours(1);
 
-/// The longest duration of a mute. A user who wants to silence a rule forever should switch the rule off
-/// instead.
-const MUTE_DURATION_MAX: Duration = Duration::from_secs(10 * 365 * 86_400);
+/// The longest duration of a silence. A rule that is never wanted should be disabled instead.
+const SILENCE_DURATION_MAX: Duration = Duration::from_secs(10 * 365 * 86_400);
 
-fn parse_mute_duration(text: &str) -> Result<Duration, String> {
+fn parse_silence_duration(text: &str) -> Result<Duration, String> {
     match humantime::parse_duration(text) {
-        Ok(time) if time <= MUTE_DURATION_MAX => Ok(time),
+        Ok(time) if time <= SILENCE_DURATION_MAX => Ok(time),
         Ok(_) => {
             Err("must be at most ten years: to silence a rule permanently, disable it".to_owned())
         }
@@ -129,28 +128,28 @@ pub fn acknowledge(args: &ActionArgs) -> anyhow::Result<()> {
 }
 
 /// Suppresses notifications for the matching alerts for some time.
-pub fn mute(args: &MuteArgs) -> anyhow::Result<()> {
-    args.action.check_selection("mute")?;
+pub fn silence(args: &SilenceArgs) -> anyhow::Result<()> {
+    args.action.check_selection("silence")?;
 
-    let mut action = build_action(&args.action, ActionKind::Mute, &args.times)?;
+    let mut action = build_action(&args.action, ActionKind::Silence, &args.times)?;
     let default = args
         .times
         .schedule
         .is_none()
-        .then_some(MUTE_DURATION_DEFAULT);
+        .then_some(SILENCE_DURATION_DEFAULT);
     if let Some(duration) = args.duration.or(default) {
         let start_ms = args.times.from.or(action.ts).unwrap_or_default();
         action.until = Some(start_ms.saturating_add(u64::try_from(duration.as_millis())?));
     }
     action.reason = Some(args.reason.clone());
 
-    let confirmation = format!("muted {}", format_mute_times(&action.to_mute()));
+    let confirmation = format!("silenced {}", format_silence_times(&action.to_silence()));
     block_on(submit(&args.action, &action, &confirmation))
 }
 
-pub fn unmute(args: &UnmuteArgs) -> anyhow::Result<()> {
-    let action = build_action(&args.action, ActionKind::Unmute, &args.times)?;
-    block_on(submit(&args.action, &action, "no longer muted"))
+pub fn unsilence(args: &UnsilenceArgs) -> anyhow::Result<()> {
+    let action = build_action(&args.action, ActionKind::Unsilence, &args.times)?;
+    block_on(submit(&args.action, &action, "no longer silenced"))
 }
 
 /// Asks the consumers to try their failing channels at once.
@@ -175,14 +174,14 @@ fn build_action(
     times: &TimeArgs,
 ) -> anyhow::Result<ActionRecord> {
     let pattern = resolve_pattern(args)?;
-    let schedule = times.schedule.clone().map(|cron| MuteSchedule {
+    let schedule = times.schedule.clone().map(|cron| SilenceSchedule {
         cron,
         duration: times.window.clone().unwrap_or_default(),
         zone: times.zone.clone(),
     });
     let now_ms = SystemClock::new().wall_ms();
     Ok(ActionRecord {
-        scope: MuteScope {
+        scope: SilenceScope {
             selector: args.selector.clone(),
             from: times.from,
             schedule,

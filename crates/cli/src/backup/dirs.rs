@@ -4,7 +4,7 @@
 //! DIR/broker.json                 if DIR is the --data-dir of a broker
 //! DIR/data/broker.json            if DIR is the --dir of `aklight serve`
 //! DIR/data/broker1/broker.json …  if DIR is the --dir of `aklight up`
-//! DIR/offsets/                    the offsets, alerts and mutes of consumers
+//! DIR/offsets/                    the offsets, alerts and silences of consumers
 //! ```
 
 use std::path::{Path, PathBuf};

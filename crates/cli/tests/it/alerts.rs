@@ -1,5 +1,5 @@
 //! Tests of the commands for alerts, with a real broker and a real consumer: list, acknowledge,
-//! mute and deliveries, thousands of alerts at once, and backtests of rules.
+//! silence and deliveries, thousands of alerts at once, and backtests of rules.
 
 mod crash_loops;
 mod payload_formats;
@@ -75,7 +75,7 @@ impl TestBroker {
 }
 
 #[test]
-fn an_alert_is_listed_acknowledged_muted_and_its_deliveries_shown() {
+fn an_alert_is_listed_acknowledged_silenced_and_its_deliveries_shown() {
     let broker = start_with_rules(RULES);
     let mut consumer = broker.consumer();
     consumer.env("AKLIGHT_WEBHOOK_URL", http_server("").0);
@@ -107,51 +107,53 @@ fn an_alert_is_listed_acknowledged_muted_and_its_deliveries_shown() {
     wait_until("it is acknowledged", || {
         broker.list()[0]["acknowledged_by"] == "anna"
     });
-    broker.cli(&["alerts", "mute", "+", "--for=1h", "--by=anna"]);
-    wait_until("it is muted", || broker.list()[0]["muted_until"].is_u64());
-    broker.cli(&["alerts", "unmute", "+"]);
-    wait_until("it is unmuted", || {
-        broker.list()[0]["muted_until"].is_null()
+    broker.cli(&["alerts", "silence", "+", "--for=1h", "--by=anna"]);
+    wait_until("it is silenced", || {
+        broker.list()[0]["silenced_until"].is_u64()
+    });
+    broker.cli(&["alerts", "unsilence", "+"]);
+    wait_until("it is unsilenced", || {
+        broker.list()[0]["silenced_until"].is_null()
     });
 
     let refused = |args: &[&str]| error_of(&[&["alerts"], args, &[&*broker.brokers]].concat());
     for (args, text) in [
-        (&["mute", "web"][..], "write --container web"),
-        (&["mute"], "aklight alerts mute +"),
-        (&["mute", "--for=2h"], "name a rule"),
+        (&["silence", "web"][..], "write --container web"),
+        (&["silence"], "aklight alerts silence +"),
+        (&["silence", "--for=2h"], "name a rule"),
         (&["ack"], "aklight alerts ack +"),
-        (&["mute", "hott"], "did you mean 'hot'?"),
-        (&["mute", "--container=wep"], "did you mean 'web'?"),
-        (&["mute", "hot", "metrics/x/#"], "no topic matches"),
+        (&["silence", "hott"], "did you mean 'hot'?"),
+        (&["silence", "--container=wep"], "did you mean 'web'?"),
+        (&["silence", "hot", "metrics/x/#"], "no topic matches"),
         (
             &["ack", "hot", "metrics/docker/p/seen/#"],
             "no matching alert is firing",
         ),
-        (&["unmute", "hot"], "nothing is muted"),
+        (&["unsilence", "hot"], "nothing is silenced"),
     ] {
         let error = refused(args);
         assert!(error.contains(text), "{args:?}: {error}");
     }
 
-    broker.cli(&["alerts", "mute", "--container=web", "--reason=deploy"]);
-    wait_until("it is muted again", || {
-        broker.list()[0]["muted_until"].is_u64()
+    broker.cli(&["alerts", "silence", "--container=web", "--reason=deploy"]);
+    wait_until("it is silenced again", || {
+        broker.list()[0]["silenced_until"].is_u64()
     });
     let listed = || broker.cli(&["alerts", "list"]);
-    wait_until("the mute is listed", || {
+    wait_until("the silence is listed", || {
         listed().contains("metrics/docker/+/web/# (deploy)")
     });
     wait_until("the status counts both containers", || {
         listed().contains("Alerting active: c1, 2 containers on 1 host,")
     });
 
-    let error = refused(&["unmute", "hot"]);
+    let error = refused(&["unsilence", "hot"]);
     assert!(
-        error.contains("aklight alerts unmute + 'metrics/docker/+/web/#'"),
+        error.contains("aklight alerts unsilence + 'metrics/docker/+/web/#'"),
         "{error}"
     );
 
-    broker.cli(&["alerts", "unmute", "--container=web"]);
+    broker.cli(&["alerts", "unsilence", "--container=web"]);
     let tested = broker.cli(&["alerts", "test", "--by=anna"]);
     assert!(
         tested.contains("127.0.0.1") && tested.contains("delivered"),
@@ -461,11 +463,11 @@ fn rules_are_replayed_from_an_offset_or_a_time() {
 }
 
 #[test]
-fn a_mute_can_be_removed_before_a_consumer_has_read_it() {
+fn a_silence_can_be_removed_before_a_consumer_has_read_it() {
     let broker = start_with_rules(RULES);
     broker.produce_sample("web", now_ms(), 1.0);
-    broker.cli(&["alerts", "mute", "--container=web"]);
-    broker.cli(&["alerts", "unmute", "--container=web"]);
-    let error = error_of(&["alerts", "unmute", "--container=web", &broker.brokers]);
-    assert!(error.contains("nothing is muted"), "{error}");
+    broker.cli(&["alerts", "silence", "--container=web"]);
+    broker.cli(&["alerts", "unsilence", "--container=web"]);
+    let error = error_of(&["alerts", "unsilence", "--container=web", &broker.brokers]);
+    assert!(error.contains("nothing is silenced"), "{error}");
 }

@@ -8,7 +8,7 @@ use super::AdminClient;
 use crate::error::ClientError;
 
 impl AdminClient {
-    /// Stores an action on alerts, such as a mute. The broker converts its times to its own clock.
+    /// Stores an action on alerts, such as a silence. The broker converts its times to its own clock.
     ///
     /// # Errors
     /// Fails in the same cases as [`Self::mutate`].
@@ -20,7 +20,7 @@ impl AdminClient {
     ///
     /// # Errors
     /// Fails in the same cases as [`Self::mutate`]. The status is 404 if there is no such rule, topic, firing alert or
-    /// mute.
+    /// silence.
     pub async fn submit_strict_action(
         &self,
         action: &ActionRecord,

@@ -1,4 +1,4 @@
-//! `POST /api/alerts/actions`: stores users' actions on alerts, such as acknowledging or muting an alert.
+//! `POST /api/alerts/actions`: stores users' actions on alerts, such as acknowledging or silencing an alert.
 //!
 //! Each action becomes a record of the topic `actions/alerts`, which consumers read. As for every record, the response
 //! is sent when a majority of the brokers has the record on disk.
@@ -9,8 +9,8 @@ use aklight_common::Pattern;
 use aklight_common::topic::check_topic;
 use aklight_protocol::api::DoneResponse;
 use aklight_protocol::monitoring::{
-    ALL_RULES, ActionKind, ActionRecord, MuteSchedule, MuteScope, Payload as _,
-    RULE_ACTION_MESSAGE, is_rule_action, topics,
+    ALL_RULES, ActionKind, ActionRecord, Payload as _, RULE_ACTION_MESSAGE, SilenceSchedule,
+    SilenceScope, is_rule_action, topics,
 };
 use aklight_rules::silence::Silence;
 use aklight_store::StoreHandle;
@@ -29,8 +29,8 @@ use crate::problem::Problem;
 #[serde(rename_all = "snake_case")]
 enum AlertAction {
     Acknowledge,
-    Mute,
-    Unmute,
+    Silence,
+    Unsilence,
     Test,
     Retry,
 }
@@ -48,8 +48,8 @@ fn deserialize_action<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Aler
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Action {
-    /// The client's time, in Unix milliseconds. With it, a mute has the intended length even if the client's clock is
-    /// wrong.
+    /// The client's time, in Unix milliseconds. With it, a silence has the intended length even if the client's clock
+    /// is wrong.
     #[cfg_attr(test, schema(value_type = Option<u64>))]
     ts: Option<UnixMillis>,
     #[serde(deserialize_with = "deserialize_action")]
@@ -64,7 +64,7 @@ pub(crate) struct Action {
     /// The user's name. The default is `page`. When authentication is required, the account name is stored instead.
     #[serde(default = "default_user")]
     by: String,
-    /// The end of a mute, in Unix milliseconds.
+    /// The end of a silence, in Unix milliseconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(test, schema(value_type = Option<u64>))]
     until: Option<UnixMillis>,
@@ -73,13 +73,13 @@ pub(crate) struct Action {
     /// The labels of the alerts, as in `{project="shop"}`.
     #[serde(skip_serializing_if = "Option::is_none")]
     selector: Option<String>,
-    /// The start of a mute, in Unix milliseconds. With it, `ts` does not change `until`.
+    /// The start of a silence, in Unix milliseconds. With it, `ts` does not change `until`.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(test, schema(value_type = Option<u64>))]
     from: Option<UnixMillis>,
-    /// The recurring window of a mute, which then needs no end.
+    /// The recurring window of a silence, which then needs no end.
     #[serde(skip_serializing_if = "Option::is_none")]
-    schedule: Option<MuteSchedule>,
+    schedule: Option<SilenceSchedule>,
 }
 
 /// The user name stored with an action when authentication is off and the request names no user.
@@ -109,15 +109,17 @@ impl Action {
 
         Pattern::new(&self.r#match).map_err(|error| format!("match is not a pattern: {error}"))?;
         let has_times = self.from.is_some() || self.schedule.is_some();
-        if has_times && !matches!(self.action, AlertAction::Mute | AlertAction::Unmute) {
-            return Err("from and schedule are only for mutes".into());
+        if has_times && !matches!(self.action, AlertAction::Silence | AlertAction::Unsilence) {
+            return Err("from and schedule are only for silences".into());
         }
         let reason = match (self.action, self.until) {
-            (AlertAction::Mute, None) if self.schedule.is_some() => return Ok(()),
-            (AlertAction::Mute, None) => "a mute needs an end: set until, in Unix milliseconds",
-            (AlertAction::Mute, Some(until)) if until.0 <= now_ms => "until is in the past",
-            (AlertAction::Mute, Some(_)) | (_, None) => return Ok(()),
-            (_, Some(_)) => "until is only for mutes",
+            (AlertAction::Silence, None) if self.schedule.is_some() => return Ok(()),
+            (AlertAction::Silence, None) => {
+                "a silence needs an end: set until, in Unix milliseconds"
+            }
+            (AlertAction::Silence, Some(until)) if until.0 <= now_ms => "until is in the past",
+            (AlertAction::Silence, Some(_)) | (_, None) => return Ok(()),
+            (_, Some(_)) => "until is only for silences",
         };
         Err(reason.into())
     }
@@ -125,8 +127,8 @@ impl Action {
     fn summary(&self) -> String {
         let verb = match self.action {
             AlertAction::Acknowledge => "acknowledged",
-            AlertAction::Mute => "muted",
-            AlertAction::Unmute => "unmuted",
+            AlertAction::Silence => "silenced",
+            AlertAction::Unsilence => "unsilenced",
             AlertAction::Test => "requested a test notification",
             AlertAction::Retry => return "what has not arrived is sent again now".to_owned(),
         };
@@ -146,8 +148,8 @@ impl From<Action> for ActionRecord {
     fn from(request: Action) -> Self {
         let action = match request.action {
             AlertAction::Acknowledge => ActionKind::Acknowledge,
-            AlertAction::Mute => ActionKind::Mute,
-            AlertAction::Unmute => ActionKind::Unmute,
+            AlertAction::Silence => ActionKind::Silence,
+            AlertAction::Unsilence => ActionKind::Unsilence,
             AlertAction::Test => ActionKind::Test,
             AlertAction::Retry => ActionKind::Retry,
         };
@@ -160,7 +162,7 @@ impl From<Action> for ActionRecord {
             until: request.until.map(|until| until.0),
             reason: request.reason,
             channel: None,
-            scope: MuteScope {
+            scope: SilenceScope {
                 selector: request.selector,
                 from: request.from.map(|from| from.0),
                 schedule: request.schedule,
@@ -191,12 +193,12 @@ pub(crate) async fn write(store: &StoreHandle, action: &ActionRecord) -> Result<
     Ok(())
 }
 
-/// Acknowledges, mutes or unmutes alerts, sends a test notification, or retries those that have failed.
+/// Acknowledges, silences or unsilences alerts, sends a test notification, or retries those that have failed.
 ///
 /// The action is stored as a record of `actions/alerts`.
 #[cfg_attr(test, utoipa::path(post, path = "/api/alerts/actions", params(ActionQuery), request_body = Action,
     responses((status = 200, description = "Done", body = DoneResponse),
-        (status = 404, description = "With `strict`: there is no such rule, topic, firing alert or mute"))))]
+        (status = 404, description = "With `strict`: there is no such rule, topic, firing alert or silence"))))]
 pub(crate) async fn handler(
     State(state): State<SharedState>,
     AuthenticatedStore(store): AuthenticatedStore,
@@ -209,7 +211,7 @@ pub(crate) async fn handler(
 
     let summary = action.summary();
     let record = ActionRecord::from(action);
-    Silence::try_from(record.to_mute())?;
+    Silence::try_from(record.to_silence())?;
     if query.strict == Some(true) {
         let permit = Arc::new(state.api.acquire_read(&store).await);
         strict_actions::check(&store, &permit, &record).await?;
@@ -233,8 +235,8 @@ mod tests {
     }
 
     #[test]
-    fn a_mute_keeps_its_length_if_the_clock_of_the_client_is_wrong() {
-        let body = r#"{"ts":90000,"action":"mute","rule":"+","match":"a","until":90500}"#;
+    fn a_silence_keeps_its_length_if_the_clock_of_the_client_is_wrong() {
+        let body = r#"{"ts":90000,"action":"silence","rule":"+","match":"a","until":90500}"#;
         let mut action: Action = serde_json::from_str(body).expect("an action");
         action.set_time(1000);
 
@@ -247,7 +249,7 @@ mod tests {
     fn invalid_actions_are_rejected() {
         for valid in [
             r#"{"action":"acknowledge","rule":"cpu-high","match":"metrics/#"}"#,
-            r#"{"action":"mute","rule":"+","match":"a/b","until":1001}"#,
+            r#"{"action":"silence","rule":"+","match":"a/b","until":1001}"#,
         ] {
             assert_eq!(check(valid), Ok(()), "{valid}");
         }
@@ -264,29 +266,32 @@ mod tests {
                 r#"{"action":"shout","rule":"a","match":"a"}"#,
                 "unknown variant",
             ),
-            (r#"{"action":"mute","rule":"a","match":"a"}"#, "set until"),
             (
-                r#"{"action":"mute","rule":"a","match":"a","until":1000}"#,
+                r#"{"action":"silence","rule":"a","match":"a"}"#,
+                "set until",
+            ),
+            (
+                r#"{"action":"silence","rule":"a","match":"a","until":1000}"#,
                 "in the past",
             ),
             (
-                r#"{"action":"mute","rule":"a","match":"a","until":18446744073709551615}"#,
+                r#"{"action":"silence","rule":"a","match":"a","until":18446744073709551615}"#,
                 "9999",
             ),
             (
-                r#"{"action":"unmute","rule":"a","match":"a","until":2000}"#,
-                "only for mutes",
+                r#"{"action":"unsilence","rule":"a","match":"a","until":2000}"#,
+                "only for silences",
             ),
             (
-                r#"{"action":"unmute","rule":"a/b","match":"a"}"#,
+                r#"{"action":"unsilence","rule":"a/b","match":"a"}"#,
                 "rule must be",
             ),
             (
-                r#"{"action":"unmute","rule":"a","match":"a#"}"#,
+                r#"{"action":"unsilence","rule":"a","match":"a#"}"#,
                 "not a pattern",
             ),
             (
-                r#"{"action":"unmute","rule":"a","match":"a","what":1}"#,
+                r#"{"action":"unsilence","rule":"a","match":"a","what":1}"#,
                 "unknown field",
             ),
         ] {

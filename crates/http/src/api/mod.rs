@@ -7,7 +7,7 @@
 //! - `GET /api/updates`: when a container has got another image, and what has changed (`updates`)
 //! - `GET /api/series`, `POST /api/series/flush`: the last sample of each series, and a flush on request (`series`)
 //! - `GET /api/records`, `/api/records/counts`: a search of records by time and content (`records`)
-//! - `POST /api/alerts/actions`: acknowledge, mute and unmute alerts (`actions`, `strict_actions`)
+//! - `POST /api/alerts/actions`: acknowledge, silence and unsilence alerts (`actions`, `strict_actions`)
 //! - `POST /api/forget`: hide a host or a consumer that was permanently removed (`forget`)
 //! - `POST /metrics/TOPIC`: store a value of a custom metric (`custom_metrics`)
 //!

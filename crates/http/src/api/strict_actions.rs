@@ -1,5 +1,5 @@
-//! Refuses the actions on alerts that would have no effect, because they name an unknown rule, topic or mute. The error
-//! lists the rules, containers or mutes that exist.
+//! Refuses the actions on alerts that would have no effect, because they name an unknown rule, topic or silence. The
+//! error lists the rules, containers or silences that exist.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,8 +10,8 @@ use aklight_common::Pattern;
 use aklight_common::limits::{ACTION_BYTES_MAX, TOPIC_BYTES_MAX};
 use aklight_protocol::monitoring::log::selects_alert;
 use aklight_protocol::monitoring::{
-    ALL_RULES, ActionKind, ActionRecord, AlertState, ConsumerStatus, MonitoringTopic, MuteStatus,
-    Payload as _, topics,
+    ALL_RULES, ActionKind, ActionRecord, AlertState, ConsumerStatus, MonitoringTopic, Payload as _,
+    SilenceStatus, topics,
 };
 use aklight_store::StoreHandle;
 use aklight_store::account_semaphore::AccountPermit;
@@ -21,7 +21,7 @@ use super::latest::read_json;
 use super::lookup::{AlertSummary, find_alerts, list_names, read_with_permit, topic_names};
 use crate::problem::Problem;
 
-/// How much of each partition's log is searched for a mute, in bytes.
+/// How much of each partition's log is searched for a silence, in bytes.
 const READ_BYTES_MAX: usize = 64 << 20;
 
 /// The maximum number of names that are compared with a misspelled one.
@@ -37,9 +37,9 @@ pub(super) async fn check(
     permit: &Arc<AccountPermit>,
     action: &ActionRecord,
 ) -> Result<(), Problem> {
-    // A mute can be ended even if its rule or its topics no longer exist.
-    if action.action == ActionKind::Unmute {
-        return check_mute(store, permit, action).await;
+    // A silence can be ended even if its rule or its topics no longer exist.
+    if action.action == ActionKind::Unsilence {
+        return check_silence(store, permit, action).await;
     }
 
     let pattern = Pattern::new(&action.pattern).map_err(Problem::bad_request)?;
@@ -186,39 +186,42 @@ async fn check_firing(
     Ok(())
 }
 
-/// Fails if there is no mute with exactly the rule and the pattern of the action.
-async fn check_mute(
+/// Fails if there is no silence with exactly the rule and the pattern of the action.
+async fn check_silence(
     store: &StoreHandle,
     permit: &Arc<AccountPermit>,
     action: &ActionRecord,
 ) -> Result<(), Problem> {
     let commands = names_in_statuses(store, permit, |status| {
-        status.mutes.iter().map(unmute_command).collect()
+        status.silences.iter().map(unsilence_command).collect()
     })
     .await?;
-    let is_listed = commands.contains(&unmute_command(&action.to_mute()));
-    if is_listed || may_have_stored_mute(store, permit, action).await? {
+    let is_listed = commands.contains(&unsilence_command(&action.to_silence()));
+    if is_listed || may_have_stored_silence(store, permit, action).await? {
         return Ok(());
     }
     if commands.is_empty() {
-        return Err(not_found("nothing is muted"));
+        return Err(not_found("nothing is silenced"));
     }
 
     Err(not_found(format!(
-        "there is no such mute. To remove another one, use:\n  {}",
+        "there is no such silence. To remove another one, use:\n  {}",
         list_names(&commands, "\n  ")
     )))
 }
 
-fn unmute_command(mute: &MuteStatus) -> String {
-    let mut command = format!("aklight alerts unmute {} '{}'", mute.rule, mute.r#match);
-    if let Some(selector) = &mute.scope.selector {
+fn unsilence_command(silence: &SilenceStatus) -> String {
+    let mut command = format!(
+        "aklight alerts unsilence {} '{}'",
+        silence.rule, silence.r#match
+    );
+    if let Some(selector) = &silence.scope.selector {
         command += &format!(" --selector '{selector}'");
     }
-    if let Some(from) = mute.scope.from {
+    if let Some(from) = silence.scope.from {
         command += &format!(" --from {}", format_time(from));
     }
-    if let Some(schedule) = &mute.scope.schedule {
+    if let Some(schedule) = &silence.scope.schedule {
         command += &format!(
             " --schedule '{}' --window '{}'",
             schedule.cron, schedule.duration
@@ -228,9 +231,9 @@ fn unmute_command(mute: &MuteStatus) -> String {
     command
 }
 
-/// Whether the log holds a mute with the rule and the pattern of the action, and nothing has ended it. Consumers list a
-/// mute only after they have read it. Also true if the log is too large to be searched.
-async fn may_have_stored_mute(
+/// Whether the log holds a silence with the rule and the pattern of the action, and nothing has ended it. Consumers
+/// list a silence only after they have read it. Also true if the log is too large to be searched.
+async fn may_have_stored_silence(
     store: &StoreHandle,
     permit: &Arc<AccountPermit>,
     action: &ActionRecord,
@@ -239,20 +242,20 @@ async fn may_have_stored_mute(
     let actions = Pattern::new(topics::ACTIONS).map_err(Problem::bad_request)?;
     read_with_permit(store, permit, actions, move |store, patterns| {
         let now_ms = store.now_ms();
-        let mut is_muted = false;
+        let mut is_silenced = false;
         let mut reader = store.time_range_reader(patterns, 0, READ_BYTES_MAX)?;
         let is_complete = reader.read(&(0..u64::MAX), &mut |_, _, record| {
             // Consumers ignore a longer action.
             if record.payload.len() <= ACTION_BYTES_MAX
                 && let Some(stored) = ActionRecord::from_json(record.payload)
-                && matches!(stored.action, ActionKind::Mute | ActionKind::Unmute)
-                && stored.to_mute().is_same(&action.to_mute())
+                && matches!(stored.action, ActionKind::Silence | ActionKind::Unsilence)
+                && stored.to_silence().is_same(&action.to_silence())
             {
-                is_muted = stored.action == ActionKind::Mute
+                is_silenced = stored.action == ActionKind::Silence
                     && stored.until.is_none_or(|until| until > now_ms);
             }
         })?;
-        Ok(is_muted || !is_complete)
+        Ok(is_silenced || !is_complete)
     })
     .await
 }

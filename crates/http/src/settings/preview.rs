@@ -72,7 +72,7 @@ pub(crate) struct PreviewResponse {
 
 /// Returns when a rule would have fired in the last week. Nothing is saved, and nobody is notified.
 ///
-/// The labels of containers, mutes and quiet hours are not considered.
+/// The labels of containers, silences and quiet hours are not considered.
 #[cfg_attr(test, utoipa::path(post, path = "/api/alerts/preview", request_body = PreviewRequest,
     responses((status = 200, description = "The periods", body = PreviewResponse),
         (status = 409, description = "The rule needs too much memory or time"))))]

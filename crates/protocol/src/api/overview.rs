@@ -78,7 +78,7 @@ pub struct MonitoredEntity {
     pub host: String,
     /// The container, as a topic level; empty for a host.
     pub container: String,
-    /// The most urgent of `state_level` and the levels of the firing alerts that are not muted.
+    /// The most urgent of `state_level` and the levels of the firing alerts that are not silenced.
     pub level: StatusLevel,
     /// The state in a word, such as `unhealthy`.
     pub state: String,

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{MuteStatus, Payload};
+use super::{Payload, SilenceStatus};
 
 /// The name that stands for every rule.
 pub const ALL_RULES: &str = "+";
@@ -23,9 +23,9 @@ pub enum ActionKind {
     /// Send no reminders for the alerts that are firing.
     Acknowledge,
     /// Send no notifications for some time.
-    Mute,
-    /// End a mute.
-    Unmute,
+    Silence,
+    /// End a silence.
+    Unsilence,
     /// Send a test notification.
     Test,
     /// Send now what has failed and waits for its next attempt.
@@ -38,8 +38,8 @@ impl From<String> for ActionKind {
     fn from(name: String) -> Self {
         match name.as_str() {
             "acknowledge" => Self::Acknowledge,
-            "mute" => Self::Mute,
-            "unmute" => Self::Unmute,
+            "silence" => Self::Silence,
+            "unsilence" => Self::Unsilence,
             "test" => Self::Test,
             "retry" => Self::Retry,
             _ => Self::Unknown(name),
@@ -51,8 +51,8 @@ impl From<ActionKind> for String {
     fn from(kind: ActionKind) -> Self {
         let name = match kind {
             ActionKind::Acknowledge => "acknowledge",
-            ActionKind::Mute => "mute",
-            ActionKind::Unmute => "unmute",
+            ActionKind::Silence => "silence",
+            ActionKind::Unsilence => "unsilence",
             ActionKind::Test => "test",
             ActionKind::Retry => "retry",
             ActionKind::Unknown(name) => return name,
@@ -61,25 +61,25 @@ impl From<ActionKind> for String {
     }
 }
 
-/// Limits a mute to some labels and times.
+/// Limits a silence to some labels and times.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MuteScope {
+pub struct SilenceScope {
     /// The labels of the alerts, as in `{project="shop"}`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub selector: Option<String>,
-    /// The start, in Unix milliseconds. By default the mute begins at once.
+    /// The start, in Unix milliseconds. By default the silence begins at once.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub from: Option<u64>,
-    /// The recurring window outside which the mute has no effect.
+    /// The recurring window outside which the silence has no effect.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub schedule: Option<MuteSchedule>,
+    pub schedule: Option<SilenceSchedule>,
 }
 
 /// A recurring window of time.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
-pub struct MuteSchedule {
+pub struct SilenceSchedule {
     /// When each window begins: a cron expression with five fields, as in `0 2 * * SUN`.
     pub cron: String,
     /// The length of a window, as in `2h`.
@@ -105,18 +105,18 @@ pub struct ActionRecord {
     /// The user's name.
     #[serde(default)]
     pub by: String,
-    /// The end of a mute, in Unix milliseconds by the writer's clock.
+    /// The end of a silence, in Unix milliseconds by the writer's clock.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub until: Option<u64>,
-    /// The reason for a mute.
+    /// The reason for a silence.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
     /// The name of the only channel to test.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub channel: Option<String>,
-    /// The further limits of a mute.
+    /// The further limits of a silence.
     #[serde(flatten)]
-    pub scope: MuteScope,
+    pub scope: SilenceScope,
 }
 
 impl Payload for ActionRecord {}
@@ -134,14 +134,14 @@ impl ActionRecord {
             until: None,
             reason: None,
             channel: None,
-            scope: MuteScope::default(),
+            scope: SilenceScope::default(),
         }
     }
 
-    /// Returns the mute that this action sets or ends.
+    /// Returns the silence that this action sets or ends.
     #[must_use]
-    pub fn to_mute(&self) -> MuteStatus {
-        MuteStatus {
+    pub fn to_silence(&self) -> SilenceStatus {
+        SilenceStatus {
             rule: self.rule.clone(),
             r#match: self.pattern.clone(),
             by: self.by.clone(),

@@ -111,12 +111,12 @@ pub struct AlertRecord {
         skip_serializing_if = "Option::is_none"
     )]
     pub acknowledged_by: Option<String>,
-    /// The end of the mute that covers the alert.
+    /// The end of the silence that covers the alert.
     #[serde(
         deserialize_with = "or_default",
         skip_serializing_if = "Option::is_none"
     )]
-    pub muted_until: Option<u64>,
+    pub silenced_until: Option<u64>,
     /// The rule of the alert that inhibits this one.
     #[serde(
         deserialize_with = "or_default",

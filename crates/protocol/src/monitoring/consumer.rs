@@ -8,7 +8,7 @@ use std::fmt;
 use aklight_common::text::shorten;
 use serde::{Deserialize, Serialize};
 
-use super::{MuteScope, Payload, or_default};
+use super::{Payload, SilenceScope, or_default};
 
 /// A consumer that has written no status record for this many milliseconds counts as inactive. The limit allows for one
 /// or two failed writes.
@@ -126,9 +126,9 @@ pub struct ConsumerStatus {
     /// The names of the channels, beginning with `console`.
     #[serde(deserialize_with = "or_default")]
     pub channels: Vec<String>,
-    /// The mutes in effect.
+    /// The silences in effect.
     #[serde(deserialize_with = "or_default")]
-    pub mutes: Vec<MuteStatus>,
+    pub silences: Vec<SilenceStatus>,
     /// The channels that fail.
     #[serde(deserialize_with = "or_default")]
     pub channel_errors: Vec<ChannelError>,
@@ -193,10 +193,10 @@ impl fmt::Display for ChannelError {
     }
 }
 
-/// A mute in effect. The fields are named as in [`ActionRecord`](super::ActionRecord).
+/// A silence in effect. The fields are named as in [`ActionRecord`](super::ActionRecord).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct MuteStatus {
+pub struct SilenceStatus {
     /// The name of a rule, or [`ALL_RULES`](super::ALL_RULES).
     #[serde(deserialize_with = "or_default")]
     pub rule: String,
@@ -206,7 +206,7 @@ pub struct MuteStatus {
     /// The user's name.
     #[serde(deserialize_with = "or_default")]
     pub by: String,
-    /// The end, in Unix milliseconds. A mute with a schedule may have none.
+    /// The end, in Unix milliseconds. A silence with a schedule may have none.
     #[serde(deserialize_with = "or_default")]
     pub until: Option<u64>,
     /// The reason; may be empty.
@@ -214,10 +214,10 @@ pub struct MuteStatus {
     pub reason: String,
     /// The further limits.
     #[serde(flatten)]
-    pub scope: MuteScope,
+    pub scope: SilenceScope,
 }
 
-impl MuteStatus {
+impl SilenceStatus {
     /// Whether both are for the same alerts, and have the same start and schedule. One then replaces the other.
     #[must_use]
     pub fn is_same(&self, other: &Self) -> bool {

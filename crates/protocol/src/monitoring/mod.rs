@@ -21,13 +21,13 @@ use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
 pub use action::{
-    ALL_RULES, ActionKind, ActionRecord, MuteSchedule, MuteScope, RULE_ACTION_MESSAGE,
+    ALL_RULES, ActionKind, ActionRecord, RULE_ACTION_MESSAGE, SilenceSchedule, SilenceScope,
     is_rule_action,
 };
 pub use alert::{AlertRecord, AlertState, DeliveryRecord, DeliveryStatus};
 pub use consumer::{
-    ChannelError, ConsumerLease, ConsumerStatus, LeaseState, MuteStatus, NO_CONSUMER_MESSAGE,
-    RuleWarning, STATUS_STALE_AFTER_MS,
+    ChannelError, ConsumerLease, ConsumerStatus, LeaseState, NO_CONSUMER_MESSAGE, RuleWarning,
+    STATUS_STALE_AFTER_MS, SilenceStatus,
 };
 pub use container::{
     ContainerDescription, ContainerEventKind, ContainerEventRecord, ContainerStateSample, UNHEALTHY,

@@ -68,7 +68,7 @@ fn audited_action(account: &str, payload: &[u8]) -> Result<AuditedWrite, StoreEr
     let action = text_field("action");
     let rule = text_field("rule");
     let pattern = text_field("match");
-    // A mute lasts for `until` minus `ts`, so `until` alone would not show its end.
+    // A silence lasts for `until` minus `ts`, so `until` alone would not show its end.
     let period = match (fields.get("until"), fields.get("ts")) {
         (Some(until), Some(ts)) => format!(" until {until} from {ts}"),
         (Some(until), None) => format!(" until {until}"),
@@ -110,12 +110,13 @@ mod tests {
             Some("forget consumers/c")
         );
 
-        let mute = audit(
+        let silence = audit(
             ACTIONS_TOPIC,
-            r#"{"action":"mute","rule":"+","match":"a","ts":0,"until":9}"#,
+            r#"{"action":"silence","rule":"+","match":"a","ts":0,"until":9}"#,
         );
         assert!(
-            mute.expect("valid")
+            silence
+                .expect("valid")
                 .is_some_and(|action| action.ends_with("until 9 from 0"))
         );
         assert!(

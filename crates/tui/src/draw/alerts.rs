@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
 use aklight_app::format::compact::duration;
-use aklight_cli_support::consumer_status::{ConsumerInfo, format_mute};
+use aklight_cli_support::consumer_status::{ConsumerInfo, format_silence};
 use aklight_protocol::api::Severity;
 use aklight_protocol::monitoring::{AlertState, NO_CONSUMER_MESSAGE};
 use ratatui::Frame;
@@ -123,7 +123,7 @@ fn table(
     let subjects: Vec<String> = alerts.iter().map(|alert| alert.subject_label()).collect();
     let subjects: Vec<&str> = subjects.iter().map(String::as_str).collect();
     let constraints = [
-        Constraint::Length(9),
+        Constraint::Length(10),
         Constraint::Length(8),
         column_width(alerts.iter().map(|alert| alert.rule.as_str()), RULE_WIDTHS),
         column_width(subjects.iter().copied(), SUBJECT_WIDTHS),
@@ -174,8 +174,8 @@ fn draw_full_text(app: &App, theme: Theme, alert: &Alert, frame: &mut Frame<'_>,
         let text = format!(" · acknowledged by {user}");
         title.push(Span::styled(text, theme.dim()));
     }
-    if let Some(ms) = alert.muted_ms(app.now_ms) {
-        let text = format!(" · muted for {}", duration(ms));
+    if let Some(ms) = alert.silenced_ms(app.now_ms) {
+        let text = format!(" · silenced for {}", duration(ms));
         title.push(Span::styled(text, theme.level(StatusLevel::Warn)));
     }
 
@@ -186,7 +186,7 @@ fn draw_full_text(app: &App, theme: Theme, alert: &Alert, frame: &mut Frame<'_>,
     );
 }
 
-/// Returns the lines that say which consumers are active and what is muted.
+/// Returns the lines that say which consumers are active and what is silenced.
 fn consumer_lines(app: &App, theme: Theme) -> Vec<Line<'static>> {
     if app.is_connection_lost() {
         let text =
@@ -213,25 +213,25 @@ fn consumer_lines(app: &App, theme: Theme) -> Vec<Line<'static>> {
     }
 
     let active = consumers.iter().filter(|consumer| consumer.is_active);
-    let mutes: BTreeSet<_> = active
-        .flat_map(ConsumerInfo::mutes)
-        .map(format_mute)
+    let silences: BTreeSet<_> = active
+        .flat_map(ConsumerInfo::silences)
+        .map(format_silence)
         .collect();
     lines.extend(
-        mutes
+        silences
             .into_iter()
-            .map(|mute| Line::styled(mute, theme.level(StatusLevel::Warn))),
+            .map(|silence| Line::styled(silence, theme.level(StatusLevel::Warn))),
     );
     lines
 }
 
 fn row(app: &App, theme: Theme, alert: &Alert, subject: String, rule_width: usize) -> Row<'static> {
-    let is_muted = alert.muted_ms(app.now_ms).is_some();
+    let is_silenced = alert.silenced_ms(app.now_ms).is_some();
     let is_acknowledged = alert.acknowledged_by.is_some();
     let is_info = alert.severity == Some(Severity::Info);
     let (state, level) = match alert.state {
-        Some(AlertState::Firing | AlertState::Pending) if is_muted => {
-            ("● muted", StatusLevel::Neutral)
+        Some(AlertState::Firing | AlertState::Pending) if is_silenced => {
+            ("● silenced", StatusLevel::Neutral)
         }
         Some(AlertState::Firing) if is_acknowledged => ("● acked", StatusLevel::Warn),
         Some(AlertState::Firing) if is_info => ("● firing", StatusLevel::Warn),

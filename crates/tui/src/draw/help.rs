@@ -27,7 +27,7 @@ const KEYS: [(&str, &str); 20] = [
     ("t  T", "in a container: charts of 5 minutes to a year"),
     ("", "Alerts"),
     ("a", "acknowledge"),
-    ("m  u", "mute for an hour, unmute"),
+    ("s  u", "silence for an hour, end the silence"),
     (
         "",
         "Metrics: / searches, a adds a rule for the selected one",

@@ -201,8 +201,8 @@ fn draw_footer(app: &App, theme: Theme, frame: &mut Frame<'_>, area: Rect) {
         (Page::Alerts, _) => &[
             ("↑↓", "select"),
             ("a", "acknowledge"),
-            ("m", "mute 1h"),
-            ("u", "unmute"),
+            ("s", "silence"),
+            ("u", "unsilence"),
         ],
         (Page::Cluster, _) => &[],
         (Page::Metrics, _) => &[("↑↓", "select"), ("/", "search"), ("a", "alert me")],

@@ -475,10 +475,10 @@ fn the_consumer_reports_a_rule_that_it_does_not_add() {
 fn oversized_actions_and_labels_are_ignored() {
     let mut consumer = TestConsumer::new("", 0);
     let long = "x".repeat(100_000);
-    let mute =
-        json!({"action": "mute", "rule": "+", "match": "#", "until": u64::MAX, "reason": long});
-    consumer.record(0, "actions/alerts", mute.to_string().as_bytes());
-    assert_eq!(consumer.engine.status().mutes.len(), 0);
+    let silence =
+        json!({"action": "silence", "rule": "+", "match": "#", "until": u64::MAX, "reason": long});
+    consumer.record(0, "actions/alerts", silence.to_string().as_bytes());
+    assert_eq!(consumer.engine.status().silences.len(), 0);
     let info = json!({"value": 1, "aklight.alert.cpu": "> 1", "aklight.alert.memory": long});
     consumer.record(0, "info/docker/vm/web", info.to_string().as_bytes());
     consumer.record(0, "metrics/docker/vm/web/cpu", b"50");

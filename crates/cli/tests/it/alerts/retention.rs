@@ -1,4 +1,4 @@
-//! Tests of the alerts, stored rules and mutes whose records are older than the retention.
+//! Tests of the alerts, stored rules and silences whose records are older than the retention.
 
 use serde_json::json;
 
@@ -6,7 +6,7 @@ use super::*;
 use crate::support::{BrokerProcess, free_port, temp_dir};
 
 #[test]
-fn alerts_stored_rules_and_mutes_outlive_retention_and_the_state_file() {
+fn alerts_stored_rules_and_silences_outlive_retention_and_the_state_file() {
     let dir = temp_dir();
     let port = free_port();
     let process = BrokerProcess::start_on(port, &dir.path().join("data"), &["--retention=5s"]);
@@ -27,7 +27,7 @@ fn alerts_stored_rules_and_mutes_outlive_retention_and_the_state_file() {
         let has_rule = status["rule_names"]
             .as_array()
             .is_some_and(|names| names.contains(&json!("orders")));
-        has_rule && status["mutes"][0]["by"] == "anna"
+        has_rule && status["silences"][0]["by"] == "anna"
     };
     let mut consumer = RunningProcess::start(broker.consumer());
     broker.wait_until_registered(&mut consumer);
@@ -40,8 +40,10 @@ fn alerts_stored_rules_and_mutes_outlive_retention_and_the_state_file() {
         "--match=metrics/docker/p/orders",
         "--fire=> 2",
     ]);
-    let mute = json!({ "action": "mute", "rule": "+", "match": "a/#", "by": "anna", "until": now_ms() + 3_600_000 });
-    broker.cli(&["produce", "actions/alerts", "alerts", &mute.to_string()]);
+    let silence = json!({
+        "action": "silence", "rule": "+", "match": "a/#", "by": "anna", "until": now_ms() + 3_600_000
+    });
+    broker.cli(&["produce", "actions/alerts", "alerts", &silence.to_string()]);
 
     wait_until("all is recorded", || {
         has_settings(&status()) && broker.list().len() == 1
@@ -61,7 +63,7 @@ fn alerts_stored_rules_and_mutes_outlive_retention_and_the_state_file() {
         Some(status())
             .filter(|record| record["state"] == "working" && record["restoring"].is_null())
     });
-    assert_eq!(restored["mutes"][0]["by"], "anna", "{restored}");
+    assert_eq!(restored["silences"][0]["by"], "anna", "{restored}");
     wait_until("the stored rule is in effect", || has_settings(&status()));
 
     broker.cli(&["alerts", "ack", "hot", "--container=web", "--by=ben"]);

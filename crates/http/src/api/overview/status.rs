@@ -17,7 +17,7 @@ const THROTTLED_PERCENT_MIN: f64 = 10.0;
 
 fn alert_level(alert: &Value, now_ms: u64) -> StatusLevel {
     let alert = AlertRecord::from_value(alert).unwrap_or_default();
-    if alert.muted_until > Some(now_ms) {
+    if alert.silenced_until > Some(now_ms) {
         return StatusLevel::Off;
     }
     match alert.severity {
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn the_level_is_the_worst_of_the_state_and_the_alerts_that_are_not_muted() {
+    fn the_level_is_the_worst_of_the_state_and_the_alerts_that_are_not_silenced() {
         use StatusLevel::{Critical, Off, Ok, Warning};
 
         let running = json!({"state": "running"});
@@ -188,13 +188,13 @@ mod tests {
             ),
             (
                 &running,
-                json!([{"severity": "critical", "muted_until": 20_000}, {"severity": "warning"}]),
+                json!([{"severity": "critical", "silenced_until": 20_000}, {"severity": "warning"}]),
                 10_000,
                 Warning,
             ),
             (
                 &running,
-                json!([{"severity": "critical", "muted_until": 9_000}]),
+                json!([{"severity": "critical", "silenced_until": 9_000}]),
                 10_000,
                 Critical,
             ),
