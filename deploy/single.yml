@@ -92,7 +92,7 @@ services:
     user: "0:10001"
     # For the host's top processes. Without this line, all else works.
     pid: host
-    # The image's check is for a broker. An agent that delivers no samples is reported by the rule producer-silent.
+    # The image's check is for a broker. An agent that delivers no samples is reported by the rule host-down.
     healthcheck: { disable: true }
     env_file: .env
     environment:

@@ -45,7 +45,7 @@ class TestOfflinePartition:
 
     def test_a_narrow_key_cannot_give_metrics_fewer_replicas(self, cluster):
         stream = {"name": "y", "topics": ["metrics/docker/web1/y/#"], "replicas": 1}
-        key = cluster.key_with("web1", "machine web1")
+        key = cluster.key_with("web1", "host web1")
         assert cluster[1].http("/streams", json=stream, key=key, check=False).status == 403
 
     def test_a_new_consumer_alerts(self, cluster, webhook):

@@ -31,7 +31,7 @@ class SlowReceiver(Receiver):
 
 class Attacker:
     def __init__(self, broker):
-        permissions = ["write hog/#", "write $queue/hog", "write metrics/series/hog/#", "admin hog/#", "machine web1"]
+        permissions = ["write hog/#", "write $queue/hog", "write metrics/series/hog/#", "admin hog/#", "host web1"]
         self.key = broker.cluster.add_key("hog", *(f"--permission={permission}" for permission in permissions))
         self.broker = broker
         self.numbers = itertools.count()
@@ -97,7 +97,7 @@ class Victim:
             "write $queue/mails",
             "work mails",
             "read #",
-            "machine db1",
+            "host db1",
         ]
         self.key = broker.cluster.add_key("shop", *(f"--permission={permission}" for permission in permissions))
         self.broker = broker

@@ -137,7 +137,7 @@ def test_comparing_new_samples_does_not_read_the_history_between_them(start_clus
 def test_pipelined_records_reserve_their_series(start_cluster):
     cluster = start_cluster(1, "--max-series=5000", "--max-source-series=100", "--self-scrape-interval=0", auth=True)
     broker = cluster[1]
-    with broker.connect(key=cluster.key_with("web1", "machine web1")) as connection:
+    with broker.connect(key=cluster.key_with("web1", "host web1")) as connection:
         scrape = produce("metrics/series/node/web1", {f"m{n}": 1 for n in range(1000)})
         refusal = connection.request(scrape)
         connection.send(*(produce(f"metrics/docker/web1/{n}", {f"f{n}": 1 for n in range(100)}) for n in range(300)))
@@ -145,7 +145,7 @@ def test_pipelined_records_reserve_their_series(start_cluster):
 
     assert 3000 <= 100 * accepted <= 5000
     assert "--max-source-series" in refusal
-    other = cluster.key_with("db1", "machine db1")
+    other = cluster.key_with("db1", "host db1")
     assert broker.request(produce("metrics/docker/db1/app/state", {"value": 0}), other).startswith("ACK")
 
 
@@ -186,7 +186,7 @@ def test_a_host_can_report_a_new_container_while_others_exceed_the_limit_of_seri
     assert add_series(broker, other, "metrics/series/bank", 100) == 0
     assert re.search('aklight_quota_exceeded.*account="bank"', broker.http("/metrics").text)
 
-    host = cluster.key_with("db1", "machine db1")
+    host = cluster.key_with("db1", "host db1")
     assert broker.request(produce("metrics/docker/db1/app/state", {"value": 0}), host).startswith("ACK")
 
 
@@ -197,12 +197,12 @@ def test_the_series_of_alerts_lock_out_no_host(start_cluster):
         connection.send(*(produce(f"alerts/errors/shop/{number}", {"state": "firing"}) for number in range(600)))
         assert all(connection.receive().startswith("ACK") for _ in range(600))
     wait_for(lambda: broker.values("aklight_series_active > 600"))
-    assert add_series(broker, cluster.key_with("db1", "machine db1"), "metrics/docker/db1/app", 100) == 100
+    assert add_series(broker, cluster.key_with("db1", "host db1"), "metrics/docker/db1/app", 100) == 100
 
 
 def test_series_in_a_shared_topic_count_for_the_account_that_adds_them(start_cluster):
     cluster = start_cluster(1, "--max-series=1000", "--self-scrape-interval=0", auth=True)
-    host = cluster.key_with("web1", "machine web1")
+    host = cluster.key_with("web1", "host web1")
     assert cluster[1].request(produce("metrics/series/shop/web1", {"up": 1}), host).startswith("ACK")
     with cluster[1].connect(key=cluster.key_with("shop", "write metrics/series/shop/#")) as connection:
         connection.send(*(produce("metrics/series/shop/web1", {f"m{n}": 1}) for n in range(1200)))
@@ -334,7 +334,7 @@ def test_doctor_reports_a_conflict_between_partitions_on_different_brokers(start
 def test_stored_records_of_many_small_objects_exhaust_no_view(start_cluster):
     cluster = start_cluster(1, auth=True)
     broker = cluster[1]
-    key = cluster.key_with("web1", "machine web1")
+    key = cluster.key_with("web1", "host web1")
     # Parsed into a tree, each of these records takes 80 MB.
     fields = {"text": [{"": 0}] * 100_000}
     for number in range(30):

@@ -81,7 +81,7 @@ function grantFields({ role }) {
     role === 'custom' &&
       field('permissions', 'Permissions', {
         rows: 4,
-        help: 'One on each line: read, write, work or admin and a pattern, as in “write metrics/shop/#”; a role; or “machine NAME” for the agent of a host',
+        help: 'One on each line: read, write, work or admin and a pattern, as in “write metrics/shop/#”; a role; or “host NAME” for the agent of a host',
       }),
   ];
 }

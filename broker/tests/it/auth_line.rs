@@ -550,7 +550,7 @@ fn a_wildcard_does_not_cover_the_ids_of_other_accounts_or_of_jobs() {
 #[test]
 fn the_key_of_a_host_writes_only_about_that_host() {
     let (fixture, broker) = start_with_auth();
-    let mut client = fixture.log_in_with(&broker, "key", &["machine web1"]);
+    let mut client = fixture.log_in_with(&broker, "key", &["host web1"]);
     let plain = |topic| format!("PRODUCE|{topic}||1");
     let series = |instance: &str| {
         let job = "shop".to_owned();

@@ -7,7 +7,7 @@
 //! | `work PATTERN` | to receive messages from the queues whose names match |
 //! | `admin PATTERN` | to manage accounts whose topics lie within the pattern; `admin #` also to change the cluster |
 //! | `producer ID`, `consumer ID` | to use an id that has sequence numbers or offsets; a trailing `*` matches any suffix, within the limits of `ids` |
-//! | `machine NAME` | to report as the producer `NAME`, with its series (module `host_scope`) |
+//! | `host NAME` | to report as the producer `NAME`, with its series (module `host_scope`) |
 //! | `admin`, `viewer`, `producer`, `consumer` | a role: the permissions in [`ROLES`] |
 //!
 //! An account stores a role by its name, so the role gains the permissions that a later release adds to it.
@@ -129,7 +129,7 @@ enum AclEntry {
 
 impl AclEntry {
     fn parse(text: &str) -> Result<Self, String> {
-        const USAGE: &str = "write a role (admin, viewer, producer, consumer), or read, write, work or admin and a pattern, or producer or consumer and an id, or machine and a name";
+        const USAGE: &str = "write a role (admin, viewer, producer, consumer), or read, write, work or admin and a pattern, or producer or consumer and an id, or host and a name";
 
         let (keyword, object) = text.split_once(' ').ok_or(USAGE)?;
         let object = object.trim_start();
@@ -152,7 +152,7 @@ impl AclEntry {
             )),
             None if keyword == "producer" => ids().map(Self::Producer),
             None if keyword == "consumer" => ids().map(Self::Consumer),
-            None if keyword == "machine" => HostScope::new(object).map(Self::Host),
+            None if keyword == "host" => HostScope::new(object).map(Self::Host),
             None => Err(USAGE.to_owned()),
         }
     }
@@ -212,7 +212,7 @@ impl fmt::Display for PermissionGrant {
             }
             GrantKind::Entry(AclEntry::Producer(IdPattern(ids))) => write!(f, "producer {ids}"),
             GrantKind::Entry(AclEntry::Consumer(IdPattern(ids))) => write!(f, "consumer {ids}"),
-            GrantKind::Entry(AclEntry::Host(host)) => write!(f, "machine {}", host.name()),
+            GrantKind::Entry(AclEntry::Host(host)) => write!(f, "host {}", host.name()),
         }
     }
 }
@@ -361,7 +361,7 @@ impl Acl {
             .any(|host| host.has_series_record(topic, payload))
     }
 
-    /// Returns the name in the principal's first permission `machine NAME`.
+    /// Returns the name in the principal's first permission `host NAME`.
     #[must_use]
     pub fn host(&self) -> Option<&str> {
         self.hosts().next().map(HostScope::name)
@@ -612,7 +612,7 @@ mod tests {
             "producer ops:1",
             "consumer ops:c*",
             "producer jobs.*",
-            "machine m",
+            "host m",
         ] {
             assert_eq!(grant(text).to_string(), text);
             assert!(
@@ -628,13 +628,7 @@ mod tests {
             "`consumer *` lifts the limit"
         );
 
-        for invalid in [
-            "machine a/b",
-            "machine +",
-            "machine a*",
-            "machine a@b",
-            "machine a:1",
-        ] {
+        for invalid in ["host a/b", "host +", "host a*", "host a@b", "host a:1"] {
             assert!(invalid.parse::<PermissionGrant>().is_err(), "{invalid}");
         }
     }

@@ -1,4 +1,4 @@
-//! The permission `machine NAME`: everything that a producer with `--id NAME` sends, and nothing about another host.
+//! The permission `host NAME`: everything that a producer with `--id NAME` sends, and nothing about another host.
 //!
 //! Patterns cannot express all of it, because the host's name is only a part of the `instance` label of a series:
 //! `NAME` for StatsD, `NAME:PORT` for a local exporter, and `CONTAINER@NAME:PORT` for a container.

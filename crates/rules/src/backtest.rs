@@ -282,7 +282,7 @@ mod tests {
             process_record("metrics/docker/p/web/memory", &state);
         }
 
-        // The producer sends nothing for five minutes, so that the alert `producer-silent` fires. The next sample ends
+        // The producer sends nothing for five minutes, so that the alert `host-down` fires. The next sample ends
         // that alert. The producer then reports that the container `web` was removed.
         let ts = t0 + 305_000;
         process_record(
@@ -304,10 +304,10 @@ mod tests {
             actual,
             [
                 (ChangeKind::Fired, "label-memory", 2),
-                (ChangeKind::Fired, "producer-silent", 184),
+                (ChangeKind::Fired, "host-down", 184),
                 // The alert about memory ends when samples are missing, because it is then unknown whether the memory
                 // use is still high.
-                (ChangeKind::Resolved, "producer-silent", 305),
+                (ChangeKind::Resolved, "host-down", 305),
                 (ChangeKind::Resolved, "label-memory", 305),
             ]
         );

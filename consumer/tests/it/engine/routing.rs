@@ -148,15 +148,12 @@ fn a_dead_host_inhibits_its_containers_until_it_is_back() {
     let mut harness = start(&rules, &[route("phone", None)]);
     harness.sample("metrics/docker/p/cpu", 1.0);
     let later_ms = NOW_MS + 180_000;
-    assert_eq!(
-        delivered(&mut harness, later_ms),
-        ["phone producer-silent Fired"]
-    );
+    assert_eq!(delivered(&mut harness, later_ms), ["phone host-down Fired"]);
 
     harness.sample_at("metrics/docker/p/web/disk", later_ms, 99.0);
     assert_eq!(delivered(&mut harness, later_ms), [""; 0]);
     let record = harness.take_events("alerts/full/").pop().expect("a record");
-    assert_eq!(record["inhibited_by"], "producer-silent");
+    assert_eq!(record["inhibited_by"], "host-down");
     harness.sample_at("metrics/docker/q/web/disk", later_ms, 99.0);
     assert_eq!(
         delivered(&mut harness, later_ms),
@@ -167,7 +164,7 @@ fn a_dead_host_inhibits_its_containers_until_it_is_back() {
     harness.sample_at("metrics/docker/p/cpu", later_ms, 1.0);
     assert_eq!(
         delivered(&mut harness, later_ms),
-        ["phone full Fired", "phone producer-silent Resolved"]
+        ["phone full Fired", "phone host-down Resolved"]
     );
 }
 

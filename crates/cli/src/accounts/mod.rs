@@ -58,7 +58,7 @@ struct PermissionArgs {
     /// Allow a producer with this --id to report its host, its containers, its local exporters and its StatsD
     /// metrics, and nothing about other hosts; may be repeated
     #[arg(long, value_name = "ID",
-          value_parser = |id: &str| parse_permission(&format!("machine {id}")))]
+          value_parser = |id: &str| parse_permission(&format!("host {id}")))]
     host: Vec<String>,
     /// The maximum number of HTTP requests and protocol lines per second and broker; 0 for no limit
     #[arg(long, value_name = "N")]

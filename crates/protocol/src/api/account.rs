@@ -63,7 +63,7 @@ pub struct Session {
     pub until: u64,
 }
 
-/// Roles (`admin`, `viewer`, `producer`, `consumer`) and permissions, such as `write metrics/shop/#` or `machine web1`.
+/// Roles (`admin`, `viewer`, `producer`, `consumer`) and permissions, such as `write metrics/shop/#` or `host web1`.
 #[cfg(feature = "openapi")]
 #[derive(utoipa::ToSchema)]
 #[schema(examples("viewer"))]

@@ -172,7 +172,7 @@ impl AccountsHandle<'_> {
     /// Fails in the same cases as [`Self::create`], and when a key of that name has other permissions.
     #[boxed]
     pub async fn join_token(&self, host: &str) -> Result<String, StoreError> {
-        let grant: PermissionGrant = format!("machine {host}").parse()?;
+        let grant: PermissionGrant = format!("host {host}").parse()?;
         self.handle.store.metadata.barrier(READ_TIMEOUT).await?;
         match self.handle.principal.join_token(host, &grant) {
             Err(AuthError::NotFound(_)) => {
