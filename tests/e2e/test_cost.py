@@ -248,7 +248,7 @@ def test_a_label_makes_the_consumer_read_a_further_metric(start_cluster, webhook
             f"PRODUCE|info/docker/nas/web|nas/web|{json.dumps(info)}",
             'PRODUCE|metrics/docker/nas/web/pids|nas/web|{"value":500,"interval_ms":5000}',
         )
-        wait_for(lambda: any("label-pids" in request.text for request in webhook.requests))
+        wait_for(lambda: any("Container pids" in request.text for request in webhook.requests))
 
 
 def test_a_consumer_whose_key_covers_some_containers_alerts_for_them(start_cluster, processes, webhook):

@@ -169,13 +169,26 @@ function notesOf(alert) {
   return notes;
 }
 
+const LABEL_RULE_TITLES = new Map([
+  ['health', 'unhealthy'],
+  ['absent', 'without data'],
+  ['cpu', 'CPU'],
+]);
+
+/** Describes the rule of a container's label, like `rule_title` in crates/rules. */
+function ruleTitle(rule) {
+  const aspect = /^label-([^-]*)/.exec(rule)?.[1];
+  return aspect ? `Container ${LABEL_RULE_TITLES.get(aspect) ?? aspect}` : rule;
+}
+
 function alertItem(alert) {
   const { rule, topic } = alert;
   const level = levelOf(alert);
+  const title = link(alertLink(alert), ruleTitle(rule));
   const body = el(
     'div',
     { class: 'alert-body' },
-    el('p', {}, badge(level, el('b', {}, link(alertLink(alert), rule))), ' ', subjectOf(topic)),
+    el('p', {}, badge(level, el('b', {}, title)), ' ', subjectOf(topic)),
     el('p', { class: 'alert-text' }, alert.text || describeValue(alert)),
     el('p', { class: 'note' }, notesOf(alert).join(' · ')),
   );

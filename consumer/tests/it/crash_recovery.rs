@@ -344,7 +344,7 @@ async fn absence_that_begins_before_a_takeover_fires() {
     );
 
     until("the second takes over", || broker.lock().registrations == 2).await;
-    second.until_line("host2 has sent nothing").await;
+    second.until_line("Host host2 is down").await;
     until("recorded", || !broker.alert_states("silent").is_empty()).await;
     assert_eq!(
         broker.alert_states("silent"),

@@ -39,6 +39,18 @@ pub fn format_duration_in_words(duration: Duration) -> String {
     format!("{} {unit}{plural}", ms / unit_ms)
 }
 
+/// Formats a measured time for a sentence, as precisely as a reader needs it: `45 s`, `3 min`, `5 h`, `3 d`.
+#[must_use]
+pub fn format_elapsed(seconds: u64) -> String {
+    // A unit is used from twice its length on, so that rounding down never halves the time.
+    let units = [(86_400, "d"), (3600, "h"), (60, "min")];
+    let (unit_seconds, unit) = units
+        .into_iter()
+        .find(|(unit_seconds, _)| seconds >= 2 * unit_seconds)
+        .unwrap_or((1, "s"));
+    format!("{} {unit}", seconds / unit_seconds)
+}
+
 /// Formats a number with its unit: `93.1 %`, `1.5 MB/s`.
 #[must_use]
 pub fn format_value(value: f64, unit: &str) -> String {
@@ -85,6 +97,12 @@ fn format_bytes(value: f64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_elapsed_time_has_one_unit() {
+        let texts = [119, 184, 7_199, 7_200, 260_000].map(format_elapsed);
+        assert_eq!(texts, ["119 s", "3 min", "119 min", "2 h", "3 d"]);
+    }
 
     #[test]
     fn values_are_formatted_with_their_units() {

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use aklight_common::text::{one_line, shorten};
 use aklight_rules::alert::{Alert, describe, summarize};
-use aklight_rules::{ChangeKind, Severity};
+use aklight_rules::{ChangeKind, Severity, rule_title};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::json;
 
@@ -81,7 +81,7 @@ fn format_list_entry(alert: &Alert) -> String {
     format!(
         "\n[{}] {}: {}",
         alert.severity.as_str(),
-        one_line(&alert.rule),
+        one_line(&rule_title(&alert.rule)),
         one_line(&summarize(alert))
     )
 }
@@ -104,7 +104,7 @@ pub(crate) fn whatsapp_body(outgoing: OutgoingMessage<'_>) -> String {
         let Alert { rule, severity, .. } = &notification.alert;
         format!(
             "{} ({})\n{}",
-            one_line(rule),
+            one_line(&rule_title(rule)),
             severity.as_str(),
             describe(&notification.alert)
         )
@@ -139,7 +139,7 @@ pub(crate) fn whatsapp_variables(notification: &PendingNotification, reference: 
         .unwrap_or(&notification.alert);
     json!({
         "1": overall_state(notification).to_uppercase(),
-        "2": first.rule,
+        "2": rule_title(&first.rule),
         "3": highest_severity(notification).as_str(),
         "4": escape_whatsapp(&format!("{}{suffix}", describe(first))),
         "5": reference,
@@ -217,7 +217,7 @@ pub fn format_line(alert: &Alert) -> String {
     format!(
         "{state} [{}] {}: {}",
         alert.severity.as_str(),
-        one_line(&alert.rule),
+        one_line(&rule_title(&alert.rule)),
         describe(alert)
     )
 }
@@ -348,10 +348,7 @@ pub(crate) mod tests {
             limit: "30s".to_owned(),
             ..fired()
         };
-        assert_eq!(
-            describe(&absent),
-            "web has sent nothing for 31 s, limit 30s"
-        );
+        assert_eq!(describe(&absent), "Host web is down: no data for 31 s");
 
         let unhealthy = Alert {
             value_kind: ValueKind::Equality,
@@ -373,6 +370,51 @@ pub(crate) mod tests {
             describe(&removed),
             "web: the container was removed, after 5s"
         );
+    }
+
+    #[test]
+    fn only_missing_cpu_samples_of_a_host_mean_that_it_is_down() {
+        let cases = [
+            (
+                "vm/cpu",
+                ChangeKind::Fired,
+                "Host vm is down: no data for 3 min",
+            ),
+            ("vm/cpu", ChangeKind::Resolved, "Host vm is back"),
+            ("vm/disk", ChangeKind::Fired, "vm: no data for 3 min"),
+            (
+                "vm/web/cpu",
+                ChangeKind::Fired,
+                "web on vm: no data for 3 min",
+            ),
+        ];
+        for (levels, kind, text) in cases {
+            let absent = Alert {
+                topic: format!("metrics/docker/{levels}"),
+                is_absence_rule: true,
+                value: 180.0,
+                ..alert(kind)
+            };
+            assert_eq!(summarize(&absent), text);
+        }
+    }
+
+    #[test]
+    fn the_rule_of_a_label_is_described_in_words() {
+        for (rule, title) in [
+            ("label-health", "Container unhealthy"),
+            ("label-cpu-limit_percent", "Container CPU"),
+            ("label-memory", "Container memory"),
+        ] {
+            let line = format_line(&Alert {
+                rule: rule.to_owned(),
+                ..fired()
+            });
+            assert!(
+                line.starts_with(&format!("FIRING [critical] {title}: ")),
+                "{line}"
+            );
+        }
     }
 
     #[test]

@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use aklight_app::format::{format_duration, format_duration_in_words, format_value};
+use aklight_app::format::{
+    format_duration, format_duration_in_words, format_elapsed, format_value,
+};
 use aklight_common::labels::Labels;
 use aklight_common::metrics::Metric;
 use aklight_common::text::{one_line, shorten};
@@ -78,11 +80,12 @@ pub struct Alert {
     /// The reason for the change, if the measured value does not explain it. Example: the container was removed.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub reason: String,
-    /// Further details about the container: how it ended, and its samples of the last minute.
+    /// Further details, which a title omits: how a container ended and its samples of the last minute, or the cause of
+    /// an outage.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub context: String,
-    /// The complete text of the alert. It is set only for test notifications and for alerts that were read from the
-    /// record of another consumer. For all other alerts, the text is built from the other fields.
+    /// The text of an alert that comes from no rule, or was read from the record of another consumer. For all other
+    /// alerts, the text is built from the other fields.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub custom_text: String,
     /// The labels and annotations, if the rule is a PromQL rule.
@@ -418,7 +421,7 @@ pub struct AlertHandlingState {
 #[must_use]
 pub fn describe(alert: &Alert) -> String {
     if !alert.custom_text.is_empty() {
-        return truncate_line(&alert.custom_text);
+        return truncate_line(&(alert.custom_text.clone() + &context_suffix(&alert.context)));
     }
 
     let elapsed = alert
@@ -441,14 +444,17 @@ pub fn describe(alert: &Alert) -> String {
         Some(details) if alert.kind != ChangeKind::Resolved => annotation_texts(details).nth(1),
         _ => None,
     };
-    let context = context.as_ref().unwrap_or(&alert.context);
-    let mut text = format!("{}{elapsed}{late}", summarize(alert));
-    for details in [context, &alert.log_context] {
-        if !details.is_empty() {
-            text += &format!("; {details}");
-        }
+    let context = context_suffix(context.as_ref().unwrap_or(&alert.context));
+    let log_context = context_suffix(&alert.log_context);
+    let summary = summarize(alert);
+    truncate_line(&format!("{summary}{elapsed}{late}{context}{log_context}"))
+}
+
+fn context_suffix(context: &str) -> String {
+    if context.is_empty() {
+        return String::new();
     }
-    truncate_line(&text)
+    format!("; {context}")
 }
 
 /// Describes what happened in a few words, without the duration and without the container's details in `alert.context`.
@@ -494,8 +500,7 @@ pub fn summarize(alert: &Alert) -> String {
     match (alert.is_absence_rule, alert.value_kind) {
         _ if !custom_text.is_empty() => custom_text.clone(),
         _ if !reason.is_empty() => format!("{name}: {reason}"),
-        (true, _) if is_resolved => format!("{name} is reporting again"),
-        (true, _) => format!("{name} has sent nothing for {value}, limit {limit}"),
+        (true, _) => describe_absence(alert, &name),
         (false, ValueKind::Value) if is_resolved => {
             format!("{measured} is back at {value}, limit {limit}")
         }
@@ -526,6 +531,24 @@ fn summarize_lines(alert: &Alert, name: &str) -> String {
     };
     let (_, window) = alert.limit.rsplit_once(" in ").unwrap_or_default();
     format!("{name} printed {lines} \"{regex}\" in {window}")
+}
+
+/// Says that the samples of the subject `name` have stopped, or arrive again.
+fn describe_absence(alert: &Alert, name: &str) -> String {
+    // Every agent measures the CPU. Other samples of a host can be missing while it is up.
+    let is_host = matches!(
+        MonitoringTopic::parse(&alert.topic),
+        Some(MonitoringTopic::HostSample { metric, .. }) if metric == Metric::Cpu.name()
+    );
+    let is_resolved = alert.kind == ChangeKind::Resolved;
+    let duration = format_elapsed(alert.value as u64);
+
+    match (is_host, is_resolved) {
+        (true, true) => format!("Host {name} is back"),
+        (true, false) => format!("Host {name} is down: no data for {duration}"),
+        (false, true) => format!("{name} is reporting again"),
+        (false, false) => format!("{name}: no data for {duration}"),
+    }
 }
 
 /// Adds the labels whose values a summary does not mention, because many summaries are the same for all series.

@@ -24,7 +24,7 @@ const KNOWN_FIELDS: [(&str, &str, &str); 32] = [
     ("limit_cpus", "CPU limit", "CPUs"),
     ("limit_percent", "CPU use", "percent"),
     ("memory", "memory pressure", "percent"),
-    ("namesakes", "number of other producers of this name", ""),
+    ("namesakes", "number of other agents of this name", ""),
     ("read_bytes", "data read", "bytes"),
     ("read_bytes_s", "read rate", "bytes/s"),
     ("refused", "number of refused samples", ""),
@@ -105,6 +105,10 @@ pub fn describe_condition(field: &str, description: &str, is_resolved: bool) -> 
         ("failed", FAILED) => Some(or_resolved(FAILED)),
         ("ended", "ended") => Some(or_resolved("has ended, although nobody stopped it")),
         ("oom_killed", "OOM-killed") => Some(or_resolved("was OOM-killed")),
+        ("state", "exited") if is_resolved => Some("has started again".to_owned()),
+        ("state", "exited") => Some("has stopped".to_owned()),
+        ("state", "dead") if is_resolved => Some("is back".to_owned()),
+        ("state", "failing") if is_resolved => Some("works again".to_owned()),
         ("state", "down") if is_resolved => Some("is up again".to_owned()),
         ("state", "unknown") if is_resolved => Some("has a result again".to_owned()),
         ("state", "unknown") => Some("has no result".to_owned()),
@@ -134,6 +138,22 @@ mod tests {
                 describe_field(field),
                 (description.to_owned(), unit),
                 "{field}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_state_is_described_by_what_happened() {
+        let cases = [
+            ("exited", false, "has stopped"),
+            ("exited", true, "has started again"),
+            ("dead", true, "is back"),
+            ("paused", true, "is no longer paused"),
+        ];
+        for (state, is_resolved, text) in cases {
+            assert_eq!(
+                describe_condition("state", state, is_resolved).as_deref(),
+                Some(text)
             );
         }
     }

@@ -127,6 +127,21 @@ pub fn aspect<'a>(rule: &'a Rule, topic: &'a Topic) -> Option<&'a str> {
     }
 }
 
+/// Returns the name of a rule as notifications show it. The rule of a label has no name that a user chose, so it is
+/// described. `ruleTitle` in `web/components/alert_list.js` does the same.
+#[must_use]
+pub fn rule_title(rule: &str) -> String {
+    let Some(label) = rule.strip_prefix("label-") else {
+        return rule.to_owned();
+    };
+    match label.split('-').next().unwrap_or_default() {
+        HEALTH => "Container unhealthy".to_owned(),
+        ABSENT => "Container without data".to_owned(),
+        "cpu" => "Container CPU".to_owned(),
+        aspect => format!("Container {aspect}"),
+    }
+}
+
 /// Reads a container's labels. Labels that define no rules are ignored.
 pub fn parse(container: &Container, labels: &BTreeMap<String, String>) -> LabelRules {
     let mut parsed = LabelRules::default();

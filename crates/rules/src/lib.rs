@@ -65,7 +65,7 @@ pub use duplicate_ids::DUPLICATES_FIELD;
 pub use error::RuleErrors;
 pub use evaluator::{AlertTransition, RuleEvaluator};
 pub use file::{DEFAULTS, defaults};
-pub use labels::LOG_RULE;
+pub use labels::{LOG_RULE, rule_title};
 use serde::{Deserialize, Serialize};
 pub use state_machine::{ChangeKind, StateChange};
 pub(crate) use threshold::{Comparison, Threshold};

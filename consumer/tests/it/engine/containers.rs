@@ -208,7 +208,7 @@ fn an_absence_label_counts_from_the_last_sample() {
     harness.tick(NOW_MS + 500);
     assert_eq!(harness.printed(), "");
     harness.tick(NOW_MS + 5_000);
-    harness.assert_printed("sent nothing for 5 s");
+    harness.assert_printed("no data for 5 s");
 }
 
 /// A container exited before monitoring began, so there is no event about its exit. The alert takes
