@@ -27,7 +27,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use aklight_app::format::format_duration;
+use aklight_app::format::format_elapsed;
 use aklight_client::{ClientConfig, ConnectionPool, parse_brokers};
 use aklight_common::clock::SharedClock;
 use aklight_notify::console::Console;
@@ -53,8 +53,8 @@ use crate::alerts::encoding::{has_other_version, to_versioned_json};
 use crate::alerts::state_file;
 use crate::stored_settings::{self, ChannelClient};
 
-/// The words of a notification that precede the cause of the outage.
-const CAUSE_PREFIX: &str = "so no alerts are sent: ";
+/// The length of the id that Docker uses as the host name of a container.
+const CONTAINER_ID_LENGTH: usize = 12;
 
 /// How often the watchdog checks the progress.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -291,15 +291,16 @@ impl Watchdog {
 
     fn build_alert(&self, transition: OutageTransition) -> Option<Alert> {
         let id = &self.args.id;
+        let installation = installation_name(&self.args);
         let at_ms = self.clock.wall_ms();
         let OutageTransition::Down { for_ms } = transition else {
             let firing = self.outbox.firing()?.clone();
             self.record_outage(&firing, at_ms);
-            let text = format!("{id} is evaluating rules again, and alerts are sent");
             return Some(Alert {
                 kind: ChangeKind::Resolved,
                 at_ms,
-                custom_text: text,
+                custom_text: format!("{installation}: alerting works again"),
+                context: String::new(),
                 ..firing
             });
         };
@@ -310,15 +311,15 @@ impl Watchdog {
         } else {
             "alerting-down"
         };
-        let elapsed = format_duration(for_ms - for_ms % 1000);
         let topic = MonitoringTopic::ConsumerStatus { consumer: id }.to_string();
-        let text = format!("{id} has not evaluated rules for {elapsed}, {CAUSE_PREFIX}{cause}");
+        let text = format!("{installation}: alerting is down");
         Some(Alert {
             value: (for_ms / 1000) as f64,
             unit: "s".to_owned(),
             limit: humantime::format_duration(self.args.watchdog_timeout).to_string(),
             is_absence_rule: true,
             since_ms: Some(at_ms.saturating_sub(for_ms)),
+            context: cause,
             ..Alert::custom(rule, &topic, Severity::Critical, text, at_ms)
         })
     }
@@ -327,19 +328,12 @@ impl Watchdog {
     /// to store it earlier.
     fn record_outage(&self, firing: &Alert, ended_ms: u64) {
         let elapsed_ms = ended_ms.saturating_sub(firing.since_ms.unwrap_or(firing.at_ms));
-        let elapsed = format_duration(elapsed_ms - elapsed_ms % 1000);
-        let cause = firing
-            .custom_text
-            .split_once(CAUSE_PREFIX)
-            .unwrap_or_default()
-            .1;
+        let elapsed = format_elapsed(elapsed_ms / 1000);
+        let installation = installation_name(&self.args);
         let outage = Alert {
             kind: ChangeKind::Resolved,
             at_ms: ended_ms,
-            custom_text: format!(
-                "{} did not evaluate rules for {elapsed}: {cause}",
-                self.args.id
-            ),
+            custom_text: format!("{installation}: alerting was down for {elapsed}"),
             ..firing.clone()
         };
 
@@ -393,6 +387,23 @@ impl Watchdog {
         self.in_flight.remove(&id);
         self.outbox.remove(id);
     }
+}
+
+/// Names this installation for a user who has several, as in `AKLight on vm`. The host of the web UI's address comes
+/// first, because a container does not know the name of its host.
+fn installation_name(args: &ConsumerArgs) -> String {
+    match args.channels.public_host().or_else(host_name) {
+        Some(host) => format!("AKLight on {host}"),
+        None => "AKLight".to_owned(),
+    }
+}
+
+/// Returns the name of this host, unless it is the id of a container, which means nothing to a user.
+fn host_name() -> Option<String> {
+    let name = nix::unistd::gethostname().ok()?.into_string().ok()?;
+    let is_container_id =
+        name.len() == CONTAINER_ID_LENGTH && name.bytes().all(|byte| byte.is_ascii_hexdigit());
+    (!is_container_id).then_some(name)
 }
 
 /// Sends the consumer's copy of the stored channels at regular intervals.

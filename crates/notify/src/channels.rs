@@ -4,6 +4,7 @@ use aklight_common::clock::SharedClock;
 use aklight_common::text::with_causes;
 
 use crate::email::EmailArgs;
+use crate::http::parse_url;
 use crate::notifier::Notifier;
 use crate::retry_policy::RetryPolicy;
 use crate::secret::non_empty;
@@ -31,6 +32,14 @@ impl ChannelArgs {
     /// Returns the URL of the web UI (`--public-url`), if it is set.
     pub fn ui_url(&self) -> Option<String> {
         non_empty(&self.public_url)
+    }
+
+    /// Returns the host of `--public-url`, unless it is the loopback address, which every host has.
+    pub fn public_host(&self) -> Option<String> {
+        let url = parse_url(&self.ui_url()?)?;
+        let host = url.host_str()?;
+        let is_loopback = matches!(host, "localhost" | "127.0.0.1" | "[::1]");
+        (!is_loopback).then(|| host.to_owned())
     }
 
     /// Whether any channel has a setting. The settings are not checked.

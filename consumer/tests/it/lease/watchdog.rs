@@ -126,6 +126,11 @@ impl WatchdogFixture {
             text.contains("FIRING") && text.contains(cause),
             "{cause}: {text}"
         );
+
+        let title = self.notifications()[0]["title"].to_string();
+        let is_outage = text.contains("alerting-down") || text.contains("majority-lost");
+        let is_short = title.contains("): AKLight") && title.ends_with(": alerting is down\"");
+        assert_eq!(is_short, is_outage, "{title}");
     }
 
     async fn until_resolved(&self, what: &str) {
