@@ -10,6 +10,7 @@ import { openFinder } from './components/finder.js';
 import { icon } from './components/icon.js';
 import { emptyState, heading, link } from './components/layout.js';
 import { actionButton, showStatus } from './components/status_message.js';
+import { CLI } from './generated/settings.js';
 import { clearCurrentUser, currentUser, isAuthRequired, onLoggedOut } from './lib/api.js';
 import { el, render } from './lib/dom.js';
 import { joinPresent } from './lib/format.js';
@@ -264,6 +265,18 @@ function connectionNotice({ value, error }) {
   return isSlow && notice('notice', 'warning', 'Waiting for a response from the broker.');
 }
 
+/** In containers, a consumer is part of the installation, so the user must not start another. */
+function consumerAdvice() {
+  const container = /^(docker|podman) exec (?:-\S+ )*(\S+)/.exec(CLI);
+  if (container) {
+    return `See: ${container[1]} logs ${container[2]}`;
+  }
+  if (CLI.includes(' exec ')) {
+    return 'See the log of the consumer’s container.';
+  }
+  return 'Check the consumer’s log, or start one with: aklight consumer';
+}
+
 function alertingNotice() {
   const isInactive = currentUser && pollConsumers().value && activeConsumers().length === 0;
   if (!isInactive) {
@@ -272,7 +285,7 @@ function alertingNotice() {
   return notice(
     'alerting-warning',
     'critical',
-    'Alerting inactive: no consumer is running or making progress. Check the consumer’s log, or start one with: aklight consumer',
+    `Alerting inactive: no consumer is running or making progress. ${consumerAdvice()}`,
   );
 }
 

@@ -99,7 +99,7 @@ pub enum LeaseError {
     #[error("the sequence number of the lease is already used: changing the producer id")]
     SequenceTaken,
     /// The broker responds to requests, but has not stored the lease record in time.
-    #[error("the broker responds but stores no records: is its disk full or failing?")]
+    #[error("the broker responds but stores no messages: is its disk full or failing?")]
     NotStored,
     /// The attempt timed out.
     #[error("no response from a broker within {} s", ATTEMPT_TIMEOUT.as_secs())]

@@ -503,7 +503,7 @@ def test_a_view_shows_that_it_is_loading_or_has_failed(page):
 
 def test_the_cluster_view_shows_brokers_partitions_and_throughput(page):
     open_view(page, "#/cluster")
-    for text in ("alive", "partition 1", "Replica lag", re.compile(r"[1-9]\d* records/s")):
+    for text in ("alive", "partition 1", "Replica lag", re.compile(r"[1-9]\d* messages/s")):
         expect(page.locator("main")).to_contain_text(text)
 
 

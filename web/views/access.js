@@ -42,7 +42,7 @@ const ROLES = [
     permissions: ['viewer', 'write actions/alerts'],
   },
   { name: 'admin', title: 'Admin: may do everything', permissions: ['admin'] },
-  { name: 'producer', title: 'Producer: sends metrics', permissions: ['producer'] },
+  { name: 'producer', title: 'Agent: sends metrics', permissions: ['producer'] },
   { name: 'consumer', title: 'Consumer: evaluates rules', permissions: ['consumer'] },
   { name: 'custom', title: 'Custom permissions', permissions: [] },
 ];

@@ -284,7 +284,7 @@ async function loadAlert(topic) {
 
 function singleAlertCards(alert, history) {
   if (!alert) {
-    return emptyState('This alert is not known', muted('Its records may have been deleted.'));
+    return emptyState('This alert is not known', muted('Its history may have been deleted.'));
   }
 
   const isEarlier = ({ state, since }) => state === 'ok' && since !== alert.since;

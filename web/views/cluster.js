@@ -196,7 +196,7 @@ function partitionTable({ brokers, groups, time }) {
       { title: 'Partition', cell: ({ group }) => group },
       { title: 'Stream', cell: ({ stream }) => stream ?? NO_VALUE },
       { title: 'Leader', cell: leaderCell },
-      { title: 'Records/s', cell: (group) => rateCell(group, time), className: 'num' },
+      { title: 'Messages/s', cell: (group) => rateCell(group, time), className: 'num' },
       { title: 'Offsets', cell: offsetsCell, className: 'num' },
       {
         title: 'Replica lag',
@@ -228,7 +228,7 @@ function describeCluster({ cluster, version, groups }) {
   const latestRates = groups.flatMap(({ rates }) => rates.slice(-1));
   const total = latestRates.reduce((sum, { value }) => sum + value, 0);
   const throughput = latestRates.length > 0 ? formatCount(total) : NO_VALUE;
-  return `${cluster} · version ${version} · ${throughput} records/s`;
+  return `${cluster} · version ${version} · ${throughput} messages/s`;
 }
 
 function clusterCards(cluster) {

@@ -214,7 +214,7 @@ function jobCards(jobs, server) {
     return emptyState(
       'No jobs yet',
       muted(
-        'A job computes a result from records or files, with SQL or with your own programs. It is defined in a file:',
+        'A job computes a result from messages or files, with SQL or with your own programs. It is defined in a file:',
       ),
       code(`${CLI} job run FILE.toml`),
       noJobsServer(),

@@ -103,7 +103,7 @@ impl MainLoop {
 
         self.progress.set_error(FailureSource::Startup, None);
         let is_full = self.engine.is_full();
-        let full = "the brokers do not store the records of alerts: is a disk full or failing?";
+        let full = "the brokers do not store alerts: is a disk full or failing?";
         self.progress
             .set_error(FailureSource::Engine, is_full.then(|| full.to_owned()));
 

@@ -58,7 +58,7 @@ impl PartitionProbe {
         }
     }
 
-    /// Returns why a partition stores no records, or `None` if all do.
+    /// Returns why a partition stores no messages, or `None` if all do.
     pub(super) async fn probe_partitions(
         &mut self,
         client: &mut Client,
@@ -98,7 +98,7 @@ impl PartitionProbe {
             let mut keys = (0..=u16::MAX).map(|number| number.to_string());
             let key = keys.find(|key| partitioner.route(key.as_bytes()) == id)?;
             if let Err(error) = client.produce(topic.as_str(), key.as_bytes(), b"").await {
-                return self.on_error(&error, &format!("partition {id} stores no records"));
+                return self.on_error(&error, &format!("partition {id} stores no messages"));
             }
         }
         None

@@ -1008,7 +1008,7 @@ fn names_cannot_break_the_layout_or_inject_escapes() {
 #[test]
 fn an_empty_list_shows_how_to_get_started() {
     let mut app = app();
-    assert_shows(&mut app, 80, &["Reading stored records"]);
+    assert_shows(&mut app, 80, &["Reading stored messages"]);
     show(&mut app, Vec::new());
     assert_shows(&mut app, 80, &["aklight producer", "aklight up"]);
     let mut app = sample_app();

@@ -217,7 +217,7 @@ async fn one_full_partition() {
     let fixture = WatchdogFixture::new().await;
     let _consumer = fixture.start_evaluating().await;
     fixture.broker.set_fault(Some(Fault::OnePartitionFull));
-    fixture.until_firing("partition 0 stores no records").await;
+    fixture.until_firing("partition 0 stores no messages").await;
     fixture.broker.set_fault(None);
     fixture.until_resolved("one full partition").await;
 }
@@ -369,8 +369,8 @@ async fn each_failure_of_alerting_sends_one_notification_and_one_on_recovery() {
         fault_from_the_start(Fault::DiskFull, "disk full").boxed_local(),
         fault_while_silenced(Fault::Down, "no broker responds").boxed_local(),
         fault_while_silenced(Fault::KeyRevoked, "the key was revoked").boxed_local(),
-        fault_while_silenced(Fault::Paused, "has not evaluated").boxed_local(),
-        fault_while_silenced(Fault::SubscriptionStalled, "delivers no records").boxed_local(),
+        fault_while_silenced(Fault::Paused, "alerting is down").boxed_local(),
+        fault_while_silenced(Fault::SubscriptionStalled, "delivers no messages").boxed_local(),
         blocked_main_loop().boxed_local(),
         one_full_partition().boxed_local(),
         unwritable_state().boxed_local(),

@@ -120,8 +120,8 @@ pub fn check_brokers(cluster: &ClusterView, version: &str) -> Vec<Finding> {
             .map(|name| format!(" of the stream {name}"));
         let name = format!("{}{}", first.group, stream.unwrap_or_default());
         let problem = match others.len() {
-            0 => "has no leader and accepts no records".to_owned(),
-            count => format!("and {count} more partitions have no leader and accept no records"),
+            0 => "has no leader and accepts no messages".to_owned(),
+            count => format!("and {count} more partitions have no leader and accept no messages"),
         };
         let text = format!("{name} {problem}: start the brokers that do not respond");
         findings.push(Finding::problem("broker", text));
@@ -152,7 +152,7 @@ pub fn check_brokers(cluster: &ClusterView, version: &str) -> Vec<Finding> {
     for group in &cluster.groups {
         if aklight_store::replaces_lost_partition(group.start, group.end) {
             let text = format!(
-                "{} of the stream {} was lost: its earlier records, and the history of their samples, are missing",
+                "{} of the stream {} was lost: its earlier messages, and the history of their samples, are missing",
                 group.group,
                 group.stream.as_deref().unwrap_or("default")
             );
@@ -228,7 +228,7 @@ fn check_hosts(diagnostics: &Diagnostics) -> Vec<Finding> {
         let skew_ms = sample.ts.map_or(0, |ts| time.abs_diff(ts));
         if is_stale {
             let text = format!(
-                "{name} has sent nothing since {}: does its producer run, and reach the broker? If the host was \
+                "{name} has sent nothing since {}: does its agent run, and reach the broker? If the host was \
                  decommissioned: aklight forget {name}",
                 format_time(time)
             );
@@ -313,7 +313,7 @@ fn check_consumers(diagnostics: &Diagnostics) -> Vec<Finding> {
             None => NO_CONSUMER_MESSAGE.to_owned(),
             Some(record) => format!(
                 "alerting is down: {} has not evaluated rules since {}. It has crashed or hangs, or the broker \
-                 refuses its key or its records: check its log",
+                 refuses its key or its messages: check its log",
                 record.source(),
                 format_time(record.stored_ms)
             ),

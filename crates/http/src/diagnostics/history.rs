@@ -77,18 +77,18 @@ fn check_store(broker: &str, values: &BTreeMap<String, f64>) -> Finding {
 pub(super) fn describe_irregular(source: &str, reason: &str, count: f64) -> Finding {
     let problem = match reason {
         "conflict" => {
-            "samples that are not in the history, which has another value for their time: check whether two senders use this name, and give the records the same key"
+            "samples that are not in the history, which has another value for their time: check whether two senders use this name, and give the messages the same key"
         }
         "expired" => {
-            "records that are older than the history's retention: check the sender's clock"
+            "messages that are older than the history's retention: check the sender's clock"
         }
         "source_limit" => {
             "samples that were refused, because it has too many series: drop some, or raise --max-source-series"
         }
         "replaced_time" => {
-            "records that have the time of their arrival in the history, because their ts is not a plausible time: check the sender's clock"
+            "messages that have the time of their arrival in the history, because their ts is not a plausible time: check the sender's clock"
         }
-        _ => "records with samples that are not valid, and are not in the history",
+        _ => "messages with samples that are not valid, and are not in the history",
     };
     let text = format!("{source} has sent {problem} ({count} within a day)");
     Finding::note("history", text)

@@ -104,7 +104,7 @@ fn empty_text(app: &App) -> [&'static str; 3] {
         ];
     }
     if !app.alerts_loaded {
-        return ["Reading stored records…", "", ""];
+        return ["Reading stored messages…", "", ""];
     }
     [
         "No alert in the last day.",

@@ -169,7 +169,7 @@ fn charts_title(theme: Theme, detail: &ContainerDetail) -> Vec<Span<'static>> {
     }
 
     match &detail.charts {
-        _ if !detail.is_loaded() => spans.push(Span::styled(" reading stored records…", dim)),
+        _ if !detail.is_loaded() => spans.push(Span::styled(" reading stored messages…", dim)),
         None => spans.push(Span::styled(" reading the history…", dim)),
         Some(Ok(_)) if detail.range.is_live() => {}
         Some(Ok(charts)) => {

@@ -246,7 +246,7 @@ fn title(app: &App, theme: Theme, listed: usize) -> Vec<Span<'static>> {
 fn empty_text(app: &App) -> &'static [&'static str] {
     let has_containers = app.model.container_count > 0;
     match (app.loaded, has_containers) {
-        (false, _) => &["Reading stored records…"],
+        (false, _) => &["Reading stored messages…"],
         (true, true) => &[
             "No container matches that filter.",
             "",
