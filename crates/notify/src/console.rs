@@ -8,7 +8,7 @@ use std::io::{self, Write};
 use aklight_app::format::{format_time, format_value};
 use aklight_client::Message;
 use aklight_common::text::{escape_controls, one_line, shorten};
-use aklight_protocol::monitoring::{ContainerEventKind, ContainerEventRecord};
+use aklight_protocol::monitoring::{ContainerEventKind, ContainerEventRecord, MonitoringTopic};
 use aklight_rules::alert::{Alert, describe};
 use aklight_rules::sample::{Sample, VALUE};
 use aklight_rules::{ChangeKind, Severity, TopicSubject};
@@ -98,7 +98,7 @@ impl Console {
             Some(sample) if matches!(subject, Some(TopicSubject::Event(_))) => {
                 sanitize(&describe_event(&sample.to_payload()))
             }
-            Some(sample) => format_value(sample.value, &sample.unit),
+            Some(sample) => format_value(printed_value(topic.as_str(), sample), &sample.unit),
             None => sanitize(&text),
         };
         let topic = one_line(topic.as_str());
@@ -156,6 +156,17 @@ impl Console {
             }
         }
         self.out.flush()
+    }
+}
+
+/// Returns the number in the line of a sample. For the CPU of a host it is the percentage of all CPUs, which alerts and
+/// the web UI show too, whereas the sample's `value` counts 100 % for each CPU.
+fn printed_value(topic: &str, sample: &Sample) -> f64 {
+    match MonitoringTopic::parse(topic) {
+        Some(MonitoringTopic::HostSample { metric: "cpu", .. }) => {
+            sample.number("limit_percent").unwrap_or(sample.value)
+        }
+        _ => sample.value,
     }
 }
 
@@ -222,6 +233,13 @@ mod tests {
             key: payload[..0].into(),
             payload: payload.into(),
         }
+    }
+
+    #[test]
+    fn the_cpu_of_a_host_has_the_scale_of_its_alerts() {
+        let message = message(br#"{"value":200,"unit":"percent","limit_percent":100}"#);
+        let line = printed(OutputFormat::Text, |console| console.print_record(&message));
+        assert_eq!(line, "metrics/docker/producer1/cpu 100.0 % (p0@1234)\n");
     }
 
     #[test]
