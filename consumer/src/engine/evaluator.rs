@@ -35,7 +35,8 @@ use crate::alerts::state::AlertState;
 const INVALID_TOPICS_MAX: usize = 10_000;
 
 /// The explanation and advice that are added to an alert when several producers use the same name.
-const DUPLICATE_ID_HINT: &str = "another agent uses the same id, so their samples are mixed: start one of them with another --id";
+const DUPLICATE_ID_HINT: &str = "another agent uses the same id, so their samples are mixed: start one of them with \
+    another --id";
 
 /// The rules, the states of their alerts, and what is known about the monitored hosts and containers.
 pub(super) struct AlertEvaluator {

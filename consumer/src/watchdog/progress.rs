@@ -164,7 +164,8 @@ impl EvalProgress {
             ),
             _ => (
                 FailureSource::Subscription,
-                "the broker responds but delivers no messages: see the logs of the brokers, and of other consumers with this id",
+                "the broker responds but delivers no messages: see the logs of the brokers, and of other consumers \
+                 with this id",
             ),
         };
         (source, cause.to_owned())

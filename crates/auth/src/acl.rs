@@ -129,7 +129,8 @@ enum AclEntry {
 
 impl AclEntry {
     fn parse(text: &str) -> Result<Self, String> {
-        const USAGE: &str = "write a role (admin, viewer, producer, consumer), or read, write, work or admin and a pattern, or producer or consumer and an id, or host and a name";
+        const USAGE: &str = "write a role (admin, viewer, producer, consumer), or read, write, work or admin and a \
+            pattern, or producer or consumer and an id, or host and a name";
 
         let (keyword, object) = text.split_once(' ').ok_or(USAGE)?;
         let object = object.trim_start();

@@ -77,7 +77,8 @@ fn check_store(broker: &str, values: &BTreeMap<String, f64>) -> Finding {
 pub(super) fn describe_irregular(source: &str, reason: &str, count: f64) -> Finding {
     let problem = match reason {
         "conflict" => {
-            "samples that are not in the history, which has another value for their time: check whether two senders use this name, and give the messages the same key"
+            "samples that are not in the history, which has another value for their time: check whether two senders \
+             use this name, and give the messages the same key"
         }
         "expired" => {
             "messages that are older than the history's retention: check the sender's clock"
@@ -86,7 +87,8 @@ pub(super) fn describe_irregular(source: &str, reason: &str, count: f64) -> Find
             "samples that were refused, because it has too many series: drop some, or raise --max-source-series"
         }
         "replaced_time" => {
-            "messages that have the time of their arrival in the history, because their ts is not a plausible time: check the sender's clock"
+            "messages that have the time of their arrival in the history, because their ts is not a plausible time: \
+             check the sender's clock"
         }
         _ => "messages with samples that are not valid, and are not in the history",
     };

@@ -245,7 +245,8 @@ fn check_transactions(transactions: &[TransactionView]) -> Option<Finding> {
         .filter(|transaction| !transaction.topics.is_empty())
         .max_by_key(|transaction| transaction.age_ms)?;
     let text = format!(
-        "the transaction of '{}' began {} s ago, and readers get no later messages of {}: see `aklight transactions list`",
+        "the transaction of '{}' began {} s ago, and readers get no later messages of {}: see `aklight transactions \
+         list`",
         oldest.id.escape_debug(),
         oldest.age_ms / 1000,
         oldest.topics.join(", ")

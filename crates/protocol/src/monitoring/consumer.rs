@@ -15,7 +15,8 @@ use super::{Payload, SilenceScope, or_default};
 pub const STATUS_STALE_AFTER_MS: u64 = 20_000;
 
 /// The message that is shown if no consumer is active.
-pub const NO_CONSUMER_MESSAGE: &str = "No consumer is running or making progress, so no alerts are sent. With Docker, see `docker logs aklight`. Otherwise check the consumer's log, or start one with: aklight consumer";
+pub const NO_CONSUMER_MESSAGE: &str = "No consumer is running or making progress, so no alerts are sent. With Docker, \
+    see `docker logs aklight`. Otherwise check the consumer's log, or start one with: aklight consumer";
 
 /// The maximum number of characters in a warning. It is part of a record that is written every 4 s.
 const WARNING_CHARS_MAX: usize = 500;
