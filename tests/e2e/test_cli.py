@@ -119,3 +119,12 @@ def test_every_command_with_a_result_has_the_flag_for_json(aklight, tmp_path):
     pages = {page.stem.removeprefix("aklight-"): page.read_text() for page in tmp_path.glob("aklight-*.1")}
     leaves = {name for name, text in pages.items() if ".SH SUBCOMMANDS" not in text}
     assert {name for name in leaves if r"\-o\fR, " not in pages[name]} == WITHOUT_JSON
+
+
+def test_the_roles_and_services_of_the_web_ui_are_accepted(cli):
+    user = json.loads(cli("users", "add", "bob", "--role=operator", "--with-password", "-o", "json", input="s3cret-pw"))
+    assert user["permissions"] == ["viewer", "write actions/alerts"]
+
+    cli("channels", "add", "phone", "--type=ntfy", "--url-file=/dev/stdin", input="http://127.0.0.1:1/topic")
+    [channel] = json.loads(cli("channels", "list", "-o", "json"))
+    assert (channel["value"]["type"], channel["value"]["service"]) == ("webhook", "ntfy")

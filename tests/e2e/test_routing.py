@@ -36,8 +36,8 @@ def start_consumer(cluster, name, key, *flags, **env):
     return cluster.processes.start(name, cluster.program, "consumer", *flags, env=env)
 
 
-def add_channel(cluster, name, url, *flags):
-    cluster.admin("channels", "add", name, "--type=webhook", f"--url={url}", *flags)
+def add_channel(cluster, name, url, *flags, service="webhook"):
+    cluster.admin("channels", "add", name, f"--type={service}", f"--url={url}", *flags)
 
 
 def delivered(receiver, channel, state="firing"):
@@ -165,7 +165,7 @@ def test_alertmanager_lists_an_alert_for_as_long_as_it_fires(cluster, processes,
 
     wait_for(lambda: listed() == [])
     cluster[1].http("/settings/rules/hot", method="PUT", json=HOT | {"labels": ["team=db"]})
-    add_channel(cluster, "pager", f"http://{address}", "--service=alertmanager")
+    add_channel(cluster, "pager", f"http://{address}", service="alertmanager")
     start_consumer(cluster, "consumer", cluster.key)
     wait_for(lambda: consumer_status(cluster).get("evaluating") and "hot" in consumer_status(cluster)["rule_names"])
 

@@ -37,3 +37,4 @@ pub use notification::{
 };
 pub use notifier::Notifier;
 pub use retry_policy::RetryPolicy;
+pub use webhook::service_names;

@@ -19,6 +19,7 @@ use aklight_cli_support::http::AdminArgs;
 use aklight_cli_support::output::{Output, printable};
 use aklight_client::AccountChange;
 use aklight_protocol::api::AccountResponse;
+use aklight_protocol::monitoring::topics;
 use anyhow::Context;
 use clap::{ArgGroup, Args};
 use serde_json::{Value, json};
@@ -48,8 +49,8 @@ struct RemoveArgs {
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Permissions and limits")]
 struct PermissionArgs {
-    /// A role; may be repeated
-    #[arg(long, value_parser = ["admin", "viewer", "producer", "consumer"])]
+    /// A role; may be repeated. An operator is a viewer who also handles alerts and rules; an agent is a producer
+    #[arg(long, value_parser = ["admin", "operator", "viewer", "agent", "producer", "consumer"])]
     role: Vec<String>,
     /// A permission; may be repeated: read, write, work or admin and a topic pattern ('write metrics/shop/#'), or
     /// producer or consumer and the ids that may be used ('producer web-*')
@@ -107,6 +108,15 @@ fn parse_permission(text: &str) -> Result<String, String> {
         .map_err(|error| error.to_string())
 }
 
+/// Returns what the broker stores for a role. The web UI offers the same choices (`web/views/access.js`).
+fn expand_role(role: &str) -> Vec<String> {
+    match role {
+        "operator" => vec!["viewer".to_owned(), format!("write {}", topics::ACTIONS)],
+        "agent" => vec!["producer".to_owned()],
+        role => vec![role.to_owned()],
+    }
+}
+
 impl PermissionArgs {
     /// Returns the change that these flags make. `limits` holds the account's current limits. They are sent again,
     /// because a request replaces all limits.
@@ -121,7 +131,12 @@ impl PermissionArgs {
                 .map_or(limits.bytes_per_second, NonZeroU32::new),
             connections: self.connections.map_or(limits.connections, NonZeroU32::new),
         };
-        let permissions = [&self.role[..], &self.permission, &self.host].concat();
+        let roles: Vec<_> = self
+            .role
+            .iter()
+            .flat_map(|role| expand_role(role))
+            .collect();
+        let permissions = [&roles[..], &self.permission, &self.host].concat();
         AccountChange {
             password: None,
             permissions: (!permissions.is_empty()).then_some(permissions),

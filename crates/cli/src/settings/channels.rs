@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use aklight_cli_support::http::AdminArgs;
 use aklight_cli_support::output::{Output, printable};
+use aklight_notify::service_names;
 use aklight_protocol::api::SettingKind::Channels;
 use aklight_protocol::api::{ChannelSetting, ChannelTest, TestDelivery};
 use clap::{Args, Subcommand};
@@ -11,11 +12,16 @@ use serde_json::json;
 
 use super::{NameArgs, NewNameArgs, list, read_secret};
 
+const WEBHOOK: &str = "webhook";
+
+/// The types that the broker stores. A service, such as ntfy, is stored as a webhook.
+const CHANNEL_TYPES: [&str; 3] = ["email", "whatsapp", WEBHOOK];
+
 const EXAMPLES: &str = "\
 Examples:
-  aklight channels add phone --type webhook --url https://ntfy.sh/YOUR-SECRET-TOPIC \\
+  aklight channels add phone --type ntfy --url https://ntfy.sh/YOUR-SECRET-TOPIC \\
       --selector '{severity=\"critical\"}'
-  aklight channels add team --type webhook --url https://hooks.slack.com/services/… --default
+  aklight channels add team --type slack --url https://hooks.slack.com/services/… --default
   aklight channels add mail --type email --server smtps://mail.example.org --from aklight@example.org \\
       --to ada@example.org --username aklight --password-file password.txt
   aklight channels test phone";
@@ -43,8 +49,8 @@ enum ChannelsCommand {
 struct AddArgs {
     #[command(flatten)]
     name: NewNameArgs,
-    /// The kind of channel
-    #[arg(long, value_parser = ["webhook", "email", "whatsapp"])]
+    /// The service; with webhook, the URL decides
+    #[arg(long, value_parser = [&CHANNEL_TYPES[..], &service_names()].concat())]
     r#type: String,
     /// Webhook: the URL
     #[arg(long, env = "AKLIGHT_CHANNEL_URL", hide_env_values = true)]
@@ -52,10 +58,6 @@ struct AddArgs {
     /// Webhook: a file that holds the URL; it takes precedence over --url
     #[arg(long, value_name = "FILE")]
     url_file: Option<PathBuf>,
-    /// Webhook: ntfy, telegram, slack, discord, teams, matrix, pushover, gotify, alertmanager or json; by default
-    /// the URL decides
-    #[arg(long)]
-    service: Option<String>,
     /// E-mail: smtps://host, or smtp://host:587
     #[arg(long, value_name = "URL")]
     server: Option<String>,
@@ -98,10 +100,16 @@ pub async fn run(args: ChannelsArgs) -> anyhow::Result<()> {
     match args.command {
         ChannelsCommand::List(args) => list(&args, Channels).await,
         ChannelsCommand::Add(args) => {
+            let is_service = !CHANNEL_TYPES.contains(&args.r#type.as_str());
+            let service = is_service.then(|| args.r#type.clone());
             let setting = ChannelSetting {
-                r#type: args.r#type,
+                r#type: if is_service {
+                    WEBHOOK.to_owned()
+                } else {
+                    args.r#type
+                },
                 url: read_secret(args.url_file.as_deref())?.or(args.url),
-                service: args.service,
+                service,
                 server: args.server,
                 username: args.username,
                 password: read_secret(args.password_file.as_deref())?,

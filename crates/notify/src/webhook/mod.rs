@@ -17,7 +17,8 @@ use aklight_protocol::api::FieldError;
 use reqwest::header::{CONTENT_TYPE, HeaderName, HeaderValue};
 use reqwest::{RequestBuilder, StatusCode, Url};
 
-use self::services::{SERVICES, detect_service};
+use self::services::detect_service;
+pub use self::services::service_names;
 use self::template::{RenderedRequest, TemplateError, WebhookTemplate};
 use crate::delivery::{DeliveryError, DeliveryReceipt, OutgoingMessage};
 use crate::http::{
@@ -152,7 +153,7 @@ pub(super) fn build_stored_client(
     let url = parse_url(url)
         .ok_or_else(|| FieldError::new("url", "write a URL with http:// or https://"))?;
     let service = service.or(prefix).unwrap_or_else(|| detect_service(&url));
-    let service_names = SERVICES.map(|built_in| built_in.name);
+    let service_names = service_names();
     if !service_names.contains(&service) {
         return Err(FieldError::new(
             "service",

@@ -93,6 +93,12 @@ pub const SERVICES: [WebhookService; 10] = [
     },
 ];
 
+/// Returns the names of the services that a webhook can send to.
+#[must_use]
+pub fn service_names() -> Vec<&'static str> {
+    SERVICES.iter().map(|service| service.name).collect()
+}
+
 /// Returns the name of the service at a URL, or `json` if the URL is not known.
 pub fn detect_service(url: &Url) -> &'static str {
     let host = url.host_str().unwrap_or_default();

@@ -31,7 +31,7 @@ use minijinja::{Environment, ErrorKind, UndefinedBehavior};
 use reqwest::Url;
 use serde_json::{Value, json};
 
-use super::services::SERVICES;
+use super::services::{SERVICES, service_names};
 use crate::delivery::OutgoingMessage;
 use crate::notification::{Destination, PendingNotification};
 use crate::render::{
@@ -58,7 +58,11 @@ pub struct RenderedRequest {
 
 #[derive(Debug, thiserror::Error)]
 pub enum TemplateError {
-    #[error("the webhook's template '{}' is neither one of {} nor a file that can be read", path.display(), service_names())]
+    #[error(
+        "the webhook's template '{}' is neither one of {} nor a file that can be read",
+        path.display(),
+        service_names().join(", ")
+    )]
     File {
         path: PathBuf,
         source: std::io::Error,
@@ -217,11 +221,6 @@ fn header_value(text: &str) -> String {
         return text.to_owned();
     }
     format!("=?UTF-8?B?{}?=", BASE64_STANDARD.encode(text))
-}
-
-/// Returns the names of the services that have a built-in template. The error about an unknown service lists them.
-fn service_names() -> String {
-    SERVICES.each_ref().map(|service| service.name).join(", ")
 }
 
 fn alert_json(alert: &Alert) -> Value {
