@@ -10,7 +10,7 @@ use aklight_cli_support::output::{Format, Output, OutputArgs};
 use aklight_client::{Client, FetchRequest, FetchResponse};
 use aklight_common::limits::{FETCH_RECORDS_DEFAULT, FETCH_RECORDS_MAX, FETCH_WAIT_MS_MAX};
 use aklight_common::{Offset, PartitionId, PartitionOffsets, Pattern};
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use clap::Args;
 use tokio::time::{Instant, sleep};
 
@@ -107,7 +107,7 @@ async fn print_range(args: &FetchArgs, from: StartPosition) -> anyhow::Result<()
     }
 
     if records == 0 {
-        check_kafka_name(&mut args.brokers.connect().await?, &args.pattern).await?;
+        check_topic_exists(&mut args.brokers.connect().await?, &args.pattern).await?;
     }
     if output.format() == Format::Table {
         anstream::eprintln!("{}", count_records(records));
@@ -137,7 +137,7 @@ async fn fetch_once(args: &FetchArgs) -> anyhow::Result<()> {
         (None, None) => fetch_oldest(&mut client, args).await?,
     };
     if response.messages.is_empty() {
-        check_kafka_name(&mut client, &args.pattern).await?;
+        check_topic_exists(&mut client, &args.pattern).await?;
     }
 
     client.quit().await?;
@@ -155,6 +155,17 @@ async fn fetch_once(args: &FetchArgs) -> anyhow::Result<()> {
         let records = count_records(response.messages.len());
         anstream::eprintln!("{records}; next offsets: {}", next.join(", "));
     }
+    Ok(())
+}
+
+/// Fails if `pattern` names one topic that has no records at all, because the name is then probably mistyped. A pattern
+/// with wildcards may match nothing.
+async fn check_topic_exists(client: &mut Client, pattern: &Pattern) -> anyhow::Result<()> {
+    check_kafka_name(client, pattern).await?;
+    ensure!(
+        pattern.as_literal().is_none() || !client.topics(pattern).await?.is_empty(),
+        "there is no topic {pattern}, or it is empty: `aklight topics list` shows the topics that have messages"
+    );
     Ok(())
 }
 

@@ -179,6 +179,23 @@ fn tail_starts_at_the_end_and_exits_with_its_reader() {
 }
 
 #[test]
+fn fetching_an_unknown_topic_fails() {
+    let broker = TestBroker::start();
+    for flag in ["--max=1", "--last=1"] {
+        let text = error_of(&["fetch", "nosuch", flag, &broker.brokers]);
+        assert!(text.contains("there is no topic nosuch"), "{text}");
+    }
+
+    // The topic exists, and only the range is empty.
+    stdout_of(&["produce", "a", "key", "one", &broker.brokers]);
+    assert_eq!(
+        stdout_of(&["fetch", "a", "--to=2020-01-01T00:00", &broker.brokers]),
+        ""
+    );
+    assert_eq!(stdout_of(&["fetch", "nosuch/#", &broker.brokers]), "");
+}
+
+#[test]
 fn a_refused_request_is_reported_with_exit_code_1() {
     let broker = TestBroker::start();
     let text = error_of(&["fetch", "a", "--partition", "99", &broker.brokers]);

@@ -53,7 +53,8 @@ impl TestBroker {
     }
 
     fn queue_events(&self) -> String {
-        self.cli(&["fetch", "$queue/jobs/state"])
+        // With a wildcard, a topic that is still empty is no error.
+        self.cli(&["fetch", "$queue/jobs/state/#"])
     }
 
     fn metrics(&self) -> String {
