@@ -24,6 +24,7 @@ use aklight_protocol::monitoring::{
     Payload, topics,
 };
 use aklight_rules::removed_hosts::RemovedHosts;
+use aklight_rules::subject::{describe_alert_subject, describe_subject};
 use clap::{Args, Subcommand};
 use serde_json::Value;
 use test_notification::SendTestArgs;
@@ -113,7 +114,7 @@ async fn list(args: &ListArgs) -> anyhow::Result<()> {
         .map(|alert| alert_row(&alert.record, &consumers, now_ms))
         .collect();
     let header = [
-        "STATE", "SEVERITY", "RULE", "TOPIC", "VALUE", "LIMIT", "SINCE", "HANDLED",
+        "STATE", "SEVERITY", "RULE", "SUBJECT", "VALUE", "LIMIT", "SINCE", "HANDLED",
     ];
     let mut output = Output::new(&args.output);
     if output.format() == Format::Json {
@@ -135,7 +136,7 @@ fn alert_row(alert: &AlertRecord, consumers: &[ConsumerInfo], now_ms: u64) -> Ve
         alert.state.map_or("", AlertState::as_str).to_owned(),
         alert.severity.map_or("", Severity::as_str).to_owned(),
         printable(&alert.rule),
-        printable(&alert.topic),
+        printable(describe_alert_subject(alert)),
         format_value(alert.value.unwrap_or_default(), &printable(&alert.unit)),
         printable(&alert.limit),
         alert.since.map(format_time).unwrap_or_default(),
@@ -217,7 +218,7 @@ async fn list_deliveries(args: &DeliveriesArgs) -> anyhow::Result<()> {
         .map(|delivery| delivery.json)
         .collect();
     let header = [
-        "AT", "CONSUMER", "CHANNEL", "TO", "MESSAGE", "STATUS", "RULE", "TOPIC", "REASON",
+        "AT", "CONSUMER", "CHANNEL", "TO", "MESSAGE", "STATUS", "RULE", "SUBJECT", "REASON",
     ];
     Ok(Output::new(&args.output).table(&header, &rows, &json.into())?)
 }
@@ -232,7 +233,7 @@ fn delivery_row(Stored { topic, record, .. }: &Stored<DeliveryRecord>) -> Vec<St
         printable(&record.id),
         record.status.map_or("", DeliveryStatus::as_str).to_owned(),
         printable(&record.rule),
-        printable(&record.topic),
+        printable(describe_subject(&record.topic)),
         printable(record.reason.as_deref().unwrap_or_default()),
     ]
 }

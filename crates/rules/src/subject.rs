@@ -6,6 +6,7 @@ use aklight_common::metrics::Metric;
 use aklight_common::topic::unescape;
 use aklight_common::{Topic, series};
 use aklight_protocol::monitoring::log::{ContainerSource, LogTopic};
+use aklight_protocol::monitoring::AlertRecord;
 use aklight_protocol::rule_groups::ALERT_TOPIC_PREFIX;
 
 use crate::TopicSubject;
@@ -100,6 +101,23 @@ pub fn describe_subject(topic: &str) -> String {
     }
 }
 
+/// Names what a stored alert is about. The topic of a PromQL rule's alert has only a hash of the labels, so such an
+/// alert is named by the labels themselves, as in `queue=jobs.dead`.
+#[must_use]
+pub fn describe_alert_subject(alert: &AlertRecord) -> String {
+    match &alert.labels {
+        Some(labels) if alert.topic.starts_with(ALERT_TOPIC_PREFIX) => {
+            let pairs: Vec<_> = labels
+                .iter()
+                .filter(|(name, _)| !matches!(*name, "alertname" | "severity"))
+                .map(|(name, value)| format!("{name}={value}"))
+                .collect();
+            pairs.join(" ")
+        }
+        _ => describe_subject(&alert.topic),
+    }
+}
+
 /// Returns a few words that describe the value of this topic's samples, such as "used disk space". The text is empty
 /// for an unknown topic.
 pub(crate) fn value_description(topic: &str) -> &'static str {
@@ -121,7 +139,22 @@ pub(crate) fn value_description(topic: &str) -> &'static str {
 
 #[cfg(test)]
 mod tests {
+    use aklight_common::labels::Labels;
+
     use super::*;
+
+    #[test]
+    fn the_alert_of_a_query_is_named_by_its_labels() {
+        let alert = AlertRecord {
+            topic: "promql/f0b9a74e541aae85/-/-/b7719e800b752218".to_owned(),
+            labels: Some(Labels::new([
+                ("alertname", "dead-letters"),
+                ("queue", "jobs.dead"),
+            ])),
+            ..AlertRecord::default()
+        };
+        assert_eq!(describe_alert_subject(&alert), "queue=jobs.dead");
+    }
 
     #[test]
     fn a_topic_is_described_by_its_container_and_host() {

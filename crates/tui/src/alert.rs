@@ -6,7 +6,7 @@ use aklight_protocol::api::{RecordView, Severity};
 use aklight_protocol::monitoring::{
     ActionKind, ActionRecord, AlertRecord, AlertState, Payload as _,
 };
-use aklight_rules::subject::describe_subject;
+use aklight_rules::subject::{describe_alert_subject, describe_subject};
 
 use super::record::unescape;
 
@@ -21,6 +21,7 @@ pub struct Alert {
     pub rule: String,
     /// The topic of the sample that the rule checked.
     pub topic: String,
+    subject: String,
     pub severity: Option<Severity>,
     /// The description of the alert.
     pub text: String,
@@ -60,6 +61,7 @@ impl Alert {
             state: alert.state,
             rule: text(&alert.rule),
             topic: text(topic),
+            subject: text(&describe_alert_subject(&alert)),
             severity: alert.severity,
             text: text(&alert.text),
             value: text(&value),
@@ -108,6 +110,7 @@ impl Alert {
                 format!("{producer}/{} {metric}", unescape(container))
             }
             ["metrics", "docker", producer, metric] => format!("{producer} {metric}"),
+            ["promql", ..] => self.subject.clone(),
             _ => unescape(&self.topic),
         }
     }

@@ -86,14 +86,7 @@ fn an_alert_is_listed_acknowledged_silenced_and_its_deliveries_shown() {
     broker.produce_sample("web", now_ms(), 90.0);
     wait_until("it is listed", || broker.list().len() == 1);
     let table = broker.cli(&["alerts", "list"]);
-    for part in [
-        "firing",
-        "critical",
-        "hot",
-        "metrics/docker/p/web/cpu",
-        "90.0 %",
-        "> 80",
-    ] {
+    for part in ["firing", "critical", "hot", "web on p", "90.0 %", "> 80"] {
         assert!(table.contains(part), "{part}: {table}");
     }
 
