@@ -79,6 +79,10 @@ const WAIT_LOG_INTERVAL_MS: u64 = 10_000;
 /// A process that has run for this long has accepted its settings and its data, and its clients have connected.
 const STARTED_AFTER_MS: u64 = 5_000;
 
+/// How long the processes write startup messages after the cluster is ready. The last ones come from the brokers, which
+/// rebalance their leaders after about six seconds.
+const STARTUP_OUTPUT_MS: u64 = 10_000;
+
 /// The maximum time that the loop sleeps.
 const SLEEP_MS_MAX: u64 = 1_000;
 
@@ -108,7 +112,10 @@ enum SupervisorPhase {
         next_probe_ms: u64,
         next_log_ms: u64,
     },
-    Running,
+    Running {
+        /// When the address of the web UI is repeated below the startup messages; `None` once that is done.
+        repeat_url_at_ms: Option<u64>,
+    },
     Stopping {
         stage: u8,
         deadline_ms: u64,
@@ -449,7 +456,17 @@ impl Supervisor {
                 }
                 false
             }
-            SupervisorPhase::Running => {
+            SupervisorPhase::Running { repeat_url_at_ms } => {
+                if repeat_url_at_ms.is_some_and(|at_ms| now_ms >= at_ms) {
+                    self.phase = SupervisorPhase::Running {
+                        repeat_url_at_ms: None,
+                    };
+                    self.log(&format!(
+                        "AKLight is running. Web UI: {}",
+                        self.layout.web_url()
+                    ));
+                }
+
                 self.refresh_keys();
                 let mut dependencies = self
                     .services
@@ -489,7 +506,9 @@ impl Supervisor {
         let brokers = self.layout.brokers.iter();
         let responding = brokers.filter(|broker| broker_responds(broker.line, auth_disabled));
         if responding.count() >= self.majority() {
-            self.phase = SupervisorPhase::Running;
+            self.phase = SupervisorPhase::Running {
+                repeat_url_at_ms: Some(now_ms + STARTUP_OUTPUT_MS),
+            };
             let web_url = self.layout.web_url();
             let dir = std::mem::take(&mut self.dir);
             self.log(&format!("ready. Web UI: {web_url}   Data: {dir}"));
@@ -545,7 +564,7 @@ impl Supervisor {
     fn sleep(&self, now_ms: u64) {
         let phase_ms = match self.phase {
             SupervisorPhase::Starting { next_probe_ms, .. } => next_probe_ms,
-            SupervisorPhase::Running => now_ms + SLEEP_MS_MAX,
+            SupervisorPhase::Running { .. } => now_ms + SLEEP_MS_MAX,
             SupervisorPhase::Stopping { deadline_ms, .. } => deadline_ms,
         };
         let wake_ms = self

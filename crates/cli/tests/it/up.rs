@@ -174,6 +174,19 @@ fn the_consumer_resumes_after_a_restart() {
 }
 
 #[test]
+fn the_address_of_the_web_ui_is_repeated_after_the_startup_messages() {
+    let _permit = cluster_permit();
+    let dir = temp_dir();
+    let port = free_ports(1);
+    let mut up = up(port, dir.path(), &SINGLE_BROKER);
+
+    up.wait_for(&[
+        "AKLight is running",
+        &format!("http://127.0.0.1:{}/", port + 70),
+    ]);
+}
+
+#[test]
 fn a_dead_process_is_reported_and_restarted() {
     let _permit = cluster_permit();
     let dir = temp_dir();
