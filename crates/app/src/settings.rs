@@ -73,7 +73,12 @@ pub(crate) fn secret_warnings() -> &'static [String] {
 /// Reads the settings of this process. If they are invalid, prints the errors and ends the process with [`EXIT_USAGE`].
 /// After `--help` or `--version` it ends the process with [`EXIT_SUCCESS`].
 pub fn parse<T: Parser>() -> T {
-    parse_from(env::args_os()).unwrap_or_else(|error: clap::Error| error.exit())
+    parse_with(T::command())
+}
+
+/// Like [`parse`], with a variant of `T`'s command that has the same arguments.
+pub fn parse_with<T: Parser>(command: Command) -> T {
+    parse_args(command, env::args_os().collect()).unwrap_or_else(|error| error.exit())
 }
 
 /// Reads settings from three sources: the given arguments, the environment, and the settings file. The
@@ -85,8 +90,11 @@ pub fn parse<T: Parser>() -> T {
 pub fn parse_from<T: Parser>(
     args: impl IntoIterator<Item = impl Into<OsString>>,
 ) -> Result<T, clap::Error> {
-    let args: Vec<OsString> = args.into_iter().map(Into::into).collect();
-    let mut command = with_config_flag(T::command());
+    parse_args(T::command(), args.into_iter().map(Into::into).collect())
+}
+
+fn parse_args<T: Parser>(command: Command, args: Vec<OsString>) -> Result<T, clap::Error> {
+    let mut command = with_config_flag(command);
     if let Some(file) = config_file(&args) {
         let path = subcommand_path(&command, &args);
         let defaults = read_file(&command_chain(&command, &path), &file)

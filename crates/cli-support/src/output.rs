@@ -32,12 +32,13 @@ pub enum Format {
 /// The flag that selects the output format.
 #[derive(Debug, Clone, Args)]
 pub struct OutputArgs {
-    /// How to print: a table, or JSON
+    /// How to print: table or json
     #[arg(
         long,
         short,
         global = true,
         value_enum,
+        hide_possible_values = true,
         env = "AKLIGHT_OUTPUT",
         default_value = "table"
     )]

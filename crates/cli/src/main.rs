@@ -16,6 +16,7 @@ mod alerts;
 mod backup;
 mod client_keys;
 mod cluster;
+mod common_options;
 mod completions_and_man;
 mod confirmation;
 mod consumers;
@@ -51,7 +52,7 @@ use std::io::IsTerminal;
 use std::process::ExitCode;
 
 use aklight_app::logging::LogArgs;
-use aklight_app::settings::{EXIT_FAILED, EXIT_SUCCESS, parse, with_config_flag};
+use aklight_app::settings::{EXIT_FAILED, EXIT_SUCCESS, parse_with, with_config_flag};
 use aklight_broker::BrokerArgs;
 use aklight_cli_support::connect::block_on;
 use aklight_cli_support::http::AdminArgs;
@@ -173,6 +174,9 @@ enum Command {
     Debug(debug::DebugArgs),
     /// Generate load on this host, to see alerts fire
     Stress(StressArgs),
+    /// Describe the options that select a cluster, log in, and control the log
+    #[command(hide = true)]
+    Options,
     /// Print the version
     #[command(hide = true)]
     Version,
@@ -240,7 +244,7 @@ fn main() -> ExitCode {
     // `exe`. A failure is ignored, because the program also runs without the right name.
     let _ = nix::sys::prctl::set_name(c"aklight");
     aklight_app::name_service::init();
-    let Cli { log, command } = parse();
+    let Cli { log, command } = parse_with(common_options::hide(Cli::command()));
     if command.is_service() {
         log.init();
     } else if !command.is_full_screen() {
@@ -287,6 +291,7 @@ fn run(command: Command, log: &LogArgs) -> anyhow::Result<ExitCode> {
         Command::Status(args) => block_on(status::run(&args))?,
         Command::Containers(args) => block_on(containers::run(&args))?,
         Command::Version => anstream::print!("{}", Cli::command().render_version()),
+        Command::Options => common_options::print()?,
         Command::Hosts(args) => block_on(hosts::run(&args))?,
         Command::Query(args) => block_on(query::run(&args))?,
         Command::Channels(args) => block_on(settings::channels::run(args))?,

@@ -49,7 +49,7 @@ const COMMANDS: [&str; 39] = [
     "stress",
 ];
 
-const HIDDEN_COMMANDS: [&str; 3] = ["completions", "man", "version"];
+const HIDDEN_COMMANDS: [&str; 4] = ["completions", "man", "options", "version"];
 
 fn check(args: &[&str], code: i32, expected: &[&str]) {
     let output = run(args);
@@ -86,6 +86,27 @@ fn every_command_has_help_with_the_common_flags() {
             &["Usage:", "--config", "--log-level", "--log-format"],
         );
     }
+}
+
+#[test]
+fn the_common_options_are_described_in_one_place() {
+    let help = String::from_utf8(run(&["hosts", "list", "--help"]).stdout).expect("text");
+    assert!(help.lines().count() <= 20, "{help}");
+    assert!(
+        help.contains("`aklight options`") && !help.contains("AKLIGHT_BROKERS"),
+        "{help}"
+    );
+
+    check(
+        &["options"],
+        0,
+        &[
+            "AKLIGHT_BROKERS",
+            "AKLIGHT_KEY_FILE",
+            "AKLIGHT_LOG_LEVEL",
+            "AKLIGHT_CONFIG",
+        ],
+    );
 }
 
 #[test]

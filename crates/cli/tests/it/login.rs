@@ -490,7 +490,7 @@ fn a_key_is_not_sent_in_clear_text_beyond_loopback() {
         "{text}"
     );
 
-    let help = aklight(&["topics", "--help"])
+    let help = aklight(&["options"])
         .env("AKLIGHT_KEY", "shop.canary")
         .output()
         .expect("ran");
