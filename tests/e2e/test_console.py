@@ -485,7 +485,7 @@ def test_messages_are_published_and_read_by_time_by_offset_and_live(page, system
 
     open_view(page, "#/topics")
     # The topics of other tests are listed too, but not those that AKLight itself writes.
-    others = re.compile("^(bookings|invoices|payments/|sales/)$")
+    others = re.compile("^(bookings|invoices|refunds|payments/|sales/)$")
     expect(page.locator(".topics th a").filter(has_not_text=others)).to_have_text(["metrics/", "shop/"])
     follow(page, "shop/")
     expect(page.locator(".topics tbody tr")).to_have_text(["orders061Messages"])
@@ -501,6 +501,17 @@ def test_a_lagging_kafka_group_is_found_and_reset(page, system):
     expect(chart(page, "Lag in messages").locator(".current-value")).to_have_text("50")
     use_dialog(page, "Reset offsets", "Reset", {"Continue at": "earliest"})
     expect_status(page, "The lag is now 61")
+
+
+def test_partitions_have_the_numbers_that_kafka_clients_use(page, system):
+    system.broker.http("/streams", json={"name": "refunds", "topics": ["refunds"], "partitions": 1})
+    add_lagging_group(system, "archive", "refunds")
+    open_view(page, "#/consumers/kafka/archive")
+    expect(page.locator(".offsets tbody td").first).to_have_text("0")
+
+    open_view(page, "#/topics/messages?match=refunds&mode=offset")
+    expect(page.locator(".records tbody small").first).to_have_text("partition 0, offset 0")
+    expect(page.get_by_label("Partition", exact=True).locator("option")).to_have_text(["0"])
 
 
 def test_an_open_transaction_is_listed_and_aborted(page, system):

@@ -20,6 +20,7 @@ import { LAST_HOUR, selectedRange, timeRangePicker } from '../components/time_ra
 import { currentUser, get, send } from '../lib/api.js';
 import { el } from '../lib/dom.js';
 import { COUNT, formatCount, formatDuration } from '../lib/format.js';
+import { partitionNumber } from '../lib/partitions.js';
 import { may } from '../lib/session.js';
 import { currentParameters, linkTo, poll } from '../lib/view_state.js';
 import { messagesLink, offsetLink } from './topics.js';
@@ -65,7 +66,12 @@ function partitionsOf({ subscriptions }) {
 }
 
 function resetFields(consumer, target) {
-  const partitionIds = new Set(partitionsOf(consumer).map(({ id }) => String(id)));
+  const partitions = new Map(
+    partitionsOf(consumer).map(({ id, pattern }) => [
+      String(id),
+      `${partitionNumber(id)} of ${pattern}`,
+    ]),
+  );
   const topics = [['', 'All topics'], ...patternsOf(consumer).map((pattern) => [pattern, pattern])];
   return [
     field('target', 'Continue at', { options: RESET_TARGETS }),
@@ -75,7 +81,7 @@ function resetFields(consumer, target) {
         help: 'How long ago, as in 2h, or 2026-12-24T18:00:00Z',
       }),
     target === 'offset' && [
-      field('partition', 'Partition', { options: [...partitionIds].map((id) => [id, id]) }),
+      field('partition', 'Partition', { options: [...partitions] }),
       field('offset', 'Offset', { quantity: COUNT, required: true }),
     ],
     consumer.kind === 'kafka' && field('pattern', 'Topic', { options: topics }),
@@ -149,7 +155,7 @@ function offsetTable(consumer) {
         cell: ({ pattern }) => link(messagesLink(pattern), pattern),
         className: 'name',
       },
-      { title: 'Partition', cell: ({ id }) => id, className: 'num' },
+      { title: 'Partition', cell: ({ id }) => partitionNumber(id), className: 'num' },
       { title: 'Offset', cell: offsetCell, className: 'num' },
       { title: 'Lag', cell: lagOf, className: 'num' },
     ],

@@ -170,13 +170,14 @@ function partitionTable({ topics, partitions }) {
   const hasRemoteData = partitions.some((partition) => partition.remote_bytes);
   return table({
     name: 'partitions',
-    rows: partitions,
+    rows: partitions.map((partition, index) => ({ ...partition, index })),
     key: ({ id }) => id,
     columns: [
       {
         title: 'Partition',
-        cell: ({ id, start }) => link(offsetLink(topics.join('|'), id, start), id),
+        cell: ({ id, index, start }) => link(offsetLink(topics.join('|'), id, start), index),
       },
+      { title: 'Id in the cluster', cell: ({ id }) => id, className: 'num' },
       { title: 'Leader', cell: leaderCell },
       { title: 'Start offset', cell: ({ start }) => formatCount(start), className: 'num' },
       { title: 'End offset', cell: ({ end }) => formatCount(end), className: 'num' },

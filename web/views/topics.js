@@ -20,6 +20,7 @@ import { fieldError, get, send } from '../lib/api.js';
 import { el } from '../lib/dom.js';
 import { EventStream } from '../lib/event_stream.js';
 import { COUNT, formatCount, formatTime, toLocalTime } from '../lib/format.js';
+import { partitionNumber, partitionOptions } from '../lib/partitions.js';
 import { may } from '../lib/session.js';
 import {
   currentParameters,
@@ -94,11 +95,11 @@ function publishButton(topic = '') {
   }
 
   async function submit(values) {
-    const { partition, offset } = await publish(values);
+    const { offset } = await publish(values);
     if (values.topic !== topic) {
       location.hash = messagesLink(values.topic);
     }
-    return `The message is stored in partition ${partition} at offset ${offset}.`;
+    return `The message is stored at offset ${offset}.`;
   }
 
   const fields = [
@@ -194,7 +195,7 @@ function treeView() {
 }
 
 function timeCell({ time, partition, offset }) {
-  return [formatTime(time), small(`partition ${partition}, offset ${offset}`)];
+  return [formatTime(time), small(`partition ${partitionNumber(partition)}, offset ${offset}`)];
 }
 
 function keyCell({ key, headers = [] }) {
@@ -305,19 +306,20 @@ async function loadRecords({ mode, match, to, before, partition, offset }) {
   return end ? get('api/records', { match, from: 0, to: end, before, ...page }) : { records: [] };
 }
 
-function positionForm({ mode, match, to, partition = '0', offset = '0' }) {
+function positionForm({ mode, match, to, partition, offset = '0' }) {
+  const partitions = mode === 'offset' ? partitionOptions(match) : [];
   const fields = [
     field('match', 'Topic or pattern', { required: true }),
     mode === 'time' && field('to', 'Up to', { type: 'datetime-local', step: 1 }),
     mode === 'offset' && [
-      field('partition', 'Partition', { quantity: COUNT, required: true }),
+      field('partition', 'Partition', { options: partitions }),
       field('offset', 'From offset', { quantity: COUNT, required: true }),
     ],
   ];
   const values = {
     match,
     to: to && toLocalTime(Number(to)),
-    partition: Number(partition),
+    partition,
     offset: Number(offset),
   };
 
@@ -327,7 +329,7 @@ function positionForm({ mode, match, to, partition = '0', offset = '0' }) {
     setParameters({ ...position, to: end, before: '' });
   }
 
-  return retain(`form ${JSON.stringify([mode, values])}`, () =>
+  return retain(`form ${JSON.stringify([mode, values, partitions])}`, () =>
     form({ id: 'position', fields, values, button: 'Show', submit }),
   );
 }
@@ -354,6 +356,9 @@ function storedMessages(position) {
 function messagesView() {
   const { mode = 'time', match = '#', to, before, partition, offset } = currentParameters();
   const position = { mode, match, to, before, partition, offset };
+  if (mode === 'offset' && !partition) {
+    position.partition = partitionOptions(match)[0]?.[0];
+  }
   const modes = [
     ['time', 'By time'],
     ['offset', 'By offset'],
