@@ -124,6 +124,12 @@ def test_a_new_broker_shows_setup_instructions(context, broker):
     assert not unexpected_errors(page)
 
 
+def test_under_docker_inactive_alerting_points_to_the_log_of_the_container(context, start_cluster):
+    broker = start_cluster(1, "--cli-command=docker exec -i aklight aklight")[1]
+    page = open_page(context, broker.url)
+    expect(page.locator("#alerting-warning")).to_contain_text("See: docker logs aklight")
+
+
 def test_the_overview_shows_containers_and_their_alerts(page):
     expect(page.locator("#account, #logout, #first-user, #insecure")).to_have_count(0)
     expect_at_least(page.locator(".containers .sparkline-line[d]"), 10)
