@@ -38,14 +38,14 @@ def generated_lines(rng, count, first_ns):
     for number in range(count):
         container = rng.choices(CONTAINERS, weights=[60, 30, 10, 0.2])[0]
         topic = f"$logs/docker/host{len(container)}/{container}/{rng.choice(['stdout', 'stderr'])}"
-        text = " ".join([str(number), rng.randbytes(12).hex(), *rng.choices(WORDS, k=rng.randrange(1, 6))])
+        text = " ".join([str(number), rng.randbytes(150).hex(), *rng.choices(WORDS, k=rng.randrange(1, 6))])
         lines.append(Line(topic, text, first_ns + number * 10**6))
     return lines
 
 
 def generated_search(rng, lines):
     """Returns the parameters of a search, and the lines that ripgrep finds for them."""
-    query = {"ignore_case": rng.choice(["true", "false"]), "time_limit": rng.choice([0, 1000])}
+    query = {"ignore_case": rng.choice(["true", "false"]), "time_limit": 0 if rng.random() < 0.05 else 1000}
     container = rng.choice([*CONTAINERS, "+"])
     query["match"] = f"$logs/docker/+/{container}/#"
     first, end = sorted(rng.sample(range(len(lines)), 2))
@@ -71,7 +71,7 @@ def test_generated_searches_find_what_ripgrep_finds(processes, aklight):
     # Two partitions, each of which one broker lacks.
     cluster[1].http("/streams/log-lines/partitions", json={"count": 2}, method="PUT")
     rng = random.Random(1)
-    lines = generated_lines(rng, 30_000, (time.time_ns() // SECOND_NS - 600) * SECOND_NS)
+    lines = generated_lines(rng, 8000, (time.time_ns() // SECOND_NS - 600) * SECOND_NS)
     write_lines(cluster[1], lines)
     wait_for(lambda: s3.keys(".base"), what="lines are in the object store")
 
@@ -151,7 +151,7 @@ def test_a_viewer_and_an_agent_read_no_line_through_any_protocol(start_cluster):
     broker = cluster[1]
     keys = [
         cluster.key_with("eve", "viewer"),
-        cluster.key_with("nas", "machine nas"),
+        cluster.key_with("nas", "host nas"),
         cluster.key_with("p", "producer"),
     ]
     write_lines(broker, [Line(stdout("web"), SECRET)], key=keys[1])

@@ -207,9 +207,9 @@ fn leadership_is_transferred_and_returns_to_the_preferred_leader() {
     let transfer = "/cluster/transfer-leader";
     let refused = |body, status, reason| cluster.post_refused(1, transfer, &body, status, reason);
     refused(
-        json!({ "group": "partition 7", "to": 1 }),
+        json!({ "group": "partition 70", "to": 1 }),
         400,
-        "no group 'partition 7'",
+        "no group 'partition 70'",
     );
     refused(json!({ "group": "0", "to": 1 }), 400, "no group '0'");
     refused(

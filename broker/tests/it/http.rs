@@ -303,26 +303,25 @@ fn a_slow_stream_client_is_notified_and_disconnected() {
 }
 
 #[test]
-fn a_query_over_the_read_budget_is_marked_partial() {
+fn a_search_that_has_used_its_time_says_so_and_continues() {
     let (_dir, broker) = start_broker(&[]);
     let mut client = broker.connect();
-    let fill = "x".repeat(1_000_000);
-    let line = format!("PRODUCE|t|k|{}", json!({"value": 1, "fill": fill}));
-    (0..72).for_each(|_| client.send(&line));
-    (0..72).for_each(|n| {
-        assert_eq!(
-            client.line(),
-            Some(format!("ACK|t|{n}|{}", partition_of("k")))
-        )
-    });
+    client.acked("PRODUCE|t|k|needle");
+    let line = format!("PRODUCE|t|k|{}", "x".repeat(100_000));
+    (0..720).for_each(|_| client.send(&line));
+    client.expect_acks(720);
 
-    let records = json(broker.http, "/api/records?match=t&limit=1000");
-    assert_eq!(records["whole"], false);
-    assert!(
-        records["omitted"].as_u64() > Some(0),
-        "{}",
-        records["omitted"]
+    let search = "/api/records?match=t&contains=needle&time_limit=0";
+    let mut page = json(broker.http, search);
+    assert_eq!(
+        (&page["records"], &page["whole"]),
+        (&json!([]), &json!(false))
     );
+    while let Some(next) = page["next"].as_str() {
+        page = json(broker.http, &format!("{search}&cursor={next}"));
+    }
+    assert_eq!(page["records"][0]["payload"], "needle");
+    assert_eq!(page["whole"], true);
 }
 
 #[test]

@@ -20,7 +20,7 @@ fn wait_for_voters(cluster: &Cluster, broker_id: u64, voters: &[u64]) {
                     serde_json::from_value(group["voters"].clone()).expect("ids");
                 let is_placed = matches!(
                     group["stream"].as_str(),
-                    Some("audit" | "history" | "containers" | "series")
+                    Some("audit" | "history" | "containers" | "series" | "log-lines")
                 );
                 let count = if is_placed {
                     voters.len().min(3)

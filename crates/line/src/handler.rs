@@ -11,6 +11,7 @@ use aklight_auth::AUDIT_TOPIC;
 use aklight_common::{Offset, PartitionId, PartitionOffsets, Pattern};
 use aklight_net::connection_limit::ConnectionPermit;
 use aklight_net::fanout_cache::SubscriberGuard;
+use aklight_protocol::monitoring::log::ALL_LOGS;
 use aklight_protocol::wire::{AckLineEncoder, Command, ErrorCode, ProducerMode, Reply, WireError};
 use aklight_store::reading::{ReadScope, SUBSCRIPTIONS_MAX, SubscriptionSet};
 use aklight_store::{
@@ -552,8 +553,12 @@ impl CommandHandler {
             }
             Command::Time => self.out.push(&Reply::Time(self.store.now_ms())),
             Command::Since { ms } => {
-                // `#` overlaps every stream except that of the audit log.
-                let patterns = [Pattern::all(), parse_pattern(AUDIT_TOPIC)?];
+                // `#` overlaps every stream except those of the audit log and of logs.
+                let patterns = [
+                    Pattern::all(),
+                    parse_pattern(AUDIT_TOPIC)?,
+                    parse_pattern(ALL_LOGS)?,
+                ];
                 let start = StartPosition::Time(ms.saturating_mul(1000));
                 let offsets = Box::pin(self.store.positions(&patterns, start)).await?;
                 self.reply_positions(&offsets);

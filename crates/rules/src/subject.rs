@@ -5,8 +5,8 @@
 use aklight_common::metrics::Metric;
 use aklight_common::topic::unescape;
 use aklight_common::{Topic, series};
-use aklight_protocol::monitoring::log::{ContainerSource, LogTopic};
 use aklight_protocol::monitoring::AlertRecord;
+use aklight_protocol::monitoring::log::{ContainerSource, LogTopic};
 use aklight_protocol::rule_groups::ALERT_TOPIC_PREFIX;
 
 use crate::TopicSubject;

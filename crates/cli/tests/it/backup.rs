@@ -95,7 +95,7 @@ fn an_online_backup_restores_all_earlier_records() {
 
     let target = to.path().join("new");
     let restored = stdout_of(&["restore", &file.display().to_string(), &dir_flag(&target)]);
-    assert!(restored.contains("records in 8 logs"), "{restored}");
+    assert!(restored.contains("records in 9 logs"), "{restored}");
     let offsets = fs::read_to_string(target.join("offsets/consumer1.offsets")).expect("back");
     assert_eq!(offsets, "as it was");
 

@@ -7,7 +7,7 @@ use std::process::Stdio;
 
 use crate::support::{aklight, run, temp_dir, unused_address};
 
-const COMMANDS: [&str; 39] = [
+const COMMANDS: [&str; 40] = [
     "serve",
     "up",
     "broker",
@@ -17,6 +17,7 @@ const COMMANDS: [&str; 39] = [
     "top",
     "hosts",
     "containers",
+    "logs",
     "query",
     "alerts",
     "rules",

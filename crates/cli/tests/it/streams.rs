@@ -143,6 +143,7 @@ fn a_stream_is_added_changed_emptied_and_removed() {
             "history",
             "containers",
             "series",
+            "log-lines",
             "logs"
         ]
     );
@@ -158,7 +159,7 @@ fn a_stream_is_added_changed_emptied_and_removed() {
     );
 
     let status = cli.text("cluster");
-    assert!(status.contains("\npartition 7 logs "), "{status}");
+    assert!(status.contains("\npartition 8 logs "), "{status}");
 
     let changed = cli.json("stream set logs --retention=default --cleanup=compact,delete");
     assert_eq!(
@@ -183,7 +184,7 @@ fn a_stream_is_added_changed_emptied_and_removed() {
     assert_eq!(shortened["partitions"][0]["start"], 2);
     assert_eq!(
         cli.fetch("logs/web --partition=7 --offset=2"),
-        ["p7@2 three"]
+        ["p8@2 three"]
     );
     assert_eq!(
         cli.json("stream set logs --partitions=3")["partitions"][2]["id"],
@@ -194,7 +195,7 @@ fn a_stream_is_added_changed_emptied_and_removed() {
     cli.text("stream remove logs");
     cli.assert_refused("stream show logs", "there is no stream logs");
     wait_until("the disk space is free", || {
-        !dir.path().join("partition_7.log").exists()
+        !dir.path().join("partition_8.log").exists()
     });
     assert!(
         cli.text("produce logs/web key four").starts_with("p0@0 "),
@@ -235,6 +236,7 @@ fn a_refused_change_names_its_cause_and_changes_nothing() {
             "history",
             "containers",
             "series",
+            "log-lines",
             "web"
         ]
     );
@@ -292,7 +294,7 @@ fn a_compacted_stream_is_backed_up_restored_and_verified() {
     for key in ["apples", "pears"] {
         stdout_with_input(cli.command(&format!("produce prices {key} -")), &lines);
     }
-    let log = old.join("partition_8.log");
+    let log = old.join("partition_9.log");
     wait_until("the records are only in the base", || {
         let has_records = |segment: &PathBuf| {
             fs::read(segment).is_ok_and(|bytes| bytes.windows(6).any(|part| part == b"price "))
@@ -300,13 +302,13 @@ fn a_compacted_stream_is_backed_up_restored_and_verified() {
         !files_with_extension(&log, "log").iter().any(has_records)
     });
 
-    let survivors = ["p8@99 price 99", "p8@199 price 99"];
+    let survivors = ["p9@99 price 99", "p9@199 price 99"];
     assert_eq!(cli.fetch("prices"), survivors);
     fs::write(log.join("unfinished.partial"), "not a part of the base").expect("written");
     cli.back_up(&file);
 
     stdout_of(&["restore", path_text(&file), "--dir", path_text(&new)]);
-    let log = new.join("partition_8.log");
+    let log = new.join("partition_9.log");
     assert!(new.join("streams.json").exists() && files_with_extension(&log, "partial").is_empty());
     let (broker, restored) = start_broker(&new);
     assert_eq!(restored.fetch("prices"), survivors);

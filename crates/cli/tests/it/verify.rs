@@ -160,7 +160,7 @@ fn a_flipped_bit_and_a_truncated_segment_are_reported_with_file_and_position() {
     let (code, text) = verify_dirs(&[intact.path(), &flipped, &truncated]);
     assert_eq!(code, Some(0), "{text}");
     assert!(
-        text.contains("3 directories, 24 logs") && text.contains("12 records"),
+        text.contains("3 directories, 27 logs") && text.contains("12 records"),
         "{text}"
     );
     assert!(
@@ -203,7 +203,7 @@ fn a_lost_log_is_reported_but_not_one_that_is_being_created_or_deleted() {
     broker.cli(&["stream", "add", "gone", "gone"]);
     broker.cli(&["stream", "remove", "gone"]);
     wait_until("its log is deleted", || {
-        !broker.path("data/partition_7.log").exists()
+        !broker.path("data/partition_8.log").exists()
     });
     assert_eq!(broker.process.terminate().code(), Some(0));
 
@@ -256,7 +256,7 @@ fn only_a_compacted_stream_may_lack_a_record_on_one_broker() {
     let (code, text) = verify(&[&complete, &compacted]);
     assert_eq!(code, Some(1), "{text}");
     assert!(
-        text.starts_with("offset 0 of partition 7") && text.contains("has none; 1 more"),
+        text.starts_with("offset 0 of partition 8") && text.contains("has none; 1 more"),
         "{text}"
     );
 }
