@@ -1,6 +1,7 @@
 """Tests the search of logs, their permissions, other shippers than the agent, and log rules, with authentication."""
 
 import json
+import os
 import random
 import socket
 import time
@@ -16,6 +17,7 @@ from test_tiering import S3Server
 from support import Cluster, free_port, kafka_clients, run, wait_for
 from support import sample_data as data
 from support.logs import SECOND_NS, Line, pages, search, stdout, texts, write_lines
+from support.prometheus import start_producer
 
 CONTAINERS = ["web", "db", "cache", "cron"]
 WORDS = "error Error ERROR warn timeout pool GET POST /api/v1 user=17 user=170 Größe größe 10.0.0.7 (a+b) [x]".split()
@@ -283,3 +285,32 @@ def test_a_log_rule_quotes_its_line_only_in_the_notification(start_cluster, webh
     wait_for(lambda: time.monotonic() > written + 5)
     cluster.start_consumer(f"{webhook.url}/hook")
     wait_for(lambda: notifications("db on nas", "panic in the night"))
+
+
+def test_the_label_of_a_container_that_is_gone_still_causes_its_alert(start_cluster, webhook):
+    cluster = start_cluster(1, auth=True)
+    name = f"aklight-log-label-{os.getpid()}"
+    start_producer(cluster, f"--include={name}")
+    cluster.start_consumer(f"{webhook.url}/hook")
+    wait_for(lambda: cluster[1].records("metrics/docker/nas/cpu"))
+
+    label = "--label=aklight.alert.log=(?i)^panic"
+    run(
+        "docker",
+        "run",
+        "--rm",
+        f"--name={name}",
+        label,
+        "debian:bookworm-slim",
+        "sh",
+        "-c",
+        "echo PANIC: no disk; sleep 1",
+    )
+    (text,) = wait_for(lambda: webhook.texts("hook"))
+    assert f"{name} on nas printed 1 line that matches" in text and "PANIC: no disk" in text
+
+    def alert():
+        return cluster[1].http("/api/last?match=alerts/label-log/%23").json()["records"][0]["payload"]
+
+    cluster.admin("alerts", "silence", "--for=1h", "--container", name)
+    wait_for(lambda: "silenced_until" in alert())

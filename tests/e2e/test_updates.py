@@ -71,6 +71,32 @@ def test_a_new_image_with_the_same_tag_is_an_update_and_a_restart_is_not(start_c
     assert not unexpected_errors(page)
 
 
+def test_the_alert_after_a_bad_update_names_it_with_the_growth_and_the_new_error(start_cluster, deploy, webhook):
+    cluster = start_cluster(1, auth=True)
+    broker = cluster[1]
+    start_producer(cluster, f"--include={NAME}")
+    cluster.start_consumer(f"{webhook.url}/hook")
+    rule = {"match": f"metrics/docker/+/{NAME}/memory", "field": "bytes", "fire": "> 50000000", "for": "2s"}
+    broker.http("/settings/rules/leak", json=rule, method="PUT")
+
+    known_error = "echo ERROR no favicon for request $$"
+    _, container = deploy(f"{known_error}; sleep 600 # {NAME}")
+    wait_for(
+        lambda: broker.values(f'count_over_time(container_memory_usage_bytes{{id=~"/docker/{container}.*"}}[1m]) > 2')
+    )
+    new_errors = "for n in 1 2 3; do echo ERROR pool exhausted after $n s >&2; done"
+    deploy(f"{known_error}; {new_errors}; perl -e '$a = 1 x 60e6; sleep 600' # {NAME}")
+
+    (text,) = wait_for(lambda: [text for text in webhook.texts("hook") if "leak" in text])
+    sentence = rf"updated less than a minute before: {NAME}, \w+ → \w+\. Memory [\d.]+ [KM]iB → [\d.]{{4,}} MiB\. "
+    assert re.search(sentence + "New error, 3 times: ERROR pool exhausted after 1 s", text), text
+    wait_for(lambda: report(broker, NAME).json()["updates"][0]["after"]["alerts"] == 1)
+
+    viewer_report = report(broker, NAME, key=cluster.key_with("eve", "viewer"))
+    assert viewer_report.json()["updates"][0]["errors_status"] == "forbidden" and "pool" not in viewer_report.text
+    assert "pool" not in str(broker.records("#"))
+
+
 def test_each_update_is_compared_only_with_its_own_neighbors(broker):
     start_ms = data.now_ms() - 30 * MINUTE_MS
     records = []

@@ -462,7 +462,7 @@ fn a_persistent_consumer_resumes_where_it_acknowledged() {
     consumer.send(&format!("ACK|t|2|{p}"));
     assert_eq!(consumer.request("PING|2"), "PONG|2");
     consumer.refused(&format!("ACK|t|11|{p}"), "offset_out_of_range");
-    consumer.refused("ACK|t|0|7", "bad_number");
+    consumer.refused("ACK|t|0|8", "bad_number");
     broker.kill();
 
     let broker = BrokerProcess::start(dir.path());
@@ -714,19 +714,19 @@ fn a_partition_of_another_stream_is_named_once_it_has_records() {
 
     // One read has records for two streams.
     client.send("PRODUCE|logs/a||1\nPRODUCE|alerts/a||2\nPRODUCE|logs/a||3");
-    for ack in ["ACK|logs/a|0|7", "ACK|alerts/a|0|3", "ACK|logs/a|1|7"] {
+    for ack in ["ACK|logs/a|0|8", "ACK|alerts/a|0|3", "ACK|logs/a|1|8"] {
         client.expect(ack);
     }
 
-    let ends = "OK|0:0,1:0,3:1,7:2";
+    let ends = "OK|0:0,1:0,3:1,8:2";
     assert_eq!(
         named(&mut client),
-        ["0,1,3,7", ends, ends, "END|3|0:0,1:0,3:1,7:2"]
+        ["0,1,3,8", ends, ends, "END|3|0:0,1:0,3:1,8:2"]
     );
     assert_eq!(client.listing("FETCH|other|0"), ["END|0|0:0,1:0"]);
     assert_eq!(
         client.listing("LAST|logs/#"),
-        ["MESSAGE|logs/a|1|7||3", "END|1"]
+        ["MESSAGE|logs/a|1|8||3", "END|1"]
     );
     assert_eq!(
         client.listing("TOPICS|#"),
@@ -756,25 +756,25 @@ fn a_persistent_consumer_follows_streams_that_are_created_and_deleted() {
         );
     }
 
-    consumer.expect("MESSAGE|logs/a|0|7|a|new");
+    consumer.expect("MESSAGE|logs/a|0|8|a|new");
     assert_eq!(
-        consumer.request("ACK|logs/a|9|0\nACK|logs/a|0|7\nPING|1"),
+        consumer.request("ACK|logs/a|9|0\nACK|logs/a|0|8\nPING|1"),
         "PONG|1"
     );
     assert_eq!(
         broker.connect().request("REGISTER_CONSUMER|c|1"),
-        "OK|0:10,1:0,7:1"
+        "OK|0:10,1:0,8:1"
     );
 
     delete_stream(&broker, "logs");
-    assert_eq!(consumer.request("ACK|logs/a|0|7\nPING|2"), "PONG|2");
+    assert_eq!(consumer.request("ACK|logs/a|0|8\nPING|2"), "PONG|2");
     producer.acked("PRODUCE|logs/a|a|back");
     consumer.expect("MESSAGE|logs/a|10|0|a|back");
     assert_eq!(
         broker.connect().request("REGISTER_CONSUMER|c|1"),
         "OK|0:10,1:0"
     );
-    producer.refused("FETCH|logs/#|0|7|10|0", "bad_number");
+    producer.refused("FETCH|logs/#|0|8|10|0", "bad_number");
 }
 
 #[test]
@@ -788,7 +788,7 @@ fn a_subscriber_gets_the_records_of_more_partitions_than_one_push_reads() {
     assert_eq!(producer.request("REGISTER_PRODUCER|p"), "OK");
     (1..=40).for_each(|n| producer.acked(&format!("PRODUCE_ONCE|{n}|wide||x")));
     assert_eq!(consumer.request("SUBSCRIBE|wide"), "OK");
-    (7..47).for_each(|partition| consumer.expect(&format!("MESSAGE|wide|0|{partition}||x")));
+    (8..48).for_each(|partition| consumer.expect(&format!("MESSAGE|wide|0|{partition}||x")));
 }
 
 #[test]
@@ -802,8 +802,8 @@ fn a_waiting_fetch_finds_a_stream_that_is_created_meanwhile() {
     );
     create_stream(&broker, "logs", "logs/#");
     broker.connect().acked("PRODUCE|logs/a||1");
-    client.expect("MESSAGE|logs/a|0|7||1");
-    client.expect("END|1|0:0,1:0,7:1");
+    client.expect("MESSAGE|logs/a|0|8||1");
+    client.expect("END|1|0:0,1:0,8:1");
 }
 
 #[test]
@@ -819,14 +819,14 @@ fn fetch_passes_the_offsets_that_compaction_has_removed() {
         client.listing("FETCH|kv|0").len() == 3
     });
     assert_eq!(
-        client.listing("FETCH|kv|0|7|1|0"),
-        ["MESSAGE|kv|1|7|a|v", "END|1|7:2"]
+        client.listing("FETCH|kv|0|8|1|0"),
+        ["MESSAGE|kv|1|8|a|v", "END|1|8:2"]
     );
     assert_eq!(
-        client.listing("FETCH|kv|2|7|9|0"),
-        ["MESSAGE|kv|3|7|b|v", "END|1|7:4"]
+        client.listing("FETCH|kv|2|8|9|0"),
+        ["MESSAGE|kv|3|8|b|v", "END|1|8:4"]
     );
-    assert_eq!(client.listing("FETCH|none|0|7|9|0"), ["END|0|7:4"]);
+    assert_eq!(client.listing("FETCH|none|0|8|9|0"), ["END|0|8:4"]);
 }
 
 #[test]

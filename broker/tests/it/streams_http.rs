@@ -87,6 +87,7 @@ fn a_stream_is_created_changed_and_deleted() {
             "history",
             "containers",
             "series",
+            "log-lines",
             "logs"
         ])
     );
@@ -116,7 +117,7 @@ fn a_stream_is_created_changed_and_deleted() {
     assert_eq!(column(&trimmed["partitions"], "start"), json!([2]));
     expect_numbers(&mut client.subscribe("logs/a?from=start"), 2..5);
     let grown = client.request("PUT /streams/logs/partitions", json!({"count": 3}), 200);
-    assert_eq!(column(&grown["partitions"], "id"), json!([7, 8, 9]));
+    assert_eq!(column(&grown["partitions"], "id"), json!([8, 9, 10]));
 
     let emptied = client.request("DELETE /streams/logs/records", Value::Null, 200);
     assert_eq!(column(&emptied["partitions"], "start"), json!([5, 0, 0]));
@@ -124,9 +125,9 @@ fn a_stream_is_created_changed_and_deleted() {
     let scrape = || client.raw("GET /metrics", "").1;
     for line in [
         "\naklight_partition_end_offset{partition=\"0\"} 0\n",
-        "\naklight_partition_start_offset{partition=\"7\"} 5\n",
-        "\naklight_partition_size_bytes{partition=\"7\"} ",
-        "\naklight_partition_info{partition=\"7\",stream=\"logs\"} 1\n",
+        "\naklight_partition_start_offset{partition=\"8\"} 5\n",
+        "\naklight_partition_size_bytes{partition=\"8\"} ",
+        "\naklight_partition_info{partition=\"8\",stream=\"logs\"} 1\n",
     ] {
         assert!(scrape().contains(line), "{line}");
     }
@@ -140,10 +141,11 @@ fn a_stream_is_created_changed_and_deleted() {
             "state",
             "history",
             "containers",
-            "series"
+            "series",
+            "log-lines"
         ])
     );
-    assert!(!scrape().contains("aklight_partition_end_offset{partition=\"7\"}"));
+    assert!(!scrape().contains("aklight_partition_end_offset{partition=\"8\"}"));
 }
 
 #[test]
@@ -161,7 +163,7 @@ fn a_refused_request_names_the_cause_and_changes_nothing() {
 
     let state = || {
         let streams = client.get("/streams")["streams"].clone();
-        let partitions = &streams[6]["partitions"];
+        let partitions = &streams[7]["partitions"];
         let offsets = [column(partitions, "start"), column(partitions, "end")];
         (
             column(&streams, "name"),
@@ -389,6 +391,7 @@ fn permissions_and_the_quota_apply_to_streams() {
             "history",
             "containers",
             "series",
+            "log-lines",
             "old"
         ])
     );
@@ -400,7 +403,7 @@ fn a_created_topic_has_a_stream_that_is_deleted_with_it() {
     client.request("POST /messages/topics", json!({"name": "shop/orders"}), 201);
     let stream = client.get("/streams/shop.orders");
     assert_eq!(stream["topics"], json!(["shop/orders"]));
-    assert_eq!(column(&stream["partitions"], "id"), json!([8, 9, 10]));
+    assert_eq!(column(&stream["partitions"], "id"), json!([9, 10, 11]));
 
     publish(&client, "shop/orders", 0..1);
     client.request("DELETE /messages/topics/shop/orders", Value::Null, 200);
@@ -493,7 +496,7 @@ fn an_event_id_names_no_partition_that_the_account_may_not_read() {
         expect_numbers(&mut events, number..number + 1);
     }
 
-    assert_eq!(partitions_of(&events.id), ["0", "1", "9"]);
+    assert_eq!(partitions_of(&events.id), ["0", "1", "10"]);
     // The deleted records of `earlier` cause no gap event.
     publish(&root, "shop/a", 2..3);
     expect_numbers(&mut resume(&shop, &events.id, "%23"), 2..3);

@@ -725,3 +725,41 @@ fn a_rule_file_may_have_what_promtool_accepts() {
     let rules = prometheus_file::parse(Path::new("r.yml"), text).expect("valid");
     assert_eq!((rules.groups[0].limit, rules.groups[0].rules.len()), (0, 1));
 }
+
+#[test]
+fn a_log_rule_that_could_never_fire_or_end_is_refused() {
+    let parse = |keys: &str| {
+        file::parse(
+            Path::new("rules.toml"),
+            &format!("[[rule]]\nname = 'r'\n{keys}"),
+        )
+    };
+    parse("lines = 'panic'").expect("the other keys have defaults");
+
+    for (keys, reason) in [
+        ("lines = '('", "parentheses"),
+        (
+            "lines = 'a'\nmatch = 'metrics/#'",
+            "only to topics below $logs/",
+        ),
+        (
+            "lines = 'a'\nmatch = '$logs/docker/+/web'",
+            "write $logs/docker/+/web/#",
+        ),
+        ("lines = 'a'\nfire = '< 1'", "add a heartbeat"),
+        (
+            "lines = 'a'\nfire = '> 5'\nclear = '< 0'",
+            "add a heartbeat",
+        ),
+        ("lines = 'a'\nwindow = '2d'", "from 1s to 24h"),
+        ("lines = 'a'\nabsent = '1m'", "does not apply"),
+        ("match = '$logs/#'\nfire = '> 0'", "needs 'lines'"),
+        (
+            "match = 'a'\nfire = '> 0'\nwindow = '1m'",
+            "only to a rule with 'lines'",
+        ),
+    ] {
+        let error = parse(keys).expect_err(keys).to_string();
+        assert!(error.contains(reason), "{keys}: {error}");
+    }
+}

@@ -96,7 +96,7 @@ fn a_takeover_and_new_partitions_lose_duplicate_and_reorder_no_record() {
         .filter_map(|ack| ack.rsplit('|').next());
     assert_eq!(
         BTreeSet::from_iter(partitions),
-        ["0", "1", "7", "8", "9"].into()
+        ["0", "1", "8", "9", "10"].into()
     );
 
     let mut repeating = connect_producer(&cluster, 3);

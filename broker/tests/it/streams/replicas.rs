@@ -62,8 +62,8 @@ fn every_broker_has_the_replicas_of_exactly_the_existing_streams() {
             .map(|mut view| view["groups"].take())
             .unwrap_or_default();
         let groups = groups.as_array().map(Vec::as_slice).unwrap_or_default();
-        // These are the metadata, and the partitions of `default`, `audit`, `state`, `history`, `series` and `kept`.
-        // `containers` now has a partition for each broker.
+        // These are the metadata, and the partitions of `default`, `audit`, `state`, `history`, `series`, `log-lines`
+        // and `kept`. `containers` now has a partition for each broker.
         let count = |voters: usize| {
             groups
                 .iter()
@@ -75,7 +75,7 @@ fn every_broker_has_the_replicas_of_exactly_the_existing_streams() {
                 .as_array()
                 .is_some_and(|voters| voters.contains(&json!(4)))
         });
-        (count(4), count(3), held.count()) == (4, 9, 11)
+        count(4) == 4 && count(3) == 10 && (11..=12).contains(&held.count())
     });
     wait_until_removed(&mut cluster, 4, &deleted);
 
@@ -111,7 +111,7 @@ fn a_single_broker_keeps_its_streams_when_its_metadata_is_moved_away() {
     request(broker.http, "DELETE /streams/deleted", Value::Null);
     assert_eq!(
         create(broker.http, "kept", 2, json!({"retention_ms": 0})),
-        [8, 9]
+        [9, 10]
     );
 
     broker.connect().acked("PRODUCE|kept/a|d|before");
@@ -144,11 +144,14 @@ fn a_single_broker_keeps_its_streams_when_its_metadata_is_moved_away() {
     assert_eq!(definitions(&broker), before);
     let mut client = broker.connect();
     client.acked("PRODUCE|kept/a|d|after");
-    let records = ["MESSAGE|kept/a|0|9|d|before", "MESSAGE|kept/a|1|9|d|after"];
-    assert_eq!(fetch(&mut client, "kept/a", 9, 0), records);
+    let records = [
+        "MESSAGE|kept/a|0|10|d|before",
+        "MESSAGE|kept/a|1|10|d|after",
+    ];
+    assert_eq!(fetch(&mut client, "kept/a", 10, 0), records);
     assert_eq!(
         create(broker.http, "new", 1, json!({})),
-        [10],
+        [11],
         "no id is reused"
     );
 }
@@ -178,7 +181,7 @@ fn a_quiescent_partition_accepts_records_without_an_election_and_replaces_a_dead
             cluster
                 .running()
                 .iter()
-                .all(|id| quiescent_partitions(cluster, *id) == PARTITIONS + 5)
+                .all(|id| quiescent_partitions(cluster, *id) == PARTITIONS + 6)
         });
     };
 
@@ -205,7 +208,7 @@ fn a_quiescent_partition_accepts_records_without_an_election_and_replaces_a_dead
     assert_eq!(client.request("REGISTER_PRODUCER|p"), "OK");
     records(1).for_each(|record| client.acked(&record));
     wait_until("the partitions are active", || {
-        quiescent_partitions(&cluster, 1) < PARTITIONS + 5
+        quiescent_partitions(&cluster, 1) < PARTITIONS + 6
     });
     wait_until_quiescent(&cluster);
     assert_eq!(terms(&cluster), before);

@@ -22,8 +22,8 @@ fn log_in(server: &KafkaMqttBroker, key: &str) -> LineClient {
 fn a_flood_deletes_only_its_own_records() {
     /// Each command lists records that must survive, with their offsets.
     const LISTINGS: [&str; 5] = [
-        "FETCH|ledger/#|0|7|10|0",
-        "FETCH|devices/#|0|8|10|0",
+        "FETCH|ledger/#|0|8|10|0",
+        "FETCH|devices/#|0|9|10|0",
         "LAST|alerts/#",
         "LAST|lamp",
         "LAST|$queue/jobs",

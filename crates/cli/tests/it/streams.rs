@@ -154,7 +154,7 @@ fn a_stream_is_added_changed_emptied_and_removed() {
         "{listed}"
     );
     assert!(
-        listed.contains("\nlogs logs/# traces/+ 7 delete 1 day 2.0 GiB "),
+        listed.contains("\nlogs logs/# traces/+ 8 delete 1 day 2.0 GiB "),
         "{listed}"
     );
 
@@ -180,10 +180,10 @@ fn a_stream_is_added_changed_emptied_and_removed() {
     for payload in ["one", "two", "three"] {
         cli.text(&format!("produce logs/web k {payload}"));
     }
-    let shortened = cli.json("stream delete-records logs --partition=7 --before=2");
+    let shortened = cli.json("stream delete-records logs --partition=8 --before=2");
     assert_eq!(shortened["partitions"][0]["start"], 2);
     assert_eq!(
-        cli.fetch("logs/web --partition=7 --offset=2"),
+        cli.fetch("logs/web --partition=8 --offset=2"),
         ["p8@2 three"]
     );
     assert_eq!(
@@ -318,7 +318,7 @@ fn a_compacted_stream_is_backed_up_restored_and_verified() {
     );
     assert_eq!(
         restored.json("stream add next next")["partitions"][0]["id"],
-        9
+        10
     );
     assert_eq!(broker.terminate().code(), Some(0));
 

@@ -210,7 +210,7 @@ fn a_lost_log_is_reported_but_not_one_that_is_being_created_or_deleted() {
     let intact = broker.dir;
     let other = temp_dir();
     copy(intact.path(), other.path());
-    for (log, file) in [(7, "00000000000000000000.log"), (8, "lock")] {
+    for (log, file) in [(8, "00000000000000000000.log"), (9, "lock")] {
         let log = other.path().join(format!("data/partition_{log}.log"));
         fs::create_dir(&log).expect("a directory");
         fs::write(log.join(file), "").expect("written");

@@ -157,3 +157,33 @@ pub fn event_time_us(record: &Record<'_>) -> u64 {
         .and_then(|digits| digits.parse::<u64>().ok());
     printed_ns.map_or(record.time_us, |ns| record.time_us.min(ns / 1000))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pattern_for_everything_or_for_a_container_selects_the_alerts_of_its_lines() {
+        let selects = |pattern| {
+            selects_alert(
+                &Pattern::new(pattern).expect("valid"),
+                "$logs/docker/nas/web",
+            )
+        };
+        for pattern in [
+            "#",
+            "$logs/#",
+            "metrics/docker/nas/#",
+            "metrics/docker/+/web/#",
+        ] {
+            assert!(selects(pattern), "{pattern}");
+        }
+        for pattern in [
+            "metrics/docker/+/web/cpu",
+            "metrics/docker/+/db/#",
+            "$logs/otlp/#",
+        ] {
+            assert!(!selects(pattern), "{pattern}");
+        }
+    }
+}
