@@ -38,6 +38,7 @@ import { containersView, hostsView } from './views/fleet.js';
 import { hostView } from './views/host.js';
 import { jobsView } from './views/jobs.js';
 import { extractLinkToken, logInWithLink, loginForm, logOut } from './views/login.js';
+import { logsView } from './views/logs.js';
 import { overviewView } from './views/overview.js';
 import { queuesView } from './views/queues.js';
 import { settingsView } from './views/settings.js';
@@ -68,6 +69,7 @@ const GROUPS = [
       { name: 'hosts', title: 'Hosts', draw: hostsView },
       { name: 'containers', title: 'Containers', draw: containersView },
       { name: 'alerts', title: 'Alerts', draw: alertsView },
+      { name: 'logs', title: 'Logs', draw: logsView },
       { name: 'checks', title: 'Checks', draw: checksView },
       { name: 'explore', title: 'Explore', draw: exploreView },
     ],

@@ -14,20 +14,17 @@ from playwright.sync_api import expect
 
 from support import Cluster, free_port, kafka_clients, run, wait_for
 from support.browser import (
-    CONTEXT_OPTIONS,
     PHONE,
     accessibility_violations,
     chart,
-    expect_connection,
     expect_status,
+    logged_in_page,
     message_row,
-    open_page,
     open_view,
     press,
     row,
     screenshot_views,
     submit,
-    unexpected_errors,
     use_dialog,
 )
 from support.receiver import Receiver
@@ -45,6 +42,8 @@ VIEWS = {
     "containers": "#/containers",
     "host": "#/h/web1",
     "container": f"#/c/web1/{REPORT}",
+    "container-logs": f"#/c/web1/{REPORT}/logs",
+    "logs": "#/logs",
     **{f"alerts-{part}": f"#/alerts/{part}" for part in ("active", "history", "silences", "deliveries", "rules")},
     "rule": "#/alerts/rules/edit/stock",
     "alert": "#/alerts/of/stock/metrics/stock",
@@ -156,16 +155,6 @@ def examples(system):
     [message] = broker.http(f"{path}?max=1&wait=20").json()["messages"]
     broker.http(f"{path}/{message['receipt']}/return", json={"reason": HOSTILE})
     wait_for(lambda: broker.http("/messages/queues/exports.dead").json()["counts"]["ready"])
-
-
-def logged_in_page(chromium, broker, name, **options):
-    with chromium.new_context(**CONTEXT_OPTIONS | options) as context:
-        link = broker.http("/auth/links", json={"username": name}).json()["link"]
-        page = open_page(context, f"{broker.url}/#{link.partition('#')[2]}")
-        expect_connection(page, "live")
-        yield page
-        assert not unexpected_errors(page, [f"status of {status}" for status in (400, 403, 404, 409)])
-        expect(page.locator("main img, dialog img")).to_have_count(0)
 
 
 @pytest.fixture

@@ -14,6 +14,7 @@ from support.browser import (
     RECONNECT_ERRORS,
     ROWS,
     chart,
+    drag_over,
     expect_connection,
     expect_status,
     go_to,
@@ -297,12 +298,7 @@ def test_a_host_shows_its_usage_by_container_in_a_selected_range(history_page):
     expect(page.locator(".properties")).to_contain_text(re.compile("Uptime1 d 2 h.*Load.*Agent0.1.0 · CPU 0.6%"))
     expect(page.locator(".processes")).to_contain_text("postgres211434.0%910 MiB")
 
-    page.locator(".plot").first.scroll_into_view_if_needed()
-    box = page.locator(".plot").first.bounding_box()
-    page.mouse.move(box["x"] + box["width"] * 0.6, box["y"] + 60)
-    page.mouse.down()
-    page.mouse.move(box["x"] + box["width"] * 0.9, box["y"] + 60)
-    page.mouse.up()
+    drag_over(chart(page, "CPU"), 0.6, 0.9)
     expect(page.locator(".custom-range")).not_to_be_empty()
     selected = page.inner_text(".custom-range")
     page.reload()

@@ -4,6 +4,7 @@ import { send } from '../lib/api.js';
 import { el } from '../lib/dom.js';
 import { formatDuration, formatTime, formatValue } from '../lib/format.js';
 import { loadAlertHistory } from '../lib/history.js';
+import { logsLink, sourceName, sourceOf } from '../lib/logs.js';
 import { entityLink } from '../lib/overview.js';
 import {
   activeConsumers,
@@ -62,6 +63,11 @@ export function subjectOf(topic = '') {
 
   if (/^cluster\/(channels|processes)\//.test(topic)) {
     return topic.split('/').at(-1);
+  }
+
+  const source = sourceOf(topic);
+  if (source) {
+    return link(logsLink(source), `${sourceName(source)} · logs`);
   }
 
   const { producer: host, container, metric } = parseTopic(topic);
@@ -176,7 +182,7 @@ const LABEL_RULE_TITLES = new Map([
 ]);
 
 /** Describes the rule of a container's label, like `rule_title` in crates/rules. */
-function ruleTitle(rule) {
+export function ruleTitle(rule) {
   const aspect = /^label-([^-]*)/.exec(rule)?.[1];
   return aspect ? `Container ${LABEL_RULE_TITLES.get(aspect) ?? aspect}` : rule;
 }

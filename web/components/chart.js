@@ -31,6 +31,9 @@ const COARSE_STEP_MS = 60_000;
 const MAX_LIMIT_RATIO = 2.5;
 // The cursor names the marks that are at most this many pixels away.
 const MARK_DISTANCE_PX = 6;
+// A finger is less exact.
+const MARK_TOUCH_DISTANCE_PX = 16;
+const MARK_KINDS = ['start', 'exit', 'update', 'alert'];
 const QUERY_INTERVAL_MS = 5000;
 // The distance between the pointer and the tooltip, in pixels.
 const TOOLTIP_OFFSET_PX = 14;
@@ -55,14 +58,16 @@ function setCursor(time) {
  * @param {number} options.from
  * @param {number} options.to
  * @param {number} options.step
- * @param {{name: string, points: Point[], isRest?: boolean}[]} options.lines
+ * @param {{name: string, points: Point[], color?: string}[]} options.lines A color is `rest` or
+ *   `error`. Without one, a line gets the next free color.
  * @param {(value: number) => string} [options.format]
  * @param {number} [options.height] That of the plot, in pixels.
  * @param {number} [options.minScale] The minimum for the top of the scale.
  * @param {boolean} [options.binary] Whether the steps of the scale are powers of two.
- * @param {{value: number, name: string}[]} [options.limits]
- * @param {{time: number, text: string, kind: string}[]} [options.marks] The kind is `start`,
- *   `update` or `alert`.
+ * @param {{value: number, name: string, isAlwaysShown?: boolean}[]} [options.limits]
+ * @param {{time: number, text: string, kind: string, open?: () => void}[]} [options.marks] The kind
+ *   is one of `MARK_KINDS`. A click on the mark calls `open`.
+ * @param {boolean} [options.isHistogram] Whether each point is a bar that counts its step.
  * @param {boolean} [options.isStacked] Whether each line is an area from `min` to `max`.
  * @param {(value: number) => string} [options.detail] Returns a text that follows the value of a
  *   single line.
@@ -115,6 +120,8 @@ class Chart {
   options = null;
   width = 0;
   dragStart = null;
+  /** Whether the pointer was last released at the end of a selection. */
+  hasDragged = false;
   /**
    * Where the pointer is, if it is over this chart.
    *
@@ -125,6 +132,8 @@ class Chart {
   selection = new Set();
   /** A line keeps its color when the order of the lines changes. */
   colors = new Map();
+  /** The marks that are drawn. */
+  marks = [];
 
   /**
    * Converts a time to a coordinate. It is null until the plot has been drawn.
@@ -157,6 +166,7 @@ class Chart {
           this.dragStart = event.offsetX;
         },
         onpointerup: (event) => this.onPointerUp(event),
+        onclick: (event) => !this.hasDragged && this.linkedMarkAt(event)?.open(),
         onblur: () => setCursor(null),
         onkeydown: (event) => this.onKeyDown(event),
       }),
@@ -195,6 +205,15 @@ class Chart {
       this.pointer = { x: event.offsetX, y: event.offsetY };
       setCursor(this.timeAt(event.offsetX));
     }
+    this.plot.classList.toggle('at-link', Boolean(this.linkedMarkAt(event)));
+  }
+
+  /** Returns the mark below the pointer, if a click opens it. */
+  linkedMarkAt({ offsetX, pointerType }) {
+    const distance = pointerType === 'touch' ? MARK_TOUCH_DISTANCE_PX : MARK_DISTANCE_PX;
+    return this.marks.find(
+      ({ time, open }) => open && Math.abs(this.x(time) - offsetX) <= distance,
+    );
   }
 
   timeAt(x) {
@@ -207,14 +226,15 @@ class Chart {
     const { dragStart } = this;
     const x = event.offsetX;
     this.dragStart = null;
-    if (dragStart !== null && Math.abs(x - dragStart) >= MIN_DRAG_PX) {
+    this.hasDragged = dragStart !== null && Math.abs(x - dragStart) >= MIN_DRAG_PX;
+    if (this.hasDragged) {
       selectRange(this.timeAt(Math.min(dragStart, x)), this.timeAt(Math.max(dragStart, x)));
       return;
     }
 
     // A finger touches a chart to read it.
     const isClick = dragStart !== null && event.button === 0 && event.pointerType === 'mouse';
-    if (isClick && this.isSelectable && this.nearestValue) {
+    if (isClick && this.isSelectable && this.nearestValue && !this.linkedMarkAt(event)) {
       this.select(this.nearestValue.name, event);
     } else {
       this.drawCursor();
@@ -257,9 +277,10 @@ class Chart {
     return this.options.height - MARGIN.bottom;
   }
 
-  /** Stacked areas depend on each other, so none can be hidden. */
+  /** Stacked areas and bars depend on each other, so none can be hidden. */
   get isSelectable() {
-    return this.options.lines.length > 1 && !this.options.isStacked;
+    const { lines, isStacked, isHistogram } = this.options;
+    return lines.length > 1 && !isStacked && !isHistogram;
   }
 
   get shownLines() {
@@ -275,13 +296,12 @@ class Chart {
 
     const used = new Set(this.colors.values());
     let next = 0;
-    for (const { name, isRest } of lines.filter((line) => !this.colors.has(line.name))) {
+    for (const { name, color = null } of lines.filter((line) => !this.colors.has(line.name))) {
       while (used.has(next)) {
         next += 1;
       }
-      const color = isRest ? -1 : next;
-      used.add(color);
-      this.colors.set(name, color);
+      used.add(color ?? next);
+      this.colors.set(name, color ?? next);
     }
   }
 
@@ -301,8 +321,9 @@ class Chart {
   }
 
   draw() {
-    const { title, footer, height, lines } = this.options;
+    const { title, footer, height, lines, isHistogram } = this.options;
     this.assignColors();
+    this.root.classList.toggle('histogram', Boolean(isHistogram));
     this.legend.classList.toggle('long', lines.length > COLOR_COUNT + 1);
     render(
       this.root,
@@ -339,7 +360,7 @@ class Chart {
       ticks.map((value) => this.drawValueTick(value)),
       this.drawTimeTicks(),
       this.drawHorizontal('axis', ticks[0]),
-      points.length === 0 && noData,
+      points.length === 0 && !this.options.isHistogram && noData,
       lines.map((line) => this.drawLine(line)),
       limits.map((limit) => this.drawLimit(limit)),
       this.marks.map((mark) => this.drawMark(mark)),
@@ -422,7 +443,42 @@ class Chart {
 
   drawLine(line) {
     const color = this.colors.get(line.name);
+    if (this.options.isHistogram) {
+      return this.drawBars(line.points, color);
+    }
     return splitAtGaps(line.points, this.minGap).map((segment) => this.drawSegment(segment, color));
+  }
+
+  /** @param {Point[]} points */
+  drawBars(points, color) {
+    const { step, to } = this.options;
+    const bars = points
+      .filter(({ value }) => value > 0)
+      .map(({ time, value }) => {
+        const left = this.x(time);
+        // A bar has a gap after it, and stays visible however small it is.
+        const right = Math.max(left + 1, this.x(Math.min(time + step, to)) - 1);
+        const top = Math.min(this.y(value), this.baseline - 2);
+        return `M${left.toFixed(1)} ${this.baseline}V${top.toFixed(1)}H${right.toFixed(1)}V${this.baseline}Z`;
+      });
+    return el('path', { ...colored('bars', color), d: bars.join('') });
+  }
+
+  /**
+   * Returns the point of a line at a time. Without a cursor, that of a histogram is its total.
+   *
+   * @param {Point[]} points
+   */
+  pointAt(points, time) {
+    const { isHistogram, step } = this.options;
+    if (!isHistogram) {
+      return nearest(points, time, gapThreshold(points, this.minGap));
+    }
+    if (this.hasCursor || points.length === 0) {
+      return nearest(points, time - step / 2, step);
+    }
+    const total = points.reduce((sum, { value }) => sum + value, 0);
+    return { time, value: total, min: total, max: total };
   }
 
   /**
@@ -477,9 +533,7 @@ class Chart {
     }
     const { title, lines, to } = this.options;
     const time = this.hasCursor ? cursorTime : to;
-    const nearestPoints = lines.map(({ points }) =>
-      nearest(points, time, gapThreshold(points, this.minGap)),
-    );
+    const nearestPoints = lines.map(({ points }) => this.pointAt(points, time));
 
     const shownLines = new Set(this.shownLines);
     const values = lines.map((line, index) => ({
@@ -497,7 +551,7 @@ class Chart {
     render(
       this.legend,
       !this.isSingleLine && values.map((value) => legendEntry(value, select)),
-      ['start', 'update', 'alert'].map((kind) => this.markEntry(kind, time)),
+      MARK_KINDS.map((kind) => this.markEntry(kind, time)),
     );
     this.plot.setAttribute('aria-label', joinPresent([title, this.summary.textContent], ': '));
     render(this.cursorLayer, this.hasCursor && this.cursorShapes(time, visibleValues));
@@ -561,6 +615,10 @@ class Chart {
       parts.push('latest mean');
     }
 
+    if (this.options.isHistogram && !this.hasCursor && this.isSingleLine) {
+      parts.push('total');
+    }
+
     const topPoint = nearestPoints.at(-1);
     if (this.isSingleLine) {
       const suffix = topPoint && detail ? detail(topPoint.value) : '';
@@ -605,20 +663,23 @@ class Chart {
       }),
       el('line', { class: 'cursor', x1: x, x2: x, y1: MARGIN.top, y2: this.baseline }),
       !this.options.isStacked &&
+        !this.options.isHistogram &&
         marked.map(({ point, color }) => this.drawPoint(point, color, 3.5)),
     ];
   }
 }
 
 /** Returns the ticks of the vertical axis, and the limits that are drawn. */
-function valueScale(points, { limits, minScale, binary, height }) {
+function valueScale(points, { limits, minScale, binary, height, isHistogram }) {
   const lowest = points.reduce((min, point) => Math.min(min, point.min), 0);
   const highest = points.reduce((max, point) => Math.max(max, point.max), 0);
   const maxLimit = Math.max(highest * MAX_LIMIT_RATIO, minScale);
-  const visibleLimits = limits.filter(({ value }) => value > 0 && value <= maxLimit);
+  const visibleLimits = limits.filter(
+    ({ value, isAlwaysShown }) => value > 0 && (isAlwaysShown || value <= maxLimit),
+  );
   const top = Math.max(highest || 1, minScale, ...visibleLimits.map(({ value }) => value));
   return {
-    ticks: valueTicks(lowest, top, Math.max(4, height / 60), binary),
+    ticks: valueTicks(lowest, top, Math.max(isHistogram ? 2 : 4, height / 60), binary),
     limits: visibleLimits,
   };
 }

@@ -14,7 +14,8 @@ const TOOLTIP_ROWS = 10;
  *
  * @typedef {object} LineValue
  * @property {string} name
- * @property {number} color The number of its color, or -1 for a line that sums up the others.
+ * @property {number | string} color The number of its color, `error`, or `rest` for a line that sums
+ *   up the others.
  * @property {import('../lib/history.js').Point | undefined} point
  * @property {string} text The formatted value.
  * @property {boolean} isShown
@@ -22,8 +23,8 @@ const TOOLTIP_ROWS = 10;
 
 /** Returns the properties of an element that has the color of a line. */
 export function colored(className, color) {
-  if (color < COLOR_COUNT) {
-    return { class: `${className} series-${color < 0 ? 'rest' : color}` };
+  if (typeof color === 'string' || color < COLOR_COUNT) {
+    return { class: `${className} series-${color}` };
   }
   return { class: `${className} series-computed`, hue: (color * GOLDEN_ANGLE) % 360 };
 }

@@ -11,7 +11,7 @@ import {
   joinPresent,
 } from '../lib/format.js';
 import { loadHistory } from '../lib/history.js';
-import { entityLink } from '../lib/overview.js';
+import { entityLink, PROJECT_LABEL } from '../lib/overview.js';
 import { now } from '../lib/session.js';
 import { decodeLevel } from '../lib/topics.js';
 import { currentParameters, poll } from '../lib/view_state.js';
@@ -100,7 +100,7 @@ function groupOf({ level, info }) {
   if (['critical', 'warning', 'info'].includes(level)) {
     return 'Need attention';
   }
-  return info['com.docker.compose.project'] ?? 'Without a project';
+  return info[PROJECT_LABEL] ?? 'Without a project';
 }
 
 function nameCell(entity, showsHost) {

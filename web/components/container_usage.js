@@ -95,9 +95,9 @@ async function loadUsage({ host, cpus, clockOffset }, resource, bounds) {
 function stack(usages, { from, step }) {
   const groups = usages
     .slice(0, COLOR_COUNT)
-    .map((usage) => ({ name: decodeLevel(usage.container), members: [usage], isRest: false }));
+    .map((usage) => ({ name: decodeLevel(usage.container), members: [usage] }));
   if (usages.length > COLOR_COUNT) {
-    groups.push({ name: 'others', members: usages.slice(COLOR_COUNT), isRest: true });
+    groups.push({ name: 'others', members: usages.slice(COLOR_COUNT), color: 'rest' });
   }
 
   const stepStart = (time) => from + Math.floor((time - from) / step) * step;
@@ -105,7 +105,7 @@ function stack(usages, { from, step }) {
   const times = [...new Set(allTimes)].sort((a, b) => a - b);
 
   const lines = [];
-  for (const { name, members, isRest } of groups) {
+  for (const { name, members, color } of groups) {
     const sums = new Map();
     for (const { time, value } of members.flatMap(({ points }) => points)) {
       sums.set(stepStart(time), (sums.get(stepStart(time)) ?? 0) + value);
@@ -117,7 +117,7 @@ function stack(usages, { from, step }) {
       const own = sums.get(time) ?? 0;
       return { time, value: bottom + own, min: bottom, max: bottom + own, own };
     });
-    lines.push({ name, isRest, points });
+    lines.push({ name, color, points });
   }
   return lines;
 }

@@ -32,7 +32,7 @@ export function describeEvent(event) {
   }
 }
 
-function levelOf(event) {
+export function eventLevel(event) {
   if (event.event === 'health') {
     return event.health === 'unhealthy' ? 'critical' : 'ok';
   }
@@ -104,7 +104,7 @@ function eventItem(record) {
     'li',
     { key: `${time} ${event.event}` },
     el('time', { datetime: new Date(timestamp).toISOString() }, formatTime(timestamp)),
-    badge(levelOf(event), describeEvent(event)),
+    badge(eventLevel(event), describeEvent(event)),
     lastMinute(record),
     lastOutput(event),
   );

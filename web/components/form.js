@@ -241,7 +241,7 @@ export function copyBox(label, text) {
   return el(
     'div',
     { class: 'copy-box', key: text },
-    el('p', {}, label),
+    label && el('p', {}, label),
     code(text),
     el('button', { type: 'button', onclick }, 'Copy'),
   );

@@ -15,6 +15,7 @@ const PATHS = {
   hosts: `${rectangle(2, 2.5, 12, 4.5)}${rectangle(2, 9, 12, 4.5)}M4.5 4.75h1M4.5 11.25h1`,
   containers: 'M8 1.5 14 4.5v7L8 14.5 2 11.5v-7zM2 4.5l6 3 6-3M8 7.5v7',
   alerts: 'M2.5 11.5C4 10 4 8.5 4 6a4 4 0 0 1 8 0c0 2.5 0 4 1.5 5.5zM6.5 14h3',
+  logs: 'M2 3.5h2M6.5 3.5H14M2 8h2M6.5 8H12M2 12.5h2M6.5 12.5H14',
   checks: `${circle(8, 8, 6)}M5.5 8l2 2 3-4`,
   explore: 'M2 2v12h12M4.5 10.5 7 7l2.5 2L13.5 4',
   topics: 'M2 3h8M4 3v10h2M4 8h2M8.5 8H14M8.5 13H14',

@@ -84,8 +84,8 @@ export function tabs(label, selected, items) {
  */
 export function pageLinks(next) {
   return buttons(
-    currentParameters().before && link(linkWith({ before: '' }), 'Newest'),
-    next && link(linkWith({ before: next }), 'Older'),
+    currentParameters().cursor && link(linkWith({ cursor: '' }), 'Newest'),
+    next && link(linkWith({ cursor: next }), 'Older'),
   );
 }
 
@@ -158,7 +158,7 @@ export function filterBySearch(items, textOf) {
   return items.filter((item) => words.every((word) => textOf(item).toLowerCase().includes(word)));
 }
 
-function errorMessage(error) {
+export function errorMessage(error) {
   const text = `${error.isForbidden ? 'Access denied' : 'Error'}: ${error.message}`;
   return el('p', { class: 'message error', role: 'alert', key: 'error' }, text);
 }

@@ -2,7 +2,7 @@
 
 import { fieldError, get } from '../lib/api.js';
 import { DURATION } from '../lib/format.js';
-import { loadOverview } from '../lib/overview.js';
+import { loadOverview, PROJECT_LABEL } from '../lib/overview.js';
 import { activeConsumers, may, mayChangeAlerts, now } from '../lib/session.js';
 import { decodeLevel } from '../lib/topics.js';
 import { sendAlertAction } from './alert_list.js';
@@ -10,7 +10,6 @@ import { formButton } from './dialog.js';
 import { field } from './form.js';
 
 const MAX_ENTITIES = 1000;
-const PROJECT_LABEL = 'com.docker.compose.project';
 const SCOPES = [
   ['container', 'A container'],
   ['project', 'A Compose project'],

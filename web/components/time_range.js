@@ -31,6 +31,8 @@ const RANGES = [
 // A range of more minutes than this is loaded less often, because a new sample changes little.
 const MAX_LIVE_MINUTES = 15;
 const SLOW_INTERVAL_MS = 20000;
+// A search that has found too little continues in a range that is more than this many times as long.
+const WIDER_FACTOR = 6;
 // The latest time that a date can represent.
 const MAX_TIME = 8.64e15;
 
@@ -51,6 +53,7 @@ export function selectedRange(defaultMinutes = 15) {
 export function selectRange(from, to) {
   setParameters({
     last: '',
+    cursor: '',
     from: Math.floor(from / 1000) * 1000,
     to: Math.ceil(to / 1000) * 1000,
   });
@@ -60,6 +63,9 @@ export function selectRange(from, to) {
 export function boundsOf(range) {
   return range.last ? { from: now() - range.last * MINUTE_MS, to: now() } : range;
 }
+
+/** Whether new records can still fall into a range. */
+export const isOngoing = (range) => Boolean(range.last) || range.to > now();
 
 function pollIntervalOf(range, minIntervalMs) {
   if (!range.last) {
@@ -106,6 +112,16 @@ function moveRange(range, fromFraction, toFraction) {
   selectRange(Math.max(1000, bounds.from + fromFraction * length - excess), to - excess);
 }
 
+/** Returns a button that selects a longer range, unless there is none. */
+export function widerRangeButton(range) {
+  if (!range.last) {
+    return el('button', { type: 'button', onclick: () => moveRange(range, -2, 0) }, 'Look earlier');
+  }
+  const [last, title] = RANGES.find(([minutes]) => minutes > WIDER_FACTOR * range.last) ?? [];
+  const onclick = () => setParameters({ last, cursor: '' });
+  return last && el('button', { type: 'button', onclick }, `Show the last ${title}`);
+}
+
 function rangeButtons(range) {
   const button = (title, name, onclick, disabled = false) =>
     el('button', { type: 'button', title, 'aria-label': title, onclick, disabled }, icon(name));
@@ -126,7 +142,7 @@ export function timeRangePicker(range) {
     { class: 'time-range' },
     !last && el('span', { class: 'custom-range' }, `${formatTime(from)} to ${formatTime(to)}`),
     choices('Time range', last, RANGES, (minutes) =>
-      setParameters({ last: minutes, from: '', to: '' }),
+      setParameters({ last: minutes, from: '', to: '', cursor: '', at: '' }),
     ),
     rangeButtons(range),
   );

@@ -214,15 +214,15 @@ export async function loadLastRecord(topic) {
 
 /**
  * Returns the times at which alerts fired, the newest first. Each has the fields of its alert, and
- * `until` if it was resolved. `next` is the value of `before` for older ones, if there may be any.
+ * `until` if it was resolved. `next` is the value of `cursor` for older ones, if there may be any.
  * `match` selects topics below `history/alerts/`.
  */
-export async function loadAlertHistory({ match, from, to, before = undefined }) {
+export async function loadAlertHistory({ match, from, to, cursor = undefined }) {
   const { records, next } = await get('api/records', {
     match,
     from,
     to,
-    before,
+    cursor,
     limit: MAX_ALERT_RECORDS,
   });
 

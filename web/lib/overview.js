@@ -5,6 +5,8 @@ import { clockOffsetOf, parseRecords, validFields } from './records.js';
 import { decodeLevel } from './topics.js';
 import { linkTo } from './view_state.js';
 
+export const PROJECT_LABEL = 'com.docker.compose.project';
+
 const CLOCK_STEP_MS = 10000;
 
 // A file system counts as unmounted if it has no sample for this time and three of its intervals.

@@ -95,6 +95,9 @@ function isValidField(name, value) {
   if (name === 'channel_errors') {
     return isList(value, (error) => hasValidFields(error, 'channel', 'reason', 'undelivered'));
   }
+  if (name === 'line') {
+    return hasValidFields(value, 'partition', 'offset');
+  }
   if (name === 'top') {
     return isList(value, Array.isArray);
   }

@@ -73,6 +73,12 @@ export function may(verb, topic = '#') {
   return grants.some((grant) => grantAllows(grant, verb, topic));
 }
 
+/** Whether the user may read any logs. The broker omits those that a permission does not cover. */
+export function mayReadLogs() {
+  const coversSome = (grant) => grant.startsWith('read $logs/') || grant === 'consumer';
+  return may('read', '$logs/#') || currentUser.permissions.some(coversSome);
+}
+
 export const mayChangeAlerts = () => may('write', 'actions/alerts');
 export const mayChangeRules = () => mayChangeAlerts() && may('read');
 

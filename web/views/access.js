@@ -33,6 +33,9 @@ import { logIn, logOut, reloadTabs } from './login.js';
 const LIST_INTERVAL_MS = 10000;
 const MAX_AUDIT_RECORDS = 1000;
 const ROOT = 'root';
+const READ_LOGS = 'read $logs/#';
+// The roles of people that do not include logs.
+const ROLES_WITHOUT_LOGS = ['viewer', 'operator'];
 // The choices of the list of roles.
 const ROLES = [
   { name: 'viewer', title: 'Viewer: sees metrics, alerts and topics', permissions: ['viewer'] },
@@ -75,9 +78,17 @@ export function needsFirstUser() {
   return isAuthRequired() && currentUser.name === ROOT && pollList('users').value?.length === 0;
 }
 
-function grantFields({ role }) {
+function grantFields({ role = ROLES[0].name }) {
   return [
     field('role', 'Role', { options: ROLES.map(({ name, title }) => [name, title]) }),
+    ROLES_WITHOUT_LOGS.includes(role) &&
+      field('logs', 'Logs', {
+        options: [
+          ['', 'May not read logs'],
+          [READ_LOGS, 'May read all logs'],
+        ],
+        help: 'Logs often contain secrets',
+      }),
     role === 'custom' &&
       field('permissions', 'Permissions', {
         rows: 4,
@@ -96,9 +107,10 @@ const LIMIT_FIELDS = [
 ];
 
 /** Returns the permissions that the values of `grantFields` stand for. */
-function permissionsOf({ role = '', permissions: text = '' }) {
+function permissionsOf({ role = '', logs = '', permissions: text = '' }) {
   if (role !== 'custom') {
-    return ROLES.find(({ name }) => name === role).permissions;
+    const { permissions } = ROLES.find(({ name }) => name === role);
+    return logs ? [...permissions, logs] : permissions;
   }
   const permissions = text
     .split('\n')
@@ -122,15 +134,19 @@ async function showLoginLink(username) {
   );
 }
 
-function roleOf(permissions) {
-  const role = ROLES.find((candidate) => String(candidate.permissions) === String(permissions));
-  return role?.name ?? 'custom';
+/** Returns the values of `grantFields` for some permissions. */
+function grantValues(permissions) {
+  const others = permissions.filter((permission) => permission !== READ_LOGS);
+  const logs = others.length < permissions.length ? READ_LOGS : '';
+  const isExact = ({ name, permissions: own }) =>
+    String(own) === String(others) && (!logs || ROLES_WITHOUT_LOGS.includes(name));
+  return { role: ROLES.find(isExact)?.name ?? 'custom', logs, permissions: permissions.join('\n') };
 }
 
 function editAccountButton(kind, account, path) {
-  async function submit({ role, permissions, password, ...limits }) {
+  async function submit({ role, logs, permissions, password, ...limits }) {
     await send('PATCH', path, {
-      permissions: permissionsOf({ role, permissions }),
+      permissions: permissionsOf({ role, logs, permissions }),
       limits,
       password: password || undefined,
     });
@@ -143,11 +159,7 @@ function editAccountButton(kind, account, path) {
   return formButton('Edit', () => ({
     title: `Edit ${account.name}`,
     fields: (values) => [...grantFields(values), LIMIT_FIELDS, kind === 'users' && passwordField],
-    values: {
-      ...account.limits,
-      role: roleOf(account.permissions),
-      permissions: account.permissions.join('\n'),
-    },
+    values: { ...account.limits, ...grantValues(account.permissions) },
     button: 'Save',
     submit,
   }));
@@ -367,16 +379,16 @@ function auditTable(records) {
 
 function auditView() {
   const range = selectedRange(LAST_DAY);
-  const { before } = currentParameters();
+  const { cursor } = currentParameters();
   const load = ({ from, to }) =>
     get('api/records', {
       match: '$SYS/audit',
       from,
       to: range.last ? undefined : to,
-      before,
+      cursor,
       limit: MAX_AUDIT_RECORDS,
     });
-  const log = pollRange('audit', before, range, load);
+  const log = pollRange('audit', cursor, range, load);
   return card(
     ['Audit log', timeRangePicker(range)],
     whenLoaded(log, ({ records, next }) => [auditTable(records), pageLinks(next)]),

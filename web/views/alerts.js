@@ -11,12 +11,9 @@ import { confirmButton } from '../components/dialog.js';
 import {
   badge,
   card,
-  emptyState,
   filterBySearch,
   heading,
-  link,
   muted,
-  output,
   pageLinks,
   searchInput,
   small,
@@ -29,7 +26,6 @@ import { showMore, table } from '../components/table.js';
 import {
   boundsOf,
   LAST_DAY,
-  LAST_HOUR,
   pollRange,
   selectedRange,
   timeRangePicker,
@@ -37,38 +33,29 @@ import {
 import { get, send } from '../lib/api.js';
 import { el } from '../lib/dom.js';
 import { formatCount, formatTime, joinPresent, pluralize } from '../lib/format.js';
-import { loadAlertHistory, loadLastRecord } from '../lib/history.js';
+import { loadAlertHistory } from '../lib/history.js';
 import { parseRecords } from '../lib/records.js';
 import {
   may,
   mayChangeAlerts,
-  now,
   pollAlerts,
   pollConsumers,
   silenceIdentity,
   silences,
 } from '../lib/session.js';
-import { decodeLevel, parseTopic } from '../lib/topics.js';
-import { currentParameters, linkTo, poll } from '../lib/view_state.js';
-import { containerHistory } from './container.js';
-import { hostHistory } from './host.js';
+import { decodeLevel } from '../lib/topics.js';
+import { currentParameters, poll } from '../lib/view_state.js';
+import { incidentView } from './incident.js';
 import { ruleEditorView, rulesView } from './rules.js';
 
 const PAGE_ALERTS = 50;
 const MAX_DELIVERY_RECORDS = 500;
-const WEEK_MS = 7 * 86400000;
-const TEN_YEARS_MS = 3650 * 86400000;
 const DELIVERY_LEVELS = new Map([
   ['delivered', 'ok'],
   ['sent', 'ok'],
   ['queued', 'info'],
   ['delayed', 'warning'],
   ['failed', 'critical'],
-]);
-
-const STATE_TITLES = new Map([
-  ['ok', 'Resolved'],
-  ['pending', 'Pending'],
 ]);
 
 /** A list of the alerts that match the search, a page at a time. */
@@ -163,9 +150,9 @@ function withPresentState(period) {
 
 function historyView() {
   const range = selectedRange(LAST_DAY);
-  const { before } = currentParameters();
-  const history = pollRange('history', before, range, (bounds) =>
-    loadAlertHistory({ match: 'history/alerts/#', ...bounds, before }),
+  const { cursor } = currentParameters();
+  const history = pollRange('history', cursor, range, (bounds) =>
+    loadAlertHistory({ match: 'history/alerts/#', ...bounds, cursor }),
   );
   return card(
     ['Alerts that have fired', timeRangePicker(range)],
@@ -214,12 +201,12 @@ function silencesView() {
   );
 }
 
-async function loadDeliveries(range, before) {
+async function loadDeliveries(range, cursor) {
   const bounds = range.last ? { from: boundsOf(range).from } : range;
   const { records, next } = await get('api/records', {
     match: 'deliveries/#',
     ...bounds,
-    before,
+    cursor,
     limit: MAX_DELIVERY_RECORDS,
   });
 
@@ -268,70 +255,13 @@ function testAllChannels() {
 
 function deliveriesView() {
   const range = selectedRange(LAST_DAY);
-  const { before } = currentParameters();
-  const deliveries = poll('deliveries', [range, before], () => loadDeliveries(range, before));
+  const { cursor } = currentParameters();
+  const deliveries = poll('deliveries', [range, cursor], () => loadDeliveries(range, cursor));
   const testButton = mayChangeAlerts() && actionButton('Send test notification', testAllChannels);
   return card(
     ['Notifications', testButton, timeRangePicker(range)],
     whenLoaded(deliveries, ({ rows, next }) => [deliveryTable(rows), pageLinks(next)]),
   );
-}
-
-async function loadAlert(topic) {
-  const record = (await loadLastRecord(topic)) ?? (await loadLastRecord(`history/${topic}`));
-  return record && { since: record.time, ...record.payload, until: record.payload.ts };
-}
-
-function singleAlertCards(alert, history) {
-  if (!alert) {
-    return emptyState('This alert is not known', muted('Its history may have been deleted.'));
-  }
-
-  const isEarlier = ({ state, since }) => state === 'ok' && since !== alert.since;
-  return [
-    card(
-      STATE_TITLES.get(alert.state) ?? 'Firing',
-      el('div', { class: 'single-alert' }, alertList([alert])),
-      alert.last_output && output(alert.last_output),
-    ),
-    card(
-      'Earlier in the last week',
-      whenLoaded(history, ({ periods }) =>
-        pagedAlerts('periods', periods.filter(isEarlier), 'It has not fired before.'),
-      ),
-    ),
-  ];
-}
-
-/** Returns the button that silences all alerts of a container for as long as anybody can plan. */
-function ignoreContainerButton(host, container) {
-  return silenceFormButton('Ignore container', {
-    host: decodeLevel(host),
-    container: decodeLevel(container),
-    duration: TEN_YEARS_MS,
-  });
-}
-
-/** The view that a notification links to. Opening it changes nothing. */
-function singleAlertView(rule, topic) {
-  const match = `alerts/${rule}/${topic}`;
-  const latest = poll('alert', null, () => loadAlert(match));
-  const loadWeek = () =>
-    loadAlertHistory({ match: `history/${match}`, from: now() - WEEK_MS, to: now() });
-  const history = poll('earlier periods', latest.value?.state, loadWeek, Infinity);
-  const { producer: host, container } = parseTopic(topic);
-  const range = selectedRange(LAST_HOUR);
-  return [
-    heading(
-      rule,
-      link('#/alerts', 'All alerts'),
-      link(linkTo(['alerts', 'rules', 'edit', rule]), 'Rule'),
-      container && ignoreContainerButton(host, container),
-      host && timeRangePicker(range),
-    ),
-    whenLoaded(latest, (alert) => singleAlertCards(alert, history)),
-    host && (container ? containerHistory(host, container, range) : hostHistory(host, range)),
-  ];
 }
 
 // `filter` is the label of the search input, for a part that has one.
@@ -346,7 +276,7 @@ const PARTS = [
 export function alertsView(part = '', ...segments) {
   if (part === 'of' && segments.length > 1) {
     const [rule, ...topicLevels] = segments;
-    return singleAlertView(rule, topicLevels.join('/'));
+    return incidentView(rule, topicLevels.join('/'));
   }
   if (part === 'rules' && segments.length > 0) {
     // The path ends with `new`, or with `edit` and a name.

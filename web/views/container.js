@@ -1,4 +1,4 @@
-// The view of one container: its alerts, charts, limits, labels and events.
+// The view of one container: its alerts, charts, limits, labels, events and logs.
 
 import { alertMarks, entityAlerts } from '../components/alert_list.js';
 import { chart } from '../components/chart.js';
@@ -12,14 +12,23 @@ import {
   link,
   muted,
   properties,
+  tabs,
   whenLoaded,
 } from '../components/layout.js';
+import { logPanel, logsPermissionHelp, sourceLines } from '../components/log_panel.js';
 import { silenceEntityButton } from '../components/silence_form.js';
 import { alertMeButton, withThresholds } from '../components/threshold_form.js';
-import { boundsOf, pollRange, selectedRange, timeRangePicker } from '../components/time_range.js';
+import {
+  boundsOf,
+  LAST_HOUR,
+  pollRange,
+  selectedRange,
+  timeRangePicker,
+} from '../components/time_range.js';
 import { pollUpdates, updateMarks, updatesCard } from '../components/update_list.js';
 import { METRICS } from '../generated/metrics.js';
 import { get } from '../lib/api.js';
+import { el } from '../lib/dom.js';
 import {
   formatBytes,
   formatCount,
@@ -30,11 +39,12 @@ import {
   formatValue,
 } from '../lib/format.js';
 import { loadHistory } from '../lib/history.js';
+import { containerSource } from '../lib/logs.js';
 import { entityLink, loadOverview } from '../lib/overview.js';
 import { parseRecords } from '../lib/records.js';
-import { now } from '../lib/session.js';
+import { mayReadLogs, now } from '../lib/session.js';
 import { decodeLevel } from '../lib/topics.js';
-import { poll } from '../lib/view_state.js';
+import { currentParameters, linkTo, poll } from '../lib/view_state.js';
 import { chartGrid, diskChart, formatSkew, networkChart, stateBadge } from './host.js';
 
 const DAY_MS = 86400000;
@@ -56,6 +66,12 @@ const SPECIAL_METRICS = new Set([
 const GENERIC_METRICS = METRICS.filter(({ name }) => !SPECIAL_METRICS.has(name));
 // The minimum for the top of a scale, by unit.
 const MIN_SCALE = { count: 4, bytes: 1 << 20, percent: 10 };
+const MARK_KINDS = new Map([
+  ['start', 'start'],
+  ['restart', 'start'],
+  ['die', 'exit'],
+  ['oom', 'exit'],
+]);
 const LABEL_TITLES = {
   'com.docker.compose.project': 'Project',
   'com.docker.compose.service': 'Service',
@@ -183,14 +199,27 @@ function containerProperties(entity) {
   ]);
 }
 
-function startMarks(events) {
-  return events
-    .filter(({ payload }) => ['start', 'restart'].includes(payload.event))
+function pollEvents({ host, container }, range, clockOffset) {
+  const load = () => loadEvents(`${host}/${container}`, range, clockOffset);
+  return poll('events', [range, clockOffset], load, EVENTS_INTERVAL_MS);
+}
+
+/** Returns the marks for the alerts, the starts, the exits and the updates of a container. */
+export function containerMarks({ host, container }, range, clockOffset) {
+  const events = pollEvents({ host, container }, range, clockOffset).value?.events ?? [];
+  const eventMarks = events
+    .filter(({ payload }) => MARK_KINDS.has(payload.event))
     .map(({ timestamp, payload }) => ({
       time: timestamp,
-      kind: 'start',
+      kind: MARK_KINDS.get(payload.event),
       text: describeEvent(payload),
     }));
+  return [
+    // The first level is `metrics` or `$logs`.
+    ...alertMarks([`+/docker/${host}/${container}/#`], range),
+    ...eventMarks,
+    ...updateMarks(pollUpdates(host, container, range, clockOffset)),
+  ];
 }
 
 function eventsCard(poller) {
@@ -201,57 +230,93 @@ function eventsCard(poller) {
   return card('Events', whenLoaded(poller, drawEvents));
 }
 
-/** `entity` is undefined for a container that has been removed. */
-function containerDetails({ host, container }, entity, range, clockOffset) {
-  const key = `${host}/${container}`;
-  const match = `metrics/docker/${key}/+`;
-  const history = pollRange('history', clockOffset, range, (bounds) =>
-    loadHistory({ match, ...bounds, fields: FIELDS, clockOffset }),
-  );
-  const events = poll(
-    'events',
-    [range, clockOffset],
-    () => loadEvents(key, range, clockOffset),
-    EVENTS_INTERVAL_MS,
-  );
-  const updates = pollUpdates(host, container, range, clockOffset);
-  const marks = [
-    ...alertMarks([match], range),
-    ...startMarks(events.value?.events ?? []),
-    ...updateMarks(updates),
-  ];
+/**
+ * Polls a container, or without one its host. The result has the `clockOffset` of the host, and the
+ * container's `entity` unless it has been removed.
+ */
+export function pollContainer(host, container) {
+  async function load() {
+    const { hosts, containers } = await loadOverview({ host, container, containers: 1 });
+    const entity = container && containers.items[0];
+    return { entity, clockOffset: (entity ?? hosts.items[0])?.clockOffset ?? 0 };
+  }
 
-  const charts = whenLoaded(history, (loaded) =>
-    chartGrid(range, history.isOutdated, containerCharts(loaded, entity, marks)),
-  );
-  // The events say why a container does not run.
-  const parts = entity?.isRunning ? [charts, eventsCard(events)] : [eventsCard(events), charts];
-  return [updatesCard(updates), parts];
+  return poll('container', null, load);
 }
 
-function pollContainer(host, container) {
-  return poll('overview', null, () => loadOverview({ host, container }));
-}
+/** The charts and the events of a container. `inset` follows the charts of CPU and memory. */
+export function containerHistory(host, container, range, inset = null) {
+  return whenLoaded(pollContainer(host, container), ({ entity, clockOffset }) => {
+    const match = `metrics/docker/${host}/${container}/+`;
+    const history = pollRange('history', clockOffset, range, (bounds) =>
+      loadHistory({ match, ...bounds, fields: FIELDS, clockOffset }),
+    );
+    const events = eventsCard(pollEvents({ host, container }, range, clockOffset));
+    const marks = containerMarks({ host, container }, range, clockOffset);
 
-/** The charts and the events of a container. */
-export function containerHistory(host, container, range) {
-  return whenLoaded(pollContainer(host, container), ({ hosts, containers }) => {
-    const [entity] = containers.items;
-    const clockOffset = (entity ?? hosts.items[0])?.clockOffset ?? 0;
-    return containerDetails({ host, container }, entity, range, clockOffset);
+    const charts = whenLoaded(history, (loaded) => {
+      const [cpu, memory, ...others] = containerCharts(loaded, entity, marks);
+      return chartGrid(range, history.isOutdated, [cpu, memory, inset, others]);
+    });
+    // The events say why a container does not run.
+    return entity?.isRunning ? [charts, events] : [events, charts];
   });
 }
 
-export function containerView(host = '', container = '') {
-  const range = selectedRange();
+/** Returns the link to a part of the view, with the time range that the user has selected. */
+function partLink(...path) {
+  const { last, from, to } = currentParameters();
+  return linkTo(['c', ...path], { last, from, to });
+}
+
+/** The lines of a time that the user has selected in a chart. */
+function selectedLines(host, container, range) {
+  const title = 'Logs of this time';
+  const searchLink = link(partLink(host, container, 'logs'), 'Search');
+  return el(
+    'section',
+    { class: 'card log-panel short', key: 'logs', 'aria-label': title },
+    el('div', { class: 'heading' }, el('h2', {}, title), searchLink),
+    sourceLines([containerSource(host, container)], range),
+  );
+}
+
+function chartsPart(host, container, range) {
+  const { entity, clockOffset } = pollContainer(host, container).value ?? {};
+  const lines = !range.last && mayReadLogs() && selectedLines(host, container, range);
+  return [
+    entity && [containerFigures(entity), containerProperties(entity), entityAlerts(entity)],
+    clockOffset !== undefined && updatesCard(pollUpdates(host, container, range, clockOffset)),
+    containerHistory(host, container, range, lines),
+  ];
+}
+
+function logsPart(host, container, range) {
+  if (!mayReadLogs()) {
+    return card('You may not read logs', logsPermissionHelp());
+  }
+  const { clockOffset = 0 } = pollContainer(host, container).value ?? {};
+  const marks = containerMarks({ host, container }, range, clockOffset);
+  return logPanel([containerSource(host, container)], range, marks);
+}
+
+export function containerView(host = '', container = '', part = '') {
+  const showsLogs = part === 'logs';
+  const range = showsLogs ? selectedRange(LAST_HOUR) : selectedRange();
   const overview = pollContainer(host, container);
-  const entity = overview.value?.containers.items[0];
+  const entity = overview.value?.entity;
   const state = entity ? stateBadge(entity) : badge('off', 'removed or unknown');
-  const actions = entity && [alertMeButton(entity, 'stopped'), silenceEntityButton(entity)];
+  const actions = entity && [
+    !showsLogs && alertMeButton(entity, 'stopped'),
+    silenceEntityButton(entity),
+  ];
 
   return [
     heading(decodeLevel(container), overview.value && state, actions, timeRangePicker(range)),
-    entity && [containerFigures(entity), containerProperties(entity), entityAlerts(entity)],
-    containerHistory(host, container, range),
+    tabs('Parts of the container', showsLogs ? 'Logs' : 'Charts', [
+      { title: 'Charts', href: partLink(host, container) },
+      { title: 'Logs', href: partLink(host, container, 'logs') },
+    ]),
+    (showsLogs ? logsPart : chartsPart)(host, container, range),
   ];
 }

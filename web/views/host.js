@@ -37,8 +37,9 @@ import {
   NO_VALUE,
 } from '../lib/format.js';
 import { loadHistory, scalePoints } from '../lib/history.js';
+import { logsLink } from '../lib/logs.js';
 import { loadOverview } from '../lib/overview.js';
-import { may, now } from '../lib/session.js';
+import { may, mayReadLogs, now } from '../lib/session.js';
 import { decodeLevel, parseTopic } from '../lib/topics.js';
 import { poll } from '../lib/view_state.js';
 import { otherVersionNote } from './add_host.js';
@@ -465,6 +466,7 @@ export function hostView(name = '') {
     stateBadge(host),
     host.isStale && removeHostButton(host),
     silenceEntityButton(host),
+    mayReadLogs() && el('a', { class: 'button', href: logsLink(`docker/${name}`, range) }, 'Logs'),
   ];
   return [
     heading(decodeLevel(name), state, timeRangePicker(range)),

@@ -24,6 +24,7 @@ import { freeRuleName } from '../components/threshold_form.js';
 import { changeSetting, fieldError, loadSettings, send } from '../lib/api.js';
 import { el } from '../lib/dom.js';
 import { formatCount, formatDuration, formatTime, joinPresent, pluralize } from '../lib/format.js';
+import { ERROR_LINE, sourcePattern } from '../lib/logs.js';
 import { timeTicks } from '../lib/scale.js';
 import { activeConsumers, mayChangeRules, pollAlerts, severityOf } from '../lib/session.js';
 import { currentParameters, linkTo, poll, redraw, retain } from '../lib/view_state.js';
@@ -37,6 +38,8 @@ const BASIC_KEYS = [
   'summary',
   'match',
   'field',
+  'lines',
+  'window',
   'fire',
   'for',
   'inhibit',
@@ -46,7 +49,7 @@ const BASIC_KEYS = [
 const LIST_KEYS = ['notify', 'fallback', 'labels', 'equal'];
 // The form's word for an empty list, because an empty field stands for the default.
 const NOBODY = 'nobody';
-// Starting points for a threshold rule.
+// Starting points for a rule.
 const PRESETS = [
   {
     title: 'CPU of a host, in percent',
@@ -93,6 +96,13 @@ const PRESETS = [
     match: 'metrics/docker/+/+/memory',
     fire: '> 90',
   },
+  {
+    title: 'Many error lines of a container',
+    name: 'container-errors',
+    match: '$logs/docker/#',
+    lines: ERROR_LINE,
+    fire: '> 20',
+  },
 ];
 
 const pollRules = () => poll('rules', null, () => loadSettings('rules'), RULES_INTERVAL_MS);
@@ -117,6 +127,11 @@ function describeCondition(definition) {
       el('code', {}, inhibit),
       small(`not sent while ${definition.while} fires${sameLabels}`),
     ];
+  }
+  if (definition.lines) {
+    const count = `${fire ?? '> 0'} lines in ${definition.window ?? '5m'}`;
+    const parts = [count, `of ${match ?? sourcePattern('')}`, duration && `for ${duration}`];
+    return [el('code', {}, definition.lines), small(joinPresent(parts, ' '))];
   }
   const parts = [
     absent && `no sample for ${absent}`,
@@ -199,7 +214,9 @@ function statusCell(rule, firing) {
 
 function ruleTable(rules, firing) {
   const isOwn = ({ source }) => source !== 'built in';
-  const rows = filterBySearch(rules, ({ name, value }) => `${name} ${value.match} ${value.expr}`);
+  const rows = filterBySearch(rules, ({ name, value }) =>
+    joinPresent([name, value.match, value.expr, value.lines], ' '),
+  );
   rows.sort((a, b) => Number(isOwn(b)) - Number(isOwn(a)));
 
   return table({
@@ -253,10 +270,25 @@ function editorFields(isNew, editor, values) {
     duration,
     optional('interval', 'Interval', 'Between evaluations'),
   ];
+  const logFields = [
+    field('lines', 'Lines that match', {
+      rows: 1,
+      required: true,
+      help: 'A regular expression. With (?i) at its start, it ignores case',
+    }),
+    field('match', 'Logs', {
+      placeholder: sourcePattern(''),
+      help: 'For one container: $logs/docker/+/NAME/#',
+    }),
+    field('fire', 'Fires if', { placeholder: '> 0', help: 'The number of lines of a container' }),
+    field('window', 'Within', { placeholder: '5m', help: 'From 1s to 24h' }),
+    duration,
+    optional('clear', 'Resolves if', 'By default the opposite'),
+  ];
   const thresholdFields = [
     field('match', 'Topics', {
       required: true,
-      suggestions: PRESETS.map(({ match }) => match),
+      suggestions: PRESETS.filter(({ lines }) => !lines).map(({ match }) => match),
       help: '+ stands for one level, # for all below',
     }),
     optional('field', 'Field', 'Of the message; by default “value”'),
@@ -273,6 +305,7 @@ function editorFields(isNew, editor, values) {
     field('kind', 'Type', {
       options: [
         ['threshold', 'Threshold'],
+        ['log', 'Log lines'],
         ['promql', 'PromQL'],
         ['inhibition', 'Inhibition'],
       ],
@@ -299,7 +332,7 @@ function editorFields(isNew, editor, values) {
         ['all', 'All'],
       ],
     }),
-    values.kind === 'promql' ? queryFields : thresholdFields,
+    { threshold: thresholdFields, log: logFields, promql: queryFields }[values.kind],
     optional('clear_for', 'Keep firing for', 'After the condition has ended'),
     optional('repeat', 'Remind every', 'As in 6h; by default as the channel says'),
     optional('labels', 'Labels', 'For channels and silences, as in: team=db'),
@@ -321,7 +354,8 @@ const formatList = (items) => [items].flat().join(', ') || NOBODY;
 function toRule({ name: _name, kind: _kind, options: _options, ...values }) {
   const rule = {};
   for (const [key, value] of Object.entries(values)) {
-    const text = value.trim();
+    // Spaces are a part of a regular expression.
+    const text = key === 'lines' ? value : value.trim();
     if (text) {
       rule[key] = LIST_KEYS.includes(key) ? parseList(text) : text;
     }
@@ -329,7 +363,10 @@ function toRule({ name: _name, kind: _kind, options: _options, ...values }) {
   return rule;
 }
 
-function kindOf({ expr, inhibit }) {
+function kindOf({ expr, inhibit, lines }) {
+  if (lines) {
+    return 'log';
+  }
   if (inhibit) {
     return 'inhibition';
   }
@@ -389,13 +426,14 @@ function periodTable(periods) {
 }
 
 function previewCard(preview) {
-  const { periods, total, topics, incomplete } = preview;
+  const { periods, total, topics, incomplete, isLogRule } = preview;
   const title = total
     ? `It would have fired ${pluralize(total, 'time')} in the last week`
     : 'It would not have fired in the last week';
   return card(
     title,
     topics === 0 &&
+      !isLogRule &&
       warningNotice(
         'No stored sample matches these topics and this field. The history has only the numbers of topics below metrics/.',
       ),
@@ -421,7 +459,8 @@ function createEditor(rule, initial) {
     const fields = toRule(values);
     if (pressed === 'preview') {
       setPreview(null);
-      setPreview(await send('POST', 'api/alerts/preview', { rule: fields }));
+      const preview = await send('POST', 'api/alerts/preview', { rule: fields });
+      setPreview({ ...preview, isLogRule: Boolean(fields.lines) });
       return;
     }
 
@@ -463,7 +502,7 @@ function presetsCard(rules) {
     const href = linkTo(['alerts', 'rules', 'new'], {
       ...fields,
       name: freeRuleName(fields.name, rules),
-      for: '5m',
+      for: !fields.lines && '5m',
     });
     return el('li', {}, link(href, title));
   });
@@ -478,7 +517,7 @@ function editorCards(name, rules) {
       muted('It may have been deleted, or come from the label of a container.'),
     );
   }
-  if (rule && !rule.value.match && !rule.value.expr && !rule.value.inhibit) {
+  if (rule && !['match', 'expr', 'inhibit', 'lines'].some((key) => rule.value[key])) {
     return emptyState('The definition is not known', muted('Enable the rule to edit it.'));
   }
   if (!mayChangeRules()) {
@@ -490,7 +529,13 @@ function editorCards(name, rules) {
   }
 
   const initial = rule ? { ...rule.value, name } : currentParameters();
-  const condition = JSON.stringify(currentParameters(), ['match', 'field', 'fire', 'expr']);
+  const condition = JSON.stringify(currentParameters(), [
+    'match',
+    'field',
+    'fire',
+    'expr',
+    'lines',
+  ]);
   const { root, preview } = retain(`editor ${condition}`, () => createEditor(rule, initial));
 
   const isBlank = !rule && !initial.match && !initial.expr;

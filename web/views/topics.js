@@ -1,4 +1,4 @@
-// The tree of topics, and their messages: by time, by offset, and live.
+// The tree of topics, and their messages: by time, by offset, by content, and live.
 
 import { formButton } from '../components/dialog.js';
 import { field, form } from '../components/form.js';
@@ -11,16 +11,20 @@ import {
   link,
   muted,
   output,
+  pageLinks,
   searchInput,
   small,
   whenLoaded,
 } from '../components/layout.js';
+import { highlighted, searchBar, stoppedNotice } from '../components/search_bar.js';
 import { countCell, table } from '../components/table.js';
 import { fieldError, get, send } from '../lib/api.js';
 import { el } from '../lib/dom.js';
 import { EventStream } from '../lib/event_stream.js';
 import { COUNT, formatCount, formatTime, toLocalTime } from '../lib/format.js';
+import { indentJson, isJson } from '../lib/json_text.js';
 import { partitionNumber, partitionOptions } from '../lib/partitions.js';
+import { filterOf, highlightPattern, searchRecords } from '../lib/search.js';
 import { may } from '../lib/session.js';
 import {
   currentParameters,
@@ -52,14 +56,28 @@ export function offsetLink(match, partition, offset) {
 
 const isPattern = (match) => /[+#]/.test(match);
 
-/** Shows the beginning of a message, and all of it on demand. */
-export function messageBody(text, { isBase64 = false } = {}) {
+/**
+ * Shows the beginning of a message, and all of it on demand. JSON is then indented. `pattern` finds
+ * what to highlight.
+ */
+export function messageBody(text, { isBase64 = false, pattern = null } = {}) {
   const note = isBase64 && small('binary, shown as Base64');
-  if (text.length <= MAX_PREVIEW_CHARS) {
-    return [el('code', { class: 'payload' }, text), note];
+  const isLong = text.length > MAX_PREVIEW_CHARS;
+  const beginning = isLong ? `${text.slice(0, MAX_PREVIEW_CHARS)}…` : text;
+  const preview = el('code', { class: 'payload' }, highlighted(beginning, pattern));
+  if (!isLong && !isJson(text)) {
+    return [preview, note];
   }
-  const preview = el('code', {}, `${text.slice(0, MAX_PREVIEW_CHARS)}…`);
-  return [el('details', {}, el('summary', {}, preview), output(text)), note];
+
+  // A page of large messages would take too long to indent at each redraw.
+  const opened = retain('opened messages', () => new Set());
+  function ontoggle() {
+    opened.add(text);
+    redraw();
+  }
+
+  const whole = opened.has(text) && output(isJson(text) ? indentJson(text) : text);
+  return [el('details', { ontoggle }, el('summary', {}, preview), whole), note];
 }
 
 /** Returns pairs of a name and a value. */
@@ -198,18 +216,25 @@ function timeCell({ time, partition, offset }) {
   return [formatTime(time), small(`partition ${partitionNumber(partition)}, offset ${offset}`)];
 }
 
-function keyCell({ key, headers = [] }) {
-  return [key, headers.map(([name, value]) => small(`${name}: ${value}`))];
+function keyCell({ key, headers = [] }, pattern) {
+  return [
+    highlighted(key ?? '', pattern),
+    headers.map(([name, value]) => small(`${name}: ${value}`)),
+  ];
 }
 
-function payloadCell({ payload, payload_base64: base64 }) {
+function payloadCell({ payload, payload_base64: base64 }, pattern) {
   if (payload === null) {
     return small('no payload (null)');
   }
-  return messageBody(base64 ?? payload, { isBase64: Boolean(base64) });
+  return base64 ? messageBody(base64, { isBase64: true }) : messageBody(payload, { pattern });
 }
 
-function recordTable(records, match, empty) {
+function recordTable(records, match, empty, pattern = null) {
+  // The default key is the topic.
+  const hasKeys = records.some(
+    ({ topic, key, headers }) => (key && key !== topic) || headers?.length,
+  );
   return table({
     name: 'records',
     rows: records,
@@ -222,8 +247,8 @@ function recordTable(records, match, empty) {
         cell: ({ topic }) => link(messagesLink(topic), topic),
         className: 'text',
       },
-      { title: 'Key', cell: keyCell, className: 'text' },
-      { title: 'Message', cell: payloadCell, className: 'text' },
+      hasKeys && { title: 'Key', cell: (record) => keyCell(record, pattern), className: 'text' },
+      { title: 'Message', cell: (record) => payloadCell(record, pattern), className: 'text' },
     ],
   });
 }
@@ -289,21 +314,12 @@ function liveMessages(match) {
   ];
 }
 
-/** Returns the time just after the newest record, or null if there is none. */
-async function loadEndTime(match) {
-  const { records } = await get('api/last', { match, limit: 1 });
-  return records.length > 0 ? records[0].time + 1 : null;
-}
-
-/** Loads a page. The search for the newest records begins at the last one, however old that is. */
-async function loadRecords({ mode, match, to, before, partition, offset }) {
-  const page = { limit: PAGE_RECORDS, payload: 'text' };
-  if (mode === 'offset') {
-    return get('api/records', { match, partition: partition || 0, offset: offset || 0, ...page });
-  }
-
-  const end = to || (await loadEndTime(match));
-  return end ? get('api/records', { match, from: 0, to: end, before, ...page }) : { records: [] };
+function loadRecords({ mode, match, to, cursor, partition, offset }, filter) {
+  const position =
+    mode === 'offset'
+      ? { partition: partition || 0, offset: offset || 0 }
+      : { from: 0, to, cursor };
+  return searchRecords({ match, ...position, ...filter, limit: PAGE_RECORDS });
 }
 
 function positionForm({ mode, match, to, partition, offset = '0' }) {
@@ -326,7 +342,7 @@ function positionForm({ mode, match, to, partition, offset = '0' }) {
   function submit(position) {
     // The input has whole seconds, and the last one is included.
     const end = position.to && new Date(position.to).getTime() + 999;
-    setParameters({ ...position, to: end, before: '' });
+    setParameters({ ...position, to: end, cursor: '' });
   }
 
   return retain(`form ${JSON.stringify([mode, values, partitions])}`, () =>
@@ -334,28 +350,37 @@ function positionForm({ mode, match, to, partition, offset = '0' }) {
   );
 }
 
-function nextPageLink(mode, next) {
-  return mode === 'offset'
-    ? link(linkWith({ offset: next }), 'Next')
-    : link(linkWith({ before: next }), 'Older');
+/** The links to other pages, and the reason if this one is not complete. */
+function pageEnd(mode, { next, whole, reached }) {
+  if (mode === 'offset') {
+    return buttons(next && link(linkWith({ offset: next }), 'Next'));
+  }
+  if (whole) {
+    return pageLinks(next);
+  }
+  return [stoppedNotice(reached, 'older', () => setParameters({ cursor: next })), pageLinks(null)];
 }
 
 function storedMessages(position) {
-  const { mode, match, before } = position;
-  const page = poll('records', position, () => loadRecords(position), Infinity);
-  return whenLoaded(page, ({ records, next, whole }) => [
-    recordTable(records, match, next ? 'No messages in the part that was read.' : 'No messages.'),
-    whole === false &&
-      muted(
-        'The broker has read as much as one request may. Some messages may be missing on this page; reading by offset shows all.',
-      ),
-    buttons(before && link(linkWith({ before: '' }), 'Newest'), next && nextPageLink(mode, next)),
-  ]);
+  const { mode, match } = position;
+  const filter = filterOf(currentParameters());
+  const poller = poll('records', [position, filter], () => loadRecords(position, filter), Infinity);
+  const noun = filter.contains || filter.regex || filter.exclude ? 'matching messages' : 'messages';
+
+  function drawPage(page) {
+    const isPartial = page.next || position.cursor;
+    const empty = isPartial ? `No ${noun} in the part that was read.` : `No ${noun}.`;
+    return [recordTable(page.records, match, empty, highlightPattern(filter)), pageEnd(mode, page)];
+  }
+
+  // The previous page would look like the result of a search that is still running.
+  const shown = poller.isOutdated ? { value: undefined, error: null } : poller;
+  return [searchBar('Search keys and values'), whenLoaded(shown, drawPage)];
 }
 
 function messagesView() {
-  const { mode = 'time', match = '#', to, before, partition, offset } = currentParameters();
-  const position = { mode, match, to, before, partition, offset };
+  const { mode = 'time', match = '#', to, cursor, partition, offset } = currentParameters();
+  const position = { mode, match, to, cursor, partition, offset };
   if (mode === 'offset' && !partition) {
     position.partition = partitionOptions(match)[0]?.[0];
   }
@@ -365,7 +390,7 @@ function messagesView() {
     ['live', 'Live'],
   ];
   const modePicker = choices('Position', mode, modes, (value) =>
-    setParameters({ mode: value, before: '' }),
+    setParameters({ mode: value, cursor: '' }),
   );
   return [
     heading(match, link('#/topics', 'All topics'), publishButton(isPattern(match) ? '' : match)),

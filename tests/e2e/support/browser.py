@@ -89,6 +89,18 @@ def open_page(context, url):
                 raise
 
 
+def logged_in_page(chromium, broker, name, expected_errors=(), **options):
+    """Yields a page of a user. It fails afterwards if a script has thrown, or if markup has had an effect."""
+    with chromium.new_context(**CONTEXT_OPTIONS | options) as context:
+        link = broker.http("/auth/links", json={"username": name}).json()["link"]
+        page = open_page(context, f"{broker.url}/#{link.partition('#')[2]}")
+        expect_connection(page, "live")
+        yield page
+        refusals = [f"status of {status}" for status in (400, 403, 404, 409)]
+        assert not unexpected_errors(page, [*refusals, *expected_errors])
+        expect(page.locator("main img, dialog img")).to_have_count(0)
+
+
 def go_to(page, fragment):
     """Changes the fragment of the URL, as a user does in the address bar."""
     page.evaluate("fragment => { location.hash = fragment }", fragment)
@@ -141,6 +153,18 @@ def open_view(page, fragment):
 
 def chart(page, title):
     return page.locator(".chart", has=page.get_by_role("heading", name=title, exact=True))
+
+
+def drag_over(figure, start, end):
+    """Selects a time range in a chart, between two fractions of its width."""
+    plot = figure.locator(".plot")
+    plot.scroll_into_view_if_needed()
+    box = plot.bounding_box()
+    mouse = figure.page.mouse
+    mouse.move(box["x"] + box["width"] * start, box["y"] + box["height"] / 3)
+    mouse.down()
+    mouse.move(box["x"] + box["width"] * end, box["y"] + box["height"] / 3)
+    mouse.up()
 
 
 def row(scope, name):
