@@ -132,6 +132,13 @@ def test_lines_are_merged_and_searched_and_only_their_colors_have_an_effect(page
     expect(page.locator(".histogram .legend li")).to_have_text(["lines 4", "errors 1"])
     assert not accessibility_violations(page)
 
+    with page.expect_download() as download:
+        press(page, "Download 4 lines")
+    assert f"Z front red shown link \ufffd\ufffd{MARKUP}\n" in download.value.path().read_text()
+    for count in (1, 4):
+        press(page, "stderr only")
+        expect(texts(page)).to_have_count(count)
+
     sources.get_by_label("Include billing").check()
     page.get_by_label("Search lines").fill("cart")
     expect(page.locator("mark")).to_have_text(["Cart", "cart"])
@@ -186,7 +193,7 @@ def test_the_list_follows_pauses_and_scrolls_back_without_gaps_or_repeats(page, 
 
     scroll_lines(page, 1000)
     press(page, "Newest")
-    expect(page.locator(".log-status")).to_have_text("Live")
+    expect(page.locator(".log-status .badge")).to_have_text("Live")
     write(range(1320, 2500))
     expect(texts(page).get_by_text("2499")).to_be_in_viewport()
     shown_numbers()
@@ -248,7 +255,7 @@ def test_two_taps_lead_from_the_notification_of_a_bad_update_to_its_error(phone,
     error = phone.get_by_role("link", name="ERROR pool exhausted after 160 s")
     expect(error).to_be_in_viewport(ratio=1)
     expect(phone.locator(".new-errors li")).to_have_count(1)
-    expect(chart(phone, "Memory of api").locator(".limit-label")).to_have_text("threshold")
+    expect(chart(phone, "Memory of api").locator(".limit-label")).to_have_text("threshold 477 MiB")
     expect(phone.locator(".log-event")).to_contain_text("Alert leak began")
     assert not accessibility_violations(phone)
     error.tap()

@@ -58,19 +58,21 @@ function setCursor(time) {
  * @param {number} options.from
  * @param {number} options.to
  * @param {number} options.step
- * @param {{name: string, points: Point[], color?: string}[]} options.lines A color is `rest` or
- *   `error`. Without one, a line gets the next free color.
+ * @param {{name: string, points: Point[], color?: number | string}[]} options.lines See `LineValue`
+ *   for the colors. Without one, a line gets the next free color.
  * @param {(value: number) => string} [options.format]
  * @param {number} [options.height] That of the plot, in pixels.
  * @param {number} [options.minScale] The minimum for the top of the scale.
  * @param {boolean} [options.binary] Whether the steps of the scale are powers of two.
- * @param {{value: number, name: string, isAlwaysShown?: boolean}[]} [options.limits]
+ * @param {{value: number, name?: string, isThreshold?: boolean}[]} [options.limits] A threshold is
+ *   drawn however far it is from the lines.
  * @param {{time: number, text: string, kind: string, open?: () => void}[]} [options.marks] The kind
  *   is one of `MARK_KINDS`. A click on the mark calls `open`.
  * @param {boolean} [options.isHistogram] Whether each point is a bar that counts its step.
  * @param {boolean} [options.isStacked] Whether each line is an area from `min` to `max`.
  * @param {(value: number) => string} [options.detail] Returns a text that follows the value of a
  *   single line.
+ * @param {any} [options.action] A button beside the title.
  * @param {any} [options.footer] It is shown below the legend.
  */
 export function chart(options) {
@@ -321,13 +323,13 @@ class Chart {
   }
 
   draw() {
-    const { title, footer, height, lines, isHistogram } = this.options;
+    const { title, action, footer, height, lines, isHistogram } = this.options;
     this.assignColors();
     this.root.classList.toggle('histogram', Boolean(isHistogram));
     this.legend.classList.toggle('long', lines.length > COLOR_COUNT + 1);
     render(
       this.root,
-      el('figcaption', {}, el('h2', {}, title), this.summary),
+      el('figcaption', {}, el('h2', {}, title), action, this.summary),
       el('div', { class: 'plot-area' }, this.plot, this.tooltip),
       this.legend,
       el('div', { class: 'chart-footer' }, footer),
@@ -426,7 +428,7 @@ class Chart {
       );
   }
 
-  drawLimit({ value, name }) {
+  drawLimit({ value, name = `threshold ${this.tickLabel(value)}` }) {
     const y = this.y(value);
     // The name of a limit is below its line if there is no space above it.
     const labelY = y < 24 ? y + 13 : y - 5;
@@ -675,7 +677,7 @@ function valueScale(points, { limits, minScale, binary, height, isHistogram }) {
   const highest = points.reduce((max, point) => Math.max(max, point.max), 0);
   const maxLimit = Math.max(highest * MAX_LIMIT_RATIO, minScale);
   const visibleLimits = limits.filter(
-    ({ value, isAlwaysShown }) => value > 0 && (isAlwaysShown || value <= maxLimit),
+    ({ value, isThreshold }) => value > 0 && (isThreshold || value <= maxLimit),
   );
   const top = Math.max(highest || 1, minScale, ...visibleLimits.map(({ value }) => value));
   return {

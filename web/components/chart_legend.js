@@ -5,6 +5,8 @@ import { formatCount } from '../lib/format.js';
 
 // The number of colors in the style sheet. Further lines get computed ones.
 export const COLOR_COUNT = 8;
+/** The color of memory, as in sparklines. */
+export const MEMORY_COLOR = 3;
 // Successive multiples of this angle, in degrees, are as far apart as possible on a circle.
 const GOLDEN_ANGLE = 137.5;
 const TOOLTIP_ROWS = 10;

@@ -90,6 +90,12 @@ export function logHistogram(query, range, options = {}) {
     errors && { name: 'errors', points: errors.value?.points ?? [], color: 'error' },
   ];
   const reached = all.value?.reached ?? errors?.value?.reached;
+  // The list of lines reports a search that is not valid.
+  const failure = [all.error, errors?.error].find((error) => error && error.status !== 400);
+  const footer = [
+    failure && muted(`The lines cannot be counted: ${failure.message}`),
+    reached && muted(`Still counting: the lines after ${formatTime(reached)} are missing.`),
+  ];
   return chart({
     title: `${query.contains || query.regex ? 'Matches' : 'Lines'} per ${formatDuration(step)}`,
     ...boundsOf(range),
@@ -99,7 +105,7 @@ export function logHistogram(query, range, options = {}) {
     height: HEIGHT,
     minScale: 4,
     isHistogram: true,
-    footer: reached && muted(`Still counting: the lines after ${formatTime(reached)} are missing.`),
+    footer,
     ...options,
   });
 }

@@ -19,7 +19,7 @@ const MESSAGE_FIELD = /^(msg|message)$/;
 // A line already begins with its time.
 const TIME_FIELD = /^(time|ts|timestamp|@timestamp)$/;
 // The headers that a line shows in other ways.
-const SHOWN_HEADERS = new Set(['ts', 'skipped', 'truncated', 'own', 'attributes']);
+const SHOWN_HEADERS = new Set(['ts', 'skipped', 'truncated', 'own', 'index', 'attributes']);
 
 /** @typedef {import('../lib/logs.js').Line} Line */
 
@@ -69,9 +69,11 @@ const tag = (text) => el('span', { class: 'log-tag' }, text);
  */
 export function lineText({ text, fields, headers }, pattern) {
   const hiddenChars = text.length - MAX_SHOWN_CHARS;
+  // The number is not known if the engine has deleted the lines.
+  const skipped = Number(headers.get('skipped'));
   const showsFields = fields.length > 0 && hiddenChars <= 0;
   return [
-    headers.has('skipped') && tag(`${formatCount(Number(headers.get('skipped')))} skipped`),
+    headers.has('skipped') && tag(skipped > 0 ? `${formatCount(skipped)} skipped` : 'skipped'),
     showsFields ? fieldsText(fields, pattern) : styledText(text.slice(0, MAX_SHOWN_CHARS), pattern),
     hiddenChars > 0 && tag(`${formatCount(hiddenChars)} more characters`),
     headers.has('truncated') &&

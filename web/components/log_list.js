@@ -4,8 +4,11 @@
 // lines. It asks for them at an interval, because a browser has too few connections to hold one for
 // each tab.
 
+import { plainText } from '../lib/ansi.js';
 import { createElement, el, render } from '../lib/dom.js';
+import { pluralize } from '../lib/format.js';
 import { LogWindow } from '../lib/log_window.js';
+import { sourceName } from '../lib/logs.js';
 import { retain } from '../lib/view_state.js';
 import { icon } from './icon.js';
 import { badge, errorMessage, muted, warningNotice } from './layout.js';
@@ -46,7 +49,17 @@ export function logList(options) {
   return list.root;
 }
 
-const byTime = (a, b) => a.time - b.time || (a.nanoseconds ?? 0) - (b.nanoseconds ?? 0);
+const byTime = (a, b) => a.time - b.time || (a.printedNs ?? 0) - (b.printedNs ?? 0);
+
+/** Saves lines as a file. It has no escape sequences, because it may be printed in a terminal. */
+function downloadLines(lines) {
+  const rows = [...lines].sort(byTime).map(({ time, source, text }) => {
+    return `${new Date(time).toISOString()} ${sourceName(source)} ${plainText(text)}\n`;
+  });
+  const href = URL.createObjectURL(new Blob(rows, { type: 'text/plain' }));
+  createElement(el('a', { href, download: 'logs.txt' })).click();
+  setTimeout(() => URL.revokeObjectURL(href));
+}
 
 class LogList {
   /** @type {LogEvent[]} */
@@ -315,16 +328,24 @@ class LogList {
     if (this.error) {
       return errorMessage(this.error);
     }
-    const isLive = isOngoing(this.options.range);
-    if (!this.isLoaded || (!isLive && this.window.isAtEnd && this.distanceToEnd < 1)) {
+    if (!this.isLoaded) {
       return null;
     }
-    if (this.isFollowing) {
-      return isLive && badge('ok', 'Live');
-    }
+
+    const { lines, isAtEnd } = this.window;
+    const isLive = isOngoing(this.options.range);
+    const showsNewest = this.isFollowing || (!isLive && isAtEnd && this.distanceToEnd < 1);
+    const newest = { type: 'button', key: 'newest', onclick: () => this.showNewest() };
+    const download = {
+      type: 'button',
+      key: 'download',
+      'data-action': 'download',
+      onclick: () => downloadLines(lines),
+    };
     return [
-      isLive && badge('off', 'Paused'),
-      el('button', { type: 'button', onclick: () => this.showNewest() }, icon('down'), ' Newest'),
+      isLive && (this.isFollowing ? badge('ok', 'Live') : badge('off', 'Paused')),
+      !showsNewest && el('button', newest, icon('down'), ' Newest'),
+      lines.length > 0 && el('button', download, `Download ${pluralize(lines.length, 'line')}`),
     ];
   }
 

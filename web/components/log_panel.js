@@ -10,6 +10,7 @@ import {
   parseSource,
   sourceName,
   sourcePattern,
+  streamPattern,
 } from '../lib/logs.js';
 import { parseRecords } from '../lib/records.js';
 import { escapeRegex, filterOf, highlightPattern } from '../lib/search.js';
@@ -17,7 +18,7 @@ import { may, mayChangeRules } from '../lib/session.js';
 import { currentParameters, linkTo, poll } from '../lib/view_state.js';
 import { alertLink, ruleTitle } from './alert_list.js';
 import { describeEvent, eventLevel } from './event_list.js';
-import { code, link, muted } from './layout.js';
+import { badge, code, link, muted } from './layout.js';
 import { logHistogram } from './log_histogram.js';
 import { logList } from './log_list.js';
 import { searchBar, searchToggle } from './search_bar.js';
@@ -90,7 +91,14 @@ function pollEvents(sources, range) {
   return poll(`log events ${containers}`, range, load, intervalMs).value ?? [];
 }
 
-const matchOf = (sources) => sources.map(sourcePattern).join('|');
+/** Only containers have streams. */
+const hasStreams = (source) => !source || Boolean(parseSource(source).host);
+
+function matchOf(sources, stream = '') {
+  const patternOf = (source) =>
+    stream && hasStreams(source) ? streamPattern(source, stream) : sourcePattern(source);
+  return sources.map(patternOf).join('|');
+}
 
 /**
  * Returns the lines of some sources, with their events.
@@ -100,16 +108,17 @@ const matchOf = (sources) => sources.map(sourcePattern).join('|');
  * @param {object} [options]
  * @param {Record<string, any>} [options.filter] The conditions, as parameters of `api/records`.
  * @param {Record<string, any>} [options.highlight] The filter whose matches are highlighted.
+ * @param {string} [options.stream] Only `stdout` or `stderr` of containers.
  * @param {import('../lib/logs.js').Anchor} [options.anchor] It is ignored outside of the range.
  */
 export function sourceLines(sources, range, options = {}) {
-  const { filter = {}, highlight = filter, anchor } = options;
+  const { filter = {}, highlight = filter, stream, anchor } = options;
   const { from, to } = boundsOf(range);
   const isOneContainer = sources.length === 1 && parseSource(sources[0]).container;
   // Events would be mistaken for results.
   const isSearch = filter.contains || (filter.regex && filter.regex !== ERROR_LINE);
   return logList({
-    query: { match: matchOf(sources), ...filter },
+    query: { match: matchOf(sources, stream), ...filter },
     range,
     anchor: anchor?.time >= from && anchor?.time <= to ? anchor : undefined,
     pattern: highlightPattern(highlight),
@@ -119,14 +128,14 @@ export function sourceLines(sources, range, options = {}) {
 }
 
 /** Returns the link to the editor, with a rule for the present search. */
-function alertMeLink(sources, { contains, regex, ignore_case: ignoresCase }) {
+function alertMeLink(sources, stream, { contains, regex, ignore_case: ignoresCase }) {
   const searched = escapeRegex(contains) || regex || ERROR_LINE;
   const needsFlag = ignoresCase && !searched.startsWith('(?i)');
   // A rule has one pattern.
   const source = sources.length === 1 ? sources[0] : '';
   const href = linkTo(['alerts', 'rules', 'new'], {
     name: source ? `${sourceName(source).replace(/[^\w.-]+/g, '-')}-log` : '',
-    match: sourcePattern(source),
+    match: matchOf([source], stream),
     lines: needsFlag ? `(?i)${searched}` : searched,
   });
   return el('a', { class: 'button', href }, 'Alert me');
@@ -142,6 +151,7 @@ function alertMeLink(sources, { contains, regex, ignore_case: ignoresCase }) {
 export function logPanel(sources, range, marks = []) {
   const parameters = currentParameters();
   const filter = filterOf(parameters);
+  const stream = parameters.stderr && 'stderr';
   if (parameters.errors) {
     filter.regex ||= ERROR_LINE;
   }
@@ -152,10 +162,11 @@ export function logPanel(sources, range, marks = []) {
     searchBar(
       'Search lines',
       searchToggle('errors', 'Errors', 'Errors only', { regex: '' }),
-      mayChangeRules() && alertMeLink(sources, filter),
+      sources.some(hasStreams) && searchToggle('stderr', badge('warning', 'stderr'), 'stderr only'),
+      mayChangeRules() && alertMeLink(sources, stream, filter),
     ),
     // The list comes first, so that its request does not wait for those of the histogram.
-    sourceLines(sources, range, { filter, anchor: parseAnchor(parameters.at) }),
-    logHistogram({ match: matchOf(sources), ...filter }, range, { marks }),
+    sourceLines(sources, range, { filter, stream, anchor: parseAnchor(parameters.at) }),
+    logHistogram({ match: matchOf(sources, stream), ...filter }, range, { marks }),
   );
 }

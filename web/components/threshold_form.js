@@ -99,6 +99,6 @@ export function withThresholds(options, entity, id) {
   return {
     ...options,
     limits: [...(options.limits ?? []), ...thresholds],
-    footer: alertMeButton(entity, id),
+    action: alertMeButton(entity, id),
   };
 }

@@ -135,15 +135,36 @@ function rangeButtons(range) {
   );
 }
 
+function selectLast(minutes) {
+  setParameters({ last: minutes, from: '', to: '', cursor: '', at: '' });
+}
+
+/** On a phone, this list takes the place of the buttons. */
+function rangeList(last) {
+  const options = RANGES.map(([minutes, title]) =>
+    el('option', { value: minutes }, `Last ${title}`),
+  );
+  const attributes = {
+    'aria-label': 'Length of the time range',
+    currentValue: String(last),
+    onchange: ({ target }) => selectLast(target.value),
+  };
+  return el(
+    'select',
+    attributes,
+    el('option', { value: 0, hidden: true }, 'Selected time'),
+    options,
+  );
+}
+
 export function timeRangePicker(range) {
   const { last = 0, from, to } = range;
   return el(
     'div',
     { class: 'time-range' },
     !last && el('span', { class: 'custom-range' }, `${formatTime(from)} to ${formatTime(to)}`),
-    choices('Time range', last, RANGES, (minutes) =>
-      setParameters({ last: minutes, from: '', to: '', cursor: '', at: '' }),
-    ),
+    choices('Time range', last, RANGES, selectLast),
+    rangeList(last),
     rangeButtons(range),
   );
 }

@@ -21,9 +21,18 @@ const CONTEXT_MS = 15 * 60000;
 // The kind of an error is known from this many words. The rest of a line may have been cut off.
 const MAX_KIND_WORDS = 12;
 
-export const containerSource = (host, container) => `docker/${host}/${container}`;
+/** Returns the source of a container, or without one that of all containers of a host. */
+export function containerSource(host, container = '') {
+  return container ? `docker/${host}/${container}` : `docker/${host}`;
+}
 
 export const sourcePattern = (source) => (source ? `${PREFIX}${source}/#` : `${PREFIX}#`);
+
+/** Returns the pattern of what the containers of a source print to `stdout` or `stderr`. */
+export function streamPattern(source, stream) {
+  const { host = '+', container = '+' } = parseSource(source);
+  return `${PREFIX}${containerSource(host, container)}/${stream}`;
+}
 
 /** Returns the source of a topic, or undefined if it is not a log. */
 export function sourceOf(topic) {
@@ -118,14 +127,14 @@ export function parseLine({ topic, time, partition, offset, payload, headers: pa
   const fields = jsonFields(text);
   const declaredLevel =
     headers.get('level') ?? fields.find(({ name }) => LEVEL_FIELD.test(name))?.value;
-  // Many lines share a millisecond. The remaining digits of `ts` order stdout and stderr within it.
-  const nanoseconds = Number(headers.get('ts')?.slice(-6)) || 0;
+  // Many lines share a millisecond. This orders stdout and stderr within it.
+  const printedNs = Number(headers.get('ts')) || 0;
 
   return {
     topic,
     source: sourceOf(topic),
     time,
-    nanoseconds,
+    printedNs,
     partition,
     offset,
     text,

@@ -2,6 +2,7 @@
 
 import { alertMarks, entityAlerts } from '../components/alert_list.js';
 import { chart } from '../components/chart.js';
+import { MEMORY_COLOR } from '../components/chart_legend.js';
 import { uptimeOf } from '../components/container_table.js';
 import { describeEvent, eventList } from '../components/event_list.js';
 import {
@@ -124,7 +125,7 @@ function containerCharts({ from, to, step, line }, entity, marks) {
   };
   const memory = {
     title: 'Memory',
-    lines: [{ name: 'Memory', points: line('memory', 'bytes') }],
+    lines: [{ name: 'Memory', points: line('memory', 'bytes'), color: MEMORY_COLOR }],
     format: formatBytes,
     minScale: 4096,
     binary: true,

@@ -2,6 +2,7 @@
 
 import { alertMarks, entityAlerts } from '../components/alert_list.js';
 import { chart } from '../components/chart.js';
+import { MEMORY_COLOR } from '../components/chart_legend.js';
 import { containerParameters, containerTable } from '../components/container_table.js';
 import { containerUsage } from '../components/container_usage.js';
 import { confirmButton } from '../components/dialog.js';
@@ -37,7 +38,7 @@ import {
   NO_VALUE,
 } from '../lib/format.js';
 import { loadHistory, scalePoints } from '../lib/history.js';
-import { logsLink } from '../lib/logs.js';
+import { containerSource, logsLink } from '../lib/logs.js';
 import { loadOverview } from '../lib/overview.js';
 import { may, mayReadLogs, now } from '../lib/session.js';
 import { decodeLevel, parseTopic } from '../lib/topics.js';
@@ -261,7 +262,7 @@ function memoryChart(host, line) {
       : '';
   return {
     title: 'Memory',
-    lines: [{ name: 'Memory', points: line('memory') }],
+    lines: [{ name: 'Memory', points: line('memory'), color: MEMORY_COLOR }],
     format: formatPercent,
     minScale: 10,
     detail,
@@ -455,8 +456,8 @@ export function hostView(name = '') {
       hostFigures(host),
       hostProperties(host),
       entityAlerts(host),
-      card('File systems', fileSystemTable(host)),
       hostCharts(host, range),
+      card('File systems', fileSystemTable(host)),
       el('div', { class: 'columns' }, containerUsage(host, range), processTable(host)),
       card('Containers', containerTable(containers, { host: name })),
     ];
@@ -466,7 +467,8 @@ export function hostView(name = '') {
     stateBadge(host),
     host.isStale && removeHostButton(host),
     silenceEntityButton(host),
-    mayReadLogs() && el('a', { class: 'button', href: logsLink(`docker/${name}`, range) }, 'Logs'),
+    mayReadLogs() &&
+      el('a', { class: 'button', href: logsLink(containerSource(name), range) }, 'Logs'),
   ];
   return [
     heading(decodeLevel(name), state, timeRangePicker(range)),

@@ -32,6 +32,7 @@ import {
   sourceName,
   sourceOf,
   sourcePattern,
+  streamPattern,
 } from '../lib/logs.js';
 import { highlightPattern } from '../lib/search.js';
 import { may, mayReadLogs, now } from '../lib/session.js';
@@ -110,14 +111,14 @@ function rangeOf({ since }) {
 /** Converts a condition such as `> 90` to the limits of a chart. */
 function thresholdOf(condition = '') {
   const value = Number(/^[<>]=?\s*(\S+)/.exec(condition)?.[1]);
-  return Number.isFinite(value) ? [{ value, name: 'threshold', isAlwaysShown: true }] : [];
+  return Number.isFinite(value) ? [{ value, isThreshold: true }] : [];
 }
 
-function promqlChart({ rule, range }) {
+function promqlChart({ rule, range, marks }) {
   const hasSetOperator = /\b(and|or|unless)\b|#/i.test(rule.expr);
   const [, operand = rule.expr, condition] = (!hasSetOperator && COMPARISON.exec(rule.expr)) || [];
   const limits = thresholdOf(condition);
-  return queryChart(operand, pollQuery('alert', operand, range), { limits });
+  return queryChart(operand, pollQuery('alert', operand, range), { limits, marks });
 }
 
 /** Returns the topic and the field that tell most about an alert, and the threshold on them. */
@@ -146,18 +147,22 @@ function measurementChart(incident) {
   const { metric = '' } = parseTopic(topic);
   const name = METRICS.find((known) => known.name === metric)?.title ?? decodeLevel(metric);
   const title = host ? `${name} of ${decodeLevel(container ?? host)}` : topic;
-  return whenLoaded(history, ({ from, to, step, series }) =>
-    chart({
-      title,
-      from,
-      to,
-      step,
-      lines: [{ name: field, points: series[0]?.points ?? [] }],
-      format: (value) => formatValue(value, unit),
-      binary: unit === 'bytes',
-      limits,
-      marks,
-    }),
+  return whenLoaded(
+    history,
+    ({ from, to, step, series }) =>
+      // A container that has failed at its start has no samples.
+      series[0]?.points.length > 0 &&
+      chart({
+        title,
+        from,
+        to,
+        step,
+        lines: [{ name: field, points: series[0].points }],
+        format: (value) => formatValue(value, unit),
+        binary: unit === 'bytes',
+        limits,
+        marks,
+      }),
   );
 }
 
@@ -168,8 +173,8 @@ function matchesChart({ alert, rule, source, range, marks }) {
   const limits = thresholdOf(alert.limit).filter(({ value }) => value > 0);
   const countsWindows = limits.length > 0 && windowMs > 0 && (to - from) / windowMs <= MAX_WINDOWS;
 
-  const stream = /\/(stdout|stderr)$/.exec(rule.match)?.[0];
-  const match = stream ? `${alert.topic}${stream}` : sourcePattern(source);
+  const stream = /\/(stdout|stderr)$/.exec(rule.match)?.[1];
+  const match = stream ? streamPattern(source, stream) : sourcePattern(source);
   return logHistogram({ match, regex: rule.lines }, range, {
     step: countsWindows ? windowMs : histogramStep(range),
     limits: countsWindows ? limits : [],
@@ -205,12 +210,14 @@ function pollQuotedLine(source, position) {
 }
 
 /** @param {Incident} incident */
-function alertCard({ alert, rule }, quoted) {
+function alertCard({ alert, rule, host, container }, quoted) {
   const pattern = highlightPattern({ regex: rule.lines });
   return card(
-    STATE_TITLES.get(alert.state) ?? 'Firing',
+    [
+      STATE_TITLES.get(alert.state) ?? 'Firing',
+      container && ignoreContainerButton(host, container),
+    ],
     el('div', { class: 'single-alert' }, alertList([alert])),
-    alert.last_output && output(alert.last_output),
     quoted &&
       el(
         'a',
@@ -277,7 +284,7 @@ function subjectOfTopic(topic) {
     return { host, container, source: logSource };
   }
   const { producer: host, container } = parseTopic(topic);
-  return { host, container, source: container && containerSource(host, container) };
+  return { host, container, source: host && containerSource(host, container) };
 }
 
 function incidentCards(alert, subject, range, history) {
@@ -297,6 +304,7 @@ function incidentCards(alert, subject, range, history) {
   return [
     alertCard(incident, quoted.value),
     container && precedingUpdateCard(incident),
+    alert.last_output && card('Last output', output(alert.last_output)),
     rule && alertChart(incident),
     isReady && source && linesCard(incident, quoted.value),
     host && (container ? containerHistory(host, container, range) : hostHistory(host, range)),
@@ -305,12 +313,13 @@ function incidentCards(alert, subject, range, history) {
 }
 
 /** Returns the button that silences all alerts of a container for as long as anybody can plan. */
-function ignoreContainerButton({ host, container }) {
-  return silenceFormButton('Ignore container', {
+function ignoreContainerButton(host, container) {
+  const scope = {
     host: decodeLevel(host),
     container: decodeLevel(container),
     duration: TEN_YEARS_MS,
-  });
+  };
+  return silenceFormButton('Ignore container', scope, { class: 'secondary' });
 }
 
 export function incidentView(rule, topic) {
@@ -331,7 +340,6 @@ export function incidentView(rule, topic) {
       ruleTitle(rule),
       link('#/alerts', 'All alerts'),
       link(linkTo(['alerts', 'rules', 'edit', rule]), 'Rule'),
-      subject.container && ignoreContainerButton(subject),
       range && timeRangePicker(range),
     ),
     whenLoaded(latest, drawAlert),

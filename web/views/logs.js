@@ -11,7 +11,7 @@ import { get } from '../lib/api.js';
 import { el } from '../lib/dom.js';
 import { formatCount } from '../lib/format.js';
 import { groupBy } from '../lib/group_by.js';
-import { parseSource, sourceName, sourceOf, sourcePattern } from '../lib/logs.js';
+import { containerSource, parseSource, sourceName, sourceOf, sourcePattern } from '../lib/logs.js';
 import { PROJECT_LABEL } from '../lib/overview.js';
 import { parseRecords } from '../lib/records.js';
 import { may, mayReadLogs } from '../lib/session.js';
@@ -71,7 +71,7 @@ function selectedSources(known) {
     return sourcesInUrl();
   }
   const members = known?.filter(
-    (entry) => entry.project === project && `docker/${entry.host}` === source,
+    (entry) => entry.project === project && containerSource(entry.host) === source,
   );
   return members?.map((entry) => entry.source);
 }
@@ -123,7 +123,7 @@ function sourceItem({ source, name, isRemoved }, selected) {
 }
 
 function hostItems(host, entries, selected) {
-  const hostSource = `docker/${host}`;
+  const hostSource = containerSource(host);
   const title = host
     ? selectionLink(hostSource, '', icon('hosts'), ' ', decodeLevel(host))
     : el('span', {}, icon('connect'), ' Other programs');

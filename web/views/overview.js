@@ -92,7 +92,7 @@ function alertsSummary() {
     silenced,
     card(
       [pluralize(firing.length, 'firing alert'), showAll],
-      alertList(firing.slice(0, MAX_ALERTS)),
+      el('div', { class: 'overview-alerts' }, alertList(firing.slice(0, MAX_ALERTS))),
     ),
   ];
 }
