@@ -2,12 +2,21 @@
 
 import json
 import os
+import re
 import time
 
 import pytest
 
 from support import free_port, run, wait_for
-from support.prometheus import api, results, scrape_config, start_cadvisor, start_producer, start_prometheus
+from support.prometheus import (
+    api,
+    dashboard_queries,
+    results,
+    scrape_config,
+    start_cadvisor,
+    start_producer,
+    start_prometheus,
+)
 
 PREFIX = f"aklight-cadvisor-{os.getpid()}-"
 OWN = f'container_label_test_run="{PREFIX}"'
@@ -59,13 +68,15 @@ class Servers:
 
 
 @pytest.fixture
-def servers(start_cluster, processes):
+def servers(start_cluster, processes, request):
+    """With the parameter `True`, the producer scrapes node_exporter too."""
     cluster = start_cluster(1, auth=True)
     node_port = free_port()
     processes.start("node", "prometheus-node-exporter", f"--web.listen-address=127.0.0.1:{node_port}")
     jobs = [scrape_config("cadvisor", start_cadvisor(processes)), scrape_config("node", node_port)]
     prometheus = start_prometheus(processes, jobs, **{"global": {"scrape_interval": "2s"}})
-    start_producer(cluster, f"--include={PREFIX}*")
+    scrapes = [f"--scrape=node=http://127.0.0.1:{node_port}"] if getattr(request, "param", False) else []
+    start_producer(cluster, f"--include={PREFIX}*", *scrapes)
     yield Servers(prometheus, cluster)
 
     names = run("docker", "ps", "--all", "--quiet", f"--filter=name={PREFIX}").split()
@@ -134,6 +145,35 @@ def test_containers_have_the_series_of_cadvisor_from_their_start_to_their_end(se
     run("docker", "rm", "--force", "--volumes", f"{PREFIX}web", f"{PREFIX}postgres")
     start_container("web")
     wait_for(lambda: servers.assert_close(seen, absolute=5) == 4)
+
+
+@pytest.mark.needs_option("dashboard")
+@pytest.mark.parametrize("servers", [True], indirect=True, ids=["with_node_exporter"])
+def test_the_container_queries_of_dashboards_return_data_as_with_cadvisor(servers, pytestconfig):
+    """As docs/guides/from-prometheus.md says, node_exporter stays, and the job of cAdvisor gets its new name."""
+    start_container("web", "--cpus=0.5", "--memory=200m", "--label=com.docker.compose.project=shop")
+    start_container("db")
+    wait_for(lambda: all(servers.query(f"count_over_time(container_memory_cache{{{OWN}}}[1m]) > 10")))
+
+    def has_data(query):
+        query = re.sub(r"\[\$\w+\]", "[1m]", query)
+        query = re.sub(r'=~?"\$\w+"', '=~".*"', query)
+        return [bool(side) for side in servers.query(query.replace('job="cadvisor"', 'job=~"cadvisor|containers"'))]
+
+    print("dashboard, queries, with data from cAdvisor, of those with data from the producer")
+    expected = []
+    missing = []
+    for file in pytestconfig.getoption("dashboard"):
+        queries = set(dashboard_queries(json.loads(file.read_text())))
+        outcomes = {query: has_data(query) for query in queries if re.search(r"\b(container|machine)_", query)}
+        theirs = [query for query, (is_in_cadvisor, _) in outcomes.items() if is_in_cadvisor]
+        empty = [query for query in theirs if not outcomes[query][1]]
+        print(file.name, len(outcomes), len(theirs), len(theirs) - len(empty), sep=", ")
+        expected += theirs
+        missing += empty
+
+    print("without data:", *sorted(missing), sep="\n")
+    assert expected and len(missing) <= len(expected) * 0.05
 
 
 def test_a_container_with_long_labels_keeps_its_description(servers):

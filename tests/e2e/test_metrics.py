@@ -20,6 +20,7 @@ from support.prometheus import (
     Exporter,
     api,
     compare,
+    dashboard_queries,
     remote_write,
     remote_write_2,
     results,
@@ -242,17 +243,6 @@ def test_prometheus_authenticates_with_each_of_its_methods(start_cluster, proces
         return True
 
     wait_for(only_the_anonymous_scrape_fails)
-
-
-def dashboard_queries(value):
-    """Yields the queries in a part of a Grafana dashboard."""
-    if isinstance(value, dict):
-        if "expr" in value:
-            yield value["expr"]
-        value = list(value.values())
-    if isinstance(value, list):
-        for part in value:
-            yield from dashboard_queries(part)
 
 
 def missing_series(prometheus, queries):

@@ -154,6 +154,16 @@ def test_federation_cardinality_and_metadata_are_those_of_prometheus(start_clust
     assert api(broker.url, "status/tsdb", "GET", narrow)["data"]["headStats"]["numSeries"] == 3
 
 
+def test_the_attributes_that_form_the_instance_of_an_otlp_resource_are_labels_too(broker):
+    names = {"k8s.namespace.name": "x", "k8s.pod.name": "web"}
+    resource = {"attributes": [{"key": name, "value": {"stringValue": value}} for name, value in names.items()]}
+    metric = {"name": "size", "gauge": {"dataPoints": [{"asDouble": 7, "timeUnixNano": str(time.time_ns())}]}}
+    export = {"resourceMetrics": [{"resource": resource, "scopeMetrics": [{"metrics": [metric]}]}]}
+    broker.http("/v1/metrics", json=export)
+
+    assert broker.values('size{instance="x:web", k8s_namespace_name="x", k8s_pod_name="web"}') == [7]
+
+
 def test_a_deleted_series_stays_deleted_on_every_broker(start_cluster):
     cluster = start_cluster(3, "--self-scrape-interval=0", auth=True)
     now_ms = int(time.time() * 1000)

@@ -97,6 +97,17 @@ def compare(reference_url, url, query, start, end, step=None):
     return Comparison(next(filter(None, differences), None), sum(counts), max(deviations))
 
 
+def dashboard_queries(value):
+    """Yields the queries in a part of a Grafana dashboard."""
+    if isinstance(value, dict):
+        if "expr" in value:
+            yield value["expr"]
+        value = list(value.values())
+    if isinstance(value, list):
+        for part in value:
+            yield from dashboard_queries(part)
+
+
 def encode_varint(number):
     return bytes([number]) if number < 128 else bytes([number & 127 | 128]) + encode_varint(number >> 7)
 
