@@ -81,7 +81,7 @@ def servers(start_cluster, processes, request):
 
     names = run("docker", "ps", "--all", "--quiet", f"--filter=name={PREFIX}").split()
     if names:
-        run("docker", "rm", "--force", *names)
+        run("docker", "rm", "--force", "--volumes", *names)
 
 
 def start_container(name, *flags):
