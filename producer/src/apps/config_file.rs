@@ -133,7 +133,7 @@ struct JobConfig {
     scheme: Option<String>,
     metrics_path: Option<String>,
     #[serde(deserialize_with = "null_as_default")]
-    params: BTreeMap<String, Vec<String>>,
+    params: BTreeMap<String, Option<Vec<String>>>,
     honor_labels: Option<bool>,
     honor_timestamps: Option<bool>,
     track_timestamps_staleness: Option<bool>,
@@ -441,7 +441,11 @@ impl JobConfig {
             name: self.job_name,
             scheme: self.scheme.unwrap_or_else(|| "http".to_owned()),
             metrics_path: self.metrics_path.unwrap_or_else(|| "/metrics".to_owned()),
-            params: self.params,
+            params: self
+                .params
+                .into_iter()
+                .filter_map(|(name, values)| Some((name, values?)))
+                .collect(),
             interval,
             timeout,
             relabel_rules: self.relabel_configs,
@@ -507,6 +511,19 @@ mod tests {
         assert_eq!(target.interval.as_secs(), 60);
         assert_eq!(target.timeout.as_secs(), 20);
         assert_eq!(target.settings.limits.samples, Some(5));
+    }
+
+    #[test]
+    fn a_parameter_whose_values_are_commented_out_is_left_out() {
+        let targets = load_job("params: {a: null, b: [1]}, static_configs: [{targets: [web]}]");
+
+        assert_eq!(
+            targets.expect("valid")[0]
+                .url
+                .as_ref()
+                .map(reqwest::Url::as_str),
+            Ok("http://web/metrics?b=1")
+        );
     }
 
     #[test]
