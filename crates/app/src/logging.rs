@@ -199,9 +199,11 @@ fn escape_line_breaks(event: &str) -> Cow<'_, str> {
 fn to_directives(filter: &str) -> String {
     match filter.parse::<LevelFilter>() {
         Ok(level) if level >= LevelFilter::WARN => {
-            // `raft_inner` logs each call that is under way when a partition is deleted. The caller gets the error too.
+            // These two modules log each call that is under way when a partition is deleted. The caller gets the error
+            // too.
             format!(
-                "warn,openraft=error,openraft::raft::raft_inner=off,rustls=error,aklight={level}"
+                "warn,openraft=error,openraft::raft::raft_inner=off,openraft::raft::stream_append=off,\
+                 rustls=error,aklight={level}"
             )
         }
         _ => filter.to_owned(),
@@ -246,7 +248,8 @@ mod tests {
     fn a_plain_level_applies_to_our_own_modules() {
         assert_eq!(
             to_directives("debug"),
-            "warn,openraft=error,openraft::raft::raft_inner=off,rustls=error,aklight=debug"
+            "warn,openraft=error,openraft::raft::raft_inner=off,openraft::raft::stream_append=off,\
+             rustls=error,aklight=debug"
         );
         assert_eq!(to_directives("error"), "error");
         assert_eq!(to_directives("info,openraft=debug"), "info,openraft=debug");
