@@ -201,7 +201,7 @@ def test_a_failed_container_comes_first_and_its_page_says_why(page):
     follow(page, REPORT)
     expect(page.locator(".alerts")).to_contain_text("container-failed")
     expect(page.locator(".events")).to_contain_text(re.compile(f"exited with code 3.*{re.escape(HOSTILE)}"))
-    expect(chart(page, "CPU").locator(".legend li")).to_have_text(["start", "alert"])
+    expect(chart(page, "CPU").locator(".legend li")).to_have_text(["start", "exit", "alert"])
     follow(page, "web1")
     expect(page.locator(".processes tbody tr")).to_have_count(16)
     expect(page.locator(".properties")).to_contain_text(os.uname().release)

@@ -28,6 +28,7 @@ from support.browser import (
     use_dialog,
     wait_for_js,
 )
+from support.logs import write_lines
 from support.prometheus import remote_write
 from support.sample_data import PRODUCER, now_ms, send
 
@@ -335,7 +336,8 @@ def test_explore_lists_custom_metrics(history_page, history_broker, screenshots)
     if screenshots:
         host = f"#/h/{PRODUCER}"
         views = {"overview": "#/", "container": f"#/c/{PRODUCER}/worker", "host": host, "alerts": "#/alerts"}
-        views |= {"month": f"{host}?last=43200", "metrics": "#/explore?topic=metrics/shop/orders"}
+        write_lines(history_broker, data.log_lines(minutes=60))
+        views |= {"logs": "#/logs", "month": f"{host}?last=43200", "metrics": "#/explore?topic=metrics/shop/orders"}
         screenshot_views(history_page.context, f"{history_broker.url}/", screenshots, views)
 
 
@@ -514,10 +516,10 @@ def test_the_cluster_view_names_streams_and_limits_its_rows(page, broker):
     open_view(page, "#/cluster")
     streams = page.locator(".partitions tbody td:nth-child(2)")
     expect(streams).to_have_text(
-        ["–", "default", "default", "audit", "state", "history", "containers", "series", *["clicks"] * 42]
+        ["–", "default", "default", "audit", "state", "history", "containers", "series", "log-lines", *["clicks"] * 41]
     )
-    expect(page.locator("main")).to_contain_text("metadata, 67 partitions")
-    expect(page.locator(".more")).to_contain_text("18 more")
+    expect(page.locator("main")).to_contain_text("metadata, 68 partitions")
+    expect(page.locator(".more")).to_contain_text("19 more")
     page.get_by_label("Search partitions and streams").fill("clicks 64")
     expect(page.locator(".partitions tbody th")).to_have_text(["partition 64"])
     broker.http("/streams/clicks", method="DELETE")

@@ -5,7 +5,6 @@
 
 import { plainText } from './ansi.js';
 import { jsonFields } from './json_text.js';
-import { escapeRegex } from './search.js';
 import { decodeLevel } from './topics.js';
 import { linkTo } from './view_state.js';
 
@@ -20,6 +19,8 @@ const LEVEL_FIELD = /^(level|severity|lvl|log\.level)$/;
 const CONTEXT_MS = 15 * 60000;
 // The kind of an error is known from this many words. The rest of a line may have been cut off.
 const MAX_KIND_WORDS = 12;
+const DATE_WORD =
+  /^(Mon|Tue|Wed|Thu|Fri|Sat|Sun|Jan|Feb|Mar|Apr|May|Jun|Jul|Aug|Sep|Oct|Nov|Dec)$/i;
 
 /** Returns the source of a container, or without one that of all containers of a host. */
 export function containerSource(host, container = '') {
@@ -90,19 +91,17 @@ export function parseAnchor(text = '') {
   return { time, partition, offset };
 }
 
-/** Returns a regular expression for the lines that differ from one only in numbers and paths. */
+/**
+ * Returns a regular expression for the lines that differ from one only in numbers, paths and dates.
+ * See `kind_of` in crates/store.
+ */
 export function kindRegex(line) {
-  const isVariable = (word) =>
-    /[\d/…\uFFFD]/.test(word) ||
-    /^\W*(Mon|Tue|Wed|Thu|Fri|Sat|Sun|Jan|Feb|Mar|Apr|May|Jun|Jul|Aug|Sep|Oct|Nov|Dec)\W*$/.test(
-      word,
-    );
   // The stored line may have escape sequences between any two words.
   const words = line
-    .split(/\s+/)
-    .filter((word) => !isVariable(word))
+    .split(/[\s"',=()[\]{}]+/)
+    .filter((word) => !/[\d/…\uFFFD]/.test(word) && !DATE_WORD.test(word))
     .flatMap((word) => word.match(/\p{L}+/gu) ?? []);
-  return words.slice(0, MAX_KIND_WORDS).map(escapeRegex).join('.*') || ERROR_LINE;
+  return words.slice(0, MAX_KIND_WORDS).join('.*') || ERROR_LINE;
 }
 
 /** Returns `critical`, `warning` or null. A level that the program has given overrides its words. */

@@ -21,7 +21,7 @@ import { pollUpdates, updateReport } from '../components/update_list.js';
 import { METRICS } from '../generated/metrics.js';
 import { get, loadSettings } from '../lib/api.js';
 import { el } from '../lib/dom.js';
-import { DURATION, formatDuration, formatValue } from '../lib/format.js';
+import { DURATION, formatDuration, formatValue, joinPresent } from '../lib/format.js';
 import { loadAlertHistory, loadHistory, loadLastRecord } from '../lib/history.js';
 import {
   containerSource,
@@ -54,6 +54,8 @@ const STATE_TITLES = new Map([
 ]);
 // An expression that ends with the comparison of everything before it with a number.
 const COMPARISON = /^(.*?)\s*([<>]=?\s*-?[\d.]+(?:e[+-]?\d+)?)\s*$/s;
+// A comparison with a plain number or a percentage.
+const THRESHOLD = /^[<>]=?\s*(-?[\d.]+(?:e[+-]?\d+)?)%?(?: (?:for|in|over) |$)/;
 
 /**
  * What the parts of the view are drawn from.
@@ -77,8 +79,9 @@ async function loadAlert(topic) {
 /** Returns the definition of a rule, or undefined while it is loaded. */
 function pollRule(name, entity) {
   if (name.startsWith('label-')) {
-    const [, , field] = name.split('-');
-    return { field, lines: entity?.info['aklight.alert.log'] };
+    const [, aspect, field] = name.split('-');
+    const text = entity?.info[joinPresent(['aklight.alert', aspect, field], '.')];
+    return aspect === 'log' ? { lines: text } : { field, fire: text };
   }
   if (!may('read')) {
     return {};
@@ -108,10 +111,11 @@ function rangeOf({ since }) {
   });
 }
 
-/** Converts a condition such as `> 90` to the limits of a chart. */
-function thresholdOf(condition = '') {
-  const value = Number(/^[<>]=?\s*(\S+)/.exec(condition)?.[1]);
-  return Number.isFinite(value) ? [{ value, isThreshold: true }] : [];
+/** Returns the limits of a chart for the first of some conditions that has the form `> 90`. */
+function thresholdOf(...conditions) {
+  const values = conditions.map((condition) => Number(THRESHOLD.exec(condition)?.[1]));
+  const value = values.find(Number.isFinite);
+  return value === undefined ? [] : [{ value, isThreshold: true }];
 }
 
 function promqlChart({ rule, range, marks }) {
@@ -130,10 +134,11 @@ function measurementOf({ alert, rule, host, container }) {
   }
 
   const { field = 'value', increase } = rule;
-  const unit = /percent$/.test(field) ? 'percent' : /bytes$/.test(field) ? 'bytes' : alert.unit;
+  const unit = /(percent|bytes)$/.exec(field)?.[1] ?? alert.unit;
   const isIncrease = increase || / in /.test(alert.limit);
-  const condition = typeof alert.limit === 'number' ? `> ${alert.limit}` : alert.limit;
-  return { topic: alert.topic, field, unit, limits: isIncrease ? [] : thresholdOf(condition) };
+  // The rule may have changed since. But the alert has a rounded number if that has a unit.
+  const limits = isIncrease ? [] : thresholdOf(alert.limit, rule.fire);
+  return { topic: alert.topic, field, unit, limits };
 }
 
 /** @param {Incident} incident */

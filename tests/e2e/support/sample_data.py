@@ -8,6 +8,7 @@ import time
 from contextlib import contextmanager
 from functools import partial
 
+from support.logs import Line
 from support.network import Connection
 
 PRODUCER = "docker-host-1"
@@ -182,6 +183,27 @@ def custom_metrics(minutes):
         for ts in times
         for topic, mean, unit in (("metrics/shop/orders", 42, "orders"), ("metrics/shop/queue", 7, "jobs"))
     ]
+
+
+def log_lines(minutes):
+    """Returns what some containers have printed until now. `api` has errors in the last five minutes."""
+    rng = random.Random(1)
+    templates = [
+        ("web-1/stdout", '172.18.0.1 "GET /orders/%d HTTP/1.1" 200 1817 "Mozilla/5.0"'),
+        ("web-2/stdout", '172.18.0.1 "GET /cart HTTP/1.1" 200 %d "Mozilla/5.0"'),
+        ("api/stdout", '{"level":"info","msg":"request handled","path":"/orders/%d","status":200}'),
+        ("worker/stdout", "\x1b[32mINFO\x1b[0m job \x1b[36minvoice-%d\x1b[0m is done"),
+        ("postgres/stderr", "LOG:  checkpoint complete: wrote %d buffers"),
+        ("api/stderr", "ERROR pool exhausted after 30 s: no connection for /orders/%d"),
+    ]
+    end = now_ms()
+    lines = []
+    for ts in range(end - minutes * 60000, end, 370):
+        weights = [4, 4, 5, 3, 1, 2 * (ts > end - 300_000)]
+        [(stream, text)] = rng.choices(templates, weights)
+        if rng.random() < 0.5 * variation({"name": "logs"}, ts):
+            lines.append(Line(f"$logs/docker/{PRODUCER}/{stream}", text % rng.randrange(1000, 9999), ts * 10**6))
+    return lines
 
 
 def with_history(records):
