@@ -601,6 +601,7 @@ impl BrokerArgs {
             election_timeout: self.election_timeout,
             inflight_bytes_max: to_usize(self.max_inflight),
             has_container_stream: self.container_stream,
+            has_logs_stream: true,
             series: self.series_config(),
             placement: PlacementConfig {
                 rack: self.rack.clone().unwrap_or_default(),

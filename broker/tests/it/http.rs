@@ -7,7 +7,7 @@ use std::path::Path;
 use serde_json::{Value, json};
 
 use crate::support::{
-    get, json, now_ms, partition_of, post, produce, read_status, send_raw, start_broker, try_http,
+    get, json, now_ms, post, produce, read_status, send_raw, start_broker, try_http,
 };
 
 /// Returns the whole response to a request, including its headers.

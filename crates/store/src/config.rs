@@ -26,6 +26,8 @@ pub struct StoreConfig {
     pub partitions: Option<u32>,
     /// Whether the records of hosts and containers get a stream of their own. Once a broker has created it, it stays.
     pub has_container_stream: bool,
+    /// Whether logs get a stream of their own. Only simulations, which write no logs, do without it.
+    pub has_logs_stream: bool,
     /// How logs are written.
     pub log: LogOptions,
     /// Whether sealed segments are compressed. Segments that are already compressed can be read in any case.

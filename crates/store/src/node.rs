@@ -401,6 +401,7 @@ impl NodeContext {
             inflight: Arc::new(Semaphore::new(inflight_bytes_max.div_ceil(PERMIT_BYTES))),
             inflight_bytes_max,
             has_container_stream: self.config.has_container_stream,
+            has_logs_stream: self.config.has_logs_stream,
             remote_polls: Semaphore::new(REMOTE_POLLS_MAX),
             state_owners: parking_lot::Mutex::default(),
             coordinator_token: OnceLock::new(),

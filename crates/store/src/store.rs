@@ -44,6 +44,8 @@ pub struct Store {
     pub(crate) inflight_bytes_max: usize,
     /// See [`crate::StoreConfig::has_container_stream`].
     pub(crate) has_container_stream: bool,
+    /// See [`crate::StoreConfig::has_logs_stream`].
+    pub(crate) has_logs_stream: bool,
     /// Limits how many queue workers of this broker long-poll a leader on another broker.
     pub(crate) remote_polls: Semaphore,
     pub(crate) watches: Arc<WatchRegistry>,

@@ -314,6 +314,7 @@ impl SimHost {
         };
         StoreConfig {
             has_container_stream: false,
+            has_logs_stream: false,
             broker: BrokerId(self.id),
             data_dir: PathBuf::from(DATA_DIR),
             peers: self.peers.clone(),

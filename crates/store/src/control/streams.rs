@@ -187,7 +187,7 @@ pub async fn enable_streams(store: &Store) -> Result<(), StoreError> {
     // Creating it here gives it the same partition in every new cluster.
     enable_series(store).await?;
 
-    if store.has_container_stream {
+    if store.has_logs_stream {
         enable_stream(store, LOGS_STREAM, &[ALL_LOGS]).await?;
     }
     Ok(())
@@ -334,7 +334,7 @@ pub async fn enable_streams_now(store: &Store) -> Result<(), StoreError> {
 pub async fn create_built_in_streams(store: Arc<Store>) {
     let has_all = || {
         let streams = store.partitions.streams();
-        let has_logs = !store.has_container_stream || streams.get(LOGS_STREAM).is_some();
+        let has_logs = !store.has_logs_stream || streams.get(LOGS_STREAM).is_some();
         has_logs && streams.by_id(SERIES_STREAM_ID).is_some()
     };
     while !has_all() {

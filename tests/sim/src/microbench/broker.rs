@@ -104,6 +104,7 @@ fn open_log(disk: MemoryDisk, clock: SharedClock) -> OpenLogFn {
 fn config(tail_cache_bytes: usize) -> StoreConfig {
     StoreConfig {
         has_container_stream: false,
+        has_logs_stream: false,
         broker: ID,
         data_dir: PathBuf::from("/data"),
         peers: vec![Peer {
