@@ -70,6 +70,8 @@ WORKDIR /app
 # owner of the directory on which it is mounted.
 USER 10001:10001
 STOPSIGNAL SIGTERM
+# AKLight prints its alerts, which quote the lines that log rules have found.
+LABEL aklight.alert.log=off
 
 FROM runtime AS broker
 # Other containers connect to these ports. Other clients can connect only if the ports are published.
@@ -115,6 +117,7 @@ COPY --from=runtime /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
 COPY --from=build /src/out/bin/aklight-agent /usr/local/bin/aklight-agent
 ENV AKLIGHT_SPOOL_DIR=/app/spool AKLIGHT_INTERVAL=2s
 VOLUME /app/spool
+LABEL aklight.alert.log=off
 ENTRYPOINT ["/usr/local/bin/aklight-agent"]
 
 # The image of deploy/single.yml and deploy/helm. The last target is the default one.

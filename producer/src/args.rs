@@ -19,6 +19,7 @@ use crate::docker::engine::DockerHostArg;
 use crate::docker::filter::{ContainerFilter, ContainerPattern};
 use crate::host::FsRoot;
 use crate::host::file_systems::{self, DiskConfig, MountFilter};
+use crate::logs::LogsConfig;
 use crate::spool::{self, SPOOL_BYTES_MIN};
 use crate::ticker::parse_interval;
 
@@ -101,10 +102,17 @@ pub struct ProducerArgs {
     )]
     pub exclude: Vec<ContainerPattern>,
 
-    /// Whether to send the last log lines of a failed container; they may contain secrets
+    /// Whether to store the lines that containers print, and to quote the last ones when a container fails; they may
+    /// contain secrets
     #[arg(long, env = "AKLIGHT_CONTAINER_OUTPUT", value_name = "true|false", default_value_t = true,
           action = clap::ArgAction::Set)]
     pub container_output: bool,
+
+    /// How many lines of one container are stored a second, after a burst of ten times as many. A line counts once for
+    /// each KiB. Further lines are skipped, counted and marked
+    #[arg(long, env = "AKLIGHT_LOG_RATE_LIMIT", value_name = "LINES", default_value_t = 1000,
+          value_parser = clap::value_parser!(u32).range(1..))]
+    pub log_rate_limit: u32,
 
     /// The labels of containers that PromQL shows as container_label_…, as in com.docker.*; may be repeated. Whoever
     /// may read a container's metrics sees them
@@ -258,6 +266,7 @@ pub struct ProducerSettings {
     pub disks: DiskConfig,
     pub docker: Option<DockerConfig>,
     pub apps: AppsConfig,
+    pub logs: Option<LogsConfig>,
 }
 
 impl ProducerArgs {
@@ -355,6 +364,14 @@ impl ProducerArgs {
             login: login.clone(),
             ..ClientConfig::new(brokers.clone(), &id)
         };
+        let logs = match &docker {
+            Some(docker) if self.container_output => Some(LogsConfig {
+                docker: docker.clone(),
+                brokers: config.clone(),
+                lines_per_second: self.log_rate_limit,
+            }),
+            _ => None,
+        };
         let apps = AppsConfig {
             scrape_config: self.scrape_config,
             body_bytes_max: self.scrape_size_limit.as_u64() as usize,
@@ -375,6 +392,7 @@ impl ProducerArgs {
             disks,
             docker,
             apps,
+            logs,
         })
     }
 }

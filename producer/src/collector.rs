@@ -46,6 +46,7 @@ use crate::host::file_systems::{DiskConfig, FILE_SYSTEMS_INTERVAL_US, FileSystem
 use crate::host::memory::MemoryReader;
 use crate::host::system::{SYSTEM_INTERVAL_US, SystemReader};
 use crate::host::{FsRoot, ReadError};
+use crate::logs::{self, LogsConfig};
 use crate::proctitle;
 use crate::record::write_line;
 use crate::sample::Sample;
@@ -77,6 +78,8 @@ pub enum CollectorKind {
     Docker,
     /// Scrapes exporters, runs checks and receives StatsD.
     Apps,
+    /// Stores the lines that containers print.
+    Logs,
 }
 
 impl CollectorKind {
@@ -89,6 +92,7 @@ impl CollectorKind {
             Self::System => c"sys_collector",
             Self::Docker => c"docker_collector",
             Self::Apps => c"app_collector",
+            Self::Logs => c"log_collector",
         }
     }
 
@@ -101,7 +105,7 @@ impl CollectorKind {
         match self {
             Self::Cpu => Some(Metric::Cpu),
             Self::Memory => Some(Metric::Memory),
-            Self::Disk | Self::System | Self::Docker | Self::Apps => None,
+            Self::Disk | Self::System | Self::Docker | Self::Apps | Self::Logs => None,
         }
     }
 }
@@ -119,6 +123,7 @@ pub struct CollectorConfig {
     pub disks: DiskConfig,
     pub docker: Option<DockerConfig>,
     pub apps: AppsConfig,
+    pub logs: Option<LogsConfig>,
 }
 
 impl CollectorConfig {
@@ -316,6 +321,17 @@ fn run_child(
         }
         CollectorKind::Apps => {
             let Err(error) = apps::run(&config.apps, &config.clock, pipe, keep_alive);
+            exit_code(collector, &error)
+        }
+        CollectorKind::Logs => {
+            let Some(settings) = &config.logs else {
+                return EXIT_ORPHANED;
+            };
+            let ticker = config.ticker(round_up_to_ticks(
+                logs::COUNTERS_INTERVAL_US,
+                config.interval_us,
+            ));
+            let Err(error) = logs::run(settings, &config.clock, ticker, pipe, keep_alive);
             exit_code(collector, &error)
         }
     }
@@ -566,6 +582,7 @@ mod tests {
                 filter: crate::host::file_systems::MountFilter::default(),
             },
             docker: None,
+            logs: None,
             apps: AppsConfig {
                 producer: "p".to_owned(),
                 targets: Vec::new(),

@@ -1,19 +1,19 @@
 //! AKLight's producer: measures the resource use of a container or a host once a second, and sends
 //! the samples to a broker.
 //!
-//! The producer has up to seven processes. The parent (`supervisor`) forks the collectors (`collector`) before
+//! The producer has up to eight processes. The parent (`supervisor`) forks the collectors (`collector`) before
 //! anything else is started. There is one collector each for CPU use, memory use, disk space, load and processes, the
-//! containers of Docker or Podman ([`docker`]), and the metrics of applications ([`apps`]). Each writes into a pipe.
-//! The parent itself measures disk and network traffic. It also measures the CPU time and memory of the producer's own
-//! processes. The kernel's files are read by [`host`], and each result is a [`sample`].
+//! containers of Docker or Podman ([`docker`]), their `logs`, and the metrics of applications ([`apps`]). Each writes its
+//! samples into a pipe. The parent itself measures disk and network traffic. It also measures the CPU time and memory of
+//! the producer's own processes. The kernel's files are read by [`host`], and each result is a [`sample`].
 //!
 //! All samples go to the `pipeline`, which gives them their topics. Every record then goes
 //! to the `outbox`. It is sent directly if a broker is connected. Otherwise it waits in the `backlog` and its [`spool`]
 //! on disk. Each record has a unique sequence number (see `producer_id`), so that it is stored exactly once even if a
 //! broker, the connection or the producer fails.
 //!
-//! By design, the process that forks has no extra threads and no async runtime. (The collectors for containers and
-//! applications have a runtime, but do not fork.) The producer never changes a container, and does not smooth the
+//! By design, the process that forks has no extra threads and no async runtime. (The collectors for containers, logs
+//! and applications have a runtime, but do not fork.) The producer never changes a container, and does not smooth the
 //! measured values.
 #![cfg_attr(
     test,
@@ -29,6 +29,7 @@ pub mod docker;
 mod glob;
 pub mod host;
 mod join;
+mod logs;
 mod outbox;
 pub mod pipe;
 mod pipeline;
@@ -109,6 +110,7 @@ pub fn run(args: ProducerArgs) -> anyhow::Result<ExitCode> {
         disks: settings.disks.clone(),
         docker: settings.docker.clone(),
         apps: settings.apps.clone(),
+        logs: settings.logs.clone(),
     };
     let signal = Supervisor::start(&settings, config)?.run()?;
     let code = if signal == Signal::SIGINT {

@@ -8,6 +8,7 @@
 //!  disk_collector ────pipe──┼──► poll ─► pipeline ─► outbox ──┬──► link ───► broker
 //!  docker_collector ──pipe──┤               ▲                 └──► spool ──► disk
 //!  app_collector ─────pipe──┤               │
+//!  log_collector ─────pipe──┤               │
 //!  sys_collector ─────pipe──┘               │
 //!  own measurements ────────────────────────┘
 //! ```
@@ -158,6 +159,9 @@ impl Supervisor {
         ];
         if config.docker.is_some() {
             slots.push(fork(CollectorKind::Docker)?);
+        }
+        if config.logs.is_some() {
+            slots.push(fork(CollectorKind::Logs)?);
         }
 
         let outbox = create_outbox(settings, &config.clock).map_err(ProducerError::Spool)?;

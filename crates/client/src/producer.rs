@@ -107,6 +107,13 @@ impl DeliveryHandle {
     pub async fn wait(self) -> Result<RecordMetadata, ClientError> {
         self.receiver.await.unwrap_or(Err(ClientError::Closed))
     }
+
+    /// Like [`Self::wait`], for a producer of [`Producer::open_compressing`], which must outlive this call. Returns
+    /// `None` if the record is stored.
+    #[doc(hidden)]
+    pub async fn rejection(self) -> Option<ClientError> {
+        self.receiver.await.ok()?.err()
+    }
 }
 
 impl Producer {
@@ -131,8 +138,23 @@ impl Producer {
     #[doc(hidden)]
     #[must_use]
     pub fn open(config: ClientConfig, next_sequence: u64, clock: SharedClock) -> Self {
+        let pipeline = ProducerPipeline::new(config.clone(), next_sequence);
+        Self::start(pipeline, config, clock)
+    }
+
+    /// Like [`Self::open`] with a new id, for a producer that sends its waiting records as one compressed batch. It
+    /// learns no offsets, so its results are those of [`DeliveryHandle::rejection`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn open_compressing(config: ClientConfig, clock: SharedClock) -> Self {
+        let mut pipeline = ProducerPipeline::new(config.clone(), 1);
+        pipeline.enable_compression();
+        Self::start(pipeline, config, clock)
+    }
+
+    fn start(pipeline: ProducerPipeline, config: ClientConfig, clock: SharedClock) -> Self {
         let state = ProducerState {
-            pipeline: ProducerPipeline::new(config.clone(), next_sequence),
+            pipeline,
             waiters: HashMap::new(),
         };
         let shared = Arc::new(SharedProducerState {
@@ -237,6 +259,9 @@ impl Drop for Producer {
 impl ProducerState {
     /// Passes results on to the callers that wait for them.
     fn complete_waiters(&mut self) {
+        for sequence in self.pipeline.take_acknowledged() {
+            self.waiters.remove(&sequence);
+        }
         for (sequence, result) in self.pipeline.take_results() {
             if let Some(waiter) = self.waiters.remove(&sequence) {
                 // `send` fails if the caller has dropped the receiving end, and so no longer needs the result.

@@ -10,6 +10,7 @@ use std::time::Duration;
 use aklight_common::limits::{FETCH_RECORDS_MAX, FETCH_WAIT_MS_MAX};
 use aklight_common::record::{Record, RecordAttributes};
 use aklight_common::{BrokerId, Offset, PartitionId, PartitionOffsets, Pattern};
+use aklight_protocol::monitoring::log::LOGS_PREFIX;
 use aklight_protocol::wire::{MessageLineEncoder, Reply, WireError};
 use aklight_store::reading::{ReadScope, TopicFilter};
 use aklight_store::{BrokerState, PartitionView, StoreError, StoreHandle};
@@ -257,9 +258,14 @@ pub(crate) async fn last(
     pattern: &Pattern,
     out: &mut WriteBuffer,
 ) -> Result<(), CommandError> {
-    store
-        .read_barrier(ReadScope::Patterns(std::slice::from_ref(pattern)))
-        .await?;
+    let scope = ReadScope::Patterns(std::slice::from_ref(pattern));
+    // An agent continues its logs after these records, so older ones would make it store lines again.
+    if pattern.as_str().starts_with(LOGS_PREFIX) {
+        store.strict_read_barrier(scope).await?;
+    } else {
+        store.read_barrier(scope).await?;
+    }
+
     let mut count = 0;
     let shows_headers = out.shows_headers();
     let attributes_of = |record: &Record<'_>| {

@@ -23,6 +23,8 @@ use bollard::query_parameters::{EventsOptions, StatsOptions};
 use bollard::{ClientVersion, Docker};
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryStreamExt};
+use http_body_util::BodyExt;
+use hyper::body::{Bytes, Incoming};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use serde_path_to_error::Segment;
@@ -116,7 +118,7 @@ impl EngineError {
 /// A container engine that has responded to a first request.
 #[derive(Debug)]
 pub struct DockerClient {
-    address: EngineAddress,
+    pub address: EngineAddress,
     version: ApiVersion,
     product: String,
     pub is_podman: bool,
@@ -239,6 +241,34 @@ impl DockerClient {
         }
     }
 
+    /// Requests the log of a container, with the time of each line. There is no timeout, because Podman responds only
+    /// when there is a line.
+    ///
+    /// # Errors
+    /// When the engine cannot be reached, or does not provide the log.
+    pub async fn logs(&self, id: &str, query: LogQuery) -> Result<LogStream, EngineError> {
+        let path = format!("/containers/{id}/logs");
+        let mut uri = format!(
+            "/v{}{path}?stdout=true&stderr=true&timestamps=true",
+            self.version
+        );
+        if query.follows {
+            uri += "&follow=true";
+        }
+        if let Some(lines) = query.tail {
+            uri += &format!("&tail={lines}");
+        }
+        if let Some(nanos) = query.since_ns {
+            uri += &format!("&since={}", nanosecond_timestamp(nanos));
+        }
+
+        let transport = EngineTransport::new(&self.address, RESPONSE_BYTES_MAX);
+        match transport.clone().open(uri).await {
+            Ok(body) => Ok(LogStream { body, transport }),
+            Err(error) => Err(EngineError::new(error, &path, &transport)),
+        }
+    }
+
     /// Requests an event stream. `since` and `until` are Unix times in nanoseconds. The stream begins at `since`, or
     /// now if `since` is `None`. It ends at `until`, or never if `until` is `None`. It includes past events only if the
     /// container engine still retains them.
@@ -250,8 +280,6 @@ impl DockerClient {
         since: Option<u64>,
         until: Option<u64>,
     ) -> Result<EventStream, EngineError> {
-        let timestamp =
-            |nanos: u64| format!("{}.{:09}", nanos / 1_000_000_000, nanos % 1_000_000_000);
         let filters = HashMap::from([
             ("type".to_owned(), vec!["container".to_owned()]),
             (
@@ -260,8 +288,8 @@ impl DockerClient {
             ),
         ]);
         let options = EventsOptions {
-            since: since.map(timestamp),
-            until: until.map(timestamp),
+            since: since.map(nanosecond_timestamp),
+            until: until.map(nanosecond_timestamp),
             filters: Some(filters),
         };
 
@@ -336,6 +364,41 @@ impl DockerClient {
             .unwrap_or(Err(Error::RequestTimeoutError))
             .map_err(to_engine_error)
     }
+}
+
+/// The part of a container's log that is requested.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct LogQuery {
+    /// The response begins this many lines before the end. Without it, it has the whole log.
+    pub tail: Option<usize>,
+    /// Lines before this time are omitted, in Unix nanoseconds.
+    pub since_ns: Option<u64>,
+    /// Whether the response continues until the container stops.
+    pub follows: bool,
+}
+
+/// The response with a container's log.
+pub struct LogStream {
+    body: Incoming,
+    transport: Arc<EngineTransport>,
+}
+
+impl LogStream {
+    /// Returns the next bytes, or `None` at the end. This method is cancel safe.
+    ///
+    /// # Errors
+    /// When the connection breaks.
+    pub async fn next(&mut self) -> Result<Option<Bytes>, EngineError> {
+        let frame = self.body.frame().await.transpose();
+        let frame = frame.map_err(|error| EngineError::Connection(Box::new(error.into())))?;
+        self.transport.reset_limit();
+        Ok(frame.map(|frame| frame.into_data().unwrap_or_default()))
+    }
+}
+
+/// Formats Unix nanoseconds for the parameters `since` and `until`.
+fn nanosecond_timestamp(nanos: u64) -> String {
+    format!("{}.{:09}", nanos / 1_000_000_000, nanos % 1_000_000_000)
 }
 
 pub struct EventStream {

@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use aklight_checks::probe::CHECK_LABEL;
 use aklight_common::text::shorten;
 use aklight_protocol::monitoring::{ContainerDescription, ContainerStateSample};
-use bollard::models::{ContainerInspectResponse, HostConfig};
+use bollard::models::{ContainerInspectResponse, ContainerSummary, HostConfig};
 use jiff::Timestamp;
 use nix::sys::signal::Signal;
 
@@ -63,6 +63,18 @@ const ONE_OFF_LABEL: &str = "com.docker.compose.oneoff";
 
 /// The kernel's default period for CPU quotas (sched-bwc.rst).
 const CPU_PERIOD_US: i64 = 100_000;
+
+/// Returns the name of a listed container. Aliases from Docker's `--link`, such as `/db/web`, do not count.
+pub(crate) fn listed_name(summary: &ContainerSummary) -> &str {
+    let names = summary.names.iter().flatten();
+    let mut names = names.map(|name| name.trim_start_matches('/'));
+    names.find(|name| !name.contains('/')).unwrap_or_default()
+}
+
+/// Returns the digits of a container's id that are shown.
+pub(crate) fn short_id(id: &str) -> &str {
+    id.get(..SHORT_ID_DIGITS).unwrap_or(id)
+}
 
 /// How the previous run of a restarted container ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -422,7 +434,7 @@ impl ContainerDetails {
 
 /// Returns a record that reports that the container with this id is no longer present.
 pub(crate) fn removal(id: &str, wall_ms: u64) -> ContainerDescription {
-    let id = id.get(..SHORT_ID_DIGITS).unwrap_or(id);
+    let id = short_id(id);
     ContainerDescription {
         ts: wall_ms,
         is_present: Some(false),

@@ -1,4 +1,7 @@
-//! Shortens a container's output to what is reported in an event.
+//! Shortens a container's output to what is reported in an event, and removes AKLight's secrets from it.
+
+use aklight_common::text::without_escape_sequences;
+use memchr::memmem;
 
 /// The maximum number of lines of a container's output that are reported.
 pub const LOG_LINES_MAX: usize = 10;
@@ -9,16 +12,22 @@ pub const LOG_LINES_MAX: usize = 10;
 const CHARS_MAX: usize = 1_000;
 
 /// The text that precedes the token in a login link. AKLight's own containers print such links, and the token grants
-/// all permissions. So the token is removed from the output, because every viewer can read the resulting record.
+/// all permissions. So the token is removed from the output, because others can read the resulting record.
 const LOGIN_TOKEN_PREFIX: &str = "#login=";
 
 /// Returns the last lines of a container's output, without colours, empty lines and the tokens of login links.
 pub fn last_lines(output: &[u8]) -> String {
-    let text = strip_control(&String::from_utf8_lossy(output));
-    let lines: Vec<&str> = text
+    let mut output = output.to_vec();
+    remove_login_tokens(&mut output);
+
+    let lines: Vec<String> = String::from_utf8_lossy(&output)
         .lines()
-        .map(|line| line.split(LOGIN_TOKEN_PREFIX).next().unwrap_or_default())
-        .map(str::trim_end)
+        .map(|line| {
+            without_escape_sequences(line)
+                .replace('\t', " ")
+                .trim_end()
+                .to_owned()
+        })
         .filter(|line| !line.is_empty())
         .collect();
     let last = lines[lines.len().saturating_sub(LOG_LINES_MAX)..].join("\n");
@@ -50,24 +59,21 @@ pub fn join_frames(body: &[u8]) -> Vec<u8> {
     }
 }
 
-/// Removes ANSI escape sequences (CSI) and other control characters from a text.
-fn strip_control(text: &str) -> String {
-    let mut out = String::with_capacity(text.len());
-    let mut chars = text.chars().peekable();
-    while let Some(c) = chars.next() {
-        match c {
-            '\u{1b}' => {
-                if chars.next_if_eq(&'[').is_some() {
-                    while chars.next().is_some_and(|c| !('@'..='~').contains(&c)) {}
-                }
-            }
-            '\t' => out.push(' '),
-            '\n' => out.push('\n'),
-            c if c.is_control() => {}
-            c => out.push(c),
-        }
+/// Removes the token of each login link from a container's output.
+pub fn remove_login_tokens(output: &mut Vec<u8>) {
+    let is_token = |byte: &&u8| byte.is_ascii_alphanumeric() || b"._-=%".contains(byte);
+    let mut kept = Vec::new();
+    let mut rest = output.as_slice();
+    while let Some(start) = memmem::find(rest, LOGIN_TOKEN_PREFIX.as_bytes()) {
+        kept.extend_from_slice(&rest[..start]);
+        rest = &rest[start + LOGIN_TOKEN_PREFIX.len()..];
+        rest = &rest[rest.iter().take_while(is_token).count()..];
     }
-    out
+
+    if rest.len() < output.len() {
+        kept.extend_from_slice(rest);
+        *output = kept;
+    }
 }
 
 #[cfg(test)]

@@ -22,21 +22,21 @@
 //! response; when the engine is not available, measurements continue and the collector tries to connect again.
 
 pub mod cgroup;
-mod client;
+pub(crate) mod client;
 mod container;
 pub mod containers;
 pub mod details;
-mod discovery;
+pub(crate) mod discovery;
 pub(crate) mod engine;
 pub mod events;
 pub(crate) mod filter;
-mod logs;
+pub(crate) mod logs;
 mod networks;
 mod reading;
 mod request;
 pub mod state_file;
 mod stop_reason;
-mod topics;
+pub(crate) mod topics;
 mod transport;
 mod watcher;
 
@@ -71,10 +71,10 @@ use crate::ticker::{Ticker, TimestampAligner};
 const UPDATES_MAX: usize = 64;
 
 /// How often the collector looks for sockets. An engine may be installed or started later.
-const DISCOVERY_INTERVAL_US: u64 = 10_000_000;
+pub(crate) const DISCOVERY_INTERVAL_US: u64 = 10_000_000;
 
 /// The maximum number of engines that are watched. Every user of the host can create a socket.
-const ENGINES_MAX: usize = 64;
+pub(crate) const ENGINES_MAX: usize = 64;
 
 /// The settings of the container collector.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -89,7 +89,7 @@ pub struct DockerConfig {
     pub host: FsRoot,
     /// The directory in which the known containers are saved for the next producer process (see `state_file`).
     pub state_dir: PathBuf,
-    /// Whether to report the last output of a container that exited abnormally.
+    /// Whether to store the lines that containers print, and to report the last of one that exited abnormally.
     pub send_logs: bool,
     /// The time between two scrapes of a container with the label `aklight.scrape`.
     pub scrape_interval: Duration,
@@ -97,6 +97,17 @@ pub struct DockerConfig {
     pub scrape_bytes_max: usize,
     /// Patterns for the labels of containers that become labels of their series. `*` stands for any text.
     pub series_labels: Vec<String>,
+}
+
+impl DockerConfig {
+    /// Returns the addresses that are configured, or else those of the sockets that exist now.
+    pub(crate) fn find_engines(&self) -> Vec<EngineAddress> {
+        if self.addresses.is_empty() {
+            discovery::find_sockets(&self.host)
+        } else {
+            self.addresses.clone()
+        }
+    }
 }
 
 /// Runs the container collector until its parent process ends.
@@ -139,7 +150,7 @@ async fn collect(
     let interval = Duration::from_micros(interval_us);
     let mut watchers = FuturesUnordered::new();
     let mut discovery_ticker = Ticker::new(clock.monotonic_us(), DISCOVERY_INTERVAL_US);
-    if config.addresses.is_empty() && discovery::find_sockets(&config.host).is_empty() {
+    if config.find_engines().is_empty() {
         info!(
             "{NO_ENGINE}: containers are not watched until there is one (set DOCKER_HOST, or use --docker=off)"
         );
@@ -148,12 +159,7 @@ async fn collect(
     let mut aligner = TimestampAligner::new(interval);
     loop {
         if discovery_ticker.try_tick(clock.monotonic_us()) {
-            let addresses = if config.addresses.is_empty() {
-                discovery::find_sockets(&config.host)
-            } else {
-                config.addresses.clone()
-            };
-            for address in addresses {
+            for address in config.find_engines() {
                 if watchers.len() < ENGINES_MAX && containers.add_engine(&address.to_string()) {
                     let updates = sender.clone();
                     let targets = stats_targets.clone();

@@ -35,7 +35,7 @@ const VERSION: u32 = 2;
 /// What the producer stores on disk about a container, for use after a restart.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SavedContainer {
-    pub(super) name: String,
+    pub(crate) name: String,
     started_ms: Option<u64>,
     stop_requested: Option<bool>,
     /// When the container last exited, in Unix milliseconds, or 0 if it never did.
@@ -136,7 +136,7 @@ impl StateFile {
     }
 
     /// Returns the containers that an earlier run of the producer saved, and that were not taken yet.
-    pub(super) fn previous(&self) -> &SavedContainers {
+    pub(crate) fn previous(&self) -> &SavedContainers {
         &self.previous
     }
 

@@ -24,6 +24,9 @@ use tokio::sync::Notify;
 
 use super::engine::{EngineAddress, EngineError};
 
+/// The limit of a connection's buffer. The log of each container has a connection, and hyper's default is 400 KiB.
+const READ_BUFFER_BYTES_MAX: usize = 32 << 10;
+
 /// The transport of one call to the container engine.
 pub struct EngineTransport {
     address: EngineAddress,
@@ -85,20 +88,26 @@ impl EngineTransport {
 
     /// Sends a GET request without bollard, and returns the whole body of a successful response.
     pub async fn get(self: Arc<Self>, uri: String) -> Result<Bytes, Error> {
+        Ok(self.open(uri).await?.collect().await?.to_bytes())
+    }
+
+    /// Like [`Self::get`], but returns before the body is read.
+    pub async fn open(self: Arc<Self>, uri: String) -> Result<Incoming, Error> {
         let request = Request::get(uri).body(bollard::body_full(Bytes::new()))?;
         let response = self.send(request).await?;
         let status = response.status();
-        let body = response.into_body().collect().await?.to_bytes();
-        if !status.is_success() {
-            let json: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
-            let text = String::from_utf8_lossy(&body);
-            let message = json["message"].as_str().unwrap_or(&text).to_owned();
-            return Err(Error::DockerResponseServerError {
-                status_code: status.as_u16(),
-                message,
-            });
+        if status.is_success() {
+            return Ok(response.into_body());
         }
-        Ok(body)
+
+        let body = response.into_body().collect().await?.to_bytes();
+        let json: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
+        let text = String::from_utf8_lossy(&body);
+        let message = json["message"].as_str().unwrap_or(&text).to_owned();
+        Err(Error::DockerResponseServerError {
+            status_code: status.as_u16(),
+            message,
+        })
     }
 
     async fn send_on(
@@ -112,7 +121,10 @@ impl EngineTransport {
             transport: self.clone(),
         };
         let socket = tokio::io::join(reader, writer);
-        let (mut sender, connection) = http1::handshake(TokioIo::new(socket)).await?;
+        let (mut sender, connection) = http1::Builder::new()
+            .max_buf_size(READ_BUFFER_BYTES_MAX)
+            .handshake(TokioIo::new(socket))
+            .await?;
         // This task ends with the response. Its result is ignored, because the reader of the response gets the same
         // errors.
         tokio::spawn(connection);

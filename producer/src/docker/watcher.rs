@@ -42,7 +42,7 @@ use tracing::{info, warn};
 use super::DockerConfig;
 use super::client::{DockerClient, EventStream};
 use super::containers::{CONTAINERS_MAX, DockerUpdate};
-use super::details::{RUNNING, state_name};
+use super::details::{RUNNING, listed_name, state_name};
 use super::engine::{EngineAddress, EngineError};
 use super::events::{ContainerEvent, EngineEventKind, container_id, event_nanos};
 use super::filter::ContainerFilter;
@@ -469,15 +469,10 @@ impl<'a> EngineWatcher<'a> {
 
 /// Returns whether a listed container may match the filter, so that its details are worth requesting. The result is
 /// always true if the container's image is given only by id, because the filter cannot be applied without the
-/// image's name. Aliases from Docker's `--link`, such as `/db/web`, do not count as the container's name.
+/// image's name.
 fn may_match(summary: ContainerSummary, filter: &ContainerFilter) -> bool {
-    let mut names = summary
-        .names
-        .iter()
-        .flatten()
-        .map(|name| name.trim_start_matches('/'));
-    let name = names.find(|name| !name.contains('/')).unwrap_or_default();
+    let name = listed_name(&summary).to_owned();
     let image = summary.image.unwrap_or_default();
     let labels = summary.labels.into_iter().flatten().collect();
-    image.starts_with("sha256:") || filter.matches(name, &image, &labels)
+    image.starts_with("sha256:") || filter.matches(&name, &image, &labels)
 }

@@ -238,7 +238,8 @@ fn the_last_output_is_read_although_the_container_has_an_unknown_state() {
 
 #[test]
 fn events_are_requested_with_a_filter_before_the_list() {
-    let (fixture, _producer) = Fixture::with_web_container();
+    // The requests of the log collector would come between those of the container collector.
+    let (fixture, _producer) = Fixture::watching_web(docker_29(), &["--container-output=false"]);
     let requests = fixture.engine.requests();
     assert!(
         requests[1].starts_with("GET /v1.52/events?filters=%7B%22"),

@@ -79,7 +79,7 @@ fn only_a_collector_that_hangs_is_restarted() {
         .env("NOTIFY_SOCKET", &path)
         .env("WATCHDOG_USEC", "4000000");
     let producer = ProducerProcess::start_command(command);
-    wait_until("all collectors run", || children(producer.pid()).len() == 6);
+    wait_until("all collectors run", || children(producer.pid()).len() == 7);
 
     // After these messages, the other collectors have run for longer than the timeout when the hang is detected.
     for _ in 0..3 {

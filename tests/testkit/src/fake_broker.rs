@@ -355,12 +355,14 @@ impl FakeBroker {
         let state = self.lock();
         for line in &state.lines {
             let command = Command::decode(line.as_bytes());
-            // A producer requests its scrape targets on a connection of its own, which begins with a PING.
+            // A producer requests its scrape targets and the end of its logs on connections that begin with a PING.
             let is_expected = matches!(
                 command,
                 Ok(Command::RegisterProducer { .. }
                     | Command::Ping { .. }
-                    | Command::Settings { .. })
+                    | Command::Settings { .. }
+                    | Command::Headers
+                    | Command::Last { .. })
             );
             assert!(is_expected, "{line}");
         }

@@ -67,17 +67,17 @@ fn libraries_are_confined_to_their_modules() {
 /// A process that forks must have no threads. These collectors create their runtime after the fork, and so
 /// does the child process that exchanges a join token.
 #[test]
-fn the_producer_has_a_runtime_only_in_two_collectors() {
+fn the_producer_has_a_runtime_only_in_three_collectors() {
     let docker = "producer/src/docker/";
     let apps = "producer/src/apps/";
+    let logs = "producer/src/logs/";
     assert_confined(
         "tokio::",
         "producer/",
-        &[docker, apps, "producer/src/join.rs"],
+        &[docker, apps, logs, "producer/src/join.rs"],
     );
-    for library in ["reqwest::", "bollard::"] {
-        assert_confined(library, "producer/", &[docker, apps]);
-    }
+    assert_confined("reqwest::", "producer/", &[docker, apps]);
+    assert_confined("bollard::", "producer/", &[docker, apps, logs]);
 }
 
 #[test]

@@ -18,12 +18,18 @@ pub const CONTAINER_LOGS: &str = "$logs/docker/#";
 
 /// The header with the time at which the line was printed, in Unix nanoseconds as a decimal number.
 pub const TIME_HEADER: &str = "ts";
-/// The header of a record that stands for lines that were not stored. Its value is their number, and the payload says
-/// why they are missing.
+/// The header with the first twelve digits of the id of the container that has printed the line.
+pub const CONTAINER_ID_HEADER: &str = "id";
+/// The header with the number of directly preceding lines that have the same time and stream, if there are any.
+pub const INDEX_HEADER: &str = "index";
+/// The header of a record that stands for lines that were not stored. Its value is their number or [`UNKNOWN_COUNT`],
+/// and the payload says why they are missing.
 pub const SKIPPED_HEADER: &str = "skipped";
+/// The value of [`SKIPPED_HEADER`] if the engine has deleted the lines before they were read.
+pub const UNKNOWN_COUNT: &str = "unknown";
 /// The header of a line whose end is missing. Its value is the number of missing bytes.
 pub const TRUNCATED_HEADER: &str = "truncated";
-/// The header of a line of one of AKLight's own containers. Log rules ignore such lines, because they quote alerts.
+/// The header of a line that log rules ignore. AKLight's own containers print such lines, which quote alerts.
 pub const OWN_HEADER: &str = "own";
 /// The header with the severity that the sender has given, such as `ERROR`.
 pub const LEVEL_HEADER: &str = "level";
@@ -31,8 +37,35 @@ pub const LEVEL_HEADER: &str = "level";
 /// The greatest length of a stored line, in bytes. It is the default limit of Loki, too.
 pub const LINE_BYTES_MAX: usize = 256 << 10;
 
-/// The regular expression of the lines that count as errors, in the syntax of Go.
-pub const ERROR_LINE: &str = r"(?i)\b(error|fatal|panic|panicked|critical|traceback)\b|exception\b";
+/// The regular expression of the lines that count as errors, in the syntax of Go. A word may directly follow the
+/// sequence that sets its color, which ends with a digit and `m`. web/lib/logs.js has a copy.
+pub const ERROR_LINE: &str =
+    r"(?i)(\b|\dm)(error|fatal|panic|panicked|critical|traceback)\b|exception\b";
+
+/// Whether [`ERROR_LINE`] matches a line. An agent has no fast engine for regular expressions.
+#[must_use]
+pub fn is_error_line(line: &[u8]) -> bool {
+    const WORDS: [&[u8]; 6] = [
+        b"error",
+        b"fatal",
+        b"panic",
+        b"panicked",
+        b"critical",
+        b"traceback",
+    ];
+    const SUFFIX: &[u8] = b"exception";
+
+    let mut words = line.split(|byte| !byte.is_ascii_alphanumeric() && *byte != b'_');
+    words.any(|word| {
+        let end = &word[word.len().saturating_sub(SUFFIX.len())..];
+        let is_word = |known: &[u8]| {
+            let (prefix, rest) = word.split_at(word.len().saturating_sub(known.len()));
+            rest.eq_ignore_ascii_case(known)
+                && matches!(prefix, [] | [.., b'0'..=b'9', b'm' | b'M'])
+        };
+        end.eq_ignore_ascii_case(SUFFIX) || WORDS.into_iter().any(is_word)
+    })
+}
 
 /// A topic of logs. With wildcards in place of names, its text is a pattern.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -18,6 +18,10 @@ use super::{APPEND_TIMEOUT, BatchWriter, OpenBatch, TIMEOUT_MARGIN};
 use crate::quotas;
 use crate::store::{Store, permits};
 
+/// A smaller batch of logs is stored uncompressed. It shrinks much more together with its neighbors, when the segment is
+/// sealed.
+const LOG_COMPRESSION_BYTES_MIN: usize = 64 << 10;
+
 /// A batch above this size in bytes is compressed outside the runtime's threads. This much takes about a millisecond.
 const INLINE_COMPRESSION_BYTES_MAX: usize = 512 << 10;
 
@@ -122,7 +126,13 @@ impl BatchWriter {
             if let Some(section) = &batch.kafka_section {
                 section.apply(&mut body);
             }
-            if compresses && body.compressed.is_none() {
+            let is_log = self
+                .router
+                .streams
+                .for_partition(id)
+                .is_some_and(|stream| stream.holds_logs());
+            let is_worth_compressing = !is_log || body.bytes.len() >= LOG_COMPRESSION_BYTES_MIN;
+            if compresses && is_worth_compressing && body.compressed.is_none() {
                 compress(&mut body);
             }
             inspect(&body);

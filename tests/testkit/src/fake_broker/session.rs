@@ -276,7 +276,7 @@ impl BrokerState {
                 count: 0,
                 next: None,
             },
-            Command::Timestamps => Reply::Ok,
+            Command::Timestamps | Command::Headers => Reply::Ok,
             Command::Time => Reply::Time(SystemClock::new().wall_ms()),
             other => panic!("the fake broker does not know {other:?}"),
         };

@@ -1,0 +1,216 @@
+"""Tests the agent's collector of logs with real containers, and a key that may only write the topics of its host."""
+
+import os
+import signal
+import subprocess
+import time
+from pathlib import Path
+
+import pytest
+
+from support import run, wait_for
+from support.logs import search, stdout, texts
+
+PREFIX = f"aklight-logs-{os.getpid()}"
+IMAGE = "debian:bookworm-slim"
+# Prints 20 numbered lines a second, every third to stderr. `docker stop` ends it at once.
+COUNTER = r"""$| = 1; $SIG{TERM} = sub { exit };
+    while (++$n) { print { $n % 3 ? STDOUT : STDERR } "$ENV{HOSTNAME} line $n\n"; select undef, undef, undef, 0.05 }"""
+
+
+def full_name(name):
+    return f"{PREFIX}-{name}"
+
+
+def start_container(name, script, *flags, shell=("sh", "-c")):
+    run("docker", "run", "--detach", "--network=none", f"--name={full_name(name)}", *flags, IMAGE, *shell, script)
+
+
+def start_counter(name, *flags):
+    start_container(name, COUNTER, *flags, shell=("perl", "-e"))
+
+
+def printed(name):
+    """Returns the lines that the engine has of a container, in the order of their numbers."""
+    output = subprocess.run(["docker", "logs", full_name(name)], capture_output=True, text=True, check=True)
+    return {"stdout": output.stdout.splitlines(), "stderr": output.stderr.splitlines()}
+
+
+def stored(broker, name, stream="+", **query):
+    return search(broker, match=f"$logs/docker/nas/{full_name(name)}/{stream}", **query)
+
+
+def stored_texts(broker, name, stream="+", **query):
+    return [record["payload"] for record in stored(broker, name, stream, **query)]
+
+
+class Agent:
+    def __init__(self, cluster, *flags):
+        self.cluster = cluster
+        self.key = cluster.key_with("nas", "host nas")
+        self.flags = [f"--brokers={cluster.addresses}", f"--spool-dir={cluster.directory}/spool", "--id=nas", *flags]
+        self.start()
+
+    def start(self):
+        command = [self.cluster.program, "producer", f"--include={PREFIX}-*", *self.flags]
+        self.process = self.cluster.processes.start("producer", *command, env={"AKLIGHT_KEY": self.key})
+        wait_for(lambda: "watching" in self.process.output())
+
+    def collector(self):
+        return int(wait_for(lambda: run("pgrep", "--parent", self.process.pid, "log_collector")))
+
+    def kill_collector(self):
+        killed = self.collector()
+        os.kill(killed, signal.SIGKILL)
+        wait_for(lambda: self.collector() != killed)
+
+
+@pytest.fixture(autouse=True)
+def remove_containers():
+    yield
+    containers = run("docker", "ps", "--all", "--quiet", f"--filter=name={PREFIX}-").split()
+    run("docker", "rm", "--force", *containers, check=False)
+
+
+def test_each_line_is_stored_once_and_in_order_despite_failures(start_cluster):
+    cluster = start_cluster(3, auth=True)
+    agent = Agent(cluster)
+    # Each file has the lines of a few seconds.
+    rotation = ["--log-opt=max-size=8k", "--log-opt=max-file=200"]
+    drivers = {f"c{number}": ["json-file", "local"][number % 2] for number in range(20)}
+    for name, driver in drivers.items():
+        start_counter(name, f"--log-driver={driver}", *rotation)
+    expected = {name: {"stdout": [], "stderr": []} for name in drivers}
+
+    def stop(*names):
+        run("docker", "stop", *map(full_name, names))
+        for name in names:
+            for stream, lines in printed(name).items():
+                expected[name][stream] += lines
+
+    def wait_for_new_lines(broker):
+        since_ms = int(time.time() * 1000)
+        for name in drivers:
+            wait_for(lambda: stored(broker, name, start=since_ms), what=f"{name} has new lines")
+
+    wait_for_new_lines(cluster[1])
+    (partition,) = cluster[1].http("/streams/log-lines").json()["partitions"]
+    leader = cluster[1].leader(partition["id"])
+    survivor = next(broker for broker in cluster if broker is not cluster[leader])
+    cluster[leader].kill()
+    agent.kill_collector()
+    wait_for_new_lines(survivor)
+
+    # No majority is left. Files are rotated meanwhile, and containers are replaced.
+    survivor.kill()
+    for name in ["c0", "c1"]:
+        stop(name)
+        run("docker", "rm", full_name(name))
+        start_counter(name, f"--log-driver={drivers[name]}", *rotation)
+    wait_for(lambda: len(printed("c1")["stdout"]) > 100)
+    survivor.start()
+    cluster[leader].start()
+    wait_for_new_lines(survivor)
+
+    # These lines are printed while no agent runs.
+    agent.process.kill()
+    run("docker", "restart", full_name("c2"))
+    stop(*drivers)
+    agent.start()
+
+    for name, streams in expected.items():
+        for stream, lines in streams.items():
+            wait_for(lambda: lines[-1] in stored_texts(survivor, name, stream), what=f"the last line of {name}")
+            assert stored_texts(survivor, name, stream) == lines, (name, stream)
+
+
+def test_all_forms_of_output_are_stored(start_cluster):
+    cluster = start_cluster(1, auth=True)
+    broker = cluster[1]
+    start_container("before", "echo ERROR printed before the agent started; echo 'open http://a/#login=x.y-z now'")
+    agent = Agent(cluster)
+    wait_for(lambda: stored_texts(broker, "before") == ["ERROR printed before the agent started", "open http://a/ now"])
+
+    long_lines = r'print "a" x 40000, "\n", "b" x 300000, "\n", "\n", "\e[31m|\\ \xc3\xa4\n", "no break"'
+    forms = {"json": ["--log-driver=json-file"], "local": ["--log-driver=local"], "terminal": ["--tty"]}
+    for name, flags in forms.items():
+        start_container(name, long_lines, *flags, shell=("perl", "-e"))
+    for number in range(5):
+        start_container("job", f"echo run {number}", "--rm")
+        wait_for(lambda: not run("docker", "ps", "--all", "--quiet", f"--filter=name={full_name('job')}"))
+    start_container("private", "echo secret", "--label=aklight.logs=false")
+    start_container("none", "echo lost; sleep 600", "--log-driver=none")
+    start_container("own", "echo FIRING", "--label=aklight.alert.log=off")
+
+    for name in forms:
+        wait_for(lambda: "no break" in stored_texts(broker, name), what=name)
+        assert stored_texts(broker, name) == ["a" * 40000, "b" * 262144, "", "\x1b[31m|\\ ä", "no break"], name
+        assert dict(stored(broker, name)[1]["headers"])["truncated"] == str(300000 - 262144)
+    wait_for(lambda: stored_texts(broker, "job") == [f"run {number}" for number in range(5)])
+    assert "own" in dict(wait_for(lambda: stored(broker, "own"))[0]["headers"])
+    assert not stored(broker, "private")
+    assert agent.process.output().count(f"the lines of {full_name('none')} are not stored") == 1
+
+    for metric, count in {"log_lines_total": 2, "log_errors_total": 1, "log_skipped_lines_total": 0}.items():
+        wait_for(lambda: broker.values(f'{metric}{{name="{full_name("before")}"}} == {count}'), what=metric)
+
+
+def test_a_renamed_container_and_a_corrupt_file_repeat_no_line(start_cluster):
+    cluster = start_cluster(1, auth=True)
+    broker = cluster[1]
+    agent = Agent(cluster)
+    start_container("web", "echo old; sleep 600")
+    start_container("corrupt", "echo started; echo $(date +%N); exec sleep 600", "--stop-timeout=0")
+    wait_for(lambda: stored_texts(broker, "web") and len(stored(broker, "corrupt")) == 2)
+
+    run("docker", "rename", full_name("web"), full_name("former"))
+    start_container("web", "echo new; sleep 600")
+    wait_for(lambda: stored_texts(broker, "web") == ["old", "new"] and stored_texts(broker, "former"))
+
+    # A power failure leaves zeros in the file, at which the engine stops reading.
+    agent.process.stop()
+    run("docker", "stop", full_name("corrupt"))
+    log_file = Path(run("docker", "inspect", "--format={{.LogPath}}", full_name("corrupt")).strip())
+    with log_file.open("ab") as file:
+        file.write(b"\0" * 100 + b"\n")
+    run("docker", "start", full_name("corrupt"))
+    wait_for(lambda: len(log_file.read_bytes().splitlines()) == 5)
+    run("docker", "stop", full_name("corrupt"))
+    agent.start()
+
+    wait_for(lambda: len(stored(broker, "corrupt")) == 5)
+    assert stored_texts(broker, "corrupt")[::3] == ["started", "started"]
+    assert dict(stored(broker, "corrupt")[2]["headers"])["skipped"] == "unknown"
+    assert stored_texts(broker, "former") == [f"The container was renamed from {full_name('web')}"]
+    assert stored_texts(broker, "web") == ["old", "new"]
+
+
+@pytest.mark.exclusive
+def test_a_flood_is_counted_and_delays_no_sample_alert_or_other_line(start_cluster, webhook):
+    cluster = start_cluster(1, auth=True)
+    broker = cluster[1]
+    agent = Agent(cluster, "--log-rate-limit=100")
+    cluster.start_consumer(f"{webhook.url}/hook")
+    broker.http("/settings/rules/panic", json={"lines": "panic"}, method="PUT")
+
+    start_container("counted", "seq 50000")
+    wait_for(lambda: broker.values(f'log_lines_total{{name="{full_name("counted")}"}} == 50000'))
+    skipped = [int(dict(record["headers"]).get("skipped", 0)) for record in stored(broker, "counted")]
+    assert skipped.count(0) + sum(skipped) == 50000 and 1000 <= skipped.count(0) < 5000
+    assert broker.values(f'log_skipped_lines_total{{name="{full_name("counted")}"}} == {sum(skipped)}')
+
+    start_container("flood", "exec yes", "--log-opt=max-size=50m", "--log-opt=max-file=2")
+    wait_for(lambda: stored(broker, "flood", contains="Skipped lines"))
+    flooding_ms = int(time.time() * 1000)
+    start_container("quiet", "echo panic: no disk; sleep 600")
+    wait_for(lambda: texts(broker, match=stdout(full_name("quiet"))))
+    wait_for(lambda: [text for text in webhook.texts("hook") if "panic: no disk" in text])
+
+    def samples():
+        records = search(broker, match="metrics/docker/nas/cpu", start=flooding_ms)
+        return [record["payload"] for record in records]
+
+    wait_for(lambda: len(samples()) >= 5)
+    assert not [sample for sample in samples() if "late" in sample]
+    status = Path(f"/proc/{agent.collector()}/status").read_text()
+    assert int(status.split("RssAnon:")[1].split()[0]) < 20_000
