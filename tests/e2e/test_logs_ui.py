@@ -244,7 +244,7 @@ def test_two_taps_lead_from_the_notification_of_a_bad_update_to_its_error(phone,
     lines = [Line(stdout("api"), f"GET /orders/{age}", seconds_ago(age)) for age in range(350, 0, -1)]
     lines += [Line(stderr("api"), "ERROR no favicon", seconds_ago(age)) for age in (300, 170)]
     lines += [
-        Line(stderr("api"), f"ERROR \x1b[31mpool\x1b[0m exhausted after {n} s", seconds_ago(n)) for n in (160, 90)
+        Line(stderr("api"), f"\x1b[31mERROR\x1b[0m pool exhausted after {n} s", seconds_ago(n)) for n in (160, 90)
     ]
     write_lines(system.broker, sorted(lines, key=lambda line: line.time_ns))
     rule = {"match": "metrics/docker/+/api/memory", "field": "bytes", "fire": "> 500000000"}
