@@ -72,7 +72,8 @@ impl SegmentCodec {
         }
         let decode_into = |into: &mut [u8]| match self {
             Self::Lz4 => lz4_flex::block::decompress_into(stored, into).ok(),
-            Self::Zstd => zstd::bulk::decompress_to_buffer(stored, into).ok(),
+            Self::Zstd => ZSTD_DECODER
+                .with_borrow_mut(|decoder| decoder.decompress_to_buffer(stored, into).ok()),
         };
         if decode_into(into) != Some(into.len()) {
             // A corrupt block is decoded again over zeros, because the decoder does not report how much it wrote. The
@@ -94,6 +95,8 @@ struct DecodedBlock {
 
 thread_local! {
     static LAST_BLOCK: RefCell<DecodedBlock> = RefCell::default();
+    /// Creating a decoder for each block would add a tenth to the time of a search.
+    static ZSTD_DECODER: RefCell<zstd::bulk::Decompressor<'static>> = RefCell::default();
 }
 
 fn new_cache_id() -> u64 {

@@ -6,6 +6,7 @@
 use aklight_common::budget::{Budget, BudgetError, DEPTH_MAX};
 use aklight_common::re2::{self, GroupMode};
 use regex::{Captures, Regex, RegexBuilder};
+use regex_syntax::hir::literal::{ExtractKind, Extractor, Seq};
 
 /// The maximum length of an expression in bytes. The parser takes a few hundred bytes of memory for each.
 const TEXT_BYTES_MAX: usize = 64 << 10;
@@ -28,6 +29,9 @@ const FOLDED_CLASSES_MAX: usize = 100;
 
 /// What folding one class is charged, so that it also ends under a budget without a deadline.
 const FOLDED_CLASS_BYTES: usize = 128 << 10;
+
+/// A shorter text occurs too often for a prefilter.
+const LITERAL_BYTES_MIN: usize = 3;
 
 /// Why a regular expression cannot be compiled.
 #[derive(Debug, thiserror::Error)]
@@ -165,6 +169,40 @@ impl BoundedRegex {
         }
     }
 
+    /// Returns a search for a few texts of which every match has one, if the expression has such texts. It works on any
+    /// bytes, and takes linear time.
+    #[must_use]
+    pub fn prefilter(&self) -> Option<regex::bytes::Regex> {
+        let syntax = regex_syntax::parse(self.regex.as_str()).ok()?;
+        let literals = [ExtractKind::Prefix, ExtractKind::Suffix]
+            .map(|kind| Extractor::new().kind(kind).extract(&syntax))
+            .into_iter()
+            .max_by_key(Seq::min_literal_len)?;
+        if literals.min_literal_len()? < LITERAL_BYTES_MIN {
+            return None;
+        }
+
+        let mut alternatives = Vec::new();
+        for literal in literals.literals()? {
+            // Text that is not UTF-8 is searched with replacement characters, which its bytes do not have.
+            let bytes = literal.as_bytes();
+            if bytes
+                .iter()
+                .any(|byte| "\u{fffd}".as_bytes().contains(byte))
+            {
+                return None;
+            }
+            let escaped: String = bytes.iter().map(|byte| format!(r"\x{byte:02x}")).collect();
+            alternatives.push(escaped);
+        }
+        let mut builder = regex::bytes::RegexBuilder::new(&alternatives.join("|"));
+        builder
+            .unicode(false)
+            .size_limit(SIZE_LIMITS[1])
+            .build()
+            .ok()
+    }
+
     pub(crate) fn captures<'a>(&self, text: &'a str) -> Result<Option<Captures<'a>>, BudgetError> {
         self.check_search(text, self.regex.captures_len())?;
         Ok(self.regex.captures(text))
@@ -217,6 +255,21 @@ fn may_ignore_case(text: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_prefilter_rejects_only_bytes_that_have_no_match() {
+        let passes = |pattern, bytes: &[u8]| {
+            let regex = BoundedRegex::new(pattern, &Budget::unlimited()).expect("valid");
+            regex.prefilter().map(|prefilter| prefilter.is_match(bytes))
+        };
+        assert_eq!(passes("(?i)^panic|fatal", b"\xff\x05PaNic"), Some(true));
+        assert_eq!(passes("(?i)^panic|fatal", b"pani"), Some(false));
+        assert_eq!(passes(r"\d+ seconds$", b"7 seconds\x01"), Some(true));
+        assert_eq!(passes(r"\d+ seconds$", b"7 minutes"), Some(false));
+        for pattern in ["", "panic|.", "(panic)?", "abc\u{fffd}"] {
+            assert_eq!(passes(pattern, b""), None, "{pattern}");
+        }
+    }
 
     #[test]
     fn a_long_text_is_searched_in_parts() {

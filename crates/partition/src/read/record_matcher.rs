@@ -14,6 +14,8 @@ pub struct RecordMatcher {
     /// The text that must occur, unless case is ignored.
     literal: Option<Finder<'static>>,
     required: Vec<BoundedRegex>,
+    /// What the bytes of a batch have if a record matches `required`.
+    prefilters: Vec<regex::bytes::Regex>,
     excluded: Option<BoundedRegex>,
 }
 
@@ -44,6 +46,10 @@ impl RecordMatcher {
 
         Ok(Self {
             literal,
+            prefilters: required
+                .iter()
+                .filter_map(BoundedRegex::prefilter)
+                .collect(),
             required,
             excluded: excluded.transpose()?,
         })
@@ -51,9 +57,16 @@ impl RecordMatcher {
 
     /// Whether a batch may have a matching record. It takes a fraction of the time of decoding the records.
     pub(super) fn may_match_batch(&self, batch: &Batch) -> bool {
-        self.literal
+        let bytes = || batch.uncompressed();
+        let has_literal = self
+            .literal
             .as_ref()
-            .is_none_or(|literal| literal.find(batch.uncompressed()).is_some())
+            .is_none_or(|literal| literal.find(bytes()).is_some());
+        has_literal
+            && self
+                .prefilters
+                .iter()
+                .all(|prefilter| prefilter.is_match(bytes()))
     }
 
     /// Whether a record meets all conditions.
