@@ -267,12 +267,9 @@ impl TransactionTable {
         // The number of a transaction rises with each change, whatever the clocks do.
         idle.sort_unstable_by_key(|(_, producer)| Reverse(producer.transaction.number));
 
-        // The ids of one application differ only in the numbers at their end.
         let mut counts = BTreeMap::<&str, usize>::new();
         let (protected, others): (Vec<_>, Vec<_>) = idle.iter().partition(|(key, _)| {
-            let application =
-                key.trim_end_matches(|last: char| last.is_ascii_digit() || last == '-');
-            let count = counts.entry(application).or_default();
+            let count = counts.entry(application_of(key)).or_default();
             *count += 1;
             *count <= PROTECTED_IDS
         });
@@ -464,6 +461,24 @@ impl TransactionTable {
     }
 }
 
+/// Returns what the keys of one application have in common. Flink appends two numbers to a job's prefix, as in `job1-0-17`.
+fn application_of(key: &str) -> &str {
+    let is_number = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
+    let mut application = key;
+    for _ in 0..2 {
+        match application.rsplit_once('-') {
+            Some((rest, last)) if is_number(last) => application = rest,
+            _ => break,
+        }
+    }
+
+    if application == key {
+        key.trim_end_matches(|last: char| last.is_ascii_digit())
+    } else {
+        application
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::super::ClientState;
@@ -595,7 +610,7 @@ mod tests {
     #[test]
     fn eviction_takes_the_oldest_complete_ids_of_the_largest_application() {
         let mut tables = Tables::default();
-        tables.set_state("a/stopped-0-1", TransactionState::CompleteCommit);
+        tables.set_state("a/job2-0-1", TransactionState::CompleteCommit);
         tables.set_state("b/job-0-0", TransactionState::CompleteCommit);
         tables.set_state("a/job-0-0", TransactionState::Ongoing);
         for checkpoint in 1..=PROTECTED_IDS + 2 {
