@@ -101,11 +101,11 @@ struct InheritedConfig {
     scrape_timeout: Option<Quantity>,
     scrape_protocols: Option<Vec<String>>,
     body_size_limit: Option<Quantity>,
-    sample_limit: Option<usize>,
-    target_limit: Option<usize>,
-    label_limit: Option<usize>,
-    label_name_length_limit: Option<usize>,
-    label_value_length_limit: Option<usize>,
+    sample_limit: Option<Count>,
+    target_limit: Option<Count>,
+    label_limit: Option<Count>,
+    label_name_length_limit: Option<Count>,
+    label_value_length_limit: Option<Count>,
     metric_name_validation_scheme: Option<String>,
     metric_name_escaping_scheme: Option<String>,
     extra_scrape_metrics: Option<bool>,
@@ -115,7 +115,23 @@ struct InheritedConfig {
     #[serde(rename = "always_scrape_classic_histograms")]
     _always_scrape_classic_histograms: Option<bool>,
     #[serde(rename = "keep_dropped_targets")]
-    _keep_dropped_targets: Option<usize>,
+    _keep_dropped_targets: Option<Count>,
+}
+
+/// A whole number, which may be written as `1e4`.
+#[derive(Clone, Copy, Deserialize)]
+#[serde(try_from = "f64")]
+struct Count(usize);
+
+impl TryFrom<f64> for Count {
+    type Error = &'static str;
+
+    fn try_from(number: f64) -> Result<Self, Self::Error> {
+        if number < 0.0 || number.fract() != 0.0 {
+            return Err("a limit must be a whole number, or 0 for none");
+        }
+        Ok(Self(number as usize))
+    }
 }
 
 /// A duration or a size, such as `30s` or `10MB`. Only 0 needs no unit.
@@ -295,10 +311,11 @@ impl InheritedConfig {
     }
 
     fn limits(&self, global: &Self) -> anyhow::Result<ScrapeLimits> {
-        let limit = |field: fn(&Self) -> Option<usize>| {
+        let limit = |field: fn(&Self) -> Option<Count>| {
             [self, global]
                 .into_iter()
                 .filter_map(field)
+                .map(|Count(limit)| limit)
                 .find(|limit| *limit > 0)
         };
         let validation_scheme = self
@@ -488,7 +505,7 @@ mod tests {
     fn relabeling_sends_a_target_to_its_exporter() {
         let targets = load_job(
             "metrics_path: /snmp, params: {module: [a, b]}, scrape_interval: 1m, metric_relabel_configs: null,
-             basic_auth: {username: a, password: 007}, sample_limit: 5, consul_sd_configs: null,
+             basic_auth: {username: a, password: 007}, sample_limit: 5e0, consul_sd_configs: null,
              static_configs: [{targets: [switch, printer], labels: {rack: 1.10}}],
              relabel_configs: [
                {source_labels: [__address__], regex: 'print.*', action: Drop},
