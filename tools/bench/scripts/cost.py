@@ -8,6 +8,7 @@ All systems listen on loopback. AKLight requires keys, and syncs each request be
 VictoriaMetrics runs without its cache of results.
 
   idle          one host with 14 sleeping containers, beside each peer with node_exporter
+  quiet-logs    30 containers that print nothing, with and without the collector of logs
   fleet         100 hosts with 30 containers each, measured every 2 s, and queries about them
   scale-out     the same fleet on three brokers and on six
   sizing        1, 10, 100 and 1,000 hosts, measured every 10 s; a container fails in each fleet
@@ -280,6 +281,31 @@ def idle(stack, options):
         time.sleep(options.seconds or 600)
 
 
+def quiet_logs(stack, options):
+    for _ in range(CONTAINERS):
+        container = run("docker", "run", "--detach", "--rm", "--init", "debian:bookworm-slim", "sleep", DAY).strip()
+        stack.callback(run, "docker", "kill", container)
+
+    systems = []
+    agents = {}
+    for name, has_logs in (("with logs", "true"), ("without logs", "false")):
+        own = System(stack, name)
+        address = f"127.0.0.1:{free_port()}"
+        flags = [f"--data-dir={own.data}/db", f"--listen={address}", f"--listen-http=127.0.0.1:{free_port()}"]
+        own.start("broker", options.programs / "aklight", "broker", *flags)
+        flags = [f"--brokers={address}", f"--spool-dir={own.data}/spool", f"--container-output={has_logs}"]
+        program = shutil.copy(options.programs / "aklight-agent", own.processes.directory)
+        agents[name] = psutil.Process(own.start("agent", program, "--interval=2s", *flags).pid)
+        systems.append(own)
+
+    time.sleep(40)
+    with measured(*systems):
+        time.sleep(options.seconds or 600)
+    for name, agent in agents.items():
+        pss = sum(process.memory_full_info().pss for process in (agent, *agent.children()))
+        print(f"the PSS of the agent {name}: {pss / 1e6:.1f} MB")
+
+
 def fleet(stack, options):
     receiver = stack.enter_context(Receiver("127.0.0.1"))
     own = AKLight(stack, options, webhook=receiver.url)
@@ -526,7 +552,7 @@ def month(stack, options):
 
 
 def main():
-    functions = (idle, fleet, scale_out, sizing, history, kafka, remote_write, month)
+    functions = (idle, quiet_logs, fleet, scale_out, sizing, history, kafka, remote_write, month)
     parts = {function.__name__.replace("_", "-"): function for function in functions}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("parts", nargs="+", choices=parts)
