@@ -335,9 +335,10 @@ def test_explore_lists_custom_metrics(history_page, history_broker, screenshots)
     # The pictures of the documents.
     if screenshots:
         host = f"#/h/{PRODUCER}"
-        views = {"overview": "#/", "container": f"#/c/{PRODUCER}/worker", "host": host, "alerts": "#/alerts"}
+        views = {"overview": "#/", "container": f"#/c/{PRODUCER}/worker?last=5", "host": f"{host}?last=5"}
+        views |= {"alerts": "#/alerts", "logs": "#/logs"}
         write_lines(history_broker, data.log_lines(minutes=60))
-        views |= {"logs": "#/logs", "month": f"{host}?last=43200", "metrics": "#/explore?topic=metrics/shop/orders"}
+        views |= {"month": f"{host}?last=43200", "metrics": "#/explore?topic=metrics/shop/orders"}
         screenshot_views(history_page.context, f"{history_broker.url}/", screenshots, views)
 
 
