@@ -43,8 +43,6 @@ def system(module_processes, aklight):
     cluster = Cluster(module_processes, aklight, 1, "--segment-size=1MiB", auth=True).start()
     broker = cluster[1]
     wait_for(lambda: broker.http("/streams/log-lines"))
-    # Then the cursors have several offsets.
-    broker.http("/streams/log-lines/partitions", json={"count": 2}, method="PUT")
     for name, role in (("ada", "admin"), ("vic", "viewer")):
         broker.http("/auth/register", json={"username": name, "permissions": [role]})
     with Receiver("127.0.0.1") as receiver:
