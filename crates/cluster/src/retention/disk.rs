@@ -173,14 +173,14 @@ impl RetentionTask {
                 continue;
             }
 
-            // All streams of an account have the same key.
+            // All streams of an account have the same key, except for those of logs, which are deleted first.
             let stream_id = if stream.owner.is_empty() {
                 stream.id
             } else {
                 0
             };
             let share = shares
-                .entry((stream.owner.as_str(), stream_id))
+                .entry((stream.owner.as_str(), stream_id, stream.holds_logs()))
                 .or_default();
 
             // Deleting the oldest records would free no space if they are in the object store.
