@@ -425,6 +425,9 @@ impl Lease {
             epoch,
             evaluating: Some(self.has_evaluated),
             restoring: predecessor.is_some(),
+            predecessor_ts: predecessor
+                .and_then(|message| ConsumerLease::from_json(&message.payload))
+                .and_then(|lease| lease.predecessor_ts.or(lease.ts)),
         };
         let mut payload = json!(lease);
         if let (Some(payload), Ok(Value::Object(status))) = (

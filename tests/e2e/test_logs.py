@@ -238,6 +238,7 @@ def test_lines_of_opentelemetry_and_rsyslog_are_found(start_cluster, processes, 
     with wait_for(lambda: socket.create_connection(("127.0.0.1", port)), what="rsyslog listens") as syslog:
         syslog.sendall(b"<14>Jan  1 00:00:00 router dhcp: no free leases\n")
         wait_for(lambda: texts(broker, match="$logs/syslog/#", contains="no free leases"))
+    assert "no free leases" in cluster.admin("logs", "syslog/router")
 
 
 def test_a_log_rule_quotes_its_line_only_in_the_notification(start_cluster, webhook):
@@ -314,3 +315,73 @@ def test_the_label_of_a_container_that_is_gone_still_causes_its_alert(start_clus
 
     cluster.admin("alerts", "silence", "--for=1h", "--container", name)
     wait_for(lambda: "silenced_until" in alert())
+
+
+def notified(webhook, text):
+    return wait_for(lambda: [body for body in webhook.texts("hook") if text in body], what=text)
+
+
+def test_lines_cause_their_alerts_after_a_takeover_and_after_a_restore(start_cluster, webhook):
+    cluster = start_cluster(1, auth=True)
+    broker = cluster[1]
+    cluster.admin("rules", "add", "panic", "--lines=panic", "--window=2s")
+    first = cluster.start_consumer(f"{webhook.url}/hook")
+    wait_for(lambda: write_lines(broker, [Line(stdout("web"), "panic at first")]) or webhook.texts("hook"))
+
+    # The line has left the window long before the takeover, and its alert must outlast the wait for a group.
+    flags = [f"--brokers={cluster.addresses}", f"--offsets-dir={cluster.directory}/standby"]
+    environment = {"AKLIGHT_KEY": cluster.key, "AKLIGHT_WEBHOOK_URL": f"{webhook.url}/hook"}
+    standby = cluster.processes.start("standby", cluster.program, "consumer", *flags, env=environment)
+    wait_for(lambda: "waiting as standby" in standby.output())
+    first.kill()
+    write_lines(broker, [Line(stdout("db"), "panic between")])
+    notified(webhook, "panic between")
+
+    backup = cluster.directory / "backup.tar.gz"
+    run(cluster.program, "backup", f"--dir={broker.data_dir}", backup)
+    write_lines(broker, [*[Line(stdout("web"), "hello")] * 3000, Line(stdout("cache"), "panic after the backup")])
+    notified(webhook, "panic after the backup")
+    broker.stop()
+    run(cluster.program, "restore", "--replace", "--yes", f"--dir={broker.data_dir}", backup)
+    cluster.start()
+    write_lines(broker, [Line(stdout("cron"), "panic after the restore")])
+    notified(webhook, "panic after the restore")
+
+
+def test_a_rule_counts_the_lines_of_the_partitions_that_are_left(start_cluster, webhook):
+    cluster = start_cluster(3, auth=True)
+    cluster[1].http("/streams", json={"name": "single", "topics": ["$logs/otlp/#"], "partitions": 1, "replicas": 1})
+    leader = wait_for(lambda: cluster[1].http("/streams/single").json()["partitions"][0]["leader"])
+    broker = next(broker for broker in cluster if broker is not cluster[leader])
+    broker.http("/settings/rules/panic", json={"lines": "panic"}, method="PUT")
+    cluster[leader].kill()
+
+    consumer = cluster.start_consumer(f"{webhook.url}/hook")
+    wait_for(lambda: write_lines(broker, [Line(stdout("web"), "panic now")]) or True)
+    notified(webhook, "panic now")
+    wait_for(lambda: "is unavailable, so only the lines of the others count" in consumer.output())
+
+
+def test_a_stream_of_logs_does_not_make_the_other_streams_of_its_account_go_first(processes, aklight):
+    cluster = Cluster(processes, aklight, 1, "--segment-size=1MiB", "--compression=none", auth=True)
+    broker = cluster[1]
+    broker.data_dir.mkdir()
+    run("mount", "-t", "tmpfs", "-o", "size=48m", "aklight-test", broker.data_dir)
+    try:
+        cluster.start()
+        key = cluster.key_with("shop", "admin shop/#", "admin $logs/otlp/shop/#")
+        for name, topic in [("orders", "shop/#"), ("shop-logs", "$logs/otlp/shop/#")]:
+            broker.http("/streams", json={"name": name, "topics": [topic], "partitions": 1}, key=key)
+
+        def produce(topic):
+            wait_for(lambda: broker.request(f"PRODUCE|{topic}||{os.urandom(100_000).hex()}").startswith("ACK"))
+
+        def starts(stream):
+            return [partition["start"] for partition in broker.http(f"/streams/{stream}").json()["partitions"]]
+
+        for topic in ["$logs/otlp/shop/a", *["shop/orders"] * 25]:
+            produce(topic)
+        wait_for(lambda: produce("other") or any(starts("default")), interval=0.02)
+        assert starts("orders") == [0]
+    finally:
+        run("umount", "--lazy", broker.data_dir)

@@ -19,8 +19,8 @@ use aklight_client::Message;
 use aklight_common::Topic;
 use aklight_common::labels::Labels;
 use aklight_protocol::monitoring::{
-    AlertRecord, AlertState, ConsumerStatus, DeliveryRecord, DeliveryStatus, MonitoringTopic,
-    Payload as _,
+    AlertRecord, AlertState, ConsumerLease, ConsumerStatus, DeliveryRecord, DeliveryStatus,
+    MonitoringTopic, Payload as _,
 };
 use aklight_rules::alert::{Alert, AlertHandlingState};
 use aklight_rules::alert_labels;
@@ -68,6 +68,11 @@ impl PredecessorState {
             .silences
             .into_iter()
             .flat_map(Silence::try_from)
+    }
+
+    /// Returns when the earlier consumer last renewed its lease, in Unix milliseconds.
+    pub(crate) fn last_active_ms(&self) -> Option<u64> {
+        ConsumerLease::from_json(&self.status.as_ref()?.payload)?.predecessor_ts
     }
 
     pub(super) fn log_records(&self) -> impl Iterator<Item = LogRecord> {

@@ -317,7 +317,7 @@ impl MainLoop {
             Ok(predecessor) => {
                 let now_ms = self.now_ms();
                 self.engine.take_over(&predecessor, now_ms);
-                self.lines_counted_ms = None;
+                self.lines_counted_ms = predecessor.last_active_ms();
                 true
             }
             Err(error) => {

@@ -258,12 +258,16 @@ pub(crate) async fn last(
     pattern: &Pattern,
     out: &mut WriteBuffer,
 ) -> Result<(), CommandError> {
-    let scope = ReadScope::Patterns(std::slice::from_ref(pattern));
     // An agent continues its logs after these records, so older ones would make it store lines again.
     if pattern.as_str().starts_with(LOGS_PREFIX) {
-        store.strict_read_barrier(scope).await?;
+        let partitions = store.log_partitions(pattern);
+        store
+            .strict_read_barrier(ReadScope::Partitions(&partitions))
+            .await?;
     } else {
-        store.read_barrier(scope).await?;
+        store
+            .read_barrier(ReadScope::Patterns(std::slice::from_ref(pattern)))
+            .await?;
     }
 
     let mut count = 0;

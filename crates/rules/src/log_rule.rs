@@ -158,6 +158,8 @@ pub struct LogEvaluation {
 #[derive(Debug)]
 pub struct LineWindow {
     window_ms: u64,
+    /// How long a count is reported at least, in milliseconds. An alert that ends at once would not be sent.
+    pub hold_ms: u64,
     /// The request for the lines that are not counted yet.
     pub request: LineCountRequest,
     sources: BTreeMap<Topic, SourceSteps>,
@@ -169,6 +171,8 @@ struct SourceSteps {
     counts: BTreeMap<u64, u64>,
     /// The highest number in any window since the last evaluation.
     peak: u64,
+    /// The peaks of earlier evaluations that are still reported, by the time of the evaluation.
+    held: BTreeMap<u64, u64>,
     newest: QuotedLine,
     newest_step_ms: u64,
 }
@@ -179,6 +183,7 @@ impl LineWindow {
     pub fn new(pattern: &Pattern, condition: &LogCondition, end_ms: u64) -> Self {
         Self {
             window_ms: condition.window_ms,
+            hold_ms: 0,
             request: LineCountRequest {
                 pattern: pattern.to_string(),
                 regex: condition.regex.clone(),
@@ -228,6 +233,7 @@ impl LineWindow {
             let source = self.sources.entry(topic).or_insert_with(|| SourceSteps {
                 counts: BTreeMap::new(),
                 peak: 0,
+                held: BTreeMap::new(),
                 newest: newest.clone(),
                 newest_step_ms: start_ms,
             });
@@ -250,7 +256,7 @@ impl LineWindow {
     }
 
     /// Returns the counts for the window that ends at `now_ms`, by the broker's clock. If a source had more lines in a
-    /// window since the last call, it gets that number.
+    /// window since the last call, it gets that number, for [`Self::hold_ms`].
     pub fn evaluate(&mut self, now_ms: u64, is_complete: bool) -> LogEvaluation {
         let mut sources = BTreeMap::new();
         let length_ms = self.window_ms + self.request.step_ms;
@@ -261,12 +267,23 @@ impl LineWindow {
                     .counts
                     .retain(|start_ms, _| start_ms.abs_diff(now_ms) < length_ms);
             }
-            let count = std::mem::take(&mut source.peak).max(source.counts.values().sum());
+
+            let peak = std::mem::take(&mut source.peak);
+            if peak > 0 {
+                let held = source.held.entry(now_ms).or_default();
+                *held = peak.max(*held);
+            }
+            source
+                .held
+                .retain(|held_ms, _| held_ms.abs_diff(now_ms) < self.hold_ms);
+
+            let held = source.held.values().max().copied().unwrap_or(0);
+            let count = peak.max(held).max(source.counts.values().sum());
             if count > 0 {
                 let newest = source.newest.clone();
                 sources.insert(topic.clone(), SourceCount { count, newest });
             }
-            !source.counts.is_empty()
+            !source.counts.is_empty() || !source.held.is_empty()
         });
         LogEvaluation {
             sources,
@@ -338,5 +355,17 @@ mod tests {
 
         assert_eq!(count_at(&mut window, 5000), Some(7));
         assert_eq!(count_at(&mut window, 5003), None);
+    }
+
+    #[test]
+    fn a_late_count_is_held_until_its_notification_is_sent() {
+        let mut window = window();
+        window.hold_ms = 11_000;
+        window.add(vec![step(100, 4, "stdout")]).expect("added");
+
+        assert_eq!(count_at(&mut window, 5000), Some(4));
+        assert_eq!(count_at(&mut window, 5009), Some(4));
+        assert_eq!(count_at(&mut window, 5012), None);
+        assert!(window.is_empty());
     }
 }

@@ -176,6 +176,12 @@ impl PreviewRun {
             if counts.is_complete {
                 break;
             }
+            if let Some(id) = counts.unavailable_partitions.first() {
+                self.response.incomplete = Some(format!(
+                    "partition {id} is unavailable, so its lines were not examined"
+                ));
+                break;
+            }
             if Instant::now() >= self.deadline {
                 self.response.incomplete = Some(
                     "the logs are large, so only their oldest lines of the week were examined"

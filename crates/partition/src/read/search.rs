@@ -14,7 +14,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use aklight_common::budget::Budget;
+use aklight_common::budget::{Budget, BudgetError};
 use aklight_common::record::Record;
 use aklight_common::text::quote_line;
 use aklight_common::{Offset, Pattern};
@@ -32,8 +32,11 @@ use crate::error::StoreError;
 use crate::partition::Partition;
 use crate::partition::query::PartitionQuery;
 
-/// A search fails after this time. It usually stops long before, but cannot do so within one read.
+/// A search fails after this time, or skips the record that has taken it. It usually stops long before.
 const TIMEOUT: Duration = Duration::from_secs(20);
+
+/// A search for the oldest records looks at the clock whenever it has tested this many bytes.
+const UNCHECKED_BYTES_MAX: usize = 16 << 10;
 
 /// The memory for the regular expressions of a search, in bytes.
 const REGEX_BYTES_MAX: usize = 64 << 20;
@@ -122,7 +125,7 @@ pub struct PartitionPage {
     pub reached_us: Option<u64>,
     /// The end of the partition when the search began.
     pub end: u64,
-    /// Whether records were skipped because they are corrupt or deleted.
+    /// Whether records were skipped because they are corrupt or deleted, or an expression has taken too long for them.
     pub has_gaps: bool,
 }
 
@@ -183,6 +186,14 @@ impl SearchQuery {
             }
             _ => {
                 let start = match self.position {
+                    // Only rules are certain to read a current replica, and they must not wait for the log to catch up.
+                    Some(position)
+                        if position > end.0
+                            && matches!(self.output, SearchOutput::LineCounts { .. }) =>
+                    {
+                        let text = "the cursor is beyond the end of the log, as after a restore: count again without it";
+                        return Err(StoreError::Invalid(text.to_owned()));
+                    }
                     Some(position) => Offset(position),
                     None => offset_for_time(partition, self.times_us.start)?,
                 };
@@ -401,25 +412,10 @@ impl PartitionSearch<'_> {
         offsets: &mut Range<Offset>,
         visit: &mut dyn FnMut(Offset, &Record<'_>, u64),
     ) -> Result<ReadSummary, StoreError> {
-        let BatchRun { from, batches } = self.reader.read(offsets)?;
-        for batch in &batches {
-            if !self.topics.may_match_batch(batch) || !self.matcher.may_match_batch(batch) {
-                continue;
-            }
-            let is_selected = |topic: &[u8]| self.topics.contains(topic);
-            for record in reader::filtered_records(batch, from, is_selected) {
-                let (offset, record) = record?;
-                if offset >= offsets.end {
-                    break;
-                }
-                if !self.matcher.matches(&record)? {
-                    continue;
-                }
-                let record = self.with_ingest_time(offset, record);
-                if let Some(time_us) = self.selected_time_us(&record) {
-                    visit(offset, &record, time_us);
-                }
-            }
+        let BatchRun { from, mut batches } = self.reader.read(offsets)?;
+        if let Some(stop) = self.visit_matches(&batches, from..offsets.end, visit)? {
+            offsets.start = stop;
+            batches.retain(|batch| batch.header.base_offset < stop);
         }
 
         let time_of = |batch| self.batch_time_us(batch);
@@ -430,6 +426,62 @@ impl PartitionSearch<'_> {
             first_time_us,
             last_time_us: with_records.next_back().map(time_of).or(first_time_us),
         })
+    }
+
+    /// Returns the offset at which it has stopped, if the time is used up. An expression can take seconds for one
+    /// record. A search for the newest records cannot stop here, because it reads its spans forwards.
+    fn visit_matches(
+        &mut self,
+        batches: &[Batch],
+        offsets: Range<Offset>,
+        visit: &mut dyn FnMut(Offset, &Record<'_>, u64),
+    ) -> Result<Option<Offset>, StoreError> {
+        let can_stop = !matches!(
+            self.query.output,
+            SearchOutput::Matches {
+                order: SearchOrder::Newest,
+                ..
+            }
+        );
+        let topics = self.topics;
+        let mut unchecked_bytes = 0;
+        for batch in batches {
+            if !topics.may_match_batch(batch) || !self.matcher.may_match_batch(batch) {
+                continue;
+            }
+            for record in
+                reader::filtered_records(batch, offsets.start, |topic| topics.contains(topic))
+            {
+                let (offset, record) = record?;
+                if offset >= offsets.end {
+                    break;
+                }
+                unchecked_bytes += record.payload.len();
+
+                match self.matcher.matches(&record) {
+                    Ok(true) => {
+                        let record = self.with_ingest_time(offset, record);
+                        if let Some(time_us) = self.selected_time_us(&record) {
+                            visit(offset, &record, time_us);
+                        }
+                    }
+                    Ok(false) => {}
+                    Err(BudgetError::Time(_)) if can_stop => {
+                        self.reader.has_gaps = true;
+                        return Ok(Some(offset.next()));
+                    }
+                    Err(error) => return Err(error.into()),
+                }
+
+                if can_stop && unchecked_bytes >= UNCHECKED_BYTES_MAX {
+                    unchecked_bytes = 0;
+                    if self.is_out_of_time() {
+                        return Ok(Some(offset.next()));
+                    }
+                }
+            }
+        }
+        Ok(None)
     }
 
     fn newest(

@@ -141,6 +141,10 @@ pub struct LineCounts {
     pub cursor: SearchCursor,
     /// Whether all lines that have arrived are counted.
     pub is_complete: bool,
+    /// The partitions that cannot be read now. The cursor keeps their positions.
+    pub unavailable_partitions: Vec<u32>,
+    /// Whether lines were passed that are corrupt or deleted, or for which the expression takes too long.
+    pub has_gaps: bool,
 }
 
 /// The matching records of a step.

@@ -87,6 +87,12 @@ pub struct ConsumerLease {
         skip_serializing_if = "std::ops::Not::not"
     )]
     pub restoring: bool,
+    /// While it is restoring: the `ts` of the last record of a consumer that was not.
+    #[serde(
+        deserialize_with = "or_default",
+        skip_serializing_if = "Option::is_none"
+    )]
+    pub predecessor_ts: Option<u64>,
 }
 
 impl Payload for ConsumerLease {}

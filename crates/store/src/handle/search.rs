@@ -9,6 +9,7 @@ use std::collections::HashMap;
 use std::ops::Range;
 use std::time::Duration;
 
+use aklight_auth::Permission;
 use aklight_common::record::Record;
 use aklight_common::{Offset, PartitionId, Pattern, boxed};
 use aklight_partition::StoreError;
@@ -24,6 +25,7 @@ use aklight_protocol::api::{
     StepCount,
 };
 use aklight_protocol::monitoring::log::event_time_us;
+use futures_util::future::join_all;
 
 use super::StoreHandle;
 
@@ -51,6 +53,8 @@ pub struct SearchRequest {
 /// The permission to run searches, of which a broker has only a few. Its methods may block.
 pub struct Searcher {
     handle: StoreHandle,
+    /// The partitions to which the searches are limited, if they are.
+    partitions: Option<Vec<PartitionId>>,
 }
 
 /// A record of a page, as it is passed to the caller.
@@ -93,6 +97,7 @@ impl StoreHandle {
 
         let searcher = Searcher {
             handle: self.clone(),
+            partitions: None,
         };
         run_cancellable(move |_| {
             // The permit is held until the search has ended, even if the client no longer waits for the response.
@@ -102,15 +107,46 @@ impl StoreHandle {
         .await?
     }
 
-    /// Counts the lines for a log rule. Rules have permits of their own, so that searches never delay them.
+    /// Returns the partitions that have the logs of a pattern. If logs have a stream, those of `default` are omitted, so
+    /// that nothing waits for them.
+    #[must_use]
+    pub fn log_partitions(&self, pattern: &Pattern) -> Vec<PartitionId> {
+        let mut ids = self.covering_partitions(std::slice::from_ref(pattern));
+        let is_default = |id: &PartitionId| self.store.partitions.is_default(*id);
+        if !ids.iter().all(is_default) {
+            ids.retain(|id| !is_default(id));
+        }
+        ids
+    }
+
+    /// Counts the lines for a log rule, in the partitions of which this broker is certain to see the newest lines.
+    /// Consumers have permits of their own, so that other clients never delay them.
     ///
     /// # Errors
-    /// `Invalid` if the request is, `Denied` if the principal may read none of the topics, and `Unavailable` if it is
-    /// not certain that this broker sees the newest lines.
+    /// `Invalid` if the request is, or its cursor is from before a restore. `Denied` if the principal may read none of
+    /// the topics, and `Unavailable` if no partition can be read.
     #[boxed]
     pub async fn count_lines(&self, request: LineCountRequest) -> Result<LineCounts, StoreError> {
         let pattern = Pattern::new(&request.pattern)
             .map_err(|error| StoreError::Invalid(error.to_string()))?;
+        let acl = self.authorize_read(std::slice::from_ref(&pattern))?;
+
+        let ids = self.log_partitions(&pattern);
+        let barriers = ids
+            .iter()
+            .map(|id| self.strict_read_barrier(ReadScope::Partitions(std::slice::from_ref(id))));
+        let mut available = Vec::new();
+        let mut unavailable_partitions = Vec::new();
+        for (id, barrier) in ids.iter().zip(join_all(barriers).await) {
+            match barrier {
+                Ok(()) => available.push(*id),
+                Err(error) if unavailable_partitions.len() + 1 == ids.len() => return Err(error),
+                Err(_) => unavailable_partitions.push(id.0),
+            }
+        }
+        let mut kept_positions = request.cursor.0.clone();
+        kept_positions.retain(|id, _| unavailable_partitions.contains(id));
+
         let output = SearchOutput::LineCounts {
             step_us: request.step_ms.saturating_mul(1000),
         };
@@ -124,31 +160,33 @@ impl StoreHandle {
             cursor: Some(request.cursor),
             time_limit: SEARCH_TIME,
         };
-        self.authorize_read(&request.patterns)?;
 
-        // If the lines have a stream, rules continue while a partition of `default` has no leader.
-        let mut ids = self.covering_partitions(&request.patterns);
-        let is_default = |id: &PartitionId| self.store.partitions.is_default(*id);
-        if !ids.iter().all(is_default) {
-            ids.retain(|id| !is_default(id));
-        }
-        self.strict_read_barrier(ReadScope::Partitions(&ids))
-            .await?;
-        let permit = self.store.line_counts.acquire(self.principal.name()).await;
+        let is_consumer = Pattern::new("alerts/#")
+            .is_ok_and(|alerts| !acl.granted(Permission::Write, &alerts).is_empty());
+        let permits = if is_consumer {
+            &self.store.line_counts
+        } else {
+            &self.store.searches
+        };
+        let permit = permits.acquire(self.principal.name()).await;
 
         let searcher = Searcher {
             handle: self.clone(),
+            partitions: Some(available),
         };
         let counted = run_cancellable(move |_| {
             let _permit = permit;
             searcher.count_steps(&request, output)
         });
-        let (steps, progress) = counted.await??;
+        let (steps, mut progress) = counted.await??;
+        progress.tail.0.extend(kept_positions);
         Ok(LineCounts {
             now_ms: self.now_ms(),
             steps,
-            is_complete: progress.next.is_none(),
+            is_complete: progress.next.is_none() && unavailable_partitions.is_empty(),
             cursor: progress.tail,
+            unavailable_partitions,
+            has_gaps: progress.gaps,
         })
     }
 }
@@ -262,7 +300,10 @@ impl Searcher {
         let clock = store.timestamps.clock();
         let time_limit_us = request.time_limit.min(SEARCH_TIME).as_micros() as u64;
         let deadline_us = clock.monotonic_us() + time_limit_us;
-        let proxies = store.partitions.covering(&query.patterns);
+        let mut proxies = store.partitions.covering(&query.patterns);
+        if let Some(ids) = &self.partitions {
+            proxies.retain(|proxy| ids.contains(&proxy.id));
+        }
         let mut searched = Vec::new();
         for (index, proxy) in proxies.iter().enumerate() {
             let cursor = request.cursor.as_ref();
