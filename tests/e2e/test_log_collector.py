@@ -1,9 +1,11 @@
 """Tests the agent's collector of logs with real containers, and a key that may only write the topics of its host."""
 
+import json
 import os
 import signal
 import subprocess
 import time
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
@@ -34,6 +36,10 @@ def printed(name):
     """Returns the lines that the engine has of a container, in the order of their numbers."""
     output = subprocess.run(["docker", "logs", full_name(name)], capture_output=True, text=True, check=True)
     return {"stdout": output.stdout.splitlines(), "stderr": output.stderr.splitlines()}
+
+
+def log_file(name):
+    return Path(run("docker", "inspect", "--format={{.LogPath}}", full_name(name)).strip())
 
 
 def stored(broker, name, stream="+", **query):
@@ -138,7 +144,7 @@ def test_all_forms_of_output_are_stored(start_cluster):
     for number in range(5):
         start_container("job", f"echo run {number}", "--rm")
         wait_for(lambda: not run("docker", "ps", "--all", "--quiet", f"--filter=name={full_name('job')}"))
-    start_container("private", "echo secret", "--label=aklight.logs=false")
+    start_container("private", "echo swordfish; sleep 1; exit 3", "--label=aklight.logs=false")
     start_container("none", "echo lost; sleep 600", "--log-driver=none")
     start_container("own", "echo FIRING", "--label=aklight.alert.log=off")
 
@@ -148,11 +154,20 @@ def test_all_forms_of_output_are_stored(start_cluster):
         assert dict(stored(broker, name)[1]["headers"])["truncated"] == str(300000 - 262144)
     wait_for(lambda: stored_texts(broker, "job") == [f"run {number}" for number in range(5)])
     assert "own" in dict(wait_for(lambda: stored(broker, "own"))[0]["headers"])
-    assert not stored(broker, "private")
+    events = f"events/docker/nas/{full_name('private')}"
+    wait_for(lambda: search(broker, match=events, contains='"die"'))
+    assert not stored(broker, "private") and not search(broker, match="#", contains="swordfish")
     assert agent.process.output().count(f"the lines of {full_name('none')} are not stored") == 1
 
     for metric, count in {"log_lines_total": 2, "log_errors_total": 1, "log_skipped_lines_total": 0}.items():
         wait_for(lambda: broker.values(f'{metric}{{name="{full_name("before")}"}} == {count}'), what=metric)
+
+    # The agent notes its progress before it reports the counters.
+    cluster.admin("stream", "delete-records", "log-lines", "--yes")
+    agent.kill_collector()
+    run("docker", "start", "--attach", full_name("before"))
+    wait_for(lambda: stored(broker, "before", contains="open"))
+    assert len(stored(broker, "before")) == 2
 
 
 def test_a_renamed_container_and_a_corrupt_file_repeat_no_line(start_cluster):
@@ -170,11 +185,10 @@ def test_a_renamed_container_and_a_corrupt_file_repeat_no_line(start_cluster):
     # A power failure leaves zeros in the file, at which the engine stops reading.
     agent.process.stop()
     run("docker", "stop", full_name("corrupt"))
-    log_file = Path(run("docker", "inspect", "--format={{.LogPath}}", full_name("corrupt")).strip())
-    with log_file.open("ab") as file:
+    with log_file("corrupt").open("ab") as file:
         file.write(b"\0" * 100 + b"\n")
     run("docker", "start", full_name("corrupt"))
-    wait_for(lambda: len(log_file.read_bytes().splitlines()) == 5)
+    wait_for(lambda: len(log_file("corrupt").read_bytes().splitlines()) == 5)
     run("docker", "stop", full_name("corrupt"))
     agent.start()
 
@@ -183,6 +197,64 @@ def test_a_renamed_container_and_a_corrupt_file_repeat_no_line(start_cluster):
     assert dict(stored(broker, "corrupt")[2]["headers"])["skipped"] == "unknown"
     assert stored_texts(broker, "former") == [f"The container was renamed from {full_name('web')}"]
     assert stored_texts(broker, "web") == ["old", "new"]
+
+
+def test_a_restart_repeats_and_drops_no_line_of_an_unusual_log(start_cluster):
+    cluster = start_cluster(1, auth=True)
+    broker = cluster[1]
+    cluster.add_stream("warnings", f"$logs/docker/+/{full_name('split')}/stderr")
+
+    # The clock was set back by 30 seconds after the 50th line.
+    start_container("clock", "true")
+    run("docker", "wait", full_name("clock"))
+    start = time.time() - 600
+    with log_file("clock").open("w") as file:
+        for number in range(1, 61):
+            printed_at = datetime.fromtimestamp(start + number - (30.5 if number > 50 else 0), UTC)
+            print(json.dumps({"log": f"{number}\n", "stream": "stdout", "time": printed_at.isoformat()}), file=file)
+
+    agent = Agent(cluster)
+    start_container("split", "echo warning >&2; sleep 0.1; seq 3")
+    start_container("prompt", "echo first; printf 'prompt> '", "--tty")
+    expected = {
+        "clock": [str(number) for number in range(1, 61)],
+        "split": ["warning", "1", "2", "3"],
+        "prompt": ["first", "prompt> "],
+    }
+
+    def has_expected_lines():
+        for name, lines in expected.items():
+            assert sorted(stored_texts(broker, name)) == sorted(lines), name
+        return True
+
+    wait_for(has_expected_lines)
+    agent.process.stop()
+    with log_file("clock").open("a") as file:
+        print(json.dumps({"log": "61\n", "stream": "stdout", "time": datetime.now(UTC).isoformat()}), file=file)
+    for name in ["split", "prompt"]:
+        run("docker", "start", "--attach", full_name(name))
+        expected[name] *= 2
+    expected["clock"].append("61")
+    agent.start()
+
+    wait_for(has_expected_lines)
+    assert stored_texts(broker, "clock") == expected["clock"]
+
+
+def test_the_lines_that_an_outage_and_a_removal_have_lost_are_marked(start_cluster):
+    cluster = start_cluster(1, auth=True)
+    broker = cluster[1]
+    Agent(cluster)
+    broker.stop()
+    script = r'$| = 1; for (1..9000) { print "$_ ", "x" x 200, "\n"; select undef, undef, undef, 0.0005 }'
+    start_container("gone", script, "--log-opt=max-size=200k", "--log-opt=max-file=50", shell=("perl", "-e"))
+    run("docker", "wait", full_name("gone"))
+    run("docker", "rm", full_name("gone"))
+    broker.start()
+    cluster.wait_until_ready()
+
+    wait_for(lambda: stored(broker, "gone", contains="Earlier lines may be missing"))
+    assert stored_texts(broker, "gone")[0].startswith("1 x")
 
 
 @pytest.mark.exclusive

@@ -15,6 +15,17 @@ use crate::glob::glob_matches;
 /// `false`.
 const ENABLE_LABEL: &str = "aklight.enable";
 
+/// Whether a container has a label with this value, in any case.
+pub(crate) fn has_label(labels: &BTreeMap<String, String>, name: &str, value: &str) -> bool {
+    let label = labels.get(name);
+    label.is_some_and(|label| label.trim().eq_ignore_ascii_case(value))
+}
+
+/// Whether what a container prints may be stored and quoted.
+pub(crate) fn allows_output(labels: &BTreeMap<String, String>) -> bool {
+    !has_label(labels, "aklight.logs", "false")
+}
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ContainerPattern {
     Name(String),
@@ -78,9 +89,7 @@ impl ContainerFilter {
     /// Whether a container is watched.
     pub fn matches(&self, name: &str, image: &str, labels: &BTreeMap<String, String>) -> bool {
         let is_match = |pattern: &ContainerPattern| pattern.matches(name, image, labels);
-        let opted_out = labels
-            .get(ENABLE_LABEL)
-            .is_some_and(|label_value| label_value.trim().eq_ignore_ascii_case("false"));
+        let opted_out = has_label(labels, ENABLE_LABEL, "false");
         let included = self.include.is_empty() || self.include.iter().any(is_match);
         included && !opted_out && !self.exclude.iter().any(is_match)
     }

@@ -14,6 +14,7 @@ use super::client::DockerClient;
 use super::details::{ContainerDetails, EXIT_CODE_SIGKILL, PreviousExit};
 use super::engine::EngineError;
 use super::events::{ContainerEvent, EngineEventKind, container_id};
+use super::filter::allows_output;
 use super::stop_reason::StopRequests;
 
 /// The timeout for each event while the container engine replays past events. If no event arrives in this time, the
@@ -92,6 +93,7 @@ async fn inspect(
         return Ok(ContainerData::Details(None));
     };
     let mut details = Box::new(ContainerDetails::new(inspected));
+    let with_logs = with_logs && allows_output(&details.labels);
     if !with_logs {
         details.health_output.clear();
     }

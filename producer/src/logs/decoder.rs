@@ -19,6 +19,9 @@ const DOCKER_PART_BYTES: usize = 16 << 10;
 /// are not UTF-8.
 const MESSAGE_BYTES_MAX: usize = 1 << 20;
 
+/// The length of the time and the space with which Docker begins a message.
+const TIME_BYTES: usize = "2006-01-02T15:04:05.000000000Z ".len();
+
 const FRAME_HEADER_BYTES: usize = 8;
 
 /// The stream of the frame in which Docker reports that it cannot read the log.
@@ -92,6 +95,13 @@ impl LogDecoder {
         bytes: &[u8],
         lines: &mut Vec<LogLine>,
     ) -> Result<(), UnreadableLog> {
+        // Docker sends each message as a chunk of HTTP. Nothing else ends one that has neither a frame nor a line break.
+        let begins_message = || split_time(&bytes[..bytes.len().min(TIME_BYTES)]).is_some();
+        if self.has_frames == Some(false) && self.buffer.len() > TIME_BYTES && begins_message() {
+            let message = std::mem::take(&mut self.buffer);
+            self.decode_message(OutputStream::Stdout, &message, lines)?;
+        }
+
         let mut buffer = std::mem::take(&mut self.buffer);
         buffer.extend_from_slice(bytes);
 
@@ -194,14 +204,11 @@ impl LogDecoder {
         // With Docker's driver `local`, the last part has no line break either.
         let is_continued =
             without_break.is_none() && (self.is_podman || text.len() >= DOCKER_PART_BYTES);
-        let text = match without_break {
-            // A terminal adds a carriage return, which the program did not print.
-            Some(text) if self.has_frames == Some(false) => {
-                text.strip_suffix(b"\r").unwrap_or(text)
-            }
-            Some(text) => text,
-            None => text,
-        };
+        let mut text = without_break.unwrap_or(text);
+        // A terminal adds a carriage return, which the program did not print.
+        if self.has_frames == Some(false) && !is_continued {
+            text = text.strip_suffix(b"\r").unwrap_or(text);
+        }
 
         let unfinished = &mut self.unfinished[stream as usize];
         if !self.is_podman {

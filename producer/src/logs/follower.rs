@@ -43,6 +43,12 @@ const REMOVED_IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 /// that were rotated in the meantime, but a new response has them.
 const BLOCKED_MAX: Duration = Duration::from_secs(2);
 
+/// Docker buffers more than this many lines of a response, so it skips no file if fewer are left.
+const BUFFERED_LINES_MIN: usize = 1000;
+
+/// How long the follower looks for the line that it has read last, before it marks a gap.
+const SCAN_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// How long skipped lines wait for their mark, if no line follows.
 const MARK_DELAY: Duration = Duration::from_secs(1);
 
@@ -102,6 +108,10 @@ struct LogResponse {
     /// The line that ended the log before the request, until the response has had it. At a corrupt place of its file,
     /// Docker skips to the end, and reports no error.
     awaited: Option<LogLine>,
+    /// When it was requested, in Unix nanoseconds.
+    requested_ns: u64,
+    /// The number of lines since the follower was blocked, if it was, and could not replace the response.
+    lines_after_block: Option<usize>,
     /// When the follower began to wait for the next line.
     idle_since: Instant,
     /// The number of lines since the follower has checked that it has all.
@@ -109,18 +119,13 @@ struct LogResponse {
 }
 
 impl LogResponse {
-    /// Notes the next line. Returns whether the response has passed the awaited line without having it.
+    /// Notes the next line. Returns whether it was printed after the request, although the awaited line has not come.
     fn has_skipped_to(&mut self, line: &LogLine) -> bool {
         self.awaited
             .take_if(|awaited| awaited.stream == line.stream && awaited.time_ns == line.time_ns);
-        self.awaited.as_ref().is_some_and(|awaited| {
-            let tolerance_ns = if awaited.stream == line.stream {
-                0
-            } else {
-                SKEW_NS
-            };
-            line.time_ns > awaited.time_ns + tolerance_ns
-        })
+        self.awaited
+            .as_ref()
+            .is_some_and(|awaited| line.time_ns > awaited.time_ns.max(self.requested_ns))
     }
 }
 
@@ -149,6 +154,7 @@ struct SkippedLines {
 /// The task of one container.
 pub(super) struct LogFollower {
     id: String,
+    short_id: Rc<str>,
     context: Rc<FollowerContext>,
     /// Closed when the container is removed.
     container: watch::Receiver<FollowedContainer>,
@@ -182,6 +188,7 @@ impl LogFollower {
 
         let log = container.borrow().log.clone();
         let mut follower = Self {
+            short_id: short_id(&id).into(),
             id,
             rate_limit: LineRateLimit::new(context.lines_per_second),
             context,
@@ -258,7 +265,7 @@ impl LogFollower {
         let mut response = self.request(&client, start).await?;
         let requested = Instant::now();
         self.lock_log().await;
-        if self.was_blocked(requested) {
+        if self.must_replace(&mut response, requested) {
             return Ok(Some(start));
         }
 
@@ -294,14 +301,18 @@ impl LogFollower {
             };
 
             let received = Instant::now();
-            if let Some(next) = self
-                .store_lines(lines, &mut response, start, client.is_podman)
-                .await
-            {
+            if let Some(next) = self.store_lines(lines, &mut response, start, &client).await {
                 return Ok(Some(next));
             }
 
             if is_complete? {
+                if response.lines_after_block > Some(BUFFERED_LINES_MIN)
+                    && let Some(last) = self.position.last()
+                {
+                    let text = "Earlier lines may be missing, because the container was removed before they could be stored";
+                    self.mark_skipped_lines().await;
+                    self.store_mark(last, None, text).await;
+                }
                 if response.awaited.is_some() {
                     return Ok(Some(LogStart::AfterCorruption));
                 }
@@ -309,7 +320,7 @@ impl LogFollower {
                 let may_have_more = may_have_restarted || self.position.last() != first_position;
                 return Ok(may_have_more.then_some(LogStart::RECENT));
             }
-            if self.was_blocked(received) {
+            if self.must_replace(&mut response, received) {
                 return Ok(Some(LogStart::RECENT));
             }
             response.idle_since = Instant::now();
@@ -347,6 +358,8 @@ impl LogFollower {
             stream: client.logs(&self.id, query).await?,
             decoder: LogDecoder::new(client.is_podman),
             awaited: end.filter(|end| !client.is_podman && end.time_ns > time_ns),
+            requested_ns: self.context.clock.wall_us() * 1000,
+            lines_after_block: None,
             idle_since: Instant::now(),
             unchecked_lines: BUSY_LINES_MIN,
         })
@@ -358,29 +371,66 @@ impl LogFollower {
         lines: Vec<LogLine>,
         response: &mut LogResponse,
         start: LogStart,
-        is_podman: bool,
+        client: &DockerClient,
     ) -> Option<LogStart> {
         let now_ns = self.context.clock.wall_us() * 1000;
         response.unchecked_lines += lines.len();
-        for line in lines {
-            // A tail that begins too late may also lack the awaited line, if the container prints fast.
-            if response.has_skipped_to(&line) && self.position.begins_early_enough() {
-                return Some(LogStart::AfterCorruption);
-            }
+        if let Some(count) = &mut response.lines_after_block {
+            *count += lines.len();
+        }
 
-            match self.position.classify(&line, is_podman, now_ns) {
+        for line in lines {
+            let has_skipped = response.has_skipped_to(&line);
+            match self.position.classify(&line, client.is_podman, now_ns) {
                 LineStatus::Known => {}
                 LineStatus::BeginsTooLate => return Some(start.earlier()),
+                LineStatus::New(_) if has_skipped => return Some(LogStart::AfterCorruption),
                 LineStatus::New(id) => self.store_line(id, line).await,
                 LineStatus::AfterGap { last, id } => {
+                    if let Some(lines) =
+                        self.count_lines_before(client, start.earlier(), last).await
+                    {
+                        self.position.expect_last_within(lines);
+                        continue;
+                    }
+                    if has_skipped {
+                        return Some(LogStart::AfterCorruption);
+                    }
                     let text =
                         "Lines may be missing here, because the engine could not provide them";
-                    self.store_mark(last, UNKNOWN_COUNT, text).await;
+                    self.store_mark(last, None, text).await;
                     self.store_line(id, line).await;
                 }
             }
         }
         None
+    }
+
+    /// Returns the number of lines from `start` to a line that was read, if that follows a line with a later time. The
+    /// clock was then set back.
+    async fn count_lines_before(
+        &self,
+        client: &DockerClient,
+        start: LogStart,
+        id: LineId,
+    ) -> Option<usize> {
+        let LogStart::Tail(lines) = start else {
+            return None;
+        };
+        let query = LogQuery {
+            tail: (lines <= TAIL_LINES_MAX).then_some(lines),
+            ..LogQuery::default()
+        };
+
+        let mut count = 0;
+        let mut has_later_line = false;
+        let search = self.find_line(client, query, |line| {
+            count += 1;
+            has_later_line |= line.time_ns > id.time_ns;
+            line.stream == id.stream && line.time_ns == id.time_ns
+        });
+        timeout(SCAN_TIMEOUT, search).await.ok()?.ok()??;
+        has_later_line.then_some(count)
     }
 
     /// Whether the log ends with a line that was not read. If the engine does not tell, the response is kept.
@@ -418,30 +468,45 @@ impl LogFollower {
             since_ns,
             follows: false,
         };
-        let reading = async {
-            let mut stream = client.logs(&self.id, query).await?;
-            let mut decoder = LogDecoder::new(client.is_podman);
-            let mut lines = Vec::new();
-            while lines.is_empty() {
-                let Some(bytes) = stream.next().await? else {
-                    // An error leaves the lines as they are.
-                    let _ = decoder.finish(&mut lines);
-                    break;
-                };
-                if decoder.push(&bytes, &mut lines).is_err() {
-                    break;
-                }
-            }
-            Ok(lines.into_iter().next())
-        };
-        let timed_out = || EngineError::Timeout(format!("the log of {}", self.log.name));
-        timeout(IDLE_TIMEOUT, reading)
-            .await
-            .map_err(|_| timed_out())?
+        let timed_out = |_| EngineError::Timeout(format!("the log of {}", self.log.name));
+        let search = self.find_line(client, query, |_| true);
+        timeout(IDLE_TIMEOUT, search).await.map_err(timed_out)?
     }
 
-    fn was_blocked(&self, since: Instant) -> bool {
-        since.elapsed() > BLOCKED_MAX && !self.is_removed()
+    /// Returns the first line of a separate response that meets a condition, as far as the engine can read its file.
+    async fn find_line(
+        &self,
+        client: &DockerClient,
+        query: LogQuery,
+        mut is_wanted: impl FnMut(&LogLine) -> bool,
+    ) -> Result<Option<LogLine>, EngineError> {
+        let mut stream = client.logs(&self.id, query).await?;
+        let mut decoder = LogDecoder::new(client.is_podman);
+        loop {
+            let mut lines = Vec::new();
+            let has_more = match stream.next().await? {
+                Some(bytes) => decoder.push(&bytes, &mut lines).is_ok(),
+                None => {
+                    // An error leaves the lines as they are.
+                    let _ = decoder.finish(&mut lines);
+                    false
+                }
+            };
+
+            let found = lines.into_iter().find(&mut is_wanted);
+            if found.is_some() || !has_more {
+                return Ok(found);
+            }
+        }
+    }
+
+    /// Whether the response was not read for too long. That of a removed container is the only source of its lines.
+    fn must_replace(&self, response: &mut LogResponse, blocked_since: Instant) -> bool {
+        if blocked_since.elapsed() <= BLOCKED_MAX {
+            return false;
+        }
+        response.lines_after_block.get_or_insert(0);
+        !self.is_removed()
     }
 
     /// Waits until the former container of the current name has no more lines.
@@ -501,6 +566,7 @@ impl LogFollower {
     }
 
     async fn store_line(&mut self, id: LineId, mut line: LogLine) {
+        self.position.advance(id);
         self.log.lines.update(|count| count + 1);
         if !self.rate_limit.admits(line.time_ns, line.text.len()) {
             self.log.skipped.update(|count| count + 1);
@@ -538,7 +604,7 @@ impl LogFollower {
             let text = format!(
                 "Missing earlier lines: {count}. The server has refused them; see the log of the agent"
             );
-            self.store_mark(last, &count.to_string(), &text).await;
+            self.store_mark(last, Some(count), &text).await;
         }
     }
 
@@ -550,26 +616,30 @@ impl LogFollower {
             "Skipped lines: {count}. The container has printed more than the agent's --log-rate-limit of {} lines a second",
             self.context.lines_per_second
         );
-        self.store_mark(last, &count.to_string(), &text).await;
+        self.store_mark(last, Some(count), &text).await;
     }
 
     /// Stores a record that stands for `count` missing lines. It has the id of the last line that was read before it.
-    async fn store_mark(&self, id: LineId, count: &str, text: &str) {
+    async fn store_mark(&self, id: LineId, count: Option<u64>, text: &str) {
         let mut record = self.new_record(id, text.into());
-        record.headers.push(SKIPPED_HEADER, count.as_bytes());
+        let header = count.map_or(UNKNOWN_COUNT.to_owned(), |count| count.to_string());
+        record.headers.push(SKIPPED_HEADER, header.as_bytes());
+        record.marked_lines = count.unwrap_or(0);
         self.context.sender.send(record).await;
     }
 
     fn new_record(&self, id: LineId, text: Vec<u8>) -> LogRecord {
         let mut headers = RecordAttributesBuf::default();
-        headers.push(CONTAINER_ID_HEADER, short_id(&self.id).as_bytes());
+        headers.push(CONTAINER_ID_HEADER, self.short_id.as_bytes());
         id.add_headers(&mut headers);
         LogRecord {
             log: self.log.clone(),
-            stream: id.stream,
+            container_id: self.short_id.clone(),
+            id,
             headers,
             text,
             is_line: false,
+            marked_lines: 0,
         }
     }
 }

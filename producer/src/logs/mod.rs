@@ -7,7 +7,7 @@
 //!
 //! Lines have their own connection to a broker. They use neither the pipe, which drops records, nor the spool, where
 //! they would evict samples. While no broker responds, the followers stop reading, and the engine's files are the
-//! buffer. The collector keeps no state either: a new one continues after the last lines that the brokers have.
+//! buffer. A new collector continues after the last lines that the brokers have.
 //!
 //! Invariants: each line that the engine still has is stored once, in the order of its container's log, or a record
 //! marks where it is missing. The memory does not depend on how much is printed.
@@ -19,6 +19,7 @@ mod position;
 mod rate_limit;
 mod registry;
 mod sender;
+pub(crate) mod stored_times;
 
 use std::cell::RefCell;
 use std::convert::Infallible;
@@ -74,10 +75,11 @@ pub(crate) fn run(
 
     LocalSet::new().block_on(&runtime, async {
         let context = FollowerContext {
-            sender: LogSender::start(&config.brokers, clock),
+            sender: LogSender::start(&config.brokers, &config.docker.state_dir, clock),
             clock: clock.clone(),
             lines_per_second: config.lines_per_second,
         };
+        let stored_times = context.sender.stored_times.clone();
         let registry = Rc::new(RefCell::new(FollowerRegistry::new(&config.docker, context)));
         let mut discovery_ticker = Ticker::new(clock.monotonic_us(), DISCOVERY_INTERVAL_US);
         let mut samples = PipeBuffer::default();
@@ -93,6 +95,7 @@ pub(crate) fn run(
 
             // The counters are totals, so nothing is lost if they wait for a parent that does not read.
             if ticker.try_tick(clock.monotonic_us()) && !samples.has_retained() {
+                stored_times.borrow_mut().save(clock.wall_us() * 1000);
                 let interval_ms = ticker.interval_us() / 1000;
                 let logs = &mut registry.borrow_mut().logs;
                 logs.report(clock.wall_ms(), interval_ms, &mut samples);

@@ -64,7 +64,8 @@ pub(super) enum LineStatus {
     /// The line was read before, or is older than the time at which reading begins.
     Known,
     New(LineId),
-    /// The line is new, and the response lacked the line that was read last. So lines after that one may be missing.
+    /// The line is later than the one that was read last, which the response has not had yet. Either lines are missing,
+    /// or the clock was set back between the two.
     AfterGap {
         last: LineId,
         id: LineId,
@@ -98,6 +99,8 @@ pub(super) struct LogPosition {
     latest: [Option<LineId>; 2],
     recent: VecDeque<LineId>,
     phase: ResponsePhase,
+    /// See [`Self::expect_last_within`].
+    lines_before_last: usize,
     /// For each stream, the previous line of the current response.
     previous: [Option<PreviousLine>; 2],
 }
@@ -112,6 +115,7 @@ impl LogPosition {
             latest: [None, None],
             recent: VecDeque::new(),
             phase: ResponsePhase::Unknown,
+            lines_before_last: 0,
             previous: [None, None],
         };
         for id in stored {
@@ -133,16 +137,12 @@ impl LogPosition {
     /// Begins a response. `is_earliest` says that no other request would give earlier lines that are needed.
     pub(super) fn begin_response(&mut self, is_earliest: bool) {
         self.previous = [None, None];
+        self.lines_before_last = 0;
         self.phase = if is_earliest {
             ResponsePhase::Before
         } else {
             ResponsePhase::Unknown
         };
-    }
-
-    /// Whether the response is known to begin before the line that was read last, or as early as possible.
-    pub(super) fn begins_early_enough(&self) -> bool {
-        self.phase != ResponsePhase::Unknown
     }
 
     /// Whether the line that ends the log is another than the one that was read last.
@@ -153,7 +153,7 @@ impl LogPosition {
         }
     }
 
-    /// Classifies the next line of the response, and advances if it is new. `now_ns` is the time of this host.
+    /// Classifies the next line of the response. `now_ns` is the time of this host.
     pub(super) fn classify(&mut self, line: &LogLine, is_podman: bool, now_ns: u64) -> LineStatus {
         let id = self.identify(line, is_podman);
         if self.phase == ResponsePhase::Unknown {
@@ -165,25 +165,33 @@ impl LogPosition {
         }
 
         let is_latest = self.latest[id.stream as usize].is_none_or(|known| id.is_later_than(known));
-        let mut status = LineStatus::New(id);
-        if self.phase == ResponsePhase::Before {
-            if self.last == Some(id) {
-                self.phase = ResponsePhase::After;
-                return LineStatus::Known;
-            }
-            if !is_latest || id.time_ns <= self.time_ns() {
-                return LineStatus::Known;
-            }
-            self.phase = ResponsePhase::After;
-            if let Some(last) = self.last {
-                status = LineStatus::AfterGap { last, id };
-            }
-        } else if !is_latest && self.is_repeated(id, now_ns) {
-            return LineStatus::Known;
+        if self.phase == ResponsePhase::After {
+            let is_known = !is_latest && self.is_repeated(id, now_ns);
+            return if is_known {
+                LineStatus::Known
+            } else {
+                LineStatus::New(id)
+            };
         }
 
-        self.advance(id);
-        status
+        if self.last == Some(id) {
+            self.phase = ResponsePhase::After;
+            return LineStatus::Known;
+        }
+        if self.lines_before_last > 0 {
+            self.lines_before_last -= 1;
+            return LineStatus::Known;
+        }
+        match self.last {
+            _ if !is_latest || id.time_ns <= self.time_ns() => LineStatus::Known,
+            Some(last) => LineStatus::AfterGap { last, id },
+            None => LineStatus::New(id),
+        }
+    }
+
+    /// Notes that the line that was read last comes within this many lines, whatever their times are.
+    pub(super) fn expect_last_within(&mut self, lines: usize) {
+        self.lines_before_last = lines;
     }
 
     fn identify(&mut self, line: &LogLine, is_podman: bool) -> LineId {
@@ -228,7 +236,9 @@ impl LogPosition {
         self.recent.contains(&id) || (is_before_recent && !is_clock_behind)
     }
 
-    fn advance(&mut self, id: LineId) {
+    /// Moves the position to a line that is not known.
+    pub(super) fn advance(&mut self, id: LineId) {
+        self.phase = ResponsePhase::After;
         self.last = Some(id);
         let latest = &mut self.latest[id.stream as usize];
         if latest.is_none_or(|known| id.is_later_than(known)) {
@@ -268,6 +278,19 @@ mod tests {
         }
     }
 
+    fn read_line(
+        position: &mut LogPosition,
+        line: &LogLine,
+        is_podman: bool,
+        now_ns: u64,
+    ) -> LineStatus {
+        let status = position.classify(line, is_podman, now_ns);
+        if let LineStatus::New(id) | LineStatus::AfterGap { id, .. } = status {
+            position.advance(id);
+        }
+        status
+    }
+
     /// Returns the times of the new lines of a response with lines of stdout.
     fn read(
         position: &mut LogPosition,
@@ -276,7 +299,7 @@ mod tests {
     ) -> Vec<u64> {
         position.begin_response(true);
         let is_new = |time_ns: &u64| {
-            position.classify(&line(Stdout, *time_ns), false, now_ns) != LineStatus::Known
+            read_line(position, &line(Stdout, *time_ns), false, now_ns) != LineStatus::Known
         };
         times.into_iter().filter(is_new).collect()
     }
@@ -340,7 +363,7 @@ mod tests {
             }).collect();
             let read_all = |mut position: LogPosition| {
                 position.begin_response(true);
-                let statuses = log.iter().map(|line| position.classify(line, is_podman, NOW_NS));
+                let statuses = log.iter().map(|line| read_line(&mut position, line, is_podman, NOW_NS));
                 statuses.filter(|status| *status != LineStatus::Known).collect::<Vec<_>>()
             };
 

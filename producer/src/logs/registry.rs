@@ -25,11 +25,9 @@ use crate::docker::details::{RUNNING, listed_name, state_name};
 use crate::docker::discovery::short_name;
 use crate::docker::engine::{EngineAddress, EngineError};
 use crate::docker::events::container_id;
+use crate::docker::filter::{allows_output, has_label};
 use crate::docker::state_file::StateFile;
 use crate::docker::{DockerConfig, ENGINES_MAX};
-
-/// A container's lines are not stored if this label is `false`.
-const LOGS_LABEL: &str = "aklight.logs";
 
 /// Log rules ignore a container if this label is `off`. AKLight's images have it.
 const RULES_LABEL: &str = "aklight.alert.log";
@@ -75,11 +73,6 @@ impl ContainerIdentity {
             image: summary.image.unwrap_or_default(),
             labels: summary.labels.into_iter().flatten().collect(),
         }
-    }
-
-    fn has_label(&self, name: &str, value: &str) -> bool {
-        let label = self.labels.get(name);
-        label.is_some_and(|label| label.trim().eq_ignore_ascii_case(value))
     }
 }
 
@@ -220,9 +213,7 @@ impl FollowerRegistry {
             image,
             labels,
         } = container;
-        if !self.config.filter.matches(name, image, labels)
-            || container.has_label(LOGS_LABEL, "false")
-        {
+        if !self.config.filter.matches(name, image, labels) || !allows_output(labels) {
             if let Some(excluded) = self.containers.remove(id) {
                 excluded
                     .follower
@@ -256,7 +247,7 @@ impl FollowerRegistry {
         let followed = FollowedContainer {
             client: client.clone(),
             log,
-            is_exempt: container.has_label(RULES_LABEL, "off"),
+            is_exempt: has_label(labels, RULES_LABEL, "off"),
             is_excluded: false,
         };
 

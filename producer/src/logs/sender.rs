@@ -3,15 +3,17 @@
 //! Invariant: the lines that wait for a broker take at most [`QUEUE_BYTES_MAX`], and containers get that space in the
 //! order in which they ask for it.
 
-use std::collections::HashMap;
+use std::cell::RefCell;
+use std::collections::{HashMap, HashSet};
+use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_client::{Client, ClientConfig, ClientError, Message, Producer};
-use aklight_common::Pattern;
 use aklight_common::clock::SharedClock;
 use aklight_common::record::RecordAttributesBuf;
+use aklight_common::{PartitionId, Pattern};
 use aklight_protocol::monitoring::log::{CONTAINER_ID_HEADER, LogTopic};
 use aklight_protocol::wire::ErrorCode;
 use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore, mpsc};
@@ -21,6 +23,7 @@ use tracing::{debug, warn};
 use super::container_log::ContainerLog;
 use super::decoder::OutputStream;
 use super::position::LineId;
+use super::stored_times::{LOOKBACK_NS, StoredTimes};
 use crate::docker::details::short_id;
 use crate::producer_id;
 
@@ -43,18 +46,19 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// The delay after a refusal. Brokers limit the rate of failed logins, and the samples need them more.
 const REFUSED_DELAY: Duration = Duration::from_secs(60);
 
-/// How far a new collector goes back in the log of a container that has no stored line, in nanoseconds.
-const LOOKBACK_NS: u64 = 3_600_000_000_000;
-
 /// A line, or a record that explains why lines are missing.
 #[derive(Debug)]
 pub(super) struct LogRecord {
     pub log: Rc<ContainerLog>,
-    pub stream: OutputStream,
+    /// The short id of the container.
+    pub container_id: Rc<str>,
+    pub id: LineId,
     pub headers: RecordAttributesBuf,
     pub text: Vec<u8>,
-    /// Whether the record is a line. Only those are counted if a broker refuses them.
+    /// Whether the record is a line.
     pub is_line: bool,
+    /// The number of missing lines that the record marks. They are marked again if a broker refuses it.
+    pub marked_lines: u64,
 }
 
 struct QueuedRecord {
@@ -87,17 +91,24 @@ pub(super) struct LogSender {
     queue: mpsc::UnboundedSender<QueuedRecord>,
     space: Arc<Semaphore>,
     stored: OnceCell<StoredLines>,
+    pub stored_times: Rc<RefCell<StoredTimes>>,
 }
 
 impl LogSender {
     /// Starts the task that sends the batches. The id in `brokers` is the name of the host.
-    pub(super) fn start(brokers: &ClientConfig, clock: &SharedClock) -> Self {
+    pub(super) fn start(brokers: &ClientConfig, state_dir: &Path, clock: &SharedClock) -> Self {
+        let stored_times = Rc::new(RefCell::new(StoredTimes::open(state_dir)));
         let (queue, receiver) = mpsc::unbounded_channel();
         let config = ClientConfig {
             id: producer_id::generate(&brokers.id).to_string(),
             ..brokers.clone()
         };
-        tokio::task::spawn_local(send_batches(receiver, config, clock.clone()));
+        tokio::task::spawn_local(send_batches(
+            receiver,
+            config,
+            stored_times.clone(),
+            clock.clone(),
+        ));
         Self {
             brokers: ClientConfig {
                 include_headers: true,
@@ -107,6 +118,7 @@ impl LogSender {
             queue,
             space: Arc::new(Semaphore::new(QUEUE_BYTES_MAX)),
             stored: OnceCell::new(),
+            stored_times,
         }
     }
 
@@ -124,8 +136,9 @@ impl LogSender {
     pub(super) async fn find_container(&self, id: &str) -> StoredContainer {
         let stored = self.stored.get_or_init(|| self.find_stored_lines()).await;
         let container = stored.by_container.get(short_id(id));
+        let deleted_until_ns = self.stored_times.borrow().get(short_id(id));
         StoredContainer {
-            start_ns: stored.start_ns,
+            start_ns: stored.start_ns.max(deleted_until_ns.unwrap_or(0)),
             ..container.cloned().unwrap_or_default()
         }
     }
@@ -136,10 +149,19 @@ impl LogSender {
         sleep(PENDING_BATCH_WAIT).await;
         let mut records = self.request_last_records().await;
 
-        // The lines of a host are in one partition. If it was replaced, the later one has the higher id.
-        records.sort_by_key(|record| (record.partition, record.offset));
+        records.sort_by_key(|record| record.offset);
         let mut by_container = HashMap::<_, StoredContainer>::new();
-        for line in records.iter().filter_map(StoredLine::parse) {
+        let mut lines: Vec<_> = records.iter().filter_map(StoredLine::parse).collect();
+        // The lines of a host are usually in one partition, where their order holds even if the clock was set back.
+        let partitions: HashSet<_> = lines
+            .iter()
+            .map(|line| (line.container_id, line.partition))
+            .collect();
+        let containers: HashSet<_> = lines.iter().map(|line| line.container_id).collect();
+        if partitions.len() > containers.len() {
+            lines.sort_by_key(|line| line.id.time_ns);
+        }
+        for line in lines {
             let container = by_container
                 .entry(line.container_id.to_owned())
                 .or_default();
@@ -206,6 +228,7 @@ async fn request_last_records(brokers: &ClientConfig) -> Result<Vec<Message>, Cl
 struct StoredLine<'a> {
     container_id: &'a str,
     topic_level: &'a str,
+    partition: PartitionId,
     id: LineId,
 }
 
@@ -225,6 +248,7 @@ impl<'a> StoredLine<'a> {
         Some(Self {
             container_id: std::str::from_utf8(headers.header(CONTAINER_ID_HEADER)?).ok()?,
             topic_level: container,
+            partition: record.partition,
             id: LineId::from_headers(stream, headers)?,
         })
     }
@@ -233,6 +257,7 @@ impl<'a> StoredLine<'a> {
 async fn send_batches(
     mut queue: mpsc::UnboundedReceiver<QueuedRecord>,
     config: ClientConfig,
+    stored_times: Rc<RefCell<StoredTimes>>,
     clock: SharedClock,
 ) {
     let mut producer = None;
@@ -252,7 +277,7 @@ async fn send_batches(
 
         let producer = producer
             .get_or_insert_with(|| Producer::open_compressing(config.clone(), clock.clone()));
-        if let Some(error) = store(producer, &batch).await
+        if let Some(error) = store(producer, &batch, &stored_times).await
             && Instant::now() >= next_warning
         {
             warn!("lines of containers are lost, because a broker has refused them: {error}");
@@ -262,10 +287,14 @@ async fn send_batches(
 }
 
 /// Waits until a broker has stored or refused each record. Returns the reason of a refusal.
-async fn store(producer: &Producer, batch: &[QueuedRecord]) -> Option<ClientError> {
+async fn store(
+    producer: &Producer,
+    batch: &[QueuedRecord],
+    stored_times: &RefCell<StoredTimes>,
+) -> Option<ClientError> {
     let mut deliveries = Vec::new();
     for QueuedRecord { record, .. } in batch {
-        let topic = record.log.topic(record.stream);
+        let topic = record.log.topic(record.id.stream);
         let enqueued =
             producer.enqueue_with_attributes(record.headers.get(), topic, b"", &record.text);
         // Without this, the runtime would interrupt the loop, and send the records in many small batches.
@@ -276,10 +305,16 @@ async fn store(producer: &Producer, batch: &[QueuedRecord]) -> Option<ClientErro
     for (QueuedRecord { record, .. }, delivery) in batch.iter().zip(deliveries) {
         if let Some(error) = delivery.rejection().await {
             refusal = Some(error);
-            if record.is_line {
-                record.log.refused.update(|count| count + 1);
-                record.log.skipped.update(|count| count + 1);
-            }
+            let lines = u64::from(record.is_line);
+            record
+                .log
+                .refused
+                .update(|count| count + lines + record.marked_lines);
+            record.log.skipped.update(|count| count + lines);
+        } else {
+            stored_times
+                .borrow_mut()
+                .set(&record.container_id, record.id.time_ns);
         }
     }
     refusal

@@ -87,7 +87,10 @@ pub(crate) fn is_spool_file(name: &str) -> bool {
     let is_segment = |extension: &str| matches!(extension, EXTENSION | "damaged");
     matches!(
         name,
-        LOCK_FILE | state_file::FILE_NAME | crate::crash_count::FILE_NAME
+        LOCK_FILE
+            | state_file::FILE_NAME
+            | crate::crash_count::FILE_NAME
+            | crate::logs::stored_times::FILE_NAME
     ) || name.rsplit('.').next().is_some_and(is_segment)
 }
 

@@ -134,6 +134,11 @@ impl BrokerState {
             Command::ProduceOnce { sequence, .. } => {
                 self.received_sequences.push((number, sequence))
             }
+            // The fake broker discards the lines of containers.
+            Command::ProduceWith { topic, .. } if topic.starts_with("$logs/") => {
+                Reply::Acks(1).encode(out);
+                return true;
+            }
             _ => self.lines.push(String::from_utf8_lossy(line).into_owned()),
         }
 
