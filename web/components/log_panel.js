@@ -22,6 +22,7 @@ import { badge, code, link, muted } from './layout.js';
 import { logHistogram } from './log_histogram.js';
 import { logList } from './log_list.js';
 import { searchBar, searchToggle } from './search_bar.js';
+import { showStatus } from './status_message.js';
 import { boundsOf, isOngoing } from './time_range.js';
 
 const MAX_EVENTS = 200;
@@ -128,7 +129,7 @@ export function sourceLines(sources, range, options = {}) {
 }
 
 /** Returns the link to the editor, with a rule for the present search. */
-function alertMeLink(sources, stream, { contains, regex, ignore_case: ignoresCase }) {
+function alertMeLink(sources, stream, { contains, regex, exclude, ignore_case: ignoresCase }) {
   const searched = escapeRegex(contains) || regex || ERROR_LINE;
   const needsFlag = ignoresCase && !searched.startsWith('(?i)');
   // A rule has one pattern.
@@ -138,7 +139,17 @@ function alertMeLink(sources, stream, { contains, regex, ignore_case: ignoresCas
     match: matchOf([source], stream),
     lines: needsFlag ? `(?i)${searched}` : searched,
   });
-  return el('a', { class: 'button', href }, 'Alert me');
+
+  const differences = [
+    sources.length > 1 && 'It applies to all logs, unless you narrow its topics.',
+    exclude && 'It also counts the lines that the search excludes.',
+  ].filter(Boolean);
+  const onclick = () => {
+    if (differences.length > 0) {
+      showStatus(`The rule is wider than the search. ${differences.join(' ')}`);
+    }
+  };
+  return el('a', { class: 'button', href, onclick }, 'Alert me');
 }
 
 /**

@@ -11,7 +11,7 @@ import { linkTo } from './view_state.js';
 const PREFIX = '$logs/';
 /** The lines that count as errors. See `ERROR_LINE` in crates/protocol. */
 export const ERROR_LINE =
-  '(?i)(\\b|\\dm)(error|fatal|panic|panicked|critical|traceback)\\b|exception\\b';
+  '(?i)(\\b|\\dm)(error|fatal|panic|panicked|critical|traceback)\\b|([a-z]error|exception)\\b';
 const ERROR_WORD = new RegExp(ERROR_LINE.replace('(?i)', ''), 'i');
 const WARNING_WORD = /\bwarn(ing)?\b/i;
 const LEVEL_FIELD = /^(level|severity|lvl|log\.level)$/;

@@ -98,6 +98,12 @@ impl LogsArgs {
             patterns.push(container.to_string());
         }
         if self.host.is_none() {
+            // Other shippers choose their own topics, and are shown by these.
+            let topic = format!("{LOGS_PREFIX}{name}");
+            if name.contains('/') && Pattern::new(&topic).is_ok() {
+                patterns.push(topic);
+            }
+
             let metrics_topic = series::source_topic(name, "");
             let levels = series::source(&metrics_topic).unwrap_or_default();
             let service = levels.split('/').next().unwrap_or_default();
@@ -200,7 +206,7 @@ impl LogPrinter<'_> {
                 continue;
             }
             let text = format!(
-                "no lines of {name} are stored. `aklight containers` lists the names of containers"
+                "no lines of {name} are stored. `aklight containers` lists the names of containers; those with the label aklight.logs=false have no lines"
             );
             if !self.args.follow {
                 bail!(text);

@@ -44,6 +44,12 @@ const OPTIONAL_FEATURES: &[OptionalFeatures] = &[
         &["CertificateVerifier", "key_fingerprint"],
     ),
     optional("aklight-protocol", "openapi", &[]),
+    // These decide which classes an expression may have. The crate `regex` enables those that it accepts.
+    optional(
+        "regex-syntax",
+        "unicode unicode-age unicode-bool unicode-perl unicode-segment",
+        &[],
+    ),
     optional(
         "futures-util",
         "async-await async-await-macro futures-macro",

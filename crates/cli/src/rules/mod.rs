@@ -47,7 +47,9 @@ enum RulesCommand {
 
 /// The flags have the names of the keys in a rule file.
 #[derive(Debug, Args)]
-#[command(group = ArgGroup::new("condition").required(true).args(["fire", "absent", "expr", "inhibit", "disabled"]))]
+#[command(group = ArgGroup::new("kind").args(["fire", "absent", "expr", "inhibit", "disabled"]))]
+#[command(group = ArgGroup::new("condition").required(true).multiple(true)
+    .args(["fire", "absent", "lines", "expr", "inhibit", "disabled"]))]
 struct AddArgs {
     #[command(flatten)]
     name: NewNameArgs,

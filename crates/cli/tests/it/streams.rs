@@ -188,7 +188,7 @@ fn a_stream_is_added_changed_emptied_and_removed() {
     );
     assert_eq!(
         cli.json("stream set logs --partitions=3")["partitions"][2]["id"],
-        9
+        10
     );
     assert_eq!(cli.json("stream purge logs")["partitions"][0]["start"], 3);
 

@@ -594,9 +594,9 @@ fn no_process_outlives_up() {
         .map(|(pid, _)| pid)
         .collect();
 
-    // Each producer has five child processes that take measurements. The first producer has a sixth one,
-    // which watches containers.
-    assert_eq!((processes.len(), collectors.len()), (6, 11));
+    // Each producer has five child processes that take measurements. The first producer has two more,
+    // for containers and their logs.
+    assert_eq!((processes.len(), collectors.len()), (6, 12));
     processes.extend(collectors);
     up.signal(Signal::SIGKILL);
     wait_until("all children have exited", || {

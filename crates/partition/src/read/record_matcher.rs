@@ -123,6 +123,8 @@ fn escape(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use aklight_protocol::monitoring::log::{ERROR_LINE, is_error_line};
+
     use super::*;
 
     fn matches(filter: &RecordFilter, key: &str, payload: &[u8]) -> bool {
@@ -140,6 +142,27 @@ mod tests {
         };
         assert!(matches(&filter, "", r"an ä.[\e(".as_bytes()));
         assert!(!matches(&filter, "", r"an äx[\e(".as_bytes()));
+    }
+
+    #[test]
+    fn agents_count_the_lines_as_errors_that_a_search_for_errors_finds() {
+        let filter = RecordFilter {
+            regex: Some(ERROR_LINE.to_owned()),
+            ..RecordFilter::default()
+        };
+        let errors = [
+            "[Error] x",
+            "\x1b[31mFATAL\x1b[0m",
+            "IOException: x",
+            "a panicked",
+            "ValueError: x",
+        ];
+        let others = ["", "errors=0", "no_error", "mirror", "exceptional"];
+        for line in errors.into_iter().chain(others) {
+            let is_error = errors.contains(&line);
+            assert_eq!(matches(&filter, "", line.as_bytes()), is_error, "{line}");
+            assert_eq!(is_error_line(line.as_bytes()), is_error, "{line}");
+        }
     }
 
     #[test]

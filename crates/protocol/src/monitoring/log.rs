@@ -40,7 +40,7 @@ pub const LINE_BYTES_MAX: usize = 256 << 10;
 /// The regular expression of the lines that count as errors, in the syntax of Go. A word may directly follow the
 /// sequence that sets its color, which ends with a digit and `m`. web/lib/logs.js has a copy.
 pub const ERROR_LINE: &str =
-    r"(?i)(\b|\dm)(error|fatal|panic|panicked|critical|traceback)\b|exception\b";
+    r"(?i)(\b|\dm)(error|fatal|panic|panicked|critical|traceback)\b|([a-z]error|exception)\b";
 
 /// Whether [`ERROR_LINE`] matches a line. An agent has no fast engine for regular expressions.
 #[must_use]
@@ -63,7 +63,11 @@ pub fn is_error_line(line: &[u8]) -> bool {
             rest.eq_ignore_ascii_case(known)
                 && matches!(prefix, [] | [.., b'0'..=b'9', b'm' | b'M'])
         };
-        end.eq_ignore_ascii_case(SUFFIX) || WORDS.into_iter().any(is_word)
+        let is_error_type = word.split_last_chunk::<5>().is_some_and(|(prefix, rest)| {
+            rest.eq_ignore_ascii_case(b"error")
+                && prefix.last().is_some_and(u8::is_ascii_alphabetic)
+        });
+        is_error_type || end.eq_ignore_ascii_case(SUFFIX) || WORDS.into_iter().any(is_word)
     })
 }
 
