@@ -286,3 +286,42 @@ def test_a_flood_is_counted_and_delays_no_sample_alert_or_other_line(start_clust
     assert not [sample for sample in samples() if "late" in sample]
     status = Path(f"/proc/{agent.collector()}/status").read_text()
     assert int(status.split("RssAnon:")[1].split()[0]) < 20_000
+
+
+@pytest.mark.full
+def test_the_lines_of_podman_are_stored_once_although_their_times_repeat(
+    start_cluster, processes, tmp_path, monkeypatch
+):
+    # Podman fails if this directory has no config.json.
+    monkeypatch.delenv("DOCKER_CONFIG", raising=False)
+    podman = ["podman", f"--root={tmp_path}/storage", "--storage-driver=vfs", "--cgroup-manager=cgroupfs"]
+    podman.append("--events-backend=file")
+    start_container("image", "true")
+    run("docker", "export", f"--output={tmp_path}/image.tar", full_name("image"))
+    run(*podman, "import", tmp_path / "image.tar", "local/debian")
+    address = f"unix://{tmp_path}/podman.sock"
+    processes.start("podman", *podman, "system", "service", "--time=0", address)
+
+    cluster = start_cluster(1, auth=True)
+    agent = Agent(cluster, f"--docker-host={address}")
+    script = 'for (1..300) { print "same\\n", "line $_\\n"; select undef, undef, undef, 0.05 } print "x" x 40000, "\\n"'
+    flags = ["--network=none", "--ulimit=nofile=1024", "--ulimit=nproc=1024", "--log-driver=k8s-file"]
+    run(
+        *podman,
+        "run",
+        "--detach",
+        f"--name={full_name('web')}",
+        *flags,
+        "local/debian",
+        "perl",
+        "-e",
+        f"$| = 1; {script}",
+    )
+    try:
+        wait_for(lambda: stored(cluster[1], "web", contains="line 50"))
+        agent.kill_collector()
+        wait_for(lambda: stored(cluster[1], "web", contains="xxx"))
+        expected = [text for number in range(1, 301) for text in ("same", f"line {number}")]
+        assert stored_texts(cluster[1], "web") == [*expected, "x" * 40000]
+    finally:
+        run(*podman, "rm", "--force", "--time=0", full_name("web"))
