@@ -14,7 +14,7 @@ pub struct RecordMatcher {
     /// The text that must occur, unless case is ignored.
     literal: Option<Finder<'static>>,
     required: Vec<BoundedRegex>,
-    /// What the bytes of a batch have if a record matches `required`.
+    /// What the bytes of a record have if it matches `required`, and so those of its batch.
     prefilters: Vec<regex::bytes::Regex>,
     excluded: Option<BoundedRegex>,
 }
@@ -78,6 +78,12 @@ impl RecordMatcher {
             && literal.find(record.payload).is_none()
             && literal.find(record.key).is_none()
         {
+            return Ok(false);
+        }
+        let passes = |prefilter: &regex::bytes::Regex| {
+            prefilter.is_match(record.payload) || prefilter.is_match(record.key)
+        };
+        if !self.prefilters.iter().all(passes) {
             return Ok(false);
         }
         for regex in &self.required {
