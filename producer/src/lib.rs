@@ -3,9 +3,9 @@
 //!
 //! The producer has up to eight processes. The parent (`supervisor`) forks the collectors (`collector`) before
 //! anything else is started. There is one collector each for CPU use, memory use, disk space, load and processes, the
-//! containers of Docker or Podman ([`docker`]), their `logs`, and the metrics of applications ([`apps`]). Each writes its
-//! samples into a pipe. The parent itself measures disk and network traffic. It also measures the CPU time and memory of
-//! the producer's own processes. The kernel's files are read by [`host`], and each result is a [`sample`].
+//! containers of Docker or Podman ([`docker`]), their `logs`, and the metrics of applications ([`apps`]). Each writes
+//! its samples into a pipe. The parent itself measures disk and network traffic. It also measures the CPU time and
+//! memory of the producer's own processes. The kernel's files are read by [`host`], and each result is a [`sample`].
 //!
 //! All samples go to the `pipeline`, which gives them their topics. Every record then goes
 //! to the `outbox`. It is sent directly if a broker is connected. Otherwise it waits in the `backlog` and its [`spool`]

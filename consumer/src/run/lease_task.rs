@@ -142,7 +142,8 @@ impl MainLoop {
     /// are always added, because they show that the subscription works.
     fn with_needed_patterns(&self, mut patterns: Vec<Pattern>) -> Vec<Pattern> {
         let rule_patterns = self.engine.readable_patterns();
-        // The samples that the consumer makes itself are not stored, and a key need not have permission to read their topics.
+        // The samples that the consumer makes itself are not stored, and a key need not have permission to read their
+        // topics.
         let rule_patterns = rule_patterns
             .filter(|pattern| !self.args.has_custom_patterns() && !is_own_state(pattern.as_str()));
         let lease = if self.args.persistent {

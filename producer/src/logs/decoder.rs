@@ -1,7 +1,8 @@
 //! Decodes the response of an engine to a request for a container's log with timestamps.
 //!
 //! The response is a sequence of messages. Each has a time in the form of RFC 3339, a space and a text. Without a
-//! terminal, each message is in a frame that names its stream. With a terminal there are no frames, and only one stream.
+//! terminal, each message is in a frame that names its stream. With a terminal there are no frames, and only one
+//! stream.
 //! Source: <https://docs.docker.com/reference/api/engine/version/v1.52/#tag/Container/operation/ContainerLogs>.
 //!
 //! Engines divide a long line into parts without a line break, which the decoder joins.
@@ -15,8 +16,8 @@ use memchr::{memchr, memmem};
 /// The size of each part of a long line except for the last, in Docker. All parts have the same time.
 const DOCKER_PART_BYTES: usize = 16 << 10;
 
-/// The maximum size of a message. A part is larger than [`DOCKER_PART_BYTES`] only if the engine has replaced bytes that
-/// are not UTF-8.
+/// The maximum size of a message. A part is larger than [`DOCKER_PART_BYTES`] only if the engine has replaced bytes
+/// that are not UTF-8.
 const MESSAGE_BYTES_MAX: usize = 1 << 20;
 
 /// The length of the time and the space with which Docker begins a message.
@@ -95,7 +96,8 @@ impl LogDecoder {
         bytes: &[u8],
         lines: &mut Vec<LogLine>,
     ) -> Result<(), UnreadableLog> {
-        // Docker sends each message as a chunk of HTTP. Nothing else ends one that has neither a frame nor a line break.
+        // Docker sends each message as a chunk of HTTP. Nothing else ends one that has neither a frame nor a line
+        // break.
         let begins_message = || split_time(&bytes[..bytes.len().min(TIME_BYTES)]).is_some();
         if self.has_frames == Some(false) && self.buffer.len() > TIME_BYTES && begins_message() {
             let message = std::mem::take(&mut self.buffer);

@@ -57,8 +57,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// The number of lines with which a response begins. If they prove too few, the next one has [`TAIL_FACTOR`] times as
 /// many, up to [`TAIL_LINES_MAX`], and then all.
 ///
-/// A request for a time would be simpler. But Docker reads the whole file for that, and version 20.10 then omits rotated
-/// files that are compressed, and lines after the clock was set back.
+/// A request for a time would be simpler. But Docker reads the whole file for that, and version 20.10 then omits
+/// rotated files that are compressed, and lines after the clock was set back.
 const TAIL_LINES: usize = 32;
 const TAIL_FACTOR: usize = 16;
 const TAIL_LINES_MAX: usize = 1 << 21;

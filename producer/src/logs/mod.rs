@@ -110,8 +110,8 @@ pub(crate) fn run(
     })
 }
 
-/// Makes the panic of any task end the process. The parent then reports that, and forks a collector that continues where
-/// this one has stopped. Otherwise the lines of a container would be missing, and nobody would notice.
+/// Makes the panic of any task end the process. The parent then reports that, and forks a collector that continues
+/// where this one has stopped. Otherwise the lines of a container would be missing, and nobody would notice.
 fn exit_on_panic() {
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {

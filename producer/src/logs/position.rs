@@ -2,7 +2,8 @@
 //!
 //! An engine gives its lines no numbers, only times, and these are not in order:
 //!
-//! - Times go backwards between stdout and stderr, by up to [`SKEW_NS`], and within one stream if the clock is set back.
+//! - Times go backwards between stdout and stderr, by up to [`SKEW_NS`], and within one stream if the clock is set
+//!   back.
 //! - Docker repeats lines while it rotates the file.
 //! - Podman gives many lines the same time.
 //!
@@ -106,8 +107,8 @@ pub(super) struct LogPosition {
 }
 
 impl LogPosition {
-    /// `stored` has the last stored line of each stream, in the order in which they were stored. If it is empty, reading
-    /// begins after `start_ns`.
+    /// `stored` has the last stored line of each stream, in the order in which they were stored. If it is empty,
+    /// reading begins after `start_ns`.
     pub(super) fn new(start_ns: u64, stored: &[LineId]) -> Self {
         let mut position = Self {
             start_ns,

@@ -1,7 +1,7 @@
 //! A file with the time of the last line of each container that a broker has stored.
 //!
-//! A collector continues after the lines that the brokers have. If these were deleted, perhaps because one had a secret,
-//! this file keeps it from storing them again. The file is not synced, and nothing is lost without it.
+//! A collector continues after the lines that the brokers have. If these were deleted, perhaps because one had a
+//! secret, this file keeps it from storing them again. The file is not synced, and nothing is lost without it.
 #![expect(
     clippy::disallowed_methods,
     reason = "saves times for the next process"
@@ -17,8 +17,8 @@ use tracing::debug;
 /// The name of the file in the spool directory.
 pub(crate) const FILE_NAME: &str = "log-times";
 
-/// How far a new collector goes back in the log of a container that has no stored line, in nanoseconds. Older times need
-/// not be kept.
+/// How far a new collector goes back in the log of a container that has no stored line, in nanoseconds. Older times
+/// need not be kept.
 pub(super) const LOOKBACK_NS: u64 = 3_600_000_000_000;
 
 /// The content of the file, and its later changes.

@@ -461,7 +461,8 @@ impl TransactionTable {
     }
 }
 
-/// Returns what the keys of one application have in common. Flink appends two numbers to a job's prefix, as in `job1-0-17`.
+/// Returns what the keys of one application have in common. Flink appends two numbers to a job's prefix, as in
+/// `job1-0-17`.
 fn application_of(key: &str) -> &str {
     let is_number = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
     let mut application = key;

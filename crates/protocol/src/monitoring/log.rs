@@ -1,4 +1,5 @@
-//! The records of logs. Each is one line: its payload is the text without the line break, and its headers have the rest.
+//! The records of logs. Each is one line: its payload is the text without the line break, and its headers have the
+//! rest.
 //!
 //! The topics begin with `$`, so neither `read #` nor a subscription to `#` covers them. Logs often contain secrets.
 

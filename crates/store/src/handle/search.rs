@@ -107,8 +107,8 @@ impl StoreHandle {
         .await?
     }
 
-    /// Returns the partitions that have the logs of a pattern. If logs have a stream, those of `default` are omitted, so
-    /// that nothing waits for them.
+    /// Returns the partitions that have the logs of a pattern. If logs have a stream, those of `default` are omitted,
+    /// so that nothing waits for them.
     #[must_use]
     pub fn log_partitions(&self, pattern: &Pattern) -> Vec<PartitionId> {
         let mut ids = self.covering_partitions(std::slice::from_ref(pattern));

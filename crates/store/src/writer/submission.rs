@@ -18,8 +18,8 @@ use super::{APPEND_TIMEOUT, BatchWriter, OpenBatch, TIMEOUT_MARGIN};
 use crate::quotas;
 use crate::store::{Store, permits};
 
-/// A smaller batch of logs is stored uncompressed. It shrinks much more together with its neighbors, when the segment is
-/// sealed.
+/// A smaller batch of logs is stored uncompressed. It shrinks much more together with its neighbors, when the segment
+/// is sealed.
 const LOG_COMPRESSION_BYTES_MIN: usize = 64 << 10;
 
 /// A batch above this size in bytes is compressed outside the runtime's threads. This much takes about a millisecond.
