@@ -32,7 +32,7 @@ from support.receiver import Receiver
 
 pytestmark = pytest.mark.xdist_group("logs-ui")
 
-MARKUP = "<img src=x onerror=alert(1)>"
+MARKUP = "<img src=/icon.svg onload=alert(1)>"
 # The limit of web/lib/log_window.js.
 LINES_MAX = 1000
 

@@ -11,8 +11,9 @@ from support import TIMEOUT, run
 EXCLUDED_ROUTES = [
     # Its body is Protocol Buffers in Snappy, which Schemathesis cannot write. test_metrics.py tests it.
     "POST /api/v1/write",
-    # Its body is a frame of gRPC. test_metrics.py tests it.
+    # Their bodies are frames of gRPC. test_metrics.py and test_logs.py test them.
     "POST /opentelemetry.proto.collector.metrics.v1.MetricsService/Export",
+    "POST /opentelemetry.proto.collector.logs.v1.LogsService/Export",
     # The broker would wait for a member that does not exist.
     "POST /cluster/add",
 ]
