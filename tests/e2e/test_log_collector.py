@@ -257,6 +257,26 @@ def test_the_lines_that_an_outage_and_a_removal_have_lost_are_marked(start_clust
     assert stored_texts(broker, "gone")[0].startswith("1 x")
 
 
+def test_a_container_that_is_removed_before_its_log_is_requested_is_marked(start_cluster):
+    cluster = start_cluster(1, auth=True)
+    broker = cluster[1]
+    agent = Agent(cluster)
+    start_container("job", "echo read; exec sleep 600", "--rm", "--stop-timeout=0")
+    wait_for(lambda: stored_texts(broker, "job") == ["read"])
+    run("docker", "stop", full_name("job"))
+    wait_for(lambda: not run("docker", "ps", "--all", "--quiet", f"--filter=name={full_name('job')}"))
+
+    collector = agent.collector()
+    os.kill(collector, signal.SIGSTOP)
+    run("docker", "run", "--rm", "--network=none", f"--name={full_name('job')}", IMAGE, "echo", "unread")
+    os.kill(collector, signal.SIGCONT)
+
+    wait_for(lambda: len(stored(broker, "job")) > 1)
+    line, mark = stored(broker, "job")
+    assert line["payload"] == "read"
+    assert "removed before" in mark["payload"] and dict(mark["headers"])["skipped"] == "unknown"
+
+
 @pytest.mark.exclusive
 def test_a_flood_is_counted_and_delays_no_sample_alert_or_other_line(start_cluster, webhook):
     cluster = start_cluster(1, auth=True)

@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::{debug, warn};
 
 use super::container_log::ContainerLog;
-use super::decoder::{LogDecoder, LogLine, UnreadableLog};
+use super::decoder::{LogDecoder, LogLine, OutputStream, UnreadableLog};
 use super::position::{LineId, LineStatus, LogPosition, SKEW_NS};
 use super::rate_limit::LineRateLimit;
 use super::sender::{LogRecord, LogSender, StoredContainer};
@@ -166,6 +166,8 @@ pub(super) struct LogFollower {
     stored_name: Option<String>,
     rate_limit: LineRateLimit,
     skipped: Option<SkippedLines>,
+    /// Whether a response has reached the end of the log since the container was started.
+    has_reached_end: bool,
     has_warned: bool,
 }
 
@@ -198,6 +200,7 @@ impl LogFollower {
             position: LogPosition::new(stored.start_ns, &stored.last_lines),
             stored_name: stored.topic_level,
             skipped: None,
+            has_reached_end: false,
             has_warned: false,
         };
         loop {
@@ -224,6 +227,7 @@ impl LogFollower {
     /// Sends requests until the container has stopped and all its lines are read, or the engine refuses.
     async fn read_until_stopped(&mut self) {
         let mut start = LogStart::RECENT;
+        self.has_reached_end = false;
         while !self.is_excluded() {
             let result = self.follow(start).await;
             self.mark_missing_lines().await;
@@ -235,7 +239,7 @@ impl LogFollower {
                 }
                 Err(FollowError::Engine(EngineError::ErrorStatus {
                     status: 404 | 409, ..
-                })) => None,
+                })) => return self.mark_removal().await,
                 // The logging driver `none` gives 501, and a proxy that forbids logs 403.
                 Err(
                     error @ (FollowError::Unreadable(_)
@@ -246,7 +250,7 @@ impl LogFollower {
                     }
                     None
                 }
-                Err(_) if self.is_removed() => None,
+                Err(_) if self.is_removed() => return self.mark_removal().await,
                 Err(error) => {
                     debug!(%error, "cannot read the log of {}", self.log.name);
                     sleep(RETRY_DELAY).await;
@@ -264,6 +268,7 @@ impl LogFollower {
         let client = self.container.borrow_and_update().client.clone();
         let mut response = self.request(&client, start).await?;
         let requested = Instant::now();
+        self.has_reached_end = false;
         self.lock_log().await;
         if self.must_replace(&mut response, requested) {
             return Ok(Some(start));
@@ -306,6 +311,7 @@ impl LogFollower {
             }
 
             if is_complete? {
+                self.has_reached_end = true;
                 if response.lines_after_block > Some(BUFFERED_LINES_MIN)
                     && let Some(last) = self.position.last()
                 {
@@ -606,6 +612,22 @@ impl LogFollower {
             );
             self.store_mark(last, Some(count), &text).await;
         }
+    }
+
+    /// Marks the end of the lines of a removed container, unless they were all read.
+    async fn mark_removal(&mut self) {
+        if self.has_reached_end {
+            return;
+        }
+        self.lock_log().await;
+
+        let id = self.position.last().unwrap_or(LineId {
+            stream: OutputStream::Stdout,
+            time_ns: self.context.clock.wall_us() * 1000,
+            index: 0,
+        });
+        let text = "Lines may be missing here, because the container was removed before they could be read";
+        self.store_mark(id, None, text).await;
     }
 
     async fn mark_skipped_lines(&mut self) {
