@@ -4,7 +4,7 @@
 //! In some lines, a JSON object takes the whole rest of the line.
 //!
 //! ```text
-//! AKLIGHT-CONSUMER|7
+//! AKLIGHT-CONSUMER|8
 //! # …what the lines mean, for humans…
 //! consumer|consumer1
 //! producer|consumer1.alerts.1795229527000|next sequence number|next notification id
@@ -38,7 +38,7 @@ use serde_json::{Value, json};
 use super::ConsumerState;
 
 /// The format version of a consumer's files. Files of any other version are refused, and left unchanged.
-const VERSION: u32 = 7;
+const VERSION: u32 = 8;
 /// The first line of the state file, without the version.
 const HEADER: &str = "AKLIGHT-CONSUMER|";
 const COMMENT: &str = "\
@@ -371,6 +371,7 @@ pub(super) mod tests {
                 ended_ms: 12,
                 recurrence_clear_ms: 13,
                 removed_ms: 14,
+                exited_ms: 15,
                 increase: example_increase(),
                 details: None,
                 mean: WindowMean::default(),

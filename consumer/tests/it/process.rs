@@ -451,7 +451,7 @@ async fn all_configuration_errors_are_reported_at_once() {
     assert!(log.contains("'#' must be the last level"), "{log}");
 }
 
-/// As docs/reference/monitoring.md says, a proxy that is set for the host is also used for webhooks.
+/// As docs/reference/alerting.md says, a proxy that is set for the host is also used for webhooks.
 #[tokio::test]
 async fn a_webhook_uses_the_proxy_unless_no_proxy_matches() {
     for (no_proxy, uses_proxy) in [("", true), ("127.0.0.1", false)] {

@@ -17,7 +17,7 @@ use aklight_common::Topic;
 use crate::sample::{Sample, is_name};
 
 /// The field that is added to a sample: the number of other producers that send under the same name.
-pub const DUPLICATES_FIELD: &str = "namesakes";
+pub const DUPLICATES_FIELD: &str = "duplicates";
 
 /// A producer process (an instance) counts as stopped when it has sent no sample for this number of
 /// sampling intervals.

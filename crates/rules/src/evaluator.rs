@@ -272,7 +272,10 @@ impl RuleEvaluator {
             let Some(input) = RuleInput::new(rule, sample, now_ms) else {
                 continue;
             };
-            let (after, change) = on_sample(rule, state, input, now_ms);
+            let (mut after, change) = on_sample(rule, state, input, now_ms);
+            if removed_containers::is_notifiable_exit(rule, sample, state, &after) {
+                after.exited_ms = now_ms;
+            }
             *state = after;
             if let Some(change) = change {
                 transitions.push(AlertTransition::new(rule, topic, change));

@@ -24,7 +24,7 @@ const KNOWN_FIELDS: [(&str, &str, &str); 32] = [
     ("limit_cpus", "CPU limit", "CPUs"),
     ("limit_percent", "CPU use", "percent"),
     ("memory", "memory pressure", "percent"),
-    ("namesakes", "number of other agents of this name", ""),
+    ("duplicates", "number of other agents of this name", ""),
     ("read_bytes", "data read", "bytes"),
     ("read_bytes_s", "read rate", "bytes/s"),
     ("refused", "number of refused samples", ""),

@@ -47,7 +47,7 @@ pub const PREFIX: &str = "aklight.alert.";
 /// How long a container must be free of the problem before the alert of a `state` or `health` label
 /// ends. With this delay, a container that fails repeatedly causes a single alert. The built-in rules
 /// use the same delay.
-const FLAPPING_CLEAR_MS: u64 = 720_000;
+pub(crate) const FLAPPING_CLEAR_MS: u64 = 720_000;
 
 /// The time window in which restarts are counted if a `restarts` label specifies no window. The built-in
 /// rules use the same window.
@@ -65,6 +65,9 @@ pub const ABSENT_RULE: &str = "label-absent";
 
 /// The name of the rule of the label `log`.
 pub const LOG_RULE: &str = "label-log";
+
+/// The name of the rule of the label `state`.
+pub(crate) const STATE_RULE: &str = "label-state";
 
 /// The valid words of a `state` label: `failed`, or a state of the container engine.
 const STATES: [&str; 7] = [

@@ -151,6 +151,9 @@ pub struct AlertInstanceState {
     /// When the topic's container was removed, by the consumer's clock, or 0 if it exists.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub removed_ms: u64,
+    /// When the consumer has learned of an exit that must be notified even if the container is removed at once, or 0.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub exited_ms: u64,
     /// The increase of the counter, for rules that compare increase.
     #[serde(default, skip_serializing_if = "CounterIncrease::is_empty")]
     pub increase: CounterIncrease,

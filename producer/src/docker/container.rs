@@ -210,6 +210,7 @@ impl Container {
         now: ClockReading,
         out: &mut PipeBuffer,
     ) {
+        let is_cause_unknown = self.stop_requests.is_missed();
         self.stop_requests.observe(event, self.details.stop_signal);
         let is_reported = self.reconciled_at.is_some_and(|reconciled_at| {
             let since_us = now.monotonic_us.saturating_sub(reconciled_at.monotonic_us);
@@ -217,7 +218,11 @@ impl Container {
         });
         if is_reported {
             if let EngineEventKind::Die(code) = event.action {
-                self.apply_late_exit(code, event.ts_ms);
+                let exited = self.apply_late_exit(code, event.ts_ms);
+                // The container may be restarted or removed before the next sample.
+                if is_cause_unknown && (exited.is_failed() || exited.has_ended()) {
+                    self.write_exit_state(&exited, event.ts_ms, out);
+                }
             }
             return;
         }
@@ -276,9 +281,13 @@ impl Container {
         let exited = self.exit_details(code, ts_ms);
         self.has_completed_job = exited.is_completed_job(ts_ms);
         self.write_event(ReportedEvent::Die, ts_ms, &exited, out);
-        // Write an extra state sample, so that the exit is visible even if the container restarts at once. Its
-        // timestamp must come after the previous sample's (`state_ms`), or readers would skip it as outdated. The time
-        // of the exit (`ts_ms`) may be too early for that, because the container engine reports exits with a delay.
+        self.write_exit_state(&exited, ts_ms, out);
+    }
+
+    /// Writes an extra state sample, so that an exit is visible even if the container restarts at once.
+    fn write_exit_state(&mut self, exited: &ContainerDetails, ts_ms: u64, out: &mut PipeBuffer) {
+        // Readers would skip a sample that is not later than the previous one. The time of the exit may be too early
+        // for that, because the container engine reports exits with a delay.
         self.state_ms = ts_ms.max(self.state_ms + 1);
         out.push_retained(
             &self.topics.metric(Metric::State),
@@ -342,12 +351,9 @@ impl Container {
         self.write_event(ReportedEvent::Die, finished_ms, &exited, out);
 
         // The sample has the current time, because readers mistake an old timestamp for clock skew.
-        self.state_ms = now.wall_ms.max(self.state_ms + 1);
-        out.push_retained(
-            &self.topics.metric(Metric::State),
-            &exited.state_sample(self.state_ms),
-        );
+        self.write_exit_state(&exited, now.wall_ms, out);
 
+        let details = &self.details;
         if details.is_running()
             && let Some(started_ms) = details.started_ms
         {
@@ -360,15 +366,21 @@ impl Container {
     }
 
     /// Processes a `die` event that arrives after the producer has already reported the exit of the container. The
-    /// event may still show whether the exit was requested.
-    fn apply_late_exit(&mut self, code: Option<i64>, ts_ms: u64) {
+    /// event may still show whether the exit was requested. Returns the details right after the exit.
+    fn apply_late_exit(&mut self, code: Option<i64>, ts_ms: u64) -> ContainerDetails {
         let details = &mut self.details;
+        let code = code.unwrap_or(details.exit_code);
+        let stop_requested = details
+            .stop_requested
+            .max(self.stop_requests.was_requested(code, ts_ms));
         if !details.is_running() {
-            let code = code.unwrap_or(details.exit_code);
-            details.stop_requested = details
-                .stop_requested
-                .max(self.stop_requests.was_requested(code, ts_ms));
+            details.stop_requested = stop_requested;
         }
+        details.as_exited(ContainerExit {
+            code,
+            oom_killed: details.oom_killed,
+            stop_requested,
+        })
     }
 
     fn start_event_kind(&mut self) -> ReportedEvent<'static> {

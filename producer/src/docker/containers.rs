@@ -579,6 +579,9 @@ impl ContainerRegistry {
         if let EngineEventKind::Die(code) = event.action {
             let details = &mut container.details;
             let code = code.unwrap_or(details.exit_code);
+            if details.is_running() {
+                details.finished_ms = Some(event.ts_ms);
+            }
             *details = details.as_exited(ContainerExit {
                 code,
                 oom_killed: false,

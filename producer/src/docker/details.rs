@@ -265,6 +265,11 @@ impl ContainerDetails {
         self.state == RUNNING
     }
 
+    /// A container with `--rm` is being removed as soon as it has exited.
+    fn has_exited(&self) -> bool {
+        matches!(self.state.as_str(), "exited" | "removing")
+    }
+
     /// Whether the container runs because the container engine restarted it. A start by a user resets `restarts`.
     pub(crate) fn was_restarted(&self) -> bool {
         self.is_running() && self.restarts > 0
@@ -291,7 +296,7 @@ impl ContainerDetails {
         // An interactive shell exits with the code of its last command, which does not mean that the container failed.
         let is_shell_exit = self.is_interactive && self.exit_code < SIGNAL_EXIT_BASE;
         let is_normal = is_shell_exit || NORMAL_EXIT_CODES.contains(&self.exit_code);
-        self.state == "exited" && (self.oom_killed || !is_normal)
+        self.has_exited() && (self.oom_killed || !is_normal)
     }
 
     /// Whether the container has failed: it is dead, is being restarted after a failure, or exited abnormally although
@@ -308,11 +313,10 @@ impl ContainerDetails {
     }
 
     /// Whether the container is a service that has exited normally, although no stop was requested.
-    fn has_ended(&self) -> bool {
-        let is_service = self.is_server
-            && self.run_ms(self.finished_ms.unwrap_or_default()) >= SERVICE_RUN_MS_MIN;
+    pub(crate) fn has_ended(&self) -> bool {
+        let is_service = self.is_server && self.last_run_ms() >= SERVICE_RUN_MS_MIN;
         is_service
-            && self.state == "exited"
+            && self.has_exited()
             && self.stop_requested == Some(false)
             && !self.exited_abnormally()
     }
@@ -322,6 +326,10 @@ impl ContainerDetails {
         // The container may have started again before its exit is known. Then the length of the run is not.
         let is_short = self.started_ms <= Some(exit_ms) && self.run_ms(exit_ms) < JOB_RUN_MS_MIN;
         !self.is_server && self.exit_code == 0 && !self.oom_killed && !is_short
+    }
+
+    fn last_run_ms(&self) -> u64 {
+        self.run_ms(self.finished_ms.unwrap_or_default())
     }
 
     fn run_ms(&self, end_ms: u64) -> u64 {
@@ -353,6 +361,7 @@ impl ContainerDetails {
             oom_killed: self.oom_killed,
             failed: self.is_failed(),
             ended: self.has_ended(),
+            run_seconds: self.is_failed().then(|| self.last_run_ms() / 1000),
         })
     }
 

@@ -98,6 +98,11 @@ impl StopRequests {
         self.missed = true;
     }
 
+    /// Whether the container has exited, and no event has reported that yet.
+    pub fn is_missed(&self) -> bool {
+        self.missed
+    }
+
     /// Whether a request to stop or kill the container caused its exit, which happened at `ts_ms` with `exit_code`.
     /// Returns `None` if no such request was received but one may have been missed.
     pub fn was_requested(&self, exit_code: i64, ts_ms: u64) -> Option<bool> {

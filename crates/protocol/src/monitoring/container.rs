@@ -269,6 +269,9 @@ pub struct ContainerStateSample {
     /// Whether the container is a service that has ended without an error, although nobody has stopped it.
     #[serde(deserialize_with = "flag")]
     pub ended: bool,
+    /// For how long a container that has failed had been running, in seconds.
+    #[serde(deserialize_with = "scalar", skip_serializing_if = "Option::is_none")]
+    pub run_seconds: Option<u64>,
 }
 
 impl Payload for ContainerStateSample {}

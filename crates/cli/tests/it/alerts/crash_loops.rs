@@ -81,6 +81,10 @@ fn collector(spool: &tempfile::TempDir) -> ContainerRegistry {
 
 impl Pipeline {
     fn new() -> Self {
+        Self::with_config(json!({}))
+    }
+
+    fn with_config(config: Value) -> Self {
         let spool = tempfile::tempdir().expect("a directory");
         let mut pipeline = Self {
             containers: collector(&spool),
@@ -88,7 +92,7 @@ impl Pipeline {
             pipe: std::io::pipe().expect("a pipe"),
             clock: SystemClock::shared(),
             consumer: TestConsumer::new(DEFAULTS, GROUP_WAIT_MS),
-            inspected: json!({"Id": "ab", "Name": "/web", "RestartCount": 0,
+            inspected: json!({"Id": "ab", "Name": "/web", "RestartCount": 0, "Config": config,
                 "State": {"Status": "running", "StartedAt": timestamp(0)}}),
             at_ms: 0,
             spool,
@@ -144,19 +148,26 @@ impl Pipeline {
         self.event(Some(EngineEventKind::Die(Some(1))));
     }
 
-    fn remove(&mut self) {
+    fn event_without_details(&mut self, action: EngineEventKind) {
         let now = self.now();
         let id = self.inspected["Id"].as_str().expect("an id").to_owned();
-        let destroyed = ContainerEvent {
-            action: EngineEventKind::Destroy,
+        let event = ContainerEvent {
+            action,
             ts_ms: now.wall_ms,
         };
-        self.containers.apply(
-            ENGINE,
-            DockerUpdate::Event(id, destroyed),
-            now,
-            &mut self.lines,
-        );
+        let update = DockerUpdate::Event(id, event);
+        self.containers.apply(ENGINE, update, now, &mut self.lines);
+    }
+
+    fn remove(&mut self) {
+        self.event_without_details(EngineEventKind::Destroy);
+    }
+
+    /// Returns whether each notification was firing or resolved.
+    fn notified_states(&self) -> Vec<&'static str> {
+        let sent = self.consumer.sent.iter();
+        sent.map(|(_, notification)| overall_state(notification))
+            .collect()
     }
 
     /// Starts a new container of the same name.
@@ -174,7 +185,12 @@ impl Pipeline {
         let stats = Box::new(serde_json::from_value(stats).expect("valid"));
         let update = DockerUpdate::Stats("ab".to_owned(), stats, now);
         self.containers.apply(ENGINE, update, now, &mut self.lines);
-        self.containers.tick(now, &mut self.lines);
+        self.tick();
+    }
+
+    /// Measures without advancing the clock, and delivers all records.
+    fn tick(&mut self) {
+        self.containers.tick(self.now(), &mut self.lines);
         self.lines
             .write(self.pipe.1.as_fd(), &self.clock)
             .expect("written");
@@ -316,12 +332,7 @@ fn a_crash_loop_of_new_containers_with_one_name_is_one_incident() {
 
         pipeline.remove();
         pipeline.run_stable(13 * MINUTE);
-        let states: Vec<_> = pipeline
-            .consumer
-            .sent
-            .iter()
-            .map(|(_, notification)| overall_state(notification))
-            .collect();
+        let states = pipeline.notified_states();
         let transcript = pipeline.consumer.transcript();
         assert_eq!(
             states,
@@ -329,6 +340,75 @@ fn a_crash_loop_of_new_containers_with_one_name_is_one_incident() {
             "{period_s} s, {is_removed_at_once}: {transcript}"
         );
     }
+}
+
+#[test]
+fn the_exit_of_a_service_is_notified_although_the_engine_removes_it_at_once() {
+    struct Case {
+        config: Value,
+        run_ms: u64,
+        exit_code: i64,
+        expected: Option<&'static str>,
+    }
+    let case = |config: &Value, run_ms, exit_code, expected| Case {
+        config: config.clone(),
+        run_ms,
+        exit_code,
+        expected,
+    };
+    let plain = json!({});
+    let server = json!({"ExposedPorts": {"80/tcp": {}}});
+    let labelled = json!({"Labels": {"aklight.alert.state": "failed"}});
+    let cases = [
+        case(&plain, 2 * MINUTE, 1, Some("stopped with exit code 1")),
+        case(&plain, 2 * MINUTE, 0, None),
+        case(&plain, 10 * SECOND, 1, None),
+        case(&labelled, 10 * SECOND, 1, Some("stopped with exit code 1")),
+        case(&server, 2 * MINUTE, 0, Some("container-ended")),
+    ];
+
+    // The engine can describe the container while it removes it, or not at all.
+    for (case, is_described) in cases.iter().flat_map(|case| [(case, true), (case, false)]) {
+        let mut pipeline = Pipeline::with_config(case.config.clone());
+        pipeline.run_stable(case.run_ms);
+        let exit = EngineEventKind::Die(Some(case.exit_code));
+        if is_described {
+            pipeline.inspected["State"] = json!({"Status": "removing", "ExitCode": case.exit_code,
+                "StartedAt": timestamp(0), "FinishedAt": timestamp(pipeline.at_ms)});
+            pipeline.event(Some(exit));
+            pipeline.tick();
+        } else {
+            pipeline.event_without_details(exit);
+        }
+        pipeline.remove();
+        pipeline.run_stable(14 * MINUTE);
+
+        let transcript = pipeline.consumer.transcript();
+        let states = pipeline.notified_states();
+        let name = format!("{} {} {is_described}", case.config, case.exit_code);
+        if let Some(expected) = case.expected {
+            assert_eq!(states, ["firing", "resolved"], "{name}: {transcript}");
+            assert!(transcript.contains(expected), "{name}: {transcript}");
+        } else {
+            assert!(states.is_empty(), "{name}: {transcript}");
+        }
+    }
+}
+
+#[test]
+fn a_crash_is_notified_if_the_list_of_containers_has_shown_it_before_its_event() {
+    let mut pipeline = Pipeline::new();
+    pipeline.run_stable(MINUTE);
+    pipeline.inspected["State"] = json!({"Status": "exited", "ExitCode": 1,
+        "StartedAt": timestamp(0), "FinishedAt": timestamp(MINUTE)});
+    pipeline.event(None);
+
+    pipeline.event(Some(EngineEventKind::Die(Some(1))));
+    pipeline.inspected["State"] = json!({"Status": "running", "StartedAt": timestamp(MINUTE)});
+    pipeline.event(Some(EngineEventKind::Start));
+    pipeline.run_stable(MINUTE);
+
+    assert_eq!(pipeline.notified_states(), ["firing"]);
 }
 
 #[test]
@@ -389,12 +469,7 @@ fn a_crash_while_the_producer_was_stopped_is_notified_once() {
         pipeline.run_stable(13 * MINUTE);
     }
 
-    let states: Vec<_> = pipeline
-        .consumer
-        .sent
-        .iter()
-        .map(|(_, notification)| overall_state(notification))
-        .collect();
+    let states = pipeline.notified_states();
     assert_eq!(
         states,
         ["firing", "resolved"],
