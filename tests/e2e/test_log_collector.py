@@ -162,6 +162,12 @@ def test_all_forms_of_output_are_stored(start_cluster):
     for metric, count in {"log_lines_total": 2, "log_errors_total": 1, "log_skipped_lines_total": 0}.items():
         wait_for(lambda: broker.values(f'{metric}{{name="{full_name("before")}"}} == {count}'), what=metric)
 
+    # The history has a copy of the last lines before a crash.
+    start_container("crash", "echo hunter2; sleep 1; exit 3")
+    wait_for(lambda: search(broker, match="history/#", contains="hunter2"))
+    cluster.admin("stream", "delete-records", "history", "--yes")
+    assert not search(broker, match="history/#", contains="hunter2")
+
     # The agent notes its progress before it reports the counters.
     cluster.admin("stream", "delete-records", "log-lines", "--yes")
     agent.kill_collector()

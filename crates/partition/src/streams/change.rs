@@ -13,7 +13,9 @@ use aklight_protocol::monitoring::log::LOGS_PREFIX;
 use aklight_raft::EntryId;
 use serde::{Deserialize, Serialize};
 
-use super::{Assignment, PartitionRange, RESERVED_NAMES, StoredStreams, Stream, StreamTable};
+use super::{
+    Assignment, HISTORY_STREAM, PartitionRange, RESERVED_NAMES, StoredStreams, Stream, StreamTable,
+};
 use crate::error::StoreError;
 
 /// The maximum number of partitions of a cluster. A replica keeps three files open.
@@ -270,8 +272,8 @@ impl StreamTable {
     /// Checks that the stream of a partition allows the deletion of records.
     fn check_deletes_records(&self, partition: PartitionId) -> Result<(), StoreError> {
         let stream = self.for_partition(partition).ok_or_else(deleted_error)?;
-        // A container may have printed a secret.
-        if !stream.is_logs() {
+        // A container may have printed a secret. The history has the last lines before a crash.
+        if !stream.is_logs() && stream.name != HISTORY_STREAM {
             refuse_built_in(stream, "have records deleted")?;
         }
         if !stream.settings.cleanup.deletes() {
