@@ -17,7 +17,7 @@ use crate::kafka_mqtt::frames::{
     request,
 };
 use crate::kafka_mqtt::{KafkaMqttBroker, outlive_retention};
-use crate::support::{BrokerProcess, TWO_SEGMENTS, command, open_socket, wait_until};
+use crate::support::{BrokerProcess, TWO_SEGMENTS, command, corrupt, open_socket, wait_until};
 
 pub struct KafkaTestClient(TcpStream);
 
@@ -435,6 +435,29 @@ fn a_corrupt_batch_is_not_stored_and_its_neighbour_may_be_sent_again() {
     ]));
     assert_eq!(kafka.produced(), [(0, 0), (17, -1), (2, -1), (56, -1)]);
     assert_eq!(kafka.fetch("_all_", 2), (0, 2, None));
+}
+
+#[test]
+fn a_fetch_continues_after_records_that_are_corrupt_on_disk() {
+    let flags = ["--partitions", "1"];
+    let server = KafkaMqttBroker::start(&flags);
+    let mut client = server.broker.connect();
+    for number in 0..100 {
+        client.acked(&format!("PRODUCE|metrics/a|k|payload number {number}"));
+    }
+    server.broker.kill();
+    let segment = server
+        .dir
+        .path()
+        .join("partition_0.log/00000000000000000000.log");
+    corrupt(&segment, b"payload number 50");
+
+    // After OFFSET_OUT_OF_RANGE, a consumer would skip the intact records too, or read all of them again.
+    let server = KafkaMqttBroker::start_in(server.dir, &flags);
+    assert_eq!(
+        server.kafka_client().fetch("metrics.a", 50),
+        (0, 100, Some(51))
+    );
 }
 
 #[test]
