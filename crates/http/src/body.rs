@@ -34,25 +34,24 @@ pub(super) async fn read(body: &mut Body) -> Result<Bytes, Problem> {
 
 /// Like [`read`], but accepts a body of up to `bytes_max` bytes.
 pub(super) async fn read_up_to(body: &mut Body, bytes_max: usize) -> Result<Bytes, Problem> {
-    let rejection = || {
-        Problem::bad_request(format!(
-            "the body is longer than {bytes_max} bytes or incomplete"
-        ))
+    let too_large = || {
+        let text = format!("the body is longer than {bytes_max} bytes");
+        Problem::new(StatusCode::PAYLOAD_TOO_LARGE, text)
     };
 
     // A body whose declared length is too large is rejected without being read. The caller can then still discard it.
     let declared_len = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
     if declared_len > bytes_max {
-        return Err(rejection());
+        return Err(too_large());
     }
 
     // Each chunk is copied and dropped at once. Retaining even a one-byte chunk would retain hyper's whole read buffer.
     let mut chunks = std::mem::take(body).into_data_stream();
     let mut bytes = Vec::with_capacity(declared_len);
     while let Some(chunk) = chunks.next().await {
-        let chunk = chunk.map_err(|_| rejection())?;
+        let chunk = chunk.map_err(|_| Problem::bad_request("the body is incomplete"))?;
         if bytes.len() + chunk.len() > bytes_max {
-            return Err(rejection());
+            return Err(too_large());
         }
         bytes.extend_from_slice(&chunk);
     }

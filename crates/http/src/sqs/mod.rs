@@ -1,4 +1,4 @@
-//! The API of Amazon SQS, for the store's queues. docs/guides/sqs.md lists the differences.
+//! The API of Amazon SQS, for the store's queues. docs/reference/queues.md lists the differences.
 //!
 //! Every request is `POST /`. The header `X-Amz-Target` names the action, and the body holds its parameters
 //! in JSON. Older SDKs use `query_protocol` instead.
@@ -60,7 +60,7 @@ pub(super) struct SqsState {
 
 /// Implements the Amazon SQS API for the AWS SDKs.
 ///
-/// The API reference of Amazon SQS describes the actions, and docs/guides/sqs.md lists the differences.
+/// The API reference of Amazon SQS describes the actions, and docs/reference/queues.md lists the differences.
 #[cfg_attr(test, utoipa::path(post, path = "/",
     params(("X-Amz-Target" = String, Header, description = "The action. Without it, the request is a form and the response is XML", example = "AmazonSQS.ListQueues")),
     request_body(content = Object, content_type = "application/x-amz-json-1.0", description = "The action's parameters"),
