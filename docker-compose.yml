@@ -35,11 +35,6 @@ x-service: &service
 # The brokers connect to each other by these names and ports. Port 7090 is only for brokers, and is not
 # published. The cluster forms when all three are up for the first time, with empty volumes. From then on
 # two of them are enough.
-#
-# If the volume broker1-data comes from an installation with a single broker, its records are kept: broker1
-# continues as a cluster of one, and broker2 and broker3 wait until they are added. Add each of them once:
-#   docker-compose exec broker1 aklight cluster add 2@broker2:7090
-#   docker-compose exec broker1 aklight cluster add 3@broker3:7090
 x-broker: &broker
   <<: *service
   build: { <<: *build, target: broker }

@@ -79,8 +79,8 @@ pub struct ProducerArgs {
     )]
     pub docker: DockerMode,
 
-    /// The addresses of the engines: unix:///PATH or tcp://HOST:PORT; may be repeated [default: the sockets of Docker
-    /// and Podman, of root and of all users]
+    /// The addresses of the engines: `unix:///PATH` or `tcp://HOST:PORT`; may be repeated [default: the sockets of
+    /// Docker and Podman, of root and of all users]
     #[arg(long, env = "DOCKER_HOST", value_name = "URL", value_delimiter = ',')]
     pub docker_host: Vec<DockerHostArg>,
 

@@ -23,7 +23,7 @@ from support.kafka_clients import CODECS, admin_client, consume, consumer, creat
 
 # Clients send a batch uncompressed if compression does not make it smaller.
 VALUES = [f"{n:04} {'compressible ' * 8}" for n in range(500)]
-# docs/guides/kafka.md explains why these tests of librdkafka fail. 0041 does so only on an overloaded host.
+# These need Kafka's shell tools, or what docs/reference/kafka.md excludes. 0041 fails only on an overloaded host.
 LIBRDKAFKA_FAILING = {"0041", "0052", "0077", "0081", "0085", "0092", "0103", "0109", "0115", "0119", "0129"}
 shares_cluster = pytest.mark.xdist_group("kafka")
 

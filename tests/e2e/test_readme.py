@@ -1,4 +1,4 @@
-"""Runs the shell blocks of README.md in order, and checks the result of each as its text describes it.
+"""Runs the shell blocks of README.md and docs/getting-started in order, and checks the results that they describe.
 
 The tests of a class depend on the earlier ones. Blocks run as written, with three exceptions: the placeholders in the
 fixture `readme`; the programs in the images (support/docker.py); and `cargo test` is left to `.ci/run`.
@@ -21,6 +21,8 @@ from support.twilio import FakeTwilio
 # The README's commands use fixed ports and names.
 pytestmark = [pytest.mark.exclusive, pytest.mark.usefixtures("no_abandoned_containers")]
 
+# The pages of docs/getting-started, in the order in which a user follows them.
+GUIDES = ("phone.md", "applications.md", "messages.md", "second-host.md", "sql.md")
 # The blocks that `TestJobs` runs, because they need aklight-jobs.
 JOBS_BLOCKS = ("COMPOSE_PROFILES=jobs", "aklight sql", "job run")
 # How long the web UI may take to show something after a container has started, in milliseconds.
@@ -28,10 +30,12 @@ UI_TIMEOUT = 90_000
 
 
 class Readme:
-    """The shell blocks of the README, which are returned in order."""
+    """The shell blocks of the README and the guides, which are returned in order."""
 
     def __init__(self, placeholders):
-        text = (ROOT / "README.md").read_text()
+        guides = [ROOT / "docs/getting-started" / name for name in GUIDES]
+        assert set(guides) == set(guides[0].parent.iterdir())
+        text = "".join(page.read_text() for page in [ROOT / "README.md", *guides])
         for placeholder, value in placeholders.items():
             text = text.replace(placeholder, value)
         self.blocks = re.findall(r"(?ms)^```(?:sh|bash|shell|console)\n(.*?)^```", text)
@@ -45,7 +49,7 @@ class Readme:
     def next(self, marker):
         """Returns the next block that contains `marker`."""
         found = [n for n in range(self.position, len(self.blocks)) if marker in self.blocks[n]]
-        assert found, f"no further block of README.md contains {marker!r}"
+        assert found, f"no further block contains {marker!r}"
         self.skipped += self.blocks[self.position : found[0]]
         self.position = found[0] + 1
         return self.blocks[found[0]]
@@ -263,6 +267,7 @@ class TestDailyUse:
         assert "symbolic link of another user" in error
 
     def test_a_notification_arrives(self, readme, server, receiver):
+        server.run(readme.next("alias aklight"))
         server.run(readme.next("channels add"))
         assert receiver.texts("/my-topic")
 
@@ -351,7 +356,8 @@ class TestDailyUse:
 class TestJobs:
     def test_sql_and_jobs_work_with_the_profile(self, readme, server, jobs_image):
         server.run(readme.find("deploy/install.sh"), timeout=900)
-        # The section on jobs must undo the variables that the section on queues exports.
+        server.run(readme.find("alias aklight"))
+        # The page on jobs must undo the variables that the page on messages exports.
         server.run(readme.find("queue send") + readme.find("export AWS_ENDPOINT_URL"))
         start, sql, job = map(readme.find, JOBS_BLOCKS)
         server.run(start, timeout=900)

@@ -12,7 +12,10 @@ use clap::{Arg, Args as _, Command};
 /// A command that has this argument connects to a running cluster.
 const CONTEXT_ID: &str = "context";
 
-fn common_options() -> Command {
+/// Begins the line of a command's help that names its common options.
+pub const FOOTER: &str = "Common options, see `aklight options`";
+
+pub fn common_options() -> Command {
     let command = Command::new("aklight")
         .max_term_width(100)
         .disable_help_flag(true);
@@ -57,10 +60,7 @@ fn hide_in(command: Command, common: &Command) -> Command {
         .filter_map(Arg::get_long)
         .map(|long| format!("--{long}"))
         .collect();
-    let mut footer = format!(
-        "Common options, see `aklight options`: {}",
-        flags.join(", ")
-    );
+    let mut footer = format!("{FOOTER}: {}", flags.join(", "));
     if let Some(examples) = command.get_after_help() {
         footer = format!("{footer}\n\n{examples}");
     }

@@ -34,6 +34,8 @@ mod produce;
 mod progress;
 mod query;
 mod queue;
+#[cfg(test)]
+mod reference;
 mod rules;
 mod secret;
 mod secret_settings;

@@ -15,7 +15,7 @@
 //! keep the order of the requests. [`codec::api::SUPPORTED_APIS`] lists the requests and their versions.
 //!
 //! A Kafka topic is an AKLight topic or pattern (`topic_names`). A topic that is created through this server gets a
-//! stream of its own. Every broker accepts writes and reads for every partition. `docs/guides/kafka.md` lists what
+//! stream of its own. Every broker accepts writes and reads for every partition. `docs/reference/kafka.md` lists what
 //! differs from Kafka.
 // The futures of the store are nested more deeply than the default limit allows.
 #![recursion_limit = "256"]

@@ -36,8 +36,7 @@ use crate::format::MAGIC as BATCH_MAGIC;
 
 /// How many bytes of a segment a block of lz4 holds. Larger blocks compress a little better: a producer's records
 /// shrink to a quarter in blocks of 16 KiB, and to a fifth in blocks of 256 KiB. But small blocks are cheaper to read,
-/// because reading even a single record means decoding the one or two whole blocks that hold it
-/// (docs/operations/scaling.md).
+/// because reading even a single record means decoding the one or two whole blocks that hold it.
 pub(crate) const BLOCK_BYTES: usize = 16 << 10;
 
 /// The same for zstd. Text takes a fifth less space than in blocks of 64 KiB.

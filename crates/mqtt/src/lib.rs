@@ -12,7 +12,7 @@
 //! stream.
 //!
 //! A `session` holds positions in the log, and never a message. It is saved in the cluster's metadata, so the client
-//! can continue at any broker. One task serves a connection. `docs/guides/mqtt.md` describes the server for users.
+//! can continue at any broker. One task serves a connection. `docs/reference/mqtt.md` describes the server for users.
 // The futures of the store are nested more deeply than the default limit allows.
 #![recursion_limit = "256"]
 

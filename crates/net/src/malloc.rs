@@ -1,7 +1,7 @@
 //! Limits the free memory that glibc's allocator keeps.
 //!
 //! The allocator keeps freed memory, unless it lies at the end of a heap. In one measurement, a
-//! broker held six times the memory that it needed after 15,500 connections (`docs/operations/scaling.md`). The broker
+//! broker held six times the memory that it needed after 15,500 connections. The broker
 //! therefore asks the allocator to return whole pages a few seconds after connections have closed. This takes
 //! less than a millisecond when there is little to return. It takes longer while thousands of connections
 //! are opened and closed, so the broker does it less often during such periods.

@@ -59,7 +59,7 @@ pub(super) fn describe_certificate_error(
         return None;
     };
     Some(format!(
-        "{service} presents an untrusted certificate ({reason}): name the PEM file of its CA, or the certificate itself if it is self-signed, in SSL_CERT_FILE, and the system's certificates in SSL_CERT_DIR, as docs/reference/monitoring.md describes"
+        "{service} presents an untrusted certificate ({reason}): name the PEM file of its CA, or the certificate itself if it is self-signed, in SSL_CERT_FILE, and the system's certificates in SSL_CERT_DIR, as docs/reference/alerting.md describes"
     ))
 }
 

@@ -1,5 +1,7 @@
 //! Rules for the files of the repository.
 
+use std::path::Path;
+
 use crate::source::{production_files, read};
 
 /// The maximum number of lines of a file before its tests. A longer file usually has two responsibilities.
@@ -29,6 +31,35 @@ fn the_documents_exist_and_name_the_version_and_the_test_command() {
     }
     assert!(read("README.md").contains("cargo test --workspace"));
     assert!(read("CHANGELOG.md").contains(concat!("[", env!("CARGO_PKG_VERSION"), "]")));
+}
+
+#[test]
+fn the_tests_that_the_documents_cite_exist() {
+    for page in ["docs/guarantees.md", "docs/reference/features.md"] {
+        let directory = Path::new(page).parent().expect("a directory");
+        let text = read(page);
+
+        let mut count = 0;
+        for link in text.split("[`").skip(1) {
+            let Some((name, rest)) = link.split_once("`](") else {
+                continue;
+            };
+            let (target, _) = rest.split_once(')').expect("the end of the link");
+            let keyword = match target.rsplit_once('.') {
+                Some((_, "rs")) => "fn",
+                Some((_, "py")) => "def",
+                _ => continue,
+            };
+
+            let source = read(&directory.join(target).to_string_lossy());
+            assert!(
+                source.contains(&format!("{keyword} {name}(")),
+                "{page} cites {name}, which is not in {target}"
+            );
+            count += 1;
+        }
+        assert!(count > 0, "{page} cites no test");
+    }
 }
 
 #[test]

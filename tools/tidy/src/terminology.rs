@@ -51,8 +51,7 @@ fn names_and_texts_use_standard_terms() {
     let replacements: HashMap<_, _> = pairs.collect();
     let mut violations = Vec::new();
     for file in files_with_extensions(&[".rs", ".js", ".py", ".md"]) {
-        // The changelog describes earlier versions.
-        if file.path == "CHANGELOG.md" || file.path == file!() {
+        if file.path == file!() {
             continue;
         }
         for (line, number) in std::iter::once(&*file.path)

@@ -1,4 +1,4 @@
-//! Reads the TOML file that describes a job. `docs/guides/jobs.md` lists its keys.
+//! Reads the TOML file that describes a job. `docs/reference/jobs.md` lists its keys.
 
 use std::path::Path;
 use std::time::Duration;

@@ -1,7 +1,5 @@
-//! Tests of the documentation: the target of every link exists, and every command that is shown is
-//! valid.
+//! Checks that every command in the documentation is valid. `docs/build-site` checks the links.
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -26,54 +24,6 @@ fn pages() -> Vec<(PathBuf, String)> {
         }
     }
     pages
-}
-
-/// Returns the headings of a page, in the form that links use.
-fn anchors(text: &str) -> BTreeSet<String> {
-    let heading = |line: &str| {
-        Some(
-            line.strip_prefix('#')?
-                .trim_start_matches('#')
-                .trim()
-                .to_lowercase(),
-        )
-    };
-    let anchor = |heading: String| {
-        let allowed = heading
-            .chars()
-            .filter(|c| c.is_alphanumeric() || matches!(c, ' ' | '-' | '_'));
-        allowed.collect::<String>().replace(' ', "-")
-    };
-    text.lines().filter_map(heading).map(anchor).collect()
-}
-
-#[test]
-fn every_link_resolves() {
-    let mut broken = Vec::new();
-    for (page, text) in pages() {
-        for part in text.split("](").skip(1) {
-            let link = part.split(')').next().unwrap_or_default();
-            if link.starts_with("http") || link.contains(' ') {
-                continue;
-            }
-
-            let (path, anchor) = link.split_once('#').unwrap_or((link, ""));
-            let target = match path {
-                "" => page.clone(),
-                path => page.parent().expect("a directory").join(path),
-            };
-            let resolves = match anchor {
-                "" => target.exists(),
-                anchor => {
-                    fs::read_to_string(&target).is_ok_and(|text| anchors(&text).contains(anchor))
-                }
-            };
-            if !resolves {
-                broken.push(format!("{}: {link}", page.display()));
-            }
-        }
-    }
-    assert!(broken.is_empty(), "broken links:\n{}", broken.join("\n"));
 }
 
 /// Returns the words of a command line after the program's name, up to a comment or another

@@ -18,8 +18,8 @@
 //!
 //! A query is a job without a name. All queries share their topics, so that a query creates no new topic.
 //!
-//! `JobJournal` in the crate `aklight-client` reads and writes these records. `docs/guides/jobs.md` describes them for
-//! users.
+//! `JobJournal` in the crate `aklight-client` reads and writes these records. `docs/reference/jobs.md` describes them
+//! for users.
 
 mod job;
 mod records;
