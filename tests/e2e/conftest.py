@@ -45,6 +45,7 @@ def pytest_addoption(parser):
         action="store_true",
         help="write Prometheus's results to crates/promql/tests/it/expected_results.txt",
     )
+    option("--write-fixtures", action="store_true", help="add this version to tests/fixtures/releases")
     option("--dashboard", type=Path, action="append", metavar="FILE", help="compare a Grafana dashboard's queries")
     for name, metavar, text in [
         ("--librdkafka", "DIR", "run the tests of confluentinc/librdkafka, after `make libs && make -C tests build`"),
