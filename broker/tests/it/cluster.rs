@@ -254,7 +254,7 @@ fn an_admin_request_must_be_valid_json_with_valid_values() {
         cluster
             .http(1, &typed, &format!("{{\"id\":{}1}}", " ".repeat(5000)))
             .0,
-        400
+        413
     );
 
     let (status, text) = cluster.http(1, &typed, "{\"id\":1}");

@@ -624,13 +624,13 @@ fn invalid_requests_are_rejected_with_problem_details() {
         r#"{"data":"\ud800"}"#,
     ];
 
-    let other_bodies = [
-        r#"{"data":"?","encoding":"base64"}"#,
-        &too_long,
-        &" ".repeat((3 << 20) + 65_537),
-    ];
+    let other_bodies = [r#"{"data":"?","encoding":"base64"}"#, &too_long];
+    let too_large_body = " ".repeat((3 << 20) + 65_537);
     let mut invalid = Vec::new();
     for path in [JOBS, &format!("{TOPIC}/t")] {
+        let (status, response) = client.raw(&format!("POST {path}"), &too_large_body);
+        assert_eq!(status, 413, "{response}");
+
         invalid.extend(
             bodies
                 .iter()
