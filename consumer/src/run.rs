@@ -11,6 +11,7 @@ mod activity;
 mod clock_jump;
 mod cluster;
 mod lease_task;
+mod log_context;
 mod log_rules;
 mod probe;
 mod process;
@@ -18,7 +19,6 @@ mod replies;
 mod rule_groups;
 mod settings_sync;
 mod subscription;
-mod update_reports;
 
 use std::collections::VecDeque;
 use std::process::ExitCode;

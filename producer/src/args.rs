@@ -102,8 +102,8 @@ pub struct ProducerArgs {
     )]
     pub exclude: Vec<ContainerPattern>,
 
-    /// Whether to store the lines that containers print, and to quote the last ones when a container fails; they may
-    /// contain secrets
+    /// Whether to store the lines that containers print, and the output of failed health checks; they may contain
+    /// secrets
     #[arg(long, env = "AKLIGHT_CONTAINER_OUTPUT", value_name = "true|false", default_value_t = true,
           action = clap::ArgAction::Set)]
     pub container_output: bool,

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import signal
 import subprocess
 import time
@@ -9,8 +10,10 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
+from playwright.sync_api import expect
 
 from support import run, wait_for
+from support.browser import open_page
 from support.logs import search, stdout, texts
 
 PREFIX = f"aklight-logs-{os.getpid()}"
@@ -162,11 +165,9 @@ def test_all_forms_of_output_are_stored(start_cluster):
     for metric, count in {"log_lines_total": 2, "log_errors_total": 1, "log_skipped_lines_total": 0}.items():
         wait_for(lambda: broker.values(f'{metric}{{name="{full_name("before")}"}} == {count}'), what=metric)
 
-    # The history has a copy of the last lines before a crash.
-    start_container("crash", "echo hunter2; sleep 1; exit 3")
-    wait_for(lambda: search(broker, match="history/#", contains="hunter2"))
+    assert search(broker, match="history/#", contains='"die"')
     cluster.admin("stream", "delete-records", "history", "--yes")
-    assert not search(broker, match="history/#", contains="hunter2")
+    assert not search(broker, match="history/#", contains='"die"')
 
     # The agent notes its progress before it reports the counters.
     cluster.admin("stream", "delete-records", "log-lines", "--yes")
@@ -174,6 +175,30 @@ def test_all_forms_of_output_are_stored(start_cluster):
     run("docker", "start", "--attach", full_name("before"))
     wait_for(lambda: stored(broker, "before", contains="open"))
     assert len(stored(broker, "before")) == 2
+
+
+def test_only_the_notification_of_a_crash_has_its_last_lines(start_cluster, webhook, context):
+    cluster = start_cluster(1, auth=True)
+    broker = cluster[1]
+    Agent(cluster)
+    cluster.start_consumer(f"{webhook.url}/hook", "--group-wait=5s")
+    start_container("running", "echo started; sleep 600", "--stop-timeout=0")
+    wait_for(lambda: stored(broker, "running"))
+
+    start_container("crash", r"seq 2000; printf '\033[31mfatal:\033[0m hunter2\n\n'; exit 3")
+    (text,) = wait_for(lambda: [text for text in webhook.texts("hook") if "exit code 3" in text])
+    assert "last log lines: 1999 / 2000 / fatal: hunter2" in text, text
+
+    for pattern in ("alerts/#", "events/#", "history/#"):
+        wait_for(lambda: search(broker, match=pattern, contains=full_name("crash")), what=pattern)
+    assert not search(broker, match="#", contains="hunter2")
+
+    link = re.search(r"http\S+", cluster.admin("users", "login-link", f"--public-url={broker.url}"))[0]
+    page = open_page(context, link)
+    page.locator(".containers").get_by_role("link", name=full_name("crash")).click()
+    page.get_by_role("link", name="Last log lines").click()
+    expect(page).to_have_url(re.compile("#/logs"))
+    expect(page.get_by_text("hunter2")).to_be_in_viewport()
 
 
 def test_a_renamed_container_and_a_corrupt_file_repeat_no_line(start_cluster):

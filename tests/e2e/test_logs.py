@@ -3,6 +3,7 @@
 import json
 import os
 import random
+import re
 import socket
 import time
 
@@ -148,6 +149,20 @@ def test_the_command_merges_searches_and_follows(start_cluster, processes):
     assert follower.output().count("web@nas") == 2
 
 
+@pytest.mark.parametrize("skew_s", [-3600, 0, 3600])
+def test_the_last_lines_before_an_exit_are_found_by_the_clock_of_the_host(broker, skew_s):
+    exit_ns = time.time_ns() + skew_s * SECOND_NS
+    lines = [Line(stdout("web"), f"line {number}", exit_ns - SECOND_NS) for number in range(12)]
+    write_lines(broker, [*lines, Line(stdout("web"), "next run", exit_ns + SECOND_NS // 10)])
+
+    def last_lines(container, time_ns):
+        with broker.connect() as connection:
+            return re.findall(r'"([^"]*)"', str(connection.listing(f"LAST_LINES|nas|{container}|{time_ns // 10**6}")))
+
+    assert last_lines("web", exit_ns) == [line.text for line in lines[2:]]
+    assert last_lines("web", exit_ns - 2 * SECOND_NS) == last_lines("db", exit_ns) == []
+
+
 def test_a_viewer_and_an_agent_read_no_line_through_any_protocol(start_cluster):
     cluster = start_cluster(1, auth=True, kafka=True, mqtt=True)
     broker = cluster[1]
@@ -170,12 +185,13 @@ def test_a_viewer_and_an_agent_read_no_line_through_any_protocol(start_cluster):
                 outputs.append(broker.http(f"/api/{route}?match={query}", key=key, check=False).text)
         with broker.connect(key=key) as connection:
             outputs.append(str(connection.listing(f"COUNT|{count}")))
+            outputs.append(str(connection.listing(f"LAST_LINES|nas|web|{time.time_ns() // 10**6}")))
         kcat = ["kcat", "-b", cluster.kafka_addresses, *kafka_clients.login_flags(key), "-Ceq", "-t"]
         return [*outputs, run(*kcat, "_x24_logs.docker.nas.web.stdout", check=False)]
 
     # An administrator gets the line wherever the pattern names `$logs`.
     readable = [SECRET in output for output in read_everywhere(cluster.key_with("root2", "admin"))]
-    assert readable == [True] * 8 + [False] * 8 + [True] * 2
+    assert readable == [True] * 8 + [False] * 8 + [True] * 3
     for key in keys:
         assert not [output for output in read_everywhere(key) if SECRET in output]
 

@@ -2,7 +2,9 @@
 
 import { el } from '../lib/dom.js';
 import { formatBytes, formatPercent, formatTime } from '../lib/format.js';
-import { badge, muted, output } from './layout.js';
+import { contextLink } from '../lib/logs.js';
+import { mayReadLogs } from '../lib/session.js';
+import { badge, link, muted, output } from './layout.js';
 
 const EVENT_LEVELS = new Map([
   ['oom', 'critical'],
@@ -88,34 +90,46 @@ function lastMinute({ payload: event, timestamp }) {
   );
 }
 
-/** The last log lines of a container, or the output of its failed health check. */
-function lastOutput({ last_output: logLines, health_output: healthOutput }) {
-  const text = logLines ?? healthOutput;
+function healthOutput({ health_output: text }) {
   if (!text) {
     return null;
   }
-  const title = logLines ? 'Last log lines' : 'Health check output';
-  return el('details', { open: true }, el('summary', {}, title), output(text));
+  return el('details', { open: true }, el('summary', {}, 'Health check output'), output(text));
 }
 
-function eventItem(record) {
+/** A link to the lines that a container has printed before it exited with an error. */
+function lastLinesLink({ payload: event, timestamp }, source) {
+  if (event.event !== 'die' || event.exit_code === 0 || !mayReadLogs()) {
+    return null;
+  }
+  // A line has the time of its host, unless that is later than its arrival.
+  const time = Math.min(event.ts ?? timestamp, timestamp);
+  return link(contextLink(source, { time }), 'Last log lines');
+}
+
+function eventItem(record, source) {
   const { time, timestamp, payload: event } = record;
   return el(
     'li',
     { key: `${time} ${event.event}` },
     el('time', { datetime: new Date(timestamp).toISOString() }, formatTime(timestamp)),
     badge(eventLevel(event), describeEvent(event)),
+    lastLinesLink(record, source),
     lastMinute(record),
-    lastOutput(event),
+    healthOutput(event),
   );
 }
 
-/** A list of event records, newest first. */
-export function eventList(records) {
+/** A list of event records, newest first. `source` names the log of their container. */
+export function eventList(records, source) {
   if (records.length === 0) {
     return muted(
       'No events in this time. Events from before AKLight monitored this host are not available.',
     );
   }
-  return el('ol', { class: 'events' }, records.map(eventItem));
+  return el(
+    'ol',
+    { class: 'events' },
+    records.map((record) => eventItem(record, source)),
+  );
 }

@@ -33,7 +33,6 @@ const STRING_FIELDS = new Set([
   'network',
   'formerly',
   'renamed',
-  'last_output',
   'health_output',
   'engine_error',
   'fire',

@@ -223,9 +223,9 @@ export function containerMarks({ host, container }, range, clockOffset) {
   ];
 }
 
-function eventsCard(poller) {
+function eventsCard(poller, source) {
   const drawEvents = ({ events, hasMore }) => [
-    eventList(events),
+    eventList(events, source),
     hasMore && muted('There may be older events. Select an earlier time in a chart to see them.'),
   ];
   return card('Events', whenLoaded(poller, drawEvents));
@@ -252,7 +252,8 @@ export function containerHistory(host, container, range, inset = null) {
     const history = pollRange('history', clockOffset, range, (bounds) =>
       loadHistory({ match, ...bounds, fields: FIELDS, clockOffset }),
     );
-    const events = eventsCard(pollEvents({ host, container }, range, clockOffset));
+    const eventPoller = pollEvents({ host, container }, range, clockOffset);
+    const events = eventsCard(eventPoller, containerSource(host, container));
     const marks = containerMarks({ host, container }, range, clockOffset);
 
     const charts = whenLoaded(history, (loaded) => {

@@ -3,15 +3,7 @@
 
 import { alertList, alertMarks, ruleTitle } from '../components/alert_list.js';
 import { chart, pollQuery, queryChart } from '../components/chart.js';
-import {
-  card,
-  emptyState,
-  heading,
-  link,
-  muted,
-  output,
-  whenLoaded,
-} from '../components/layout.js';
+import { card, emptyState, heading, link, muted, whenLoaded } from '../components/layout.js';
 import { histogramStep, logHistogram } from '../components/log_histogram.js';
 import { lineText } from '../components/log_line.js';
 import { logsPermissionHelp, sourceLines } from '../components/log_panel.js';
@@ -309,7 +301,6 @@ function incidentCards(alert, subject, range, history) {
   return [
     alertCard(incident, quoted.value),
     container && precedingUpdateCard(incident),
-    alert.last_output && card('Last output', output(alert.last_output)),
     rule && alertChart(incident),
     isReady && source && linesCard(incident, quoted.value),
     host && (container ? containerHistory(host, container, range) : hostHistory(host, range)),

@@ -17,7 +17,7 @@ use crate::support::cluster::Cluster;
 use crate::support::{BrokerProcess, LineClient, wait_until};
 
 /// A line for each command but `AUTH` and `QUIT`, and the reply to a key without any permission.
-const COMMANDS: [(&str, &str); 32] = [
+const COMMANDS: [(&str, &str); 33] = [
     ("REGISTER_PRODUCER|p", "ERR|forbidden"),
     ("REGISTER_CONSUMER|c|1", "ERR|forbidden"),
     ("FORGET_CONSUMER|c", "ERR|forbidden"),
@@ -52,6 +52,7 @@ const COMMANDS: [(&str, &str); 32] = [
         "ERR|forbidden",
     ),
     ("UPDATES|nas|web", "ERR|forbidden"),
+    ("LAST_LINES|nas|web|1", "ERR|forbidden"),
     ("JOIN|x", "ERR|bad_command"),
 ];
 
@@ -89,6 +90,7 @@ fn command_index(command: &Command<'_>) -> Option<usize> {
         Command::Checks => 28,
         Command::Count { .. } => 29,
         Command::Updates { .. } => 30,
+        Command::LastLines { .. } => 31,
         Command::Join { .. } => COMMANDS.len() - 1,
     })
 }

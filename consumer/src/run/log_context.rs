@@ -1,34 +1,36 @@
-//! Adds to a notification what has changed, if the container of a new alert has just been updated.
+//! Adds to a notification the last lines of a container that has crashed, and what has changed if it has just been
+//! updated. Both quote logs, so they are in no record that a user without the permission for logs could read.
 //!
 //! ```text
-//! engine ──requests──▶ add_update_reports ──requests──▶ sender task of a channel
+//! engine ──requests──▶ add_log_context ──requests──▶ sender task of a channel
 //! ```
 //!
-//! Invariant: every notification is passed on within [`TIMEOUT`], with or without a report.
+//! Invariant: every notification is passed on within [`TIMEOUT`], with or without these details.
 
 use std::time::Duration;
 
 use aklight_app::format::format_duration_in_words;
-use aklight_client::ConnectionPool;
+use aklight_client::{ClientError, ConnectionPool};
 use aklight_notify::sender::SendRequest;
 use aklight_rules::ChangeKind;
 use aklight_rules::alert::Alert;
+use aklight_rules::alert_context::last_lines;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tracing::debug;
 
-/// How long a notification waits for its reports.
+/// How long a notification waits for its details.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The number of containers in a notification that get a report. A longer list is not read in such detail.
-const REPORTS_MAX: usize = 5;
+/// The number of containers in a notification that get details. A longer list is not read so closely.
+const CONTAINERS_MAX: usize = 5;
 
-/// The number of notifications of a channel that may wait for a broker. Those of a flood get no reports.
+/// The number of notifications of a channel that may wait for a broker. Those of a flood get no details.
 const WAITING_MAX: usize = 4;
 
 /// Passes the notifications of one channel from `requests` to `sender`.
-pub(super) async fn add_update_reports(
+pub(super) async fn add_log_context(
     pool: ConnectionPool,
     mut requests: mpsc::Receiver<SendRequest>,
     sender: mpsc::Sender<SendRequest>,
@@ -36,9 +38,7 @@ pub(super) async fn add_update_reports(
     let mut waiting = JoinSet::new();
     while let Some(mut request) = requests.recv().await {
         while waiting.try_join_next().is_some() {}
-        if waiting.len() >= WAITING_MAX
-            || !request.notification.alerts().any(is_new_container_alert)
-        {
+        if waiting.len() >= WAITING_MAX || !request.notification.alerts().any(needs_context) {
             // The sender task ends only together with this one.
             let _ = sender.send(request).await;
             continue;
@@ -47,53 +47,80 @@ pub(super) async fn add_update_reports(
         let pool = pool.clone();
         let sender = sender.clone();
         waiting.spawn(async move {
-            let _ = timeout(TIMEOUT, add_reports(&pool, &mut request)).await;
+            let _ = timeout(TIMEOUT, add_to_alerts(&pool, &mut request)).await;
             let _ = sender.send(request).await;
         });
     }
     waiting.join_all().await;
 }
 
-fn is_new_container_alert(alert: &Alert) -> bool {
-    alert.kind == ChangeKind::Fired
+fn needs_context(alert: &Alert) -> bool {
+    (alert.kind == ChangeKind::Fired || alert.exit_ms.is_some())
         && !alert.labels.get("host").is_empty()
         && !alert.labels.get("container").is_empty()
 }
 
-async fn add_reports(pool: &ConnectionPool, request: &mut SendRequest) {
+async fn add_to_alerts(pool: &ConnectionPool, request: &mut SendRequest) {
     let notification = &mut request.notification;
     let alerts = std::iter::once(&mut notification.alert).chain(&mut notification.other_alerts);
 
-    let mut reported = Vec::new();
-    for alert in alerts.filter(|alert| is_new_container_alert(alert)) {
+    let mut described = Vec::new();
+    for alert in alerts.filter(|alert| needs_context(alert)) {
         let container = alert
             .labels
             .filter(|name| name == "host" || name == "container");
-        if reported.len() == REPORTS_MAX || reported.contains(&container) {
+        if described.len() == CONTAINERS_MAX || described.contains(&container) {
             continue;
         }
 
-        let updates = pool
-            .updates(container.get("host"), container.get("container"))
-            .await;
-        match updates.as_deref() {
-            Ok([update, ..]) => {
-                let minutes = alert
-                    .at_ms
-                    .saturating_sub(update.time.max(0).cast_unsigned())
-                    / 60_000;
-                let age = match minutes {
-                    0 => "less than a minute".to_owned(),
-                    _ => format_duration_in_words(Duration::from_mins(minutes)),
-                };
-                if !alert.log_context.is_empty() {
-                    alert.log_context += "; ";
-                }
-                alert.log_context += &format!("updated {age} before: {}", update.summary);
-            }
-            Ok([]) => {}
-            Err(error) => debug!(%error, "a notification gets no report of updates"),
+        if let Err(error) = add_last_lines(pool, alert).await {
+            debug!(%error, "a notification does not get the last lines of a container");
         }
-        reported.push(container);
+        if let Err(error) = add_update_report(pool, alert).await {
+            debug!(%error, "a notification gets no report of updates");
+        }
+        described.push(container);
     }
+}
+
+async fn add_last_lines(pool: &ConnectionPool, alert: &mut Alert) -> Result<(), ClientError> {
+    let Some(exit_ms) = alert.exit_ms else {
+        return Ok(());
+    };
+    let host = alert.labels.get("host");
+    let container = alert.labels.get("container");
+
+    let lines = pool.last_lines(host, container, exit_ms).await?;
+    if !lines.is_empty() {
+        let quote = last_lines(&lines.join("\n"));
+        append(alert, &format!("last log lines: {quote}"));
+    }
+    Ok(())
+}
+
+async fn add_update_report(pool: &ConnectionPool, alert: &mut Alert) -> Result<(), ClientError> {
+    if alert.kind != ChangeKind::Fired {
+        return Ok(());
+    }
+    let host = alert.labels.get("host");
+    let container = alert.labels.get("container");
+
+    let updates = pool.updates(host, container).await?;
+    let Some(update) = updates.first() else {
+        return Ok(());
+    };
+    let updated_ms = update.time.max(0).cast_unsigned();
+    let age = match alert.at_ms.saturating_sub(updated_ms) / 60_000 {
+        0 => "less than a minute".to_owned(),
+        minutes => format_duration_in_words(Duration::from_mins(minutes)),
+    };
+    append(alert, &format!("updated {age} before: {}", update.summary));
+    Ok(())
+}
+
+fn append(alert: &mut Alert, detail: &str) {
+    if !alert.log_context.is_empty() {
+        alert.log_context += "; ";
+    }
+    alert.log_context += detail;
 }

@@ -21,8 +21,8 @@ use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
 
+use super::log_context::add_log_context;
 use super::replies::{ReplyPoller, ReplyRequest};
-use super::update_reports::add_update_reports;
 use super::{ConsumerContext, MainLoop};
 use crate::ConsumerArgs;
 use crate::engine::NotifierHandle;
@@ -204,10 +204,10 @@ impl EffectiveSettings {
 
         let sender =
             NotificationSender::new(&args.id, notifier, self.policy.clone(), Arc::clone(clock));
-        let (with_reports, sender_queue) = mpsc::channel(NOTIFICATIONS_MAX);
+        let (with_context, sender_queue) = mpsc::channel(NOTIFICATIONS_MAX);
         // An idle connection may have been closed, so one retry is needed.
         let pool = ConnectionPool::with_retries(self.context.config.clone(), 1);
-        tasks.spawn(add_update_reports(pool, queue, with_reports));
+        tasks.spawn(add_log_context(pool, queue, with_context));
         tasks.spawn(
             sender
                 .with_ui_url(ui_url)

@@ -191,16 +191,26 @@ impl Client {
         host: &str,
         container: &str,
     ) -> Result<Vec<ContainerUpdate>, ClientError> {
-        if let Some(name) = [host, container]
-            .into_iter()
-            .find(|name| Topic::new(name).is_err())
-        {
-            return Err(ClientError::InvalidInput(format!(
-                "{name:?} is not a topic level"
-            )));
-        }
+        check_names([host, container])?;
         self.request_json_rows(&Command::Updates { host, container })
             .await
+    }
+
+    /// Returns the last lines that a container has printed before `exit_ms` on its host's clock, the oldest first.
+    #[doc(hidden)]
+    pub async fn last_lines(
+        &mut self,
+        host: &str,
+        container: &str,
+        exit_ms: u64,
+    ) -> Result<Vec<String>, ClientError> {
+        check_names([host, container])?;
+        let command = Command::LastLines {
+            host,
+            container,
+            exit_ms,
+        };
+        self.request_json_rows(&command).await
     }
 
     async fn request_json_rows<T: serde::de::DeserializeOwned + Send>(
@@ -786,5 +796,14 @@ fn reply_name(reply: &Reply<'_>) -> &'static str {
         Reply::Partition { .. } => "PARTITION",
         Reply::Ok | Reply::OkPositions(_) => "OK",
         _ => "line of another kind",
+    }
+}
+
+fn check_names(names: [&str; 2]) -> Result<(), ClientError> {
+    match names.into_iter().find(|name| Topic::new(name).is_err()) {
+        Some(name) => Err(ClientError::InvalidInput(format!(
+            "{name:?} is not a topic level"
+        ))),
+        None => Ok(()),
     }
 }

@@ -223,6 +223,18 @@ impl ConnectionPool {
         with_retry!(self, client => client.updates(host, container).await)
     }
 
+    /// Like [`Client::last_lines`].
+    #[doc(hidden)]
+    #[boxed]
+    pub async fn last_lines<'a>(
+        &'a self,
+        host: &'a str,
+        container: &'a str,
+        exit_ms: u64,
+    ) -> Result<Vec<String>, ClientError> {
+        with_retry!(self, client => client.last_lines(host, container, exit_ms).await)
+    }
+
     /// Like [`Client::history`].
     #[boxed]
     pub async fn history(&self, request: &HistoryRequest) -> Result<Vec<HistoryRow>, ClientError> {

@@ -11,7 +11,7 @@ use aklight_auth::AUDIT_TOPIC;
 use aklight_common::{Offset, PartitionId, PartitionOffsets, Pattern};
 use aklight_net::connection_limit::ConnectionPermit;
 use aklight_net::fanout_cache::SubscriberGuard;
-use aklight_protocol::monitoring::log::ALL_LOGS;
+use aklight_protocol::monitoring::log::{ALL_LOGS, ContainerSource};
 use aklight_protocol::wire::{AckLineEncoder, Command, ErrorCode, ProducerMode, Reply, WireError};
 use aklight_store::reading::{ReadScope, SUBSCRIPTIONS_MAX, SubscriptionSet};
 use aklight_store::{
@@ -528,6 +528,15 @@ impl CommandHandler {
                     )
                     .await?;
                 self.reply_json_rows(report.updates.iter().map(|update| ("", update)));
+            }
+            Command::LastLines {
+                host,
+                container,
+                exit_ms,
+            } => {
+                let source = ContainerSource { host, container };
+                let lines = self.store.last_lines(source, exit_ms).await?;
+                self.reply_json_rows(lines.iter().map(|line| ("", line)));
             }
             Command::Settings { scope } => {
                 let settings = self.store.settings().list_to_apply(scope).await?;

@@ -94,6 +94,10 @@ pub struct Alert {
     /// Where the newest matching line is, if the rule is a log rule.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub line: Option<LinePosition>,
+    /// When the container has exited with an error, in Unix milliseconds by its host's clock. The notification quotes
+    /// the lines before that time.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub exit_ms: Option<u64>,
     /// Further details that quote logs. Only notifications have them, because users who may not read logs can read the
     /// records of alerts.
     #[serde(skip)]
@@ -137,6 +141,7 @@ impl Alert {
             custom_text: String::new(),
             details: change.details.clone(),
             line: None,
+            exit_ms: None,
             log_context: String::new(),
         }
     }
@@ -235,6 +240,7 @@ impl Alert {
             consumer: consumer.to_owned(),
             text: describe(&Self {
                 since_ms,
+                exit_ms: None,
                 log_context: String::new(),
                 ..self.clone()
             }),
@@ -279,6 +285,7 @@ impl Alert {
             custom_text: String::new(),
             details: None,
             line: None,
+            exit_ms: None,
             log_context: String::new(),
         }
     }

@@ -76,8 +76,8 @@ struct ExitEvent {
     exit_code: Option<i64>,
     oom_killed: bool,
     restarts: Option<u64>,
-    /// The last lines that the container wrote, joined into one.
-    output: String,
+    /// The time of the exit by the host's clock, unless its code was 0.
+    error_exit_ms: Option<u64>,
     cpu: Vec<f64>,
     memory: Vec<f64>,
 }
@@ -87,6 +87,8 @@ struct ExitEvent {
 struct ContainerDetails {
     /// How the container exited.
     exit: Option<String>,
+    /// As in [`Alert`].
+    exit_ms: Option<u64>,
     /// The restarts of the container, and its CPU and memory use in the last minute.
     extra: Vec<String>,
 }
@@ -184,7 +186,11 @@ impl AlertContext {
         if kind == Die {
             merged.exit_code = record.exit_code;
             merged.oom_killed = false;
-            merged.output = last_lines(&record.last_output.unwrap_or_default());
+            merged.error_exit_ms = if record.exit_code == Some(0) {
+                None
+            } else {
+                event.at_ms
+            };
         }
 
         if kind == Oom || record.oom_killed == Some(true) {
@@ -245,7 +251,12 @@ impl AlertContext {
         let Some(TopicSubject::Sample(container, _)) = TopicSubject::from_topic(&topic) else {
             return;
         };
-        let ContainerDetails { mut exit, extra } = self.details(&container, alert, now_ms);
+        let ContainerDetails {
+            mut exit,
+            exit_ms,
+            extra,
+        } = self.details(&container, alert, now_ms);
+        alert.exit_ms = exit_ms;
         if alert.measure == FAILED
             && let Some(exit) = exit.take()
         {
@@ -273,7 +284,6 @@ impl AlertContext {
 
         let mut exit = None;
         let mut restarts = None;
-        let mut output = None;
         let mut cpu = Vec::new();
         let mut memory = Vec::new();
         if let Some(event) = event {
@@ -297,9 +307,6 @@ impl AlertContext {
                         1 => "1 restart".to_owned(),
                         restarts => format!("{restarts} restarts"),
                     });
-            if !event.output.is_empty() {
-                output = Some(event.output.clone());
-            }
             cpu.clone_from(&event.cpu);
             memory.clone_from(&event.memory);
         }
@@ -323,15 +330,12 @@ impl AlertContext {
         ];
         let usage: Vec<_> = usage.into_iter().flatten().collect();
         let usage = (!usage.is_empty()).then(|| usage.join(", "));
-        let output = output.map(|output| format!("last log lines: {output}"));
         let health = (alert.limit == UNHEALTHY && !history.health_output.is_empty())
             .then(|| format!("health check: {}", history.health_output));
         ContainerDetails {
             exit,
-            extra: [health, restarts, output, usage]
-                .into_iter()
-                .flatten()
-                .collect(),
+            exit_ms: event.and_then(|event| event.error_exit_ms),
+            extra: [health, restarts, usage].into_iter().flatten().collect(),
         }
     }
 
@@ -366,7 +370,7 @@ enum UsageValue {
 }
 
 /// Returns the last lines of a text, joined into one line. Takes only as many lines as fit into a notification.
-fn last_lines(lines: &str) -> String {
+pub fn last_lines(lines: &str) -> String {
     let mut tail = Vec::new();
     let mut chars = 0;
     for line in lines.lines().rev().take(OUTPUT_LINES_MAX) {
@@ -414,12 +418,12 @@ mod tests {
         assert_eq!(enriched(&context, FAILED, 0), pair(FAILED, "cpu 50.0 %"));
 
         let die = r#"{"ts":2,"value":1,"event":"die","exit_code":7,"restarts":3,
-            "last_cpu":[0,100],"last_memory":[50.5,98],"last_output":"a\nb\nloading\nno such file"}"#;
+            "last_cpu":[0,100],"last_memory":[50.5,98]}"#;
         context.record_event(web(), &sample(die), 9);
         let start = r#"{"ts":3,"value":1,"event":"start","restarts":3}"#;
         context.record_event(web(), &sample(start), 9);
 
-        let details = "3 restarts; last log lines: b / loading / no such file; cpu 100.0 %, memory 98.0 % (peak)";
+        let details = "3 restarts; cpu 100.0 %, memory 98.0 % (peak)";
         let exit = "stopped with exit code 7";
         assert_eq!(enriched(&context, FAILED, 9), pair(exit, details));
         assert_eq!(

@@ -33,7 +33,6 @@ use tracing::debug;
 
 use super::engine::{EngineAddress, EngineError, RESPONSE_TIMEOUT};
 use super::events::EVENT_ACTIONS;
-use super::logs::{LOG_LINES_MAX, join_frames, last_lines};
 use super::transport::EngineTransport;
 
 /// The newest version of the container engine's API that was tested. Docker 29 supports it.
@@ -48,15 +47,6 @@ const RESPONSE_BYTES_MAX: usize = 16 << 20;
 /// The maximum size of an event, in bytes. A limit is needed because an event contains the container's
 /// labels, which can have any size.
 const EVENT_BYTES_MAX: usize = 1 << 20;
-
-/// The output of a run is requested from this many milliseconds before its start. Docker 20.10 records the start only
-/// when the process already runs, so the first lines, and all lines of an immediate crash, can have an earlier time.
-const OUTPUT_BEFORE_START_MS: u64 = 1_000;
-
-/// The number of lines that are requested from a container that was started again. Docker applies `tail` before
-/// `until`, so the lines of the new run count too. Docker splits lines at 16 KiB, so the response fits
-/// `RESPONSE_BYTES_MAX`.
-const LOG_LINES_AFTER_RESTART: usize = 1_000;
 
 const EVENTS_PATH: &str = "/events";
 
@@ -205,40 +195,6 @@ impl DockerClient {
         let stats =
             |docker: Docker| async move { docker.stats(id, Some(options)).try_next().await };
         none_if_not_found(self.call(&format!("/containers/{id}/stats"), stats).await)
-    }
-
-    /// Returns the last lines of the run of a container that ended before `until_ms`. The result is empty if the
-    /// container engine does not provide the output, as with some logging drivers.
-    ///
-    /// `started_ms` is the last start of the container, which may be that of a later run. `until_ms` must not be
-    /// earlier than the `die` event: the engine timestamps a line when it reads it, which can be after the exit.
-    pub async fn last_logs(&self, id: &str, started_ms: Option<u64>, until_ms: u64) -> String {
-        let timestamp = |ms: u64| format!("{}.{:03}", ms / 1000, ms % 1000);
-        let (since, tail) = match started_ms.filter(|ms| *ms <= until_ms) {
-            Some(ms) => {
-                let since_ms = ms.saturating_sub(OUTPUT_BEFORE_START_MS);
-                (format!("&since={}", timestamp(since_ms)), LOG_LINES_MAX)
-            }
-            None => (String::new(), LOG_LINES_AFTER_RESTART),
-        };
-        let range = format!("{since}&until={}999999", timestamp(until_ms));
-        let version = self.version;
-        let path = format!("/containers/{id}/logs");
-        let uri = format!("/v{version}{path}?stdout=true&stderr=true{range}&tail={tail}");
-
-        // bollard's `logs` is not used. It offers only whole seconds, which would include the runs before and after a
-        // restart. With Podman, it also inspects the container again, and discards the output if that fails.
-        let transport = EngineTransport::new(&self.address, RESPONSE_BYTES_MAX);
-        match self
-            .call_with_transport(&transport, &path, |_| transport.clone().get(uri))
-            .await
-        {
-            Ok(body) => last_lines(&join_frames(&body)),
-            Err(error) => {
-                debug!("the last output of a container cannot be read: {error}");
-                String::new()
-            }
-        }
     }
 
     /// Requests the log of a container, with the time of each line. There is no timeout, because Podman responds only

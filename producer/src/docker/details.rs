@@ -10,7 +10,7 @@ use bollard::models::{ContainerInspectResponse, ContainerSummary, HostConfig};
 use jiff::Timestamp;
 use nix::sys::signal::Signal;
 
-use super::logs::last_lines;
+use super::logs::plain_text;
 use crate::glob::glob_matches;
 use crate::sample::Sample;
 
@@ -155,8 +155,6 @@ pub struct ContainerDetails {
     pub network_mode: String,
     /// The address at which the host reaches the container, if it has one.
     pub address: Option<IpAddr>,
-    /// The last lines that the container printed before it most recently exited. Empty if the lines were not requested.
-    pub last_logs: String,
 }
 
 impl ContainerDetails {
@@ -194,7 +192,7 @@ impl ContainerDetails {
         let output = if health == "unhealthy"
             && let Some(last_check) = checked.log.unwrap_or_default().pop()
         {
-            last_lines(last_check.output.unwrap_or_default().as_bytes())
+            plain_text(last_check.output.unwrap_or_default().as_bytes())
         } else {
             String::new()
         };
@@ -257,7 +255,6 @@ impl ContainerDetails {
             limit_bytes: u64::try_from(host_config.memory.unwrap_or(0)).unwrap_or(0),
             network_mode: host_config.network_mode.unwrap_or_default(),
             address,
-            last_logs: String::new(),
         }
     }
 

@@ -77,7 +77,9 @@ impl ContainerEvent {
             "start" => EngineEventKind::Start,
             "kill" => EngineEventKind::Kill(number("signal")),
             "stop" => EngineEventKind::Stop,
-            "die" | "died" => EngineEventKind::Die(number("exitCode")),
+            "die" => EngineEventKind::Die(number("exitCode")),
+            // Podman's own names.
+            "died" => EngineEventKind::Die(number("exitCode").or(number("containerExitCode"))),
             "oom" => EngineEventKind::Oom,
             "restart" => EngineEventKind::Restart,
             "destroy" | "remove" => EngineEventKind::Destroy,
@@ -165,9 +167,6 @@ impl ReportedEvent<'_> {
                 record.exit_code = container.known_exit_code();
                 record.oom_killed = Some(container.oom_killed);
                 record.failed = Some(container.is_failed());
-                if !container.last_logs.is_empty() {
-                    record.last_output = Some(container.last_logs.clone());
-                }
                 recent.add_to(&mut record);
             }
             Self::Oom | Self::Restart => recent.add_to(&mut record),

@@ -1,22 +1,14 @@
-//! Shortens a container's output to what is reported in an event, and removes AKLight's secrets from it.
+//! Removes escape sequences and AKLight's secrets from what a container or its health check has printed.
 
 use aklight_common::text::without_escape_sequences;
 use memchr::memmem;
-
-/// The maximum number of lines of a container's output that are reported.
-pub const LOG_LINES_MAX: usize = 10;
-
-/// The maximum number of characters that are reported from a container's output. There is a limit because the output
-/// becomes part of an event record. Longer output is truncated at the beginning, because the last characters show why
-/// the container exited.
-const CHARS_MAX: usize = 1_000;
 
 /// The text that precedes the token in a login link. AKLight's own containers print such links, and the token grants
 /// all permissions. So the token is removed from the output, because others can read the resulting record.
 const LOGIN_TOKEN_PREFIX: &str = "#login=";
 
-/// Returns the last lines of a container's output, without colours, empty lines and the tokens of login links.
-pub fn last_lines(output: &[u8]) -> String {
+/// Returns the output without colours, empty lines and the tokens of login links.
+pub fn plain_text(output: &[u8]) -> String {
     let mut output = output.to_vec();
     remove_login_tokens(&mut output);
 
@@ -30,33 +22,7 @@ pub fn last_lines(output: &[u8]) -> String {
         })
         .filter(|line| !line.is_empty())
         .collect();
-    let last = lines[lines.len().saturating_sub(LOG_LINES_MAX)..].join("\n");
-    let skipped = last.chars().count().saturating_sub(CHARS_MAX);
-    last.chars().skip(skipped).collect()
-}
-
-/// Removes the frame headers from a container's output. Returns the output unchanged if it has none, as with a
-/// terminal.
-///
-/// A header has one byte for the stream, three zero bytes, and four bytes with the length of the frame. Source:
-/// <https://docs.docker.com/reference/api/engine/version/v1.52/#tag/Container/operation/ContainerAttach>.
-pub fn join_frames(body: &[u8]) -> Vec<u8> {
-    let mut output = Vec::new();
-    let mut rest = body;
-    while let Some((header, after)) = rest.split_first_chunk::<8>() {
-        let [0..=2, 0, 0, 0, length @ ..] = *header else {
-            return body.to_vec();
-        };
-        let length = after.len().min(u32::from_be_bytes(length) as usize);
-        output.extend_from_slice(&after[..length]);
-        rest = &after[length..];
-    }
-
-    if output.is_empty() {
-        body.to_vec()
-    } else {
-        output
-    }
+    lines.join("\n")
 }
 
 /// Removes the token of each login link from a container's output.
@@ -88,27 +54,15 @@ mod tests {
             "\n",
         ];
         let expected = "starting\nfatal: no such file";
-        assert_eq!(last_lines(pieces.concat().as_bytes()), expected);
-        assert_eq!(last_lines(b""), "");
+        assert_eq!(plain_text(pieces.concat().as_bytes()), expected);
+        assert_eq!(plain_text(b""), "");
     }
 
     #[test]
     fn the_token_of_a_login_link_is_removed() {
         assert_eq!(
-            last_lines(b"open http://a/#login=x.y.z\nfailed"),
+            plain_text(b"open http://a/#login=x.y.z\nfailed"),
             "open http://a/\nfailed"
         );
-    }
-
-    #[test]
-    fn long_output_is_truncated() {
-        let lines: Vec<String> = (0..50).map(|n| format!("line {n}")).collect();
-        assert_eq!(
-            last_lines(lines.join("\n").as_bytes()).lines().count(),
-            LOG_LINES_MAX
-        );
-        let long = "x".repeat(100_000) + "end";
-        let tail = last_lines(long.as_bytes());
-        assert!(tail.len() == CHARS_MAX && tail.ends_with("end"));
     }
 }

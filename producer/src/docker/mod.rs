@@ -89,7 +89,7 @@ pub struct DockerConfig {
     pub host: FsRoot,
     /// The directory in which the known containers are saved for the next producer process (see `state_file`).
     pub state_dir: PathBuf,
-    /// Whether to store the lines that containers print, and to report the last of one that exited abnormally.
+    /// Whether to store the lines that containers print, and to report the output of a failed health check.
     pub send_logs: bool,
     /// The time between two scrapes of a container with the label `aklight.scrape`.
     pub scrape_interval: Duration,

@@ -24,7 +24,7 @@ pub const REPLAY_IDLE_TIMEOUT: Duration = Duration::from_millis(200);
 /// The maximum number of past events that are read. Docker retains 256.
 pub const PAST_EVENTS_MAX: usize = 1024;
 
-/// A query for the events or the output of an exited container also covers this many milliseconds after its exit.
+/// A query for the events of an exited container also covers this many milliseconds after its exit.
 /// The engine first reads the remaining output and cleans up, and only then creates the `die` and `stop` events.
 const EVENTS_AFTER_EXIT_MS: u64 = 5_000;
 
@@ -59,16 +59,16 @@ pub struct DockerResponse {
 }
 
 impl DockerRequest {
-    /// Sends the request. With `with_logs`, also requests the last output of a container that exited abnormally.
+    /// Sends the request. Without `with_output`, the response does not have the output of a health check.
     pub async fn send(
         self,
         client: Arc<DockerClient>,
         id: String,
         response_count: u64,
-        with_logs: bool,
+        with_output: bool,
     ) -> DockerResponse {
         let result = match &self {
-            Self::Inspect(cause) => inspect(&client, &id, cause.as_ref(), with_logs).await,
+            Self::Inspect(cause) => inspect(&client, &id, cause.as_ref(), with_output).await,
             Self::Stats => {
                 let stats = client.stats(&id).await;
                 stats.map(|stats| ContainerData::Stats(stats.map(Box::new)))
@@ -87,76 +87,53 @@ async fn inspect(
     client: &DockerClient,
     id: &str,
     cause: Option<&ContainerEvent>,
-    with_logs: bool,
+    with_output: bool,
 ) -> Result<ContainerData, EngineError> {
     let Some(inspected) = client.inspect(id).await? else {
         return Ok(ContainerData::Details(None));
     };
     let mut details = Box::new(ContainerDetails::new(inspected));
-    let with_logs = with_logs && allows_output(&details.labels);
-    if !with_logs {
+    if !with_output || !allows_output(&details.labels) {
         details.health_output.clear();
     }
 
     // A container's events show whether a stop was requested. If this call was caused by the container's `die`
-    // event (`exit`), the earlier events have already been received. Otherwise they may have to be fetched from the
-    // container engine.
-    let exit = cause.filter(|cause| matches!(cause.action, EngineEventKind::Die(_)));
-    match exit {
-        // The container's last output is fetched unless it exited with code 0. The exit code comes from the `die`
-        // event, because `details` may already describe the restarted container.
-        Some(exit) if with_logs && exit.action != EngineEventKind::Die(Some(0)) => {
-            details.last_logs = client.last_logs(id, details.started_ms, exit.ts_ms).await;
-        }
-        None if details.exited_abnormally() => {
-            let since_ms = details.started_ms.unwrap_or_default();
-            let until_ms = details
-                .finished_ms
-                .map(|ms| ms.saturating_add(EVENTS_AFTER_EXIT_MS));
-            let past = past_events(client, id, since_ms, until_ms).await?;
-            details.stop_requested =
-                StopRequests::was_last_exit_requested(&past, details.stop_signal);
-        }
-        _ => {}
+    // event, the earlier events have already been received. Otherwise they have to be fetched from the engine.
+    let is_caused_by_exit =
+        cause.is_some_and(|cause| matches!(cause.action, EngineEventKind::Die(_)));
+    if !is_caused_by_exit && details.exited_abnormally() {
+        let since_ms = details.started_ms.unwrap_or_default();
+        let until_ms = details
+            .finished_ms
+            .map(|ms| ms.saturating_add(EVENTS_AFTER_EXIT_MS));
+        let past = past_events(client, id, since_ms, until_ms).await?;
+        details.stop_requested = StopRequests::was_last_exit_requested(&past, details.stop_signal);
     }
 
     // Without an event, the container may have exited while it was not watched.
     if cause.is_none()
+        && details.was_restarted()
         && let Some(finished_ms) = details.finished_ms
     {
-        let mut output_until_ms = finished_ms.saturating_add(EVENTS_AFTER_EXIT_MS);
-        if details.was_restarted() {
-            let since_ms = finished_ms.saturating_sub(OOM_BEFORE_EXIT_MS);
-            let until_ms = details.started_ms.map(|ms| ms.saturating_add(1));
-            let past = past_events(client, id, since_ms, until_ms).await?;
-            if let Some((die_ms, exit)) = last_exit(&past) {
-                output_until_ms = die_ms;
-                details.previous_exit = Some(exit);
-            }
-        }
-
-        let has_failed =
-            details.is_failed() || details.previous_exit.is_some_and(|exit| exit.code != 0);
-        if with_logs && has_failed {
-            details.last_logs = client
-                .last_logs(id, details.started_ms, output_until_ms)
-                .await;
-        }
+        let since_ms = finished_ms.saturating_sub(OOM_BEFORE_EXIT_MS);
+        let until_ms = details.started_ms.map(|ms| ms.saturating_add(1));
+        let past = past_events(client, id, since_ms, until_ms).await?;
+        details.previous_exit = last_exit(&past);
     }
     Ok(ContainerData::Details(Some(details)))
 }
 
-/// Returns the time of the last `die` event among a container's events, and how that run ended.
-fn last_exit(past: &[ContainerEvent]) -> Option<(u64, PreviousExit)> {
+/// Returns how the last run ended that has a `die` event among a container's events.
+fn last_exit(past: &[ContainerEvent]) -> Option<PreviousExit> {
     let mut runs = past.rsplit(|event| event.action == EngineEventKind::Start);
     runs.find_map(|run| {
-        let (die_ms, code) = run.iter().find_map(|event| match event.action {
-            EngineEventKind::Die(Some(code)) => Some((event.ts_ms, code)),
+        let code = run.iter().find_map(|event| match event.action {
+            EngineEventKind::Die(Some(code)) => Some(code),
             _ => None,
         })?;
         let has_oom_event = run.iter().any(|event| event.action == EngineEventKind::Oom);
         let oom_killed = code == EXIT_CODE_SIGKILL && has_oom_event;
-        Some((die_ms, PreviousExit { code, oom_killed }))
+        Some(PreviousExit { code, oom_killed })
     })
 }
 

@@ -283,7 +283,7 @@ fn a_crash_looping_container_is_restarting_and_counted() {
 
 #[test]
 #[ignore = "needs Docker and the image debian:bookworm-slim"]
-fn a_container_that_crashes_at_once_has_its_output() {
+fn a_container_that_crashes_at_once_has_an_event_without_its_output() {
     let (dir, broker) = dir_and_broker();
     let running = Container::run("running", &[], "sleep 600");
     let _producer = start_producer(&broker, dir.path());
@@ -292,7 +292,10 @@ fn a_container_that_crashes_at_once_has_its_output() {
     let die = wait_for(&broker, &failing.topic("events", ""), |event| {
         event["event"] == "die"
     });
-    assert_eq!(die["last_output"], "fatal error", "{die}");
+    assert_eq!(die["exit_code"], 5, "{die}");
+
+    // Users who may not read logs can read events.
+    assert!(!die.to_string().contains("fatal error"), "{die}");
 }
 
 #[test]
@@ -339,14 +342,9 @@ fn exits_while_the_producer_was_stopped_are_reported_by_the_next() {
     // lines than an event has. The engine is still reading the lines of the second when the container exits.
     let run = |name, flags: &[&str], fail: &str| {
         let wait = "seq 20; until [ -e /fail ]; do sleep 0.2; done; rm /fail";
-        Container::run(
-            name,
-            flags,
-            &format!("{wait}; seq 2000; echo fatal error; {fail}"),
-        )
+        Container::run(name, flags, &format!("{wait}; {fail}"))
     };
 
-    let output: String = (1992..=2000).map(|number| format!("{number}\n")).collect();
     let limited = ["--restart=always", "--memory=32m", "--memory-swap=32m"];
     let cases = [
         (
@@ -394,7 +392,6 @@ fn exits_while_the_producer_was_stopped_are_reported_by_the_next() {
             "{die}"
         );
         assert_eq!(die["oom_killed"], u8::from(*code == 137), "{die}");
-        assert_eq!(die["last_output"], format!("{output}fatal error"), "{die}");
     }
 }
 

@@ -4,7 +4,7 @@
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::support::{FakeBroker, FakeEngine, ProducerProcess, event, frames, wait_until};
+use crate::support::{FakeBroker, FakeEngine, ProducerProcess, event, wait_until};
 
 const ID: &str = "1a2b3c4d5e6f1a2b3c4d5e6f1a2b3c4d5e6f1a2b3c4d5e6f1a2b3c4d5e6f1a2b";
 
@@ -157,14 +157,10 @@ fn a_podman_exit_is_reported_and_its_nulls_are_parsed() {
         .put(ID, "web", json!({"Config": config, "State": exited(3)}));
     fixture
         .engine
-        .set_body(&format!("/containers/{ID}/logs"), frames(&["no such file"]));
-    fixture
-        .engine
         .emit("died", ID, NANOS, json!({"containerExitCode": "3"}));
 
     let die = fixture.wait_for_event("die");
     assert_eq!((&die["exit_code"], &die["failed"]), (&3.into(), &1.into()));
-    assert_eq!(die["last_output"], "no such file");
     fixture.wait_for("metrics/docker/p1/web/state", |state| {
         state["state"] == "exited"
     });
@@ -174,55 +170,33 @@ fn a_podman_exit_is_reported_and_its_nulls_are_parsed() {
 }
 
 #[test]
-fn the_last_output_of_a_run_is_read_with_and_without_frames() {
-    let pieces = [
-        "starting\n",
-        "\u{1b}[31mfatal:\u{1b}[0m no such\tfile\r\n",
-        "\n",
-    ];
-    for (tty, body, expected) in [
-        (false, frames(&pieces), "starting\nfatal: no such file"),
-        (
-            true,
-            pieces.concat().into_bytes(),
-            "starting\nfatal: no such file",
-        ),
-        (false, frames(&["cut off"])[..12].to_vec(), "cut"),
-    ] {
-        let (fixture, _producer) = Fixture::with_web_container();
-        fixture.engine.put(
-            ID,
-            "web",
-            json!({"State": exited(3), "Config": {"Tty": tty}}),
-        );
-        fixture
-            .engine
-            .set_body(&format!("/containers/{ID}/logs"), body);
-        fixture
-            .engine
-            .emit("die", ID, NANOS + 250_000_000, json!({"exitCode": "3"}));
+fn an_exit_is_reported_although_the_list_omits_the_container_before_its_event() {
+    // The log collector would request lists too.
+    let (fixture, _producer) = Fixture::watching_web(podman(), &["--container-output=false"]);
+    let wait_for_list = || {
+        let count_lists = || {
+            let requests = fixture.engine.requests();
+            let is_list = |request: &&String| request.contains("/containers/json");
+            requests.iter().filter(is_list).count()
+        };
+        let count_before = count_lists();
+        wait_until("a list", || count_lists() > count_before);
+    };
 
-        let die = fixture.wait_for_event("die");
-        assert_eq!(die["last_output"], expected);
-        let requests = fixture.engine.requests();
-
-        // The range begins a second before the start of the container.
-        let range = "&since=1795656035.466&until=4000000000.250999999&";
-        assert!(
-            requests.iter().any(|request| request.contains(range)),
-            "{requests:?}"
-        );
-    }
-}
-
-/// Podman does not state whether the output has frames. The producer must not need another description of the
-/// container to find that out.
-#[test]
-fn the_last_output_is_read_although_the_container_has_an_unknown_state() {
-    let (fixture, _producer) = Fixture::watching_web(podman(), &[]);
+    wait_for_list();
+    fixture.engine.remove(ID);
+    wait_for_list();
     fixture
         .engine
-        .set_body(&format!("/containers/{ID}/logs"), frames(&["no such file"]));
+        .emit("died", ID, NANOS, json!({"containerExitCode": "3"}));
+
+    assert_eq!(fixture.wait_for_event("die")["exit_code"], 3);
+    fixture.wait_for("info/docker/p1/web", |info| info["value"] == 0);
+}
+
+#[test]
+fn an_exit_is_reported_although_the_container_has_an_unknown_state() {
+    let (fixture, _producer) = Fixture::watching_web(podman(), &[]);
 
     // The list is left as it is, so that only the event makes the producer inspect the container.
     let restarting = json!({"Id": ID, "Name": "/web", "State": {"Status": "initialized"}});
@@ -233,7 +207,7 @@ fn the_last_output_is_read_although_the_container_has_an_unknown_state() {
         .engine
         .emit("died", ID, NANOS, json!({"exitCode": "3"}));
     let die = fixture.wait_for_event("die");
-    assert_eq!(die["last_output"], "no such file");
+    assert_eq!(die["exit_code"], 3);
 }
 
 #[test]

@@ -224,6 +224,6 @@ class Cluster:
 
     def start_consumer(self, webhook_url, *flags):
         """Starts a consumer with the key of `root`, which sends its notifications to a webhook without delay."""
-        flags = [f"--brokers={self.addresses}", f"--offsets-dir={self.directory}/offsets", "--group-wait=0s", *flags]
-        environment = {"AKLIGHT_KEY": self.key, "AKLIGHT_WEBHOOK_URL": webhook_url}
+        flags = [f"--brokers={self.addresses}", f"--offsets-dir={self.directory}/offsets", *flags]
+        environment = {"AKLIGHT_KEY": self.key, "AKLIGHT_WEBHOOK_URL": webhook_url, "AKLIGHT_GROUP_WAIT": "0s"}
         return self.processes.start("consumer", self.program, "consumer", *flags, env=environment)

@@ -39,7 +39,7 @@ const OTHER_TABLES: [OtherTable; 4] = [
     OtherTable {
         name: "events",
         pattern: "history/events/docker/+/+",
-        columns: "event image restarts exit_code oom_killed failed health last_output",
+        columns: "event image restarts exit_code oom_killed failed health",
     },
     OtherTable {
         name: "alerts",
@@ -49,7 +49,7 @@ const OTHER_TABLES: [OtherTable; 4] = [
 ];
 
 /// The names of the built-in columns that hold text. The others hold numbers or timestamps.
-const TEXT_COLUMNS: &str = "topic producer container unit mount type event image health last_output rule state \
+const TEXT_COLUMNS: &str = "topic producer container unit mount type event image health rule state \
     severity text consumer acknowledged_by engine_error";
 
 /// A built-in column holds integers if its name ends with one of these suffixes.

@@ -272,7 +272,7 @@ impl StreamTable {
     /// Checks that the stream of a partition allows the deletion of records.
     fn check_deletes_records(&self, partition: PartitionId) -> Result<(), StoreError> {
         let stream = self.for_partition(partition).ok_or_else(deleted_error)?;
-        // A container may have printed a secret. The history has the last lines before a crash.
+        // A container may have printed a secret. The history has the output of failed health checks.
         if !stream.is_logs() && stream.name != HISTORY_STREAM {
             refuse_built_in(stream, "have records deleted")?;
         }

@@ -201,9 +201,6 @@ pub struct ContainerEventRecord {
     /// For an exit: whether it was a failure.
     #[serde(deserialize_with = "flag", skip_serializing_if = "Option::is_none")]
     pub failed: Option<bool>,
-    /// For an exit: the last lines that the container has printed.
-    #[serde(deserialize_with = "scalar", skip_serializing_if = "Option::is_none")]
-    pub last_output: Option<String>,
     /// For a change of the health status: the new status.
     #[serde(deserialize_with = "scalar", skip_serializing_if = "Option::is_none")]
     pub health: Option<String>,

@@ -188,12 +188,15 @@ pub fn event_time_us(record: &Record<'_>) -> u64 {
     if !record.topic.starts_with(LOGS_PREFIX) {
         return record.time_us;
     }
-    let printed_ns = record
-        .attributes
-        .header(TIME_HEADER)
-        .and_then(|digits| std::str::from_utf8(digits).ok())
-        .and_then(|digits| digits.parse::<u64>().ok());
-    printed_ns.map_or(record.time_us, |ns| record.time_us.min(ns / 1000))
+    printed_us(record).map_or(record.time_us, |printed_us| record.time_us.min(printed_us))
+}
+
+/// Returns when a line was printed by its sender's clock, in microseconds since the Unix epoch.
+#[must_use]
+pub fn printed_us(record: &Record<'_>) -> Option<u64> {
+    let digits = record.attributes.header(TIME_HEADER)?;
+    let printed_ns: u64 = std::str::from_utf8(digits).ok()?.parse().ok()?;
+    Some(printed_ns / 1000)
 }
 
 #[cfg(test)]

@@ -277,6 +277,15 @@ pub enum Command<'a> {
         /// The container, as a topic level.
         container: &'a str,
     },
+    /// Requests the last lines that a container has printed before it exited.
+    LastLines {
+        /// The host, as a topic level.
+        host: &'a str,
+        /// The container, as a topic level.
+        container: &'a str,
+        /// When it exited, in Unix milliseconds by the host's clock.
+        exit_ms: u64,
+    },
     /// Closes the connection.
     Quit,
 }
@@ -399,13 +408,18 @@ impl<'a> Command<'a> {
             }
             b"UPDATES" => {
                 let [host, container] = split_exact(rest, "UPDATES|host|container")?;
-                let name = |field| {
-                    std::str::from_utf8(field)
-                        .map_err(|_| ErrorCode::BadCommand.with_message("a name is not UTF-8"))
-                };
                 Ok(Self::Updates {
-                    host: name(host)?,
-                    container: name(container)?,
+                    host: name_field(host)?,
+                    container: name_field(container)?,
+                })
+            }
+            b"LAST_LINES" => {
+                let [host, container, exit_ms] =
+                    split_exact(rest, "LAST_LINES|host|container|exit_ms")?;
+                Ok(Self::LastLines {
+                    host: name_field(host)?,
+                    container: name_field(container)?,
+                    exit_ms: parse_number(exit_ms, "a time in Unix milliseconds")?,
                 })
             }
             b"QUIT" => split_exact(rest, "QUIT").map(|[]| Self::Quit),
@@ -615,6 +629,11 @@ fn bad_escape(field: &str) -> WireError {
 }
 
 #[inline]
+fn name_field(field: &[u8]) -> Result<&str, WireError> {
+    std::str::from_utf8(field)
+        .map_err(|_| ErrorCode::BadCommand.with_message("a name is not UTF-8"))
+}
+
 fn topic_field(field: &[u8]) -> Result<&str, WireError> {
     check_topic(field).map_err(|error| ErrorCode::BadTopic.with_message(&error.to_string()))
 }
@@ -804,6 +823,14 @@ impl Command<'_> {
             }
             Self::Updates { host, container } => {
                 put_fields(out, &[b"UPDATES", host.as_bytes(), container.as_bytes()]);
+            }
+            Self::LastLines {
+                host,
+                container,
+                exit_ms,
+            } => {
+                let line = format!("LAST_LINES|{host}|{container}|{exit_ms}");
+                out.extend_from_slice(line.as_bytes());
             }
             Self::Settings { scope } => put_fields(out, &[b"SETTINGS", scope.as_bytes()]),
             Self::Join { token } => put_fields(out, &[b"JOIN", token]),

@@ -31,6 +31,7 @@ mod cluster;
 mod consumer_lag;
 mod consumer_reset;
 mod consumers;
+mod last_lines;
 mod offsets;
 mod partitions;
 mod queues;

@@ -52,17 +52,6 @@ pub fn event(action: &str, id: &str, nanos: u64, attributes: &Value) -> Value {
         "timeNano": nanos, "Actor": {"ID": id, "Attributes": attributes}})
 }
 
-/// Returns the output of a container without a terminal. Each piece has a header with the stream and the length.
-pub fn frames(pieces: &[&str]) -> Vec<u8> {
-    let frame = |piece: &&str| {
-        let length = u32::try_from(piece.len())
-            .expect("a short piece")
-            .to_be_bytes();
-        [&[2, 0, 0, 0], &length, piece.as_bytes()].concat()
-    };
-    pieces.iter().flat_map(frame).collect()
-}
-
 impl FakeEngine {
     pub fn start(dir: &Path, version: Value) -> Self {
         let shared = Arc::<SharedEngineState>::default();

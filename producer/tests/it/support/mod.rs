@@ -6,7 +6,7 @@ mod process;
 pub use aklight_testkit::fake_broker::{FakeBroker, StoredRecord};
 pub use aklight_testkit::process::{is_alive, send};
 pub use aklight_testkit::wait_until;
-pub use engine::{FakeEngine, event, frames};
+pub use engine::{FakeEngine, event};
 pub use process::ProducerProcess;
 use tempfile::TempDir;
 

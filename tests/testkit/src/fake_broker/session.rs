@@ -277,6 +277,7 @@ impl BrokerState {
             | Command::Settings { .. }
             | Command::Count { .. }
             | Command::Updates { .. }
+            | Command::LastLines { .. }
             | Command::Checks => Reply::End {
                 count: 0,
                 next: None,
