@@ -304,8 +304,8 @@ impl<'a> EngineWatcher<'a> {
         };
 
         let count = self.response_count;
-        let with_logs = self.config.send_logs;
-        let mut pending = Box::pin(request.send(client.clone(), id.to_owned(), count, with_logs));
+        let with_output = self.config.send_logs;
+        let mut pending = Box::pin(request.send(client.clone(), id.to_owned(), count, with_output));
         match timeout(wait, &mut pending).await {
             Ok(response) => self.on_response(response).await,
             Err(_) => {
@@ -408,8 +408,18 @@ impl<'a> EngineWatcher<'a> {
         }
 
         let mut ids: HashSet<String> = listed.iter().map(|(id, _)| id.clone()).collect();
+        let is_exit_unreported = self
+            .states
+            .iter()
+            .any(|(id, state)| state == RUNNING && !ids.contains(id));
         self.states.retain(|id, _| ids.contains(id));
         self.skipped.retain(|id| ids.contains(id));
+
+        // A container with `--rm` can be gone before the event of its exit is read, and only that event has the exit
+        // code. If there is none, the next list reports the removal.
+        if is_exit_unreported {
+            return Ok(listed.len());
+        }
 
         // `deferred` holds the containers for which a request to the container engine is still pending. They are added
         // to `ids`, so that they are not treated as removed.
