@@ -232,8 +232,21 @@ impl LogFollower {
             let result = self.follow(start).await;
             self.mark_missing_lines().await;
 
+            // Docker fails if it has just deleted the file. The event of the removal then follows.
+            let is_server_error = matches!(
+                result,
+                Err(FollowError::Engine(EngineError::ErrorStatus {
+                    status: 500,
+                    ..
+                }))
+            );
+            if is_server_error {
+                sleep(REMOVED_IDLE_TIMEOUT).await;
+            }
+
             let next = match result {
                 Ok(next) => next,
+                Err(_) if is_server_error && self.is_removed() => return self.mark_removal().await,
                 Err(FollowError::Unreadable(_)) if start != LogStart::AfterCorruption => {
                     Some(LogStart::AfterCorruption)
                 }
