@@ -246,11 +246,11 @@ impl AlertEvaluator {
         alert
     }
 
-    /// Describes a firing alert as it is now. It is returned unchanged if it has ended.
+    /// Describes a firing alert as it is now. It is returned unchanged if it has ended, or its container is gone.
     pub(super) fn describe_now(&self, alert: &Alert, now_ms: u64) -> Alert {
         let instance = self
             .instance_of(alert)
-            .filter(|instance| instance.state.is_firing());
+            .filter(|instance| instance.state.is_firing() && instance.state.removed_ms == 0);
         let Some(AlertInstance { rule, topic, state }) = instance else {
             return alert.clone();
         };

@@ -104,10 +104,14 @@ impl PredecessorState {
         })
     }
 
+    pub(super) fn removed_containers(&self) -> HashSet<Container> {
+        let removed = self.containers().filter(|(_, info)| info.value == 0.0);
+        removed.map(|(container, _)| container).collect()
+    }
+
     /// Returns the topics that are still expected to get samples, each with its interval in milliseconds.
     pub(super) fn sample_intervals(&self) -> BTreeMap<Topic, u64> {
-        let removed = self.containers().filter(|(_, info)| info.value == 0.0);
-        let removed_containers: HashSet<_> = removed.map(|(container, _)| container).collect();
+        let removed_containers = self.removed_containers();
         let removed_hosts = RemovedHosts::from_records(self.infos.iter().chain(&self.last_samples));
         let is_removed = |topic: &Topic| match TopicSubject::from_topic(topic) {
             Some(TopicSubject::Sample(container, _)) if removed_containers.contains(&container) => {

@@ -42,6 +42,7 @@ use aklight_rules::log_rule::LogEvaluation;
 use aklight_rules::query::RuleEvaluation;
 use aklight_rules::routing::ChannelRoute;
 use aklight_rules::sample::{Sample, SampleError};
+use aklight_rules::state_machine::AlertPhase;
 use aklight_rules::{
     AlertTransition, Channel, Container, Rule, RuleEvaluator, RuleSet, TopicSubject,
 };
@@ -215,9 +216,20 @@ impl Engine {
         }
 
         let records = predecessor.alert_records(self.dispatcher.consumer());
+        let removed_containers = predecessor.removed_containers();
         for (topic, record) in &records {
             let interval_ms = intervals.get(topic).copied().unwrap_or_default();
-            let state = record.instance_state(interval_ms, now_ms);
+            let mut state = record.instance_state(interval_ms, now_ms);
+            // No sample ends the alert of a removed container, and that of its exit may not have been notified yet.
+            if let Some(TopicSubject::Sample(container, metric)) = TopicSubject::from_topic(topic)
+                && removed_containers.contains(&container)
+                && state.phase != AlertPhase::Ok
+            {
+                state.removed_ms = now_ms;
+                if Metric::from_name(metric) == Some(Metric::State) {
+                    state.exited_ms = now_ms;
+                }
+            }
             self.evaluator.rules.restore(&record.rule, topic, state);
         }
 

@@ -348,7 +348,11 @@ impl RuleEvaluator {
         }
 
         let existing = self.containers.get(&container);
-        let is_unchanged = existing.map_or(labels.is_empty(), |existing| existing.labels == labels);
+        // The states of a former container of this name may still have the rules of its labels.
+        let is_unchanged = existing.map_or_else(
+            || labels.is_empty() && !self.is_removed(&container),
+            |existing| existing.labels == labels,
+        );
         let source = SampleSource::from_host(&container.producer);
         let used = self.containers.len();
         let producers = self
@@ -357,6 +361,7 @@ impl RuleEvaluator {
             .map(|other| SampleSource::from_host(&other.producer));
         if is_unchanged
             || (existing.is_none()
+                && !labels.is_empty()
                 && !self
                     .label_quota
                     .admit(source, used, CONTAINERS_MAX, producers, now_ms))
@@ -609,6 +614,12 @@ impl RuleEvaluator {
             let mut states = self.new_states(&topic);
             set_last_seen(&mut states, last_seen(&previous));
             for (rule, state) in previous {
+                // The labels of a removed container are gone, so its rules cannot be derived again.
+                if state.removed_ms > 0 {
+                    states.retain(|(new, _)| new.name != rule.name);
+                    states.push((rule, state));
+                    continue;
+                }
                 match states.iter_mut().find(|(new, _)| new.name == rule.name) {
                     Some((_, initial)) => *initial = state,
                     None if state.phase == AlertPhase::Ok => {}
@@ -645,6 +656,11 @@ impl RuleEvaluator {
 
         if let Some(previous) = self.state_mut(rule, topic) {
             *previous = state;
+        } else if state.removed_ms > 0
+            && let Some(rule) = removed_containers::former_state_rule(rule, topic)
+        {
+            let states = self.topics.entry(topic.clone()).or_default();
+            states.push((Arc::new(rule), state));
         } else if state.phase != AlertPhase::Ok
             && let Some(rule) = placeholder_rule(rule, topic)
         {

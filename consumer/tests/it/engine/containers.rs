@@ -461,3 +461,74 @@ fn an_absence_label_fires_for_a_container_that_has_stopped() {
     assert_eq!(report(30, "exited"), [ChangeKind::Fired]);
     assert_eq!(report(31, "running"), [ChangeKind::Resolved]);
 }
+
+#[test]
+fn the_crash_of_a_removed_container_outlasts_a_reload_a_restart_and_a_takeover() {
+    const SILENCE_MS: u64 = 120_000;
+
+    for (labels, rules) in [
+        (r#","aklight.alert.state":"failed""#, MEMORY_RULE),
+        ("", aklight_rules::DEFAULTS),
+    ] {
+        for change in ["none", "reload", "restart", "takeover"] {
+            let mut harness = TestEngine::new(rules);
+            harness.payload("info/docker/p/web", &info(labels));
+            harness.send_action("silence", "+", "#", NOW_MS + SILENCE_MS);
+            let exit = format!(r#""ts":{NOW_MS},"failed":1,"exit_code":4"#);
+            let event = format!(r#"{{{exit},"value":1,"event":"die"}}"#);
+            let state = format!(r#"{{{exit},"value":0,"state":"exited","run_seconds":90}}"#);
+            harness.payload("events/docker/p/web", &event);
+            harness.payload("metrics/docker/p/web/state", &state);
+            harness.remove_web();
+            harness.engine.commit(NOW_MS);
+            harness.assert_sent(0, "it is silenced");
+
+            match change {
+                "reload" => harness.engine.replace_rules(parse_rules(rules), NOW_MS),
+                "restart" => harness = harness.restart(),
+                "takeover" => {
+                    let mut stored = harness.take_records();
+                    stored.infos = vec![message("info/docker/p/web", r#"{"ts":1,"value":0}"#)];
+                    harness = TestEngine::new(rules);
+                    harness.take_over(&stored, NOW_MS);
+                }
+                _ => {}
+            }
+            harness.engine.set_receiving_since(Some(NOW_MS));
+
+            let mut alerts = Vec::new();
+            for now_ms in (NOW_MS..NOW_MS + HOUR_MS / 4).step_by(10_000) {
+                harness.tick(now_ms);
+                harness.take_events("");
+                let requests = harness.take_requests().into_iter();
+                let emails = requests.filter(|request| request.notification.destination == anna());
+                alerts.extend(emails.map(|request| request.notification.alert));
+            }
+            let kinds: Vec<_> = alerts.iter().map(|alert| alert.kind).collect();
+            let expected = [ChangeKind::Fired, ChangeKind::Resolved];
+            assert_eq!(kinds, expected, "{change} {labels}");
+            let text = describe(&alerts[0]);
+            assert!(text.contains("exit code 4"), "{change} {labels}: {text}");
+        }
+    }
+}
+
+#[test]
+fn a_new_container_does_not_inherit_the_label_rule_of_a_removed_one() {
+    let failure = |ms| format!(r#"{{"ts":{ms},"value":0,"state":"exited","failed":1}}"#);
+    let mut harness = TestEngine::new(MEMORY_RULE).connected();
+    let labels = r#","aklight.alert.state":"failed""#;
+    harness.payload("info/docker/p/web", &info(labels));
+    harness.payload("metrics/docker/p/web/state", &failure(NOW_MS));
+    harness.remove_web();
+    harness.tick(NOW_MS);
+    harness.take_requests();
+    harness.tick(NOW_MS + HOUR_MS / 4);
+    harness.take_requests();
+
+    let later_ms = NOW_MS + HOUR_MS / 2;
+    harness.payload_at("info/docker/p/web", &info(""), later_ms);
+    harness.payload_at("metrics/docker/p/web/state", &failure(later_ms), later_ms);
+    harness.tick(later_ms);
+    harness.assert_sent(0, "no rule applies");
+}

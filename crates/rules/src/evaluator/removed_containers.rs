@@ -10,16 +10,17 @@
 //! | has `clear_for`, and has only just fired, as for a short `docker run --rm` | not at all, but it is remembered |
 //! | any other with `clear_for` | briefly, in which the container may be created again |
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use aklight_common::Topic;
 
 use super::log_rules::RemovedLabels;
 use super::{AlertTransition, CONTAINERS_MAX, RuleEvaluator};
-use crate::labels::{FLAPPING_CLEAR_MS, STATE_RULE};
+use crate::labels::{self, FLAPPING_CLEAR_MS, STATE_RULE};
 use crate::sample::Sample;
 use crate::state_machine::{AlertInstanceState, AlertPhase, ChangeKind, StateChange, end_alert};
-use crate::{Condition, Container, Rule};
+use crate::{Condition, Container, Rule, TopicSubject};
 
 /// The reason why an alert ends when its container is removed.
 const REMOVED: &str = "the container was removed";
@@ -71,6 +72,23 @@ impl RuleEvaluator {
         }
         transitions
     }
+
+    /// Whether there are states of a removed container of this name.
+    pub(super) fn is_removed(&self, container: &Container) -> bool {
+        let topics = self.topics_of(container);
+        topics.iter().any(|topic| is_removed(&self.topics[topic]))
+    }
+}
+
+/// Returns a rule under which the saved alert of a `state` label continues, after its container was removed with its
+/// labels. Its condition does not matter, because there are no more samples.
+pub(super) fn former_state_rule(name: &str, topic: &Topic) -> Option<Rule> {
+    let TopicSubject::Sample(container, _) = TopicSubject::from_topic(topic)? else {
+        return None;
+    };
+    let label = BTreeMap::from([(format!("{}state", labels::PREFIX), "failed".to_owned())]);
+    let rules = labels::parse(&container, &label).rules;
+    rules.into_iter().find(|rule| rule.name == name)
 }
 
 /// Whether a sample, which has changed a state from `before` to `after`, is the first to report an exit that must be
