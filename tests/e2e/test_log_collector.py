@@ -145,7 +145,8 @@ def test_all_forms_of_output_are_stored(start_cluster):
     for name, flags in forms.items():
         start_container(name, long_lines, *flags, shell=("perl", "-e"))
     for number in range(5):
-        start_container("job", f"echo run {number}", "--rm")
+        # On a busy host, a container that exits at once can be gone before its log is requested.
+        start_container("job", f"sleep 1; echo run {number}", "--rm")
         wait_for(lambda: not run("docker", "ps", "--all", "--quiet", f"--filter=name={full_name('job')}"))
     start_container("private", "echo swordfish; sleep 1; exit 3", "--label=aklight.logs=false")
     start_container("none", "echo lost; sleep 600", "--log-driver=none")
@@ -185,7 +186,10 @@ def test_only_the_notification_of_a_crash_has_its_last_lines(start_cluster, webh
     start_container("running", "echo started; sleep 600", "--stop-timeout=0")
     wait_for(lambda: stored(broker, "running"))
 
-    start_container("crash", r"seq 2000; printf '\033[31mfatal:\033[0m hunter2\n\n'; exit 3")
+    # The alert of the label comes first in the notification.
+    labels = ["--label=aklight.alert.log=^started", "--label=aklight.alert.severity=critical"]
+    script = r"echo started; sleep 3; seq 2000; printf '\033[31mfatal:\033[0m hunter2\n\n'; exit 3"
+    start_container("crash", script, *labels)
     (text,) = wait_for(lambda: [text for text in webhook.texts("hook") if "exit code 3" in text])
     assert "last log lines: 1999 / 2000 / fatal: hunter2" in text, text
 

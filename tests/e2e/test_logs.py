@@ -161,6 +161,7 @@ def test_the_last_lines_before_an_exit_are_found_by_the_clock_of_the_host(broker
 
     assert last_lines("web", exit_ns) == [line.text for line in lines[2:]]
     assert last_lines("web", exit_ns - 2 * SECOND_NS) == last_lines("db", exit_ns) == []
+    assert broker.request("LAST_LINES|nas|+|1").startswith("ERR|")
 
 
 def test_a_viewer_and_an_agent_read_no_line_through_any_protocol(start_cluster):

@@ -54,33 +54,53 @@ pub(super) async fn add_log_context(
     waiting.join_all().await;
 }
 
+fn is_new(alert: &Alert) -> bool {
+    alert.kind == ChangeKind::Fired
+}
+
+fn has_exit(alert: &Alert) -> bool {
+    alert.exit_ms.is_some()
+}
+
 fn needs_context(alert: &Alert) -> bool {
-    (alert.kind == ChangeKind::Fired || alert.exit_ms.is_some())
+    (is_new(alert) || has_exit(alert))
         && !alert.labels.get("host").is_empty()
         && !alert.labels.get("container").is_empty()
 }
 
 async fn add_to_alerts(pool: &ConnectionPool, request: &mut SendRequest) {
-    let notification = &mut request.notification;
-    let alerts = std::iter::once(&mut notification.alert).chain(&mut notification.other_alerts);
-
-    let mut described = Vec::new();
-    for alert in alerts.filter(|alert| needs_context(alert)) {
-        let container = alert
-            .labels
-            .filter(|name| name == "host" || name == "container");
-        if described.len() == CONTAINERS_MAX || described.contains(&container) {
-            continue;
-        }
-
+    for alert in first_of_each_container(request, has_exit) {
         if let Err(error) = add_last_lines(pool, alert).await {
             debug!(%error, "a notification does not get the last lines of a container");
         }
+    }
+    for alert in first_of_each_container(request, is_new) {
         if let Err(error) = add_update_report(pool, alert).await {
             debug!(%error, "a notification gets no report of updates");
         }
-        described.push(container);
     }
+}
+
+/// Returns the first selected alert of each container in a notification.
+fn first_of_each_container(
+    request: &mut SendRequest,
+    is_selected: fn(&Alert) -> bool,
+) -> Vec<&mut Alert> {
+    let notification = &mut request.notification;
+    let alerts = std::iter::once(&mut notification.alert).chain(&mut notification.other_alerts);
+
+    let mut containers = Vec::new();
+    let mut first_alerts = Vec::new();
+    for alert in alerts.filter(|alert| needs_context(alert) && is_selected(alert)) {
+        let container = alert
+            .labels
+            .filter(|name| name == "host" || name == "container");
+        if containers.len() < CONTAINERS_MAX && !containers.contains(&container) {
+            containers.push(container);
+            first_alerts.push(alert);
+        }
+    }
+    first_alerts
 }
 
 async fn add_last_lines(pool: &ConnectionPool, alert: &mut Alert) -> Result<(), ClientError> {
@@ -99,9 +119,6 @@ async fn add_last_lines(pool: &ConnectionPool, alert: &mut Alert) -> Result<(), 
 }
 
 async fn add_update_report(pool: &ConnectionPool, alert: &mut Alert) -> Result<(), ClientError> {
-    if alert.kind != ChangeKind::Fired {
-        return Ok(());
-    }
     let host = alert.labels.get("host");
     let container = alert.labels.get("container");
 

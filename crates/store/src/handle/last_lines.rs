@@ -10,6 +10,7 @@ use aklight_protocol::monitoring::log::{ContainerSource, printed_us};
 
 use super::StoreHandle;
 use super::search::{FoundRecord, SearchRequest};
+use super::updates::check_names;
 
 /// The number of lines in a result.
 const LINES_MAX: usize = 10;
@@ -38,6 +39,7 @@ impl StoreHandle {
         source: ContainerSource<'a>,
         exit_ms: u64,
     ) -> Result<Vec<String>, StoreError> {
+        check_names(source.host, source.container)?;
         let pattern = source
             .pattern()
             .map_err(|error| StoreError::Invalid(error.to_string()))?;

@@ -99,6 +99,17 @@ impl StoreHandle {
     }
 }
 
+/// Checks that the names select one container.
+pub(super) fn check_names(host: &str, container: &str) -> Result<(), StoreError> {
+    let is_name = |level: &str| !level.is_empty() && !level.contains(['/', '+', '#']);
+    if !is_name(host) || !is_name(container) {
+        return Err(StoreError::Invalid(
+            "host and container must each be one name, without /, + and #".to_owned(),
+        ));
+    }
+    Ok(())
+}
+
 struct ContainerTopics {
     descriptions: Pattern,
     samples: Pattern,
@@ -109,12 +120,7 @@ struct ContainerTopics {
 
 impl ContainerTopics {
     fn new(host: &str, container: &str) -> Result<Self, StoreError> {
-        let is_name = |level: &str| !level.is_empty() && !level.contains(['/', '+', '#']);
-        if !is_name(host) || !is_name(container) {
-            return Err(StoreError::Invalid(
-                "host and container must each be one name, without /, + and #".to_owned(),
-            ));
-        }
+        check_names(host, container)?;
 
         let samples = MonitoringTopic::ContainerSample {
             host,
