@@ -322,9 +322,15 @@ def test_a_flood_is_counted_and_delays_no_sample_alert_or_other_line(start_clust
 
     start_container("counted", "seq 50000")
     wait_for(lambda: broker.values(f'log_lines_total{{name="{full_name("counted")}"}} == 50000'))
-    skipped = [int(dict(record["headers"]).get("skipped", 0)) for record in stored(broker, "counted")]
-    assert skipped.count(0) + sum(skipped) == 50000 and 1000 <= skipped.count(0) < 5000
-    assert broker.values(f'log_skipped_lines_total{{name="{full_name("counted")}"}} == {sum(skipped)}')
+
+    # The counters can arrive before the last lines and marks.
+    def count_skipped():
+        skipped = [int(dict(record["headers"]).get("skipped", 0)) for record in stored(broker, "counted")]
+        return skipped.count(0) + sum(skipped) == 50000 and sum(skipped)
+
+    skipped = wait_for(count_skipped)
+    assert 45000 < skipped <= 49000
+    assert broker.values(f'log_skipped_lines_total{{name="{full_name("counted")}"}} == {skipped}')
 
     start_container("flood", "exec yes", "--log-opt=max-size=50m", "--log-opt=max-file=2")
     wait_for(lambda: stored(broker, "flood", contains="Skipped lines"))
