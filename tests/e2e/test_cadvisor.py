@@ -206,7 +206,8 @@ def test_a_host_has_the_series_of_node_exporter_and_cadvisor(servers):
         "sum(node_memory_Cached_bytes)": total / 20,
         'sum(node_filesystem_avail_bytes{mountpoint="/"})': 1e9,
         'sum(container_memory_usage_bytes{id="/"})': total / 10,
-        'sum(container_cpu_user_seconds_total{id="/"})': 20 * os.cpu_count(),
+        # The kernel divides CPU time differently in /proc/stat and in the root cgroup, which adds up since the boot.
+        'sum(container_cpu_user_seconds_total{id="/"})': (20 + time.monotonic() / 100) * os.cpu_count(),
     }
     for query, tolerance in tolerances.items():
         wait_for(

@@ -156,7 +156,14 @@ def test_all_forms_of_output_are_stored(start_cluster):
         wait_for(lambda: "no break" in stored_texts(broker, name), what=name)
         assert stored_texts(broker, name) == ["a" * 40000, "b" * 262144, "", "\x1b[31m|\\ ä", "no break"], name
         assert dict(stored(broker, name)[1]["headers"])["truncated"] == str(300000 - 262144)
-    wait_for(lambda: stored_texts(broker, "job") == [f"run {number}" for number in range(5)])
+    # If Docker deletes the file before it has sent the last line, a mark takes the place of the line.
+    runs = "".join(f"(run {number};(mark;)?|mark;)" for number in range(5))
+
+    def job_log():
+        return "".join(re.sub("Lines may be missing .*", "mark", text) + ";" for text in stored_texts(broker, "job"))
+
+    wait_for(lambda: re.fullmatch(runs, job_log()))
+    assert "run" in job_log()
     assert "own" in dict(wait_for(lambda: stored(broker, "own"))[0]["headers"])
     events = f"events/docker/nas/{full_name('private')}"
     wait_for(lambda: search(broker, match=events, contains='"die"'))
