@@ -1,5 +1,6 @@
 """Tests the agent's collector of logs with real containers, and a key that may only write the topics of its host."""
 
+import itertools
 import json
 import os
 import re
@@ -35,6 +36,10 @@ def start_counter(name, *flags):
     start_container(name, COUNTER, *flags, shell=("perl", "-e"))
 
 
+def print_line(name, text):
+    run("docker", "exec", full_name(name), "sh", "-c", f"echo {text} >/proc/1/fd/1")
+
+
 def printed(name):
     """Returns the lines that the engine has of a container, in the order of their numbers."""
     output = subprocess.run(["docker", "logs", full_name(name)], capture_output=True, text=True, check=True)
@@ -53,15 +58,28 @@ def stored_texts(broker, name, stream="+", **query):
     return [record["payload"] for record in stored(broker, name, stream, **query)]
 
 
+def has_unread_input(broker, client_pid):
+    """Returns whether a process has sent bytes that the broker has not read."""
+    clients = run("ss", "--tcp", "--numeric", "--processes", "dst", broker.address).splitlines()
+    addresses = [line.split()[3] for line in clients if f"pid={client_pid}," in line]
+    sockets = [line.split() for line in run("ss", "--tcp", "--numeric", "src", broker.address).splitlines()]
+    return any(peer in addresses and queued != "0" for _, queued, _, _, peer, *_ in sockets)
+
+
+def has_half_closed_connection(broker):
+    return "CLOSE-WAIT" in run("ss", "--tcp", "--numeric", "src", broker.address)
+
+
 class Agent:
-    def __init__(self, cluster, *flags):
+    def __init__(self, cluster, *flags, brokers=None):
         self.cluster = cluster
         self.key = cluster.key_with("nas", "host nas")
-        self.flags = [f"--brokers={cluster.addresses}", f"--spool-dir={cluster.directory}/spool", "--id=nas", *flags]
-        self.start()
+        self.flags = [f"--spool-dir={cluster.directory}/spool", "--id=nas", *flags]
+        self.start(brokers)
 
-    def start(self):
+    def start(self, brokers=None):
         command = [self.cluster.program, "producer", f"--include={PREFIX}-*", *self.flags]
+        command.append(f"--brokers={brokers or self.cluster.addresses}")
         self.process = self.cluster.processes.start("producer", *command, env={"AKLIGHT_KEY": self.key})
         wait_for(lambda: "watching" in self.process.output())
 
@@ -295,7 +313,7 @@ def test_the_lines_that_an_outage_and_a_removal_have_lost_are_marked(start_clust
     broker.start()
     cluster.wait_until_ready()
 
-    wait_for(lambda: stored(broker, "gone", contains="Earlier lines may be missing"))
+    wait_for(lambda: stored(broker, "gone", contains="because the container was removed"))
     assert stored_texts(broker, "gone")[0].startswith("1 x")
 
 
@@ -317,6 +335,82 @@ def test_a_container_that_is_removed_before_its_log_is_requested_is_marked(start
     line, mark = stored(broker, "job")
     assert line["payload"] == "read"
     assert "removed before" in mark["payload"] and dict(mark["headers"])["skipped"] == "unknown"
+
+
+def test_a_container_that_is_removed_while_no_agent_runs_is_marked(start_cluster):
+    cluster = start_cluster(1, auth=True)
+    broker = cluster[1]
+    agent = Agent(cluster)
+    start_container("exited", "echo complete")
+    run("docker", "wait", full_name("exited"))
+    start_container("web", "echo old; exec sleep 600")
+    wait_for(lambda: stored(broker, "exited") and stored(broker, "web"))
+
+    unfinished = cluster.directory / "spool/log-containers"
+    wait_for(lambda: [log["name"] for log in json.loads(unfinished.read_text())] == [full_name("web")])
+    agent.process.kill()
+    run("docker", "rm", "--force", full_name("exited"), full_name("web"))
+    start_container("web", "echo new; exec sleep 600")
+    agent.start()
+
+    wait_for(lambda: "new" in stored_texts(broker, "web"))
+    old, mark, new = stored(broker, "web")
+    assert [old["payload"], dict(mark["headers"])["skipped"], new["payload"]] == ["old", "unknown", "new"]
+    assert stored_texts(broker, "exited") == ["complete"]
+
+
+def test_a_last_line_without_a_line_break_is_stored(start_cluster):
+    cluster = start_cluster(1, auth=True)
+    broker = cluster[1]
+    Agent(cluster)
+
+    # Docker 20.10 usually ends the response before such a line.
+    names = [f"job{number}" for number in range(5)]
+    for name in names:
+        start_container(name, "sleep 2; printf only")
+    for name in names:
+        wait_for(lambda: stored_texts(broker, name) == ["only"], what=name)
+
+
+def test_a_batch_that_a_broker_gets_after_the_collector_was_killed_is_stored_once(start_cluster):
+    cluster = start_cluster(3, auth=True)
+    frozen, leader = cluster[1], cluster[2]
+    agent = Agent(cluster, brokers=frozen.address)
+    start_container("web", "echo 1; exec sleep 600")
+    wait_for(lambda: stored_texts(leader, "web") == ["1"])
+    (partition,) = leader.http("/streams/log-lines").json()["partitions"]
+    wait_for(lambda: cluster.admin("cluster", "transfer-leader", partition["id"], leader.id))
+
+    # The batch waits in the socket of the frozen broker.
+    os.kill(frozen.process.pid, signal.SIGSTOP)
+    print_line("web", 2)
+    collector = agent.collector()
+    wait_for(lambda: has_unread_input(frozen, collector))
+    agent.process.kill()
+    agent.start(brokers=leader.address)
+    print_line("web", 3)
+    wait_for(lambda: "3" in stored_texts(leader, "web"))
+
+    os.kill(frozen.process.pid, signal.SIGCONT)
+    wait_for(lambda: "3" in stored_texts(frozen, "web") and not has_half_closed_connection(frozen))
+    print_line("web", 4)
+    wait_for(lambda: "4" in stored_texts(leader, "web"))
+    assert stored_texts(leader, "web") == ["1", "2", "3", "4"]
+
+
+def test_a_burst_that_fills_several_small_files_has_no_unmarked_gap(start_cluster):
+    cluster = start_cluster(1, auth=True)
+    broker = cluster[1]
+    Agent(cluster)
+    script = r'$| = 1; print "0\n"; sleep 1 until -e "/go"; print "$_ ", "x" x 200, "\n" for 1..9000; sleep 600'
+    start_container("burst", script, "--log-opt=max-size=100k", "--log-opt=max-file=100", shell=("perl", "-e"))
+    wait_for(lambda: stored(broker, "burst"))
+
+    run("docker", "exec", full_name("burst"), "touch", "/go")
+    wait_for(lambda: stored(broker, "burst", contains="9000 x"))
+    numbers = [text.split()[0] for text in stored_texts(broker, "burst")]
+    pairs = [pair for pair in itertools.pairwise(numbers) if all(map(str.isdigit, pair))]
+    assert [(first, second) for first, second in pairs if int(second) != int(first) + 1] == []
 
 
 @pytest.mark.exclusive

@@ -41,6 +41,12 @@ const API_VERSION_MAX: ApiVersion = ApiVersion {
     minor: 52,
 };
 
+/// The version of Docker 23, whose responses have all lines of a container that stops.
+const API_VERSION_COMPLETE_LOGS: ApiVersion = ApiVersion {
+    major: 1,
+    minor: 42,
+};
+
 /// The maximum size of a response. A list of a thousand containers takes about 2 MiB.
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
@@ -159,6 +165,11 @@ impl DockerClient {
     /// Returns the container engine's name, address and API version, for the log.
     pub fn description(&self) -> String {
         format!("{} at {}, API {}", self.product, self.address, self.version)
+    }
+
+    /// Whether a response that follows a log may end before the last lines of the container are in it.
+    pub(crate) fn may_omit_last_lines(&self) -> bool {
+        self.is_podman || self.version < API_VERSION_COMPLETE_LOGS
     }
 
     /// Lists all containers, the newest first.

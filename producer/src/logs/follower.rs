@@ -13,7 +13,7 @@ use aklight_protocol::monitoring::log::{
     CONTAINER_ID_HEADER, OWN_HEADER, SKIPPED_HEADER, TRUNCATED_HEADER, UNKNOWN_COUNT, is_error_line,
 };
 use hyper::body::Bytes;
-use tokio::sync::{OwnedMutexGuard, watch};
+use tokio::sync::{OnceCell, OwnedMutexGuard, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::{debug, warn};
 
@@ -21,7 +21,9 @@ use super::container_log::ContainerLog;
 use super::decoder::{LogDecoder, LogLine, OutputStream, UnreadableLog};
 use super::position::{LineId, LineStatus, LogPosition, SKEW_NS};
 use super::rate_limit::LineRateLimit;
+use super::rotation::{LineTimes, RotationSize};
 use super::sender::{LogRecord, LogSender, StoredContainer};
+use super::unfinished::{UnfinishedContainer, UnfinishedContainers, UnfinishedGuard};
 use crate::docker::client::{DockerClient, LogQuery, LogStream};
 use crate::docker::details::short_id;
 use crate::docker::engine::EngineError;
@@ -46,6 +48,9 @@ const BLOCKED_MAX: Duration = Duration::from_secs(2);
 /// Docker buffers more than this many lines of a response, so it skips no file if fewer are left.
 const BUFFERED_LINES_MIN: usize = 1000;
 
+/// The minimum time between two responses that are replaced because Docker may have skipped a file.
+const REREAD_INTERVAL: Duration = Duration::from_millis(500);
+
 /// How long the follower looks for the line that it has read last, before it marks a gap.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -68,6 +73,8 @@ const TAIL_LINES_MAX: usize = 1 << 21;
 pub(super) struct FollowedContainer {
     pub client: Arc<DockerClient>,
     pub log: Rc<ContainerLog>,
+    /// Increases whenever it may have been started.
+    pub starts: u64,
     /// Whether log rules ignore its lines.
     pub is_exempt: bool,
     /// Whether it has got a name that the filter excludes.
@@ -77,8 +84,19 @@ pub(super) struct FollowedContainer {
 /// What all followers share.
 pub(super) struct FollowerContext {
     pub sender: LogSender,
+    pub unfinished: Rc<UnfinishedContainers>,
     pub clock: SharedClock,
     pub lines_per_second: u32,
+}
+
+impl FollowerContext {
+    fn add_unfinished(&self, id: &str, container: &FollowedContainer) -> Rc<UnfinishedGuard> {
+        self.unfinished.add(UnfinishedContainer {
+            id: id.to_owned(),
+            name: container.log.name.clone(),
+            engine: container.client.address.to_string(),
+        })
+    }
 }
 
 /// Where a response begins.
@@ -86,6 +104,9 @@ pub(super) struct FollowerContext {
 enum LogStart {
     /// This many lines before the end.
     Tail(usize),
+    /// Like [`Self::RECENT`], after a response has ended. No other request precedes this one, because Docker removes a
+    /// container with `--rm` within milliseconds.
+    AfterEnd,
     /// After the place at which the engine cannot read its file, as after a power failure.
     AfterCorruption,
 }
@@ -96,6 +117,7 @@ impl LogStart {
     fn earlier(self) -> Self {
         match self {
             Self::Tail(lines) => Self::Tail(lines * TAIL_FACTOR),
+            Self::AfterEnd => Self::RECENT.earlier(),
             Self::AfterCorruption => self,
         }
     }
@@ -110,12 +132,16 @@ struct LogResponse {
     awaited: Option<LogLine>,
     /// When it was requested, in Unix nanoseconds.
     requested_ns: u64,
+    previous_line: Option<LineTimes>,
     /// The number of lines since the follower was blocked, if it was, and could not replace the response.
     lines_after_block: Option<usize>,
     /// When the follower began to wait for the next line.
     idle_since: Instant,
     /// The number of lines since the follower has checked that it has all.
     unchecked_lines: usize,
+    /// Whether it has had a line, or has waited for one. Docker also ends a response at once if the removal of the
+    /// container has just deleted its file (moby #40729).
+    has_found_log: bool,
 }
 
 impl LogResponse {
@@ -154,19 +180,24 @@ struct SkippedLines {
 /// The task of one container.
 pub(super) struct LogFollower {
     id: String,
-    short_id: Rc<str>,
     context: Rc<FollowerContext>,
     /// Closed when the container is removed.
     container: watch::Receiver<FollowedContainer>,
     /// Where the lines go, and its lock while the container may have more.
     log: Rc<ContainerLog>,
     lock: Option<OwnedMutexGuard<()>>,
+    /// Held while the container may have lines that were not read.
+    unfinished: Option<Rc<UnfinishedGuard>>,
     position: LogPosition,
     /// The topic level under which the position is stored.
     stored_name: Option<String>,
     rate_limit: LineRateLimit,
     skipped: Option<SkippedLines>,
-    /// Whether a response has reached the end of the log since the container was started.
+    rotation_size: OnceCell<Option<RotationSize>>,
+    next_reread: Instant,
+    /// Whether a response has ended since the container was started.
+    has_response_ended: bool,
+    /// Whether the last response has had all lines that the engine would provide.
     has_reached_end: bool,
     has_warned: bool,
 }
@@ -179,37 +210,57 @@ impl LogFollower {
         mut container: watch::Receiver<FollowedContainer>,
         context: Rc<FollowerContext>,
     ) {
+        if is_new && container.changed().await.is_err() {
+            return;
+        }
+        let unfinished = context.add_unfinished(&id, &container.borrow());
+        let log = container.borrow().log.clone();
+
+        // The mark of a removed container must precede the lines of its successor.
+        let mut lock = None;
+        if container.has_changed().is_err() {
+            lock = log.lock.clone().try_lock_owned().ok();
+        }
         let stored = if is_new {
-            if container.changed().await.is_err() {
-                return;
-            }
             StoredContainer::default()
         } else {
             context.sender.find_container(&id).await
         };
 
-        let log = container.borrow().log.clone();
         let mut follower = Self {
-            short_id: short_id(&id).into(),
             id,
             rate_limit: LineRateLimit::new(context.lines_per_second),
             context,
             container,
             log,
-            lock: None,
+            lock,
+            unfinished: Some(unfinished),
             position: LogPosition::new(stored.start_ns, &stored.last_lines),
             stored_name: stored.topic_level,
             skipped: None,
+            rotation_size: OnceCell::new(),
+            next_reread: Instant::now(),
+            has_response_ended: false,
             has_reached_end: false,
             has_warned: false,
         };
         loop {
             follower.read_until_stopped().await;
             follower.lock = None;
+            follower.unfinished = None;
+
             if follower.container.changed().await.is_err() {
                 return;
             }
+            follower.note_unfinished();
         }
+    }
+
+    fn note_unfinished(&mut self) {
+        let guard = self
+            .context
+            .add_unfinished(&self.id, &self.container.borrow());
+        self.unfinished = Some(guard);
     }
 
     fn is_removed(&self) -> bool {
@@ -227,6 +278,7 @@ impl LogFollower {
     /// Sends requests until the container has stopped and all its lines are read, or the engine refuses.
     async fn read_until_stopped(&mut self) {
         let mut start = LogStart::RECENT;
+        self.has_response_ended = false;
         self.has_reached_end = false;
         while !self.is_excluded() {
             let result = self.follow(start).await;
@@ -278,7 +330,7 @@ impl LogFollower {
     /// Reads one response. Returns where the next begins, or `None` if the container has stopped and has no more lines.
     async fn follow(&mut self, start: LogStart) -> Result<Option<LogStart>, FollowError> {
         // The request comes first, because the engine keeps the log of a removed container only for open responses.
-        let client = self.container.borrow_and_update().client.clone();
+        let FollowedContainer { client, starts, .. } = self.container.borrow_and_update().clone();
         let mut response = self.request(&client, start).await?;
         let requested = Instant::now();
         self.has_reached_end = false;
@@ -288,7 +340,6 @@ impl LogFollower {
         }
 
         let first_position = self.position.last();
-        let mut may_have_restarted = false;
         loop {
             let mut lines = Vec::new();
             let is_complete = match self.next_event(&mut response).await? {
@@ -307,15 +358,13 @@ impl LogFollower {
                 }
                 ResponseEvent::Idle => {
                     response.unchecked_lines = 0;
+                    response.has_found_log = true;
                     Ok(false)
                 }
                 ResponseEvent::ContainerChanged if self.is_renamed() || self.is_excluded() => {
                     return Ok(Some(LogStart::RECENT));
                 }
-                ResponseEvent::ContainerChanged => {
-                    may_have_restarted = true;
-                    continue;
-                }
+                ResponseEvent::ContainerChanged => continue,
             };
 
             let received = Instant::now();
@@ -324,26 +373,50 @@ impl LogFollower {
             }
 
             if is_complete? {
-                self.has_reached_end = true;
-                if response.lines_after_block > Some(BUFFERED_LINES_MIN)
-                    && let Some(last) = self.position.last()
-                {
-                    let text = "Earlier lines may be missing, because the container was removed before they could be stored";
-                    self.mark_skipped_lines().await;
-                    self.store_mark(last, None, text).await;
+                let has_new_lines = self.position.last() != first_position;
+                let next = self.end_response(&response, &client, has_new_lines).await;
+                if self.container.borrow().starts != starts {
+                    self.has_response_ended = false;
+                    self.has_reached_end = false;
+                    return Ok(next.or(Some(LogStart::RECENT)));
                 }
-                if response.awaited.is_some() {
-                    return Ok(Some(LogStart::AfterCorruption));
-                }
-                // The engine may end a response before the last lines of the container are in it.
-                let may_have_more = may_have_restarted || self.position.last() != first_position;
-                return Ok(may_have_more.then_some(LogStart::RECENT));
+                return Ok(next);
             }
             if self.must_replace(&mut response, received) {
                 return Ok(Some(LogStart::RECENT));
             }
             response.idle_since = Instant::now();
         }
+    }
+
+    /// Notes the end of a response. Returns where the next begins, if the stopped container may have more lines.
+    async fn end_response(
+        &mut self,
+        response: &LogResponse,
+        client: &DockerClient,
+        has_new_lines: bool,
+    ) -> Option<LogStart> {
+        let is_repeated = std::mem::replace(&mut self.has_response_ended, true);
+        self.has_reached_end = response.has_found_log || is_repeated;
+
+        if response.lines_after_block > Some(BUFFERED_LINES_MIN)
+            && let Some(last) = self.position.last()
+        {
+            let text = "Earlier lines may be missing, because the container was removed before they could be stored";
+            self.mark_skipped_lines().await;
+            self.store_mark(last, None, text).await;
+        }
+        if response.awaited.is_some() {
+            return Some(LogStart::AfterCorruption);
+        }
+
+        // A needless request can make Docker fail to remove the container (moby #40729).
+        let has_all_lines = if client.may_omit_last_lines() {
+            is_repeated && !has_new_lines
+        } else {
+            self.has_reached_end
+        };
+        (!has_all_lines).then_some(LogStart::AfterEnd)
     }
 
     /// Requests a response that follows the log, and prepares the position for it.
@@ -359,7 +432,8 @@ impl LogFollower {
         let mut end = None;
         let tail = match start {
             LogStart::AfterCorruption => Some(self.count_readable_lines(client).await?),
-            LogStart::Tail(_) if time_ns == 0 || is_clock_behind => None,
+            _ if time_ns == 0 || is_clock_behind => None,
+            LogStart::AfterEnd => Some(TAIL_LINES),
             LogStart::Tail(lines) => {
                 end = self.first_line_of_tail(client, 1, None).await?;
                 (end.is_some() && lines <= TAIL_LINES_MAX).then_some(lines)
@@ -373,14 +447,17 @@ impl LogFollower {
             since_ns: None,
             follows: true,
         };
+        let requested_ns = self.context.clock.wall_us() * 1000;
         Ok(LogResponse {
             stream: client.logs(&self.id, query).await?,
             decoder: LogDecoder::new(client.is_podman),
             awaited: end.filter(|end| !client.is_podman && end.time_ns > time_ns),
-            requested_ns: self.context.clock.wall_us() * 1000,
+            requested_ns,
+            previous_line: None,
             lines_after_block: None,
             idle_since: Instant::now(),
             unchecked_lines: BUSY_LINES_MIN,
+            has_found_log: false,
         })
     }
 
@@ -394,11 +471,25 @@ impl LogFollower {
     ) -> Option<LogStart> {
         let now_ns = self.context.clock.wall_us() * 1000;
         response.unchecked_lines += lines.len();
+        response.has_found_log |= !lines.is_empty();
         if let Some(count) = &mut response.lines_after_block {
             *count += lines.len();
         }
 
         for line in lines {
+            let times = LineTimes {
+                printed_ns: line.time_ns,
+                received_ns: now_ns,
+            };
+            if self.may_have_skipped_file(response, times, client).await {
+                if !self.is_removed() {
+                    sleep_until(self.next_reread).await;
+                    self.next_reread = Instant::now() + REREAD_INTERVAL;
+                    return Some(LogStart::RECENT);
+                }
+                response.lines_after_block.get_or_insert(0);
+            }
+
             let has_skipped = response.has_skipped_to(&line);
             match self.position.classify(&line, client.is_podman, now_ns) {
                 LineStatus::Known => {}
@@ -423,6 +514,24 @@ impl LogFollower {
             }
         }
         None
+    }
+
+    /// Notes the next line of a response. Returns whether a rotated file may be missing before it.
+    async fn may_have_skipped_file(
+        &self,
+        response: &mut LogResponse,
+        line: LineTimes,
+        client: &DockerClient,
+    ) -> bool {
+        let previous = response.previous_line.replace(line);
+        if client.is_podman || line.printed_ns < response.requested_ns {
+            return false;
+        }
+
+        let inspect = || async { RotationSize::of(client.inspect(&self.id).await.ok()??) };
+        let size = *self.rotation_size.get_or_init(inspect).await;
+        size.zip(previous)
+            .is_some_and(|(size, previous)| size.may_be_skipped(previous, line.printed_ns))
     }
 
     /// Returns the number of lines from `start` to a line that was read, if that follows a line with a later time. The
@@ -533,6 +642,7 @@ impl LogFollower {
         if self.is_renamed() {
             self.log = self.container.borrow().log.clone();
             self.lock = None;
+            self.note_unfinished();
         }
         if self.lock.is_none() {
             self.lock = Some(self.log.lock.clone().lock_owned().await);
@@ -665,11 +775,11 @@ impl LogFollower {
 
     fn new_record(&self, id: LineId, text: Vec<u8>) -> LogRecord {
         let mut headers = RecordAttributesBuf::default();
-        headers.push(CONTAINER_ID_HEADER, self.short_id.as_bytes());
+        headers.push(CONTAINER_ID_HEADER, short_id(&self.id).as_bytes());
         id.add_headers(&mut headers);
         LogRecord {
             log: self.log.clone(),
-            container_id: self.short_id.clone(),
+            container: self.unfinished.clone(),
             id,
             headers,
             text,

@@ -15,11 +15,14 @@
 mod container_log;
 mod decoder;
 mod follower;
+pub(crate) mod pending_batch;
 mod position;
 mod rate_limit;
 mod registry;
+mod rotation;
 mod sender;
 pub(crate) mod stored_times;
+pub(crate) mod unfinished;
 
 use std::cell::RefCell;
 use std::convert::Infallible;
@@ -37,6 +40,7 @@ use tokio::time::sleep;
 use self::follower::FollowerContext;
 use self::registry::{FollowerRegistry, watch_engine};
 use self::sender::LogSender;
+use self::unfinished::UnfinishedContainers;
 use crate::collector::raise_open_file_limit;
 use crate::docker::{DISCOVERY_INTERVAL_US, DockerConfig};
 use crate::pipe::PipeBuffer;
@@ -76,6 +80,7 @@ pub(crate) fn run(
     LocalSet::new().block_on(&runtime, async {
         let context = FollowerContext {
             sender: LogSender::start(&config.brokers, &config.docker.state_dir, clock),
+            unfinished: UnfinishedContainers::open(&config.docker.state_dir),
             clock: clock.clone(),
             lines_per_second: config.lines_per_second,
         };

@@ -160,6 +160,8 @@ impl LogPosition {
         if self.phase == ResponsePhase::Unknown {
             self.phase = match self.begins_in_time(id) {
                 Some(true) => ResponsePhase::Before,
+                // The lines of Podman that have this time may begin before the response.
+                Some(false) if !is_podman && self.last == Some(id) => ResponsePhase::Before,
                 Some(false) => return LineStatus::BeginsTooLate,
                 None => return LineStatus::Known,
             };
@@ -346,6 +348,21 @@ mod tests {
             position.classify(&line(Stdout, 20), false, NOW_NS),
             LineStatus::AfterGap { last, id }
         );
+    }
+
+    #[test]
+    fn a_response_of_docker_may_begin_with_the_last_line() {
+        for (is_podman, status) in [
+            (false, LineStatus::Known),
+            (true, LineStatus::BeginsTooLate),
+        ] {
+            let mut position = LogPosition::new(0, &[id(Stdout, 10)]);
+            position.begin_response(false);
+            assert_eq!(
+                position.classify(&line(Stdout, 10), is_podman, NOW_NS),
+                status
+            );
+        }
     }
 
     proptest! {

@@ -19,6 +19,7 @@ use tracing::{debug, warn};
 
 use super::container_log::ContainerLogs;
 use super::follower::{FollowedContainer, FollowerContext, LogFollower};
+use super::unfinished::UnfinishedContainer;
 use crate::docker::client::DockerClient;
 use crate::docker::containers::CONTAINERS_MAX;
 use crate::docker::details::{RUNNING, listed_name, state_name};
@@ -87,8 +88,10 @@ struct ListedContainer {
 enum ContainerChange {
     /// It was created, so it has no lines yet.
     Created,
-    /// It runs, or may have run since the last change.
-    MayHaveLines,
+    /// It was started, or may have been started unnoticed.
+    Started,
+    /// It still runs, and may have been renamed.
+    Running,
     /// It has stopped, and may have been renamed.
     Stopped,
 }
@@ -142,10 +145,10 @@ impl FollowerRegistry {
             .is_some_and(|known| known.is_running);
         let change = match event.action.as_deref().unwrap_or_default() {
             "create" => ContainerChange::Created,
-            "start" => ContainerChange::MayHaveLines,
+            "start" => ContainerChange::Started,
             // Compose renames a stopped container before it removes it. Its last lines belong to the former name, so
             // only the next list has an effect on such a container.
-            "rename" if is_running => ContainerChange::MayHaveLines,
+            "rename" if is_running => ContainerChange::Running,
             "die" | "died" => {
                 self.set_running(id, false);
                 return false;
@@ -158,7 +161,7 @@ impl FollowerRegistry {
         };
 
         self.update(client, &ContainerIdentity::from_event(event), change);
-        self.set_running(id, change == ContainerChange::MayHaveLines);
+        self.set_running(id, change != ContainerChange::Created);
         true
     }
 
@@ -179,19 +182,37 @@ impl FollowerRegistry {
             container.engine != client.address || ids.contains(id) || changed.contains(id)
         });
 
+        let engine = client.address.to_string();
+        for removed in self.context.unfinished.take_removed(&engine, &ids) {
+            self.follow_removed(client, removed);
+        }
+
         for ListedContainer { identity, state } in &listed {
             if changed.contains(&identity.id) {
                 continue;
             }
             let change = match state.as_str() {
                 "created" => ContainerChange::Created,
-                RUNNING => ContainerChange::MayHaveLines,
-                _ if is_first => ContainerChange::MayHaveLines,
+                _ if is_first => ContainerChange::Started,
+                RUNNING => ContainerChange::Running,
                 _ => ContainerChange::Stopped,
             };
             self.update(client, identity, change);
             self.set_running(&identity.id, state == RUNNING);
         }
+    }
+
+    /// Starts a follower that marks the end of the lines of a container which was removed while no collector ran.
+    fn follow_removed(&mut self, client: &Arc<DockerClient>, container: UnfinishedContainer) {
+        let (_, receiver) = watch::channel(FollowedContainer {
+            client: client.clone(),
+            log: self.logs.get_or_create(&container.name, &container.id),
+            starts: 0,
+            is_exempt: false,
+            is_excluded: false,
+        });
+        let context = self.context.clone();
+        spawn_local(LogFollower::run(container.id, false, receiver, context));
     }
 
     fn set_running(&mut self, id: &str, is_running: bool) {
@@ -224,7 +245,9 @@ impl FollowerRegistry {
 
         let known = self.containers.get(id);
         let is_renamed = known.is_some_and(|known| known.name != *name);
-        if known.is_some() && !is_renamed && change != ContainerChange::MayHaveLines {
+        let has_no_new_lines =
+            matches!(change, ContainerChange::Created | ContainerChange::Stopped);
+        if known.is_some() && !is_renamed && has_no_new_lines {
             return;
         }
         if known.is_none() && Rc::strong_count(&self.context) > FOLLOWERS_MAX {
@@ -237,6 +260,7 @@ impl FollowerRegistry {
             return;
         }
 
+        let starts = known.map_or(0, |known| known.follower.borrow().starts);
         let log = match known {
             Some(known) if !is_renamed => known.follower.borrow().log.clone(),
             _ => {
@@ -247,6 +271,7 @@ impl FollowerRegistry {
         let followed = FollowedContainer {
             client: client.clone(),
             log,
+            starts: starts + u64::from(change == ContainerChange::Started),
             is_exempt: has_label(labels, RULES_LABEL, "off"),
             is_excluded: false,
         };

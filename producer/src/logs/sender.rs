@@ -10,20 +10,22 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use aklight_client::{Client, ClientConfig, ClientError, Message, Producer};
+use aklight_client::{Client, ClientConfig, ClientError, DeliveryHandle, Message, Producer};
 use aklight_common::clock::SharedClock;
-use aklight_common::record::RecordAttributesBuf;
+use aklight_common::record::{ProducerSequence, Record, RecordAttributesBuf, RecordBatch};
 use aklight_common::{PartitionId, Pattern};
 use aklight_protocol::monitoring::log::{CONTAINER_ID_HEADER, LogTopic};
 use aklight_protocol::wire::ErrorCode;
-use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore, SetOnce, mpsc};
 use tokio::time::{Instant, sleep, timeout_at};
 use tracing::{debug, warn};
 
 use super::container_log::ContainerLog;
 use super::decoder::OutputStream;
+use super::pending_batch::PendingBatchFile;
 use super::position::LineId;
 use super::stored_times::{LOOKBACK_NS, StoredTimes};
+use super::unfinished::UnfinishedGuard;
 use crate::docker::details::short_id;
 use crate::producer_id;
 
@@ -38,9 +40,6 @@ const LINGER: Duration = Duration::from_millis(20);
 /// The minimum time between two batches, unless they are large. A broker syncs each, which writes several pages.
 const BATCH_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A batch of an earlier collector may still be on its way. A broker stores it within five seconds, or refuses it.
-const PENDING_BATCH_WAIT: Duration = Duration::from_secs(6);
-
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// The delay after a refusal. Brokers limit the rate of failed logins, and the samples need them more.
@@ -50,8 +49,8 @@ const REFUSED_DELAY: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 pub(super) struct LogRecord {
     pub log: Rc<ContainerLog>,
-    /// The short id of the container.
-    pub container_id: Rc<str>,
+    /// Keeps its container unfinished until a broker has responded.
+    pub container: Option<Rc<UnfinishedGuard>>,
     pub id: LineId,
     pub headers: RecordAttributesBuf,
     pub text: Vec<u8>,
@@ -90,6 +89,8 @@ pub(super) struct LogSender {
     started_ns: u64,
     queue: mpsc::UnboundedSender<QueuedRecord>,
     space: Arc<Semaphore>,
+    /// Set when no batch of an earlier collector can be stored any more.
+    recovered: Rc<SetOnce<()>>,
     stored: OnceCell<StoredLines>,
     pub stored_times: Rc<RefCell<StoredTimes>>,
 }
@@ -99,16 +100,18 @@ impl LogSender {
     pub(super) fn start(brokers: &ClientConfig, state_dir: &Path, clock: &SharedClock) -> Self {
         let stored_times = Rc::new(RefCell::new(StoredTimes::open(state_dir)));
         let (queue, receiver) = mpsc::unbounded_channel();
-        let config = ClientConfig {
-            id: producer_id::generate(&brokers.id).to_string(),
-            ..brokers.clone()
+        let recovered = Rc::new(SetOnce::new());
+        let writer = BatchWriter {
+            config: ClientConfig {
+                id: producer_id::generate(&brokers.id).to_string(),
+                ..brokers.clone()
+            },
+            clock: clock.clone(),
+            pending: PendingBatchFile::new(state_dir),
+            stored_times: stored_times.clone(),
         };
-        tokio::task::spawn_local(send_batches(
-            receiver,
-            config,
-            stored_times.clone(),
-            clock.clone(),
-        ));
+        tokio::task::spawn_local(writer.run(receiver, recovered.clone()));
+
         Self {
             brokers: ClientConfig {
                 include_headers: true,
@@ -117,6 +120,7 @@ impl LogSender {
             started_ns: clock.wall_us() * 1000,
             queue,
             space: Arc::new(Semaphore::new(QUEUE_BYTES_MAX)),
+            recovered,
             stored: OnceCell::new(),
             stored_times,
         }
@@ -144,9 +148,7 @@ impl LogSender {
     }
 
     async fn find_stored_lines(&self) -> StoredLines {
-        // The wait counts from the time at which a broker responds, because one that hangs keeps the batch.
-        self.request_last_records().await;
-        sleep(PENDING_BATCH_WAIT).await;
+        self.recovered.wait().await;
         let mut records = self.request_last_records().await;
 
         records.sort_by_key(|record| record.offset);
@@ -254,68 +256,119 @@ impl<'a> StoredLine<'a> {
     }
 }
 
-async fn send_batches(
-    mut queue: mpsc::UnboundedReceiver<QueuedRecord>,
+/// The task that sends the batches, one at a time.
+struct BatchWriter {
     config: ClientConfig,
-    stored_times: Rc<RefCell<StoredTimes>>,
     clock: SharedClock,
-) {
-    let mut producer = None;
-    let mut next_batch = Instant::now();
-    let mut next_warning = Instant::now();
-    while let Some(first) = queue.recv().await {
-        let deadline = next_batch.max(Instant::now() + LINGER);
-        let mut bytes = first.space.num_permits();
-        let mut batch = vec![first];
-        while bytes < QUEUE_BYTES_MAX / 2
-            && let Ok(Some(queued)) = timeout_at(deadline, queue.recv()).await
-        {
-            bytes += queued.space.num_permits();
-            batch.push(queued);
-        }
-        next_batch = Instant::now() + BATCH_INTERVAL;
+    pending: PendingBatchFile,
+    stored_times: Rc<RefCell<StoredTimes>>,
+}
 
-        let producer = producer
-            .get_or_insert_with(|| Producer::open_compressing(config.clone(), clock.clone()));
-        if let Some(error) = store(producer, &batch, &stored_times).await
-            && Instant::now() >= next_warning
-        {
-            warn!("lines of containers are lost, because a broker has refused them: {error}");
-            next_warning = Instant::now() + REFUSED_DELAY;
+impl BatchWriter {
+    async fn run(
+        self,
+        mut queue: mpsc::UnboundedReceiver<QueuedRecord>,
+        recovered: Rc<SetOnce<()>>,
+    ) {
+        if let Some(batch) = self.pending.read() {
+            self.resend(&batch).await;
         }
+        self.pending.remove();
+        // Nothing else sets it.
+        let _ = recovered.set(());
+
+        let mut producer = None;
+        let mut next_batch = Instant::now();
+        let mut next_warning = Instant::now();
+        while let Some(first) = queue.recv().await {
+            let deadline = next_batch.max(Instant::now() + LINGER);
+            let mut bytes = first.space.num_permits();
+            let mut batch = vec![first];
+            while bytes < QUEUE_BYTES_MAX / 2
+                && let Ok(Some(queued)) = timeout_at(deadline, queue.recv()).await
+            {
+                bytes += queued.space.num_permits();
+                batch.push(queued);
+            }
+            next_batch = Instant::now() + BATCH_INTERVAL;
+
+            let producer = producer.get_or_insert_with(|| {
+                Producer::open_compressing(self.config.clone(), self.clock.clone())
+            });
+            if let Some(error) = self.store(producer, &batch).await
+                && Instant::now() >= next_warning
+            {
+                warn!("lines of containers are lost, because a broker has refused them: {error}");
+                next_warning = Instant::now() + REFUSED_DELAY;
+            }
+        }
+    }
+
+    /// Sends the batch of an earlier collector. If it is refused, the followers read its lines again.
+    async fn resend(&self, batch: &RecordBatch) {
+        let records: Vec<_> = batch.records().flatten().collect();
+        let Some(first) = records.first().and_then(|record| record.sequence) else {
+            return;
+        };
+
+        let config = ClientConfig {
+            id: first.producer.to_owned(),
+            ..self.config.clone()
+        };
+        let producer = Producer::open(config, first.sequence, self.clock.clone());
+        for delivery in enqueue(&producer, &records).await {
+            if let Err(error) = delivery.wait().await {
+                debug!(%error, "a line of an earlier collector was refused");
+            }
+        }
+    }
+
+    /// Waits until a broker has stored or refused each record. Returns the reason of a refusal.
+    async fn store(&self, producer: &Producer, batch: &[QueuedRecord]) -> Option<ClientError> {
+        let mut records = Vec::new();
+        for (QueuedRecord { record, .. }, sequence) in batch.iter().zip(producer.next_sequence()..)
+        {
+            records.push(Record {
+                sequence: Some(ProducerSequence {
+                    producer: &self.config.id,
+                    sequence,
+                }),
+                attributes: record.headers.get(),
+                ..Record::new(record.log.topic(record.id.stream), b"", &record.text)
+            });
+        }
+        self.pending.write(&records);
+        let deliveries = enqueue(producer, &records).await;
+
+        let mut refusal = None;
+        for (QueuedRecord { record, .. }, delivery) in batch.iter().zip(deliveries) {
+            if let Some(error) = delivery.rejection().await {
+                refusal = Some(error);
+                let lines = u64::from(record.is_line);
+                record
+                    .log
+                    .refused
+                    .update(|count| count + lines + record.marked_lines);
+                record.log.skipped.update(|count| count + lines);
+            } else if let Some(guard) = &record.container {
+                let container_id = short_id(&guard.container.id);
+                self.stored_times
+                    .borrow_mut()
+                    .set(container_id, record.id.time_ns);
+            }
+        }
+        self.pending.remove();
+        refusal
     }
 }
 
-/// Waits until a broker has stored or refused each record. Returns the reason of a refusal.
-async fn store(
-    producer: &Producer,
-    batch: &[QueuedRecord],
-    stored_times: &RefCell<StoredTimes>,
-) -> Option<ClientError> {
+async fn enqueue(producer: &Producer, records: &[Record<'_>]) -> Vec<DeliveryHandle> {
     let mut deliveries = Vec::new();
-    for QueuedRecord { record, .. } in batch {
-        let topic = record.log.topic(record.id.stream);
+    for record in records {
         let enqueued =
-            producer.enqueue_with_attributes(record.headers.get(), topic, b"", &record.text);
+            producer.enqueue_with_attributes(record.attributes, record.topic, b"", record.payload);
         // Without this, the runtime would interrupt the loop, and send the records in many small batches.
         deliveries.push(tokio::task::unconstrained(enqueued).await);
     }
-
-    let mut refusal = None;
-    for (QueuedRecord { record, .. }, delivery) in batch.iter().zip(deliveries) {
-        if let Some(error) = delivery.rejection().await {
-            refusal = Some(error);
-            let lines = u64::from(record.is_line);
-            record
-                .log
-                .refused
-                .update(|count| count + lines + record.marked_lines);
-            record.log.skipped.update(|count| count + lines);
-        } else {
-            stored_times
-                .borrow_mut()
-                .set(&record.container_id, record.id.time_ns);
-        }
-    }
-    refusal
+    deliveries
 }

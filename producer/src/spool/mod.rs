@@ -90,7 +90,9 @@ pub(crate) fn is_spool_file(name: &str) -> bool {
         LOCK_FILE
             | state_file::FILE_NAME
             | crate::crash_count::FILE_NAME
+            | crate::logs::pending_batch::FILE_NAME
             | crate::logs::stored_times::FILE_NAME
+            | crate::logs::unfinished::FILE_NAME
     ) || name.rsplit('.').next().is_some_and(is_segment)
 }
 
