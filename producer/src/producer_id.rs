@@ -29,6 +29,12 @@ pub fn generate(name: &str) -> Arc<str> {
     format!("{name}.{random:0RANDOM_DIGITS$x}").into()
 }
 
+/// Whether two producer ids were generated for the same name.
+pub(crate) fn has_same_name(id: &str, other: &str) -> bool {
+    let name_of = |id| str::rsplit_once(id, '.').map(|(name, _random)| name);
+    name_of(id) == name_of(other)
+}
+
 #[cfg(test)]
 mod tests {
     use aklight_protocol::wire::command::check_client_id;
@@ -41,6 +47,7 @@ mod tests {
             let one = generate(&name);
             let two = generate(&name);
             assert_ne!(one, two);
+            assert!(has_same_name(&one, &two) && !has_same_name(&one, &generate("p.q")));
             assert_eq!(check_client_id(one.as_bytes()), Ok(&*one));
         }
     }

@@ -4,6 +4,7 @@ import itertools
 import json
 import os
 import re
+import shutil
 import signal
 import subprocess
 import time
@@ -396,6 +397,32 @@ def test_a_batch_that_a_broker_gets_after_the_collector_was_killed_is_stored_onc
     print_line("web", 4)
     wait_for(lambda: "4" in stored_texts(leader, "web"))
     assert stored_texts(leader, "web") == ["1", "2", "3", "4"]
+
+
+def test_a_pending_batch_does_not_hide_the_lines_that_a_restore_has_lost(start_cluster, tmp_path):
+    cluster = start_cluster(1, auth=True)
+    broker = cluster[1]
+    agent = Agent(cluster)
+    start_container("web", "echo 1; exec sleep 600")
+    wait_for(lambda: stored(broker, "web"))
+    broker.stop()
+    backup = shutil.copytree(broker.data_dir, tmp_path / "backup")
+
+    broker.start()
+    print_line("web", 2)
+    pending = cluster.directory / "spool/log-batch"
+    wait_for(lambda: stored_texts(broker, "web") == ["1", "2"] and not pending.exists())
+    broker.stop()
+    print_line("web", 3)
+    wait_for(pending.exists)
+    agent.process.kill()
+
+    shutil.rmtree(broker.data_dir)
+    backup.rename(broker.data_dir)
+    broker.start()
+    agent.start()
+    wait_for(lambda: "3" in stored_texts(broker, "web"))
+    assert stored_texts(broker, "web") == ["1", "2", "3"]
 
 
 def test_a_burst_that_fills_several_small_files_has_no_unmarked_gap(start_cluster):

@@ -21,7 +21,7 @@ use super::container_log::ContainerLog;
 use super::decoder::{LogDecoder, LogLine, OutputStream, UnreadableLog};
 use super::position::{LineId, LineStatus, LogPosition, SKEW_NS};
 use super::rate_limit::LineRateLimit;
-use super::rotation::{LineTimes, RotationSize};
+use super::rotation::{BurstDetector, fill_time_ns};
 use super::sender::{LogRecord, LogSender, StoredContainer};
 use super::unfinished::{UnfinishedContainer, UnfinishedContainers, UnfinishedGuard};
 use crate::docker::client::{DockerClient, LogQuery, LogStream};
@@ -47,9 +47,6 @@ const BLOCKED_MAX: Duration = Duration::from_secs(2);
 
 /// Docker buffers more than this many lines of a response, so it skips no file if fewer are left.
 const BUFFERED_LINES_MIN: usize = 1000;
-
-/// The minimum time between two responses that are replaced because Docker may have skipped a file.
-const REREAD_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long the follower looks for the line that it has read last, before it marks a gap.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -132,9 +129,9 @@ struct LogResponse {
     awaited: Option<LogLine>,
     /// When it was requested, in Unix nanoseconds.
     requested_ns: u64,
-    previous_line: Option<LineTimes>,
-    /// The number of lines since the follower was blocked, if it was, and could not replace the response.
-    lines_after_block: Option<usize>,
+    bursts: BurstDetector,
+    /// The number of lines since Docker may have skipped a file, if the response could not be replaced then.
+    lines_after_skip: Option<usize>,
     /// When the follower began to wait for the next line.
     idle_since: Instant,
     /// The number of lines since the follower has checked that it has all.
@@ -193,11 +190,11 @@ pub(super) struct LogFollower {
     stored_name: Option<String>,
     rate_limit: LineRateLimit,
     skipped: Option<SkippedLines>,
-    rotation_size: OnceCell<Option<RotationSize>>,
-    next_reread: Instant,
+    /// The result of [`fill_time_ns`], which is requested at the first burst.
+    fill_time_ns: OnceCell<Option<u64>>,
     /// Whether a response has ended since the container was started.
     has_response_ended: bool,
-    /// Whether the last response has had all lines that the engine would provide.
+    /// Whether a response has had all lines that the engine would provide, and no later one has shown more.
     has_reached_end: bool,
     has_warned: bool,
 }
@@ -238,8 +235,7 @@ impl LogFollower {
             position: LogPosition::new(stored.start_ns, &stored.last_lines),
             stored_name: stored.topic_level,
             skipped: None,
-            rotation_size: OnceCell::new(),
-            next_reread: Instant::now(),
+            fill_time_ns: OnceCell::new(),
             has_response_ended: false,
             has_reached_end: false,
             has_warned: false,
@@ -333,7 +329,7 @@ impl LogFollower {
         let FollowedContainer { client, starts, .. } = self.container.borrow_and_update().clone();
         let mut response = self.request(&client, start).await?;
         let requested = Instant::now();
-        self.has_reached_end = false;
+        self.has_reached_end &= start == LogStart::AfterEnd;
         self.lock_log().await;
         if self.must_replace(&mut response, requested) {
             return Ok(Some(start));
@@ -399,7 +395,7 @@ impl LogFollower {
         let is_repeated = std::mem::replace(&mut self.has_response_ended, true);
         self.has_reached_end = response.has_found_log || is_repeated;
 
-        if response.lines_after_block > Some(BUFFERED_LINES_MIN)
+        if response.lines_after_skip > Some(BUFFERED_LINES_MIN)
             && let Some(last) = self.position.last()
         {
             let text = "Earlier lines may be missing, because the container was removed before they could be stored";
@@ -453,8 +449,8 @@ impl LogFollower {
             decoder: LogDecoder::new(client.is_podman),
             awaited: end.filter(|end| !client.is_podman && end.time_ns > time_ns),
             requested_ns,
-            previous_line: None,
-            lines_after_block: None,
+            bursts: BurstDetector::default(),
+            lines_after_skip: None,
             idle_since: Instant::now(),
             unchecked_lines: BUSY_LINES_MIN,
             has_found_log: false,
@@ -472,30 +468,31 @@ impl LogFollower {
         let now_ns = self.context.clock.wall_us() * 1000;
         response.unchecked_lines += lines.len();
         response.has_found_log |= !lines.is_empty();
-        if let Some(count) = &mut response.lines_after_block {
+        if let Some(count) = &mut response.lines_after_skip {
             *count += lines.len();
         }
 
         for line in lines {
-            let times = LineTimes {
-                printed_ns: line.time_ns,
-                received_ns: now_ns,
-            };
-            if self.may_have_skipped_file(response, times, client).await {
-                if !self.is_removed() {
-                    sleep_until(self.next_reread).await;
-                    self.next_reread = Instant::now() + REREAD_INTERVAL;
-                    return Some(LogStart::RECENT);
-                }
-                response.lines_after_block.get_or_insert(0);
-            }
-
+            let pause_ns = response.bursts.push(line.time_ns, now_ns);
             let has_skipped = response.has_skipped_to(&line);
-            match self.position.classify(&line, client.is_podman, now_ns) {
+            let status = self.position.classify(&line, client.is_podman, now_ns);
+            self.has_reached_end &= status == LineStatus::Known;
+            match status {
                 LineStatus::Known => {}
                 LineStatus::BeginsTooLate => return Some(start.earlier()),
                 LineStatus::New(_) if has_skipped => return Some(LogStart::AfterCorruption),
-                LineStatus::New(id) => self.store_line(id, line).await,
+                LineStatus::New(id) => {
+                    if let Some(pause_ns) = pause_ns
+                        && line.time_ns >= response.requested_ns
+                        && self.can_fill_file(pause_ns, client).await
+                    {
+                        if !self.is_removed() {
+                            return Some(LogStart::RECENT);
+                        }
+                        response.lines_after_skip.get_or_insert(0);
+                    }
+                    self.store_line(id, line).await;
+                }
                 LineStatus::AfterGap { last, id } => {
                     if let Some(lines) =
                         self.count_lines_before(client, start.earlier(), last).await
@@ -516,22 +513,14 @@ impl LogFollower {
         None
     }
 
-    /// Notes the next line of a response. Returns whether a rotated file may be missing before it.
-    async fn may_have_skipped_file(
-        &self,
-        response: &mut LogResponse,
-        line: LineTimes,
-        client: &DockerClient,
-    ) -> bool {
-        let previous = response.previous_line.replace(line);
-        if client.is_podman || line.printed_ns < response.requested_ns {
+    /// Whether Docker can have filled a whole file of the log in this time.
+    async fn can_fill_file(&self, pause_ns: u64, client: &DockerClient) -> bool {
+        if client.is_podman {
             return false;
         }
-
-        let inspect = || async { RotationSize::of(client.inspect(&self.id).await.ok()??) };
-        let size = *self.rotation_size.get_or_init(inspect).await;
-        size.zip(previous)
-            .is_some_and(|(size, previous)| size.may_be_skipped(previous, line.printed_ns))
+        let inspect = || async { fill_time_ns(client.inspect(&self.id).await.ok()??) };
+        let fill_time_ns = *self.fill_time_ns.get_or_init(inspect).await;
+        fill_time_ns.is_some_and(|fill_time_ns| pause_ns >= fill_time_ns)
     }
 
     /// Returns the number of lines from `start` to a line that was read, if that follows a line with a later time. The
@@ -633,7 +622,7 @@ impl LogFollower {
         if blocked_since.elapsed() <= BLOCKED_MAX {
             return false;
         }
-        response.lines_after_block.get_or_insert(0);
+        response.lines_after_skip.get_or_insert(0);
         !self.is_removed()
     }
 

@@ -4,8 +4,12 @@
 //! connection that was interrupted. So the next collector first sends it again, with the same producer id and sequence
 //! numbers. The brokers then ignore the late copy.
 //!
-//! The file has a CRC-32C in big-endian order, and the records as [`RecordBatchBuilder`] encodes them. It is not
-//! synced, because no connection survives a crash of the host. No line is lost without it.
+//! ```text
+//! file = crc(4) stored-until(8) records
+//! ```
+//!
+//! Numbers are big-endian, `crc` (CRC-32C) covers what follows it, and [`RecordBatchBuilder`] encodes the records. The
+//! file is not synced, because no connection survives a crash of the host. No line is lost without it.
 #![expect(
     clippy::disallowed_methods,
     reason = "saves a batch for the next process"
@@ -20,6 +24,14 @@ use tracing::debug;
 /// The name of the file in the spool directory.
 pub(crate) const FILE_NAME: &str = "log-batch";
 
+/// The content of the file.
+#[derive(Debug)]
+pub(super) struct PendingBatch {
+    /// The latest time of a line that was stored before this batch, in Unix nanoseconds.
+    pub stored_until_ns: u64,
+    pub body: RecordBatch,
+}
+
 #[derive(Debug)]
 pub(super) struct PendingBatchFile {
     path: PathBuf,
@@ -33,23 +45,30 @@ impl PendingBatchFile {
     }
 
     /// Returns `None` if there is no complete file. The batch of an incomplete one was not sent.
-    pub(super) fn read(&self) -> Option<RecordBatch> {
-        let content = fs::read(&self.path).ok()?;
-        let (checksum, body) = content.split_first_chunk()?;
-        let is_complete = u32::from_be_bytes(*checksum) == crc32c::crc32c(body);
-        is_complete.then(|| RecordBatch::opaque(body.to_vec()))
+    pub(super) fn read(&self) -> Option<PendingBatch> {
+        let file = fs::read(&self.path).ok()?;
+        let (checksum, content) = file.split_first_chunk()?;
+        if u32::from_be_bytes(*checksum) != crc32c::crc32c(content) {
+            return None;
+        }
+
+        let (stored_until, body) = content.split_first_chunk()?;
+        Some(PendingBatch {
+            stored_until_ns: u64::from_be_bytes(*stored_until),
+            body: RecordBatch::opaque(body.to_vec()),
+        })
     }
 
     /// An error is only logged, because the lines must also be stored while the disk is full.
-    pub(super) fn write(&self, records: &[Record<'_>]) {
+    pub(super) fn write(&self, stored_until_ns: u64, records: &[Record<'_>]) {
         let mut builder = RecordBatchBuilder::new();
         for record in records {
             builder.push(record);
         }
-        let body = builder.finish().bytes;
+        let content = [&stored_until_ns.to_be_bytes(), &builder.finish().bytes[..]].concat();
 
-        let checksum = crc32c::crc32c(&body).to_be_bytes();
-        if let Err(error) = fs::write(&self.path, [&checksum, &body[..]].concat()) {
+        let checksum = crc32c::crc32c(&content).to_be_bytes();
+        if let Err(error) = fs::write(&self.path, [&checksum, &content[..]].concat()) {
             debug!("{} cannot be written: {error}", self.path.display());
         }
     }
@@ -68,10 +87,12 @@ mod tests {
     fn only_a_complete_file_is_read() {
         let dir = tempfile::tempdir().expect("a directory");
         let file = PendingBatchFile::new(dir.path());
-        file.write(&[Record::new("a/b", b"", b"line")]);
+        file.write(7, &[Record::new("a/b", b"", b"line")]);
 
         let batch = file.read().expect("a batch");
+        assert_eq!(batch.stored_until_ns, 7);
         let payloads: Vec<_> = batch
+            .body
             .records()
             .flatten()
             .map(|record| record.payload)

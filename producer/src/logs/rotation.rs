@@ -1,8 +1,8 @@
 //! Recognizes where Docker may have skipped a file of a log that it follows.
 //!
 //! When Docker has read a rotated file to its end, it opens the current one. If the log was rotated twice meanwhile,
-//! the response lacks a whole file, and has no sign of that. A new response has the file, because the lines that precede
-//! a request are read from all files.
+//! the response lacks a whole file. The only sign of that is a pause within a burst of lines. A new response has the
+//! file, because the lines that precede a request are read from all files.
 
 use bollard::models::ContainerInspectResponse;
 use bytesize::ByteSize;
@@ -17,32 +17,44 @@ const WRITE_NS_PER_BYTE_MIN: u64 = 4;
 /// How much later than the arrival of a line Docker may open the next file, on a busy host.
 const OPEN_DELAY_NS_MAX: u64 = 20_000_000;
 
-/// When a line was printed, and when it arrived here, in Unix nanoseconds.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct LineTimes {
-    pub printed_ns: u64,
-    pub received_ns: u64,
+/// A container prints a burst if [`BURST_LINES_MIN`] of its last 32 lines have followed their predecessor this closely.
+const BURST_PAUSE_NS_MAX: u64 = 500_000;
+const BURST_LINES_MIN: u32 = 24;
+
+/// Finds the pauses within the bursts of one response.
+#[derive(Debug, Default)]
+pub(super) struct BurstDetector {
+    /// When the previous line was printed, and when it arrived here, in Unix nanoseconds.
+    printed_ns: u64,
+    received_ns: u64,
+    /// A bit for each of the last lines, which is set if the line has followed its predecessor closely.
+    close_lines: u32,
 }
 
-/// The size at which the log of a container is rotated.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct RotationSize(u64);
+impl BurstDetector {
+    /// Notes the next line. Returns the pause before it in nanoseconds, if it interrupts a burst, and had ended when
+    /// Docker could have opened the next file.
+    pub(super) fn push(&mut self, printed_ns: u64, received_ns: u64) -> Option<u64> {
+        let pause_ns = printed_ns.saturating_sub(self.printed_ns);
+        let is_close = pause_ns <= BURST_PAUSE_NS_MAX;
+        let is_in_burst = self.close_lines.count_ones() >= BURST_LINES_MIN;
+        let was_printed_in_time = printed_ns < self.received_ns + OPEN_DELAY_NS_MAX;
 
-impl RotationSize {
-    /// Returns `None` if the files are too large to be checked, as they are by default.
-    pub(super) fn of(details: ContainerInspectResponse) -> Option<Self> {
-        let options = details.host_config?.log_config?.config?;
-        let size: ByteSize = options.get("max-size")?.parse().ok()?;
-        (size.as_u64() < CHECKED_FILE_BYTES_LIMIT).then_some(Self(size.as_u64()))
+        *self = Self {
+            printed_ns,
+            received_ns,
+            close_lines: (self.close_lines << 1) | u32::from(is_close),
+        };
+        (is_in_burst && was_printed_in_time).then_some(pause_ns)
     }
+}
 
-    /// Whether a whole file may be missing between a line and the next one of the response. That takes a pause in which
-    /// the file can be written, and which had ended when Docker opened the file of the next line.
-    pub(super) fn may_be_skipped(self, previous: LineTimes, next_printed_ns: u64) -> bool {
-        let pause_ns = next_printed_ns.saturating_sub(previous.printed_ns);
-        pause_ns >= self.0 * WRITE_NS_PER_BYTE_MIN
-            && next_printed_ns < previous.received_ns + OPEN_DELAY_NS_MAX
-    }
+/// Returns the shortest time in which Docker can fill a file of a container's log, in nanoseconds. Returns `None` if the
+/// files are too large to be checked, as they are by default.
+pub(super) fn fill_time_ns(details: ContainerInspectResponse) -> Option<u64> {
+    let options = details.host_config?.log_config?.config?;
+    let bytes = options.get("max-size")?.parse::<ByteSize>().ok()?.as_u64();
+    (bytes < CHECKED_FILE_BYTES_LIMIT).then(|| bytes * WRITE_NS_PER_BYTE_MIN)
 }
 
 #[cfg(test)]
@@ -55,24 +67,27 @@ mod tests {
 
     #[test]
     fn only_small_files_are_checked() {
-        let of = |options| {
+        let fill_time = |options| {
             let details = json!({"HostConfig": {"LogConfig": {"Config": options}}});
-            RotationSize::of(serde_json::from_value(details).expect("valid"))
+            fill_time_ns(serde_json::from_value(details).expect("valid"))
         };
-        assert_eq!(of(json!({"max-size": "500k"})), Some(RotationSize(500_000)));
-        assert_eq!(of(json!({"max-size": "10m"})), None);
-        assert_eq!(of(json!({})), None);
+        assert_eq!(fill_time(json!({"max-size": "500k"})), Some(2 * MS));
+        assert_eq!(fill_time(json!({"max-size": "10m"})), None);
+        assert_eq!(fill_time(json!({})), None);
     }
 
     #[test]
-    fn a_file_may_be_skipped_only_in_a_pause_that_docker_has_read_late() {
-        let size = RotationSize(1_000_000);
-        let line = |received_ns| LineTimes {
-            printed_ns: 0,
-            received_ns,
+    fn a_pause_counts_only_in_a_burst_that_docker_has_read_late() {
+        let pause_after = |interval_ns: u64, delay_ns: u64| {
+            let mut detector = BurstDetector::default();
+            for printed_ns in (0..=100).map(|line| line * interval_ns) {
+                detector.push(printed_ns, printed_ns + delay_ns);
+            }
+            let printed_ns = 100 * interval_ns + 50 * MS;
+            detector.push(printed_ns, printed_ns + delay_ns)
         };
-        assert!(size.may_be_skipped(line(100 * MS), 50 * MS));
-        assert!(!size.may_be_skipped(line(100 * MS), MS));
-        assert!(!size.may_be_skipped(line(MS), 50 * MS));
+        assert_eq!(pause_after(MS / 100, 100 * MS), Some(50 * MS));
+        assert_eq!(pause_after(MS / 100, MS), None);
+        assert_eq!(pause_after(10 * MS, 100 * MS), None);
     }
 }

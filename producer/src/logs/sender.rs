@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use aklight_client::{Client, ClientConfig, ClientError, DeliveryHandle, Message, Producer};
 use aklight_common::clock::SharedClock;
-use aklight_common::record::{ProducerSequence, Record, RecordAttributesBuf, RecordBatch};
+use aklight_common::record::{ProducerSequence, Record, RecordAttributesBuf};
 use aklight_common::{PartitionId, Pattern};
 use aklight_protocol::monitoring::log::{CONTAINER_ID_HEADER, LogTopic};
 use aklight_protocol::wire::ErrorCode;
@@ -22,7 +22,7 @@ use tracing::{debug, warn};
 
 use super::container_log::ContainerLog;
 use super::decoder::OutputStream;
-use super::pending_batch::PendingBatchFile;
+use super::pending_batch::{PendingBatch, PendingBatchFile};
 use super::position::LineId;
 use super::stored_times::{LOOKBACK_NS, StoredTimes};
 use super::unfinished::UnfinishedGuard;
@@ -101,7 +101,12 @@ impl LogSender {
         let stored_times = Rc::new(RefCell::new(StoredTimes::open(state_dir)));
         let (queue, receiver) = mpsc::unbounded_channel();
         let recovered = Rc::new(SetOnce::new());
+        let reader_config = ClientConfig {
+            include_headers: true,
+            ..brokers.clone()
+        };
         let writer = BatchWriter {
+            reader_config: reader_config.clone(),
             config: ClientConfig {
                 id: producer_id::generate(&brokers.id).to_string(),
                 ..brokers.clone()
@@ -113,10 +118,7 @@ impl LogSender {
         tokio::task::spawn_local(writer.run(receiver, recovered.clone()));
 
         Self {
-            brokers: ClientConfig {
-                include_headers: true,
-                ..brokers.clone()
-            },
+            brokers: reader_config,
             started_ns: clock.wall_us() * 1000,
             queue,
             space: Arc::new(Semaphore::new(QUEUE_BYTES_MAX)),
@@ -149,7 +151,7 @@ impl LogSender {
 
     async fn find_stored_lines(&self) -> StoredLines {
         self.recovered.wait().await;
-        let mut records = self.request_last_records().await;
+        let mut records = wait_for_last_records(&self.brokers).await;
 
         records.sort_by_key(|record| record.offset);
         let mut by_container = HashMap::<_, StoredContainer>::new();
@@ -182,35 +184,35 @@ impl LogSender {
             start_ns: active_ns.saturating_sub(LOOKBACK_NS),
         }
     }
+}
 
-    /// Returns the last record of each topic of this host, as soon as a broker provides them.
-    async fn request_last_records(&self) -> Vec<Message> {
-        let mut brokers = self.brokers.clone();
-        let mut has_warned = false;
-        loop {
-            let error = match request_last_records(&brokers).await {
-                Ok(records) => return records,
-                Err(error) => error,
-            };
-            brokers.brokers.rotate_left(1);
+/// Returns the last record of each topic of this host, as soon as a broker provides them.
+async fn wait_for_last_records(brokers: &ClientConfig) -> Vec<Message> {
+    let mut brokers = brokers.clone();
+    let mut has_warned = false;
+    loop {
+        let error = match request_last_records(&brokers).await {
+            Ok(records) => return records,
+            Err(error) => error,
+        };
+        brokers.brokers.rotate_left(1);
 
-            let is_forbidden = error.code() == Some(ErrorCode::Forbidden);
-            if is_forbidden && !std::mem::replace(&mut has_warned, true) {
-                warn!(
-                    "the logs of containers are not stored: {error}; give the key the permission 'host {}', or use \
+        let is_forbidden = error.code() == Some(ErrorCode::Forbidden);
+        if is_forbidden && !std::mem::replace(&mut has_warned, true) {
+            warn!(
+                "the logs of containers are not stored: {error}; give the key the permission 'host {}', or use \
                      --container-output false",
-                    brokers.id
-                );
-            }
-            debug!(%error, "cannot find the end of the stored logs");
-            let is_refused = is_forbidden || matches!(error, ClientError::Login { .. });
-            sleep(if is_refused {
-                REFUSED_DELAY
-            } else {
-                RETRY_DELAY
-            })
-            .await;
+                brokers.id
+            );
         }
+        debug!(%error, "cannot find the end of the stored logs");
+        let is_refused = is_forbidden || matches!(error, ClientError::Login { .. });
+        sleep(if is_refused {
+            REFUSED_DELAY
+        } else {
+            RETRY_DELAY
+        })
+        .await;
     }
 }
 
@@ -259,6 +261,8 @@ impl<'a> StoredLine<'a> {
 /// The task that sends the batches, one at a time.
 struct BatchWriter {
     config: ClientConfig,
+    /// The configuration with which the last records are requested.
+    reader_config: ClientConfig,
     clock: SharedClock,
     pending: PendingBatchFile,
     stored_times: Rc<RefCell<StoredTimes>>,
@@ -304,12 +308,25 @@ impl BatchWriter {
         }
     }
 
-    /// Sends the batch of an earlier collector. If it is refused, the followers read its lines again.
-    async fn resend(&self, batch: &RecordBatch) {
-        let records: Vec<_> = batch.records().flatten().collect();
+    /// Sends the batch of an earlier collector. If it is not stored, the followers read its lines again.
+    async fn resend(&self, batch: &PendingBatch) {
+        let records: Vec<_> = batch.body.records().flatten().collect();
         let Some(first) = records.first().and_then(|record| record.sequence) else {
             return;
         };
+
+        // The key of a host that was renamed may not use its former id.
+        if !producer_id::has_same_name(first.producer, &self.config.id) {
+            return;
+        }
+
+        // After a restore, the batch would hide that the lines before it must be stored again.
+        let last_records = wait_for_last_records(&self.reader_config).await;
+        let last_lines = last_records.iter().filter_map(StoredLine::parse);
+        let stored_until_ns = last_lines.map(|line| line.id.time_ns).max().unwrap_or(0);
+        if stored_until_ns < batch.stored_until_ns {
+            return;
+        }
 
         let config = ClientConfig {
             id: first.producer.to_owned(),
@@ -337,7 +354,8 @@ impl BatchWriter {
                 ..Record::new(record.log.topic(record.id.stream), b"", &record.text)
             });
         }
-        self.pending.write(&records);
+        let stored_until_ns = self.stored_times.borrow().latest_ns();
+        self.pending.write(stored_until_ns, &records);
         let deliveries = enqueue(producer, &records).await;
 
         let mut refusal = None;

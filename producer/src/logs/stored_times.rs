@@ -46,6 +46,11 @@ impl StoredTimes {
         self.times.get(container_id).copied()
     }
 
+    /// Returns the latest time of any container, or 0.
+    pub(super) fn latest_ns(&self) -> u64 {
+        self.times.values().max().copied().unwrap_or(0)
+    }
+
     pub(super) fn set(&mut self, container_id: &str, time_ns: u64) {
         self.times.insert(container_id.to_owned(), time_ns);
         self.has_changed = true;
