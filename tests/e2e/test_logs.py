@@ -137,6 +137,8 @@ def test_the_command_merges_searches_and_follows(start_cluster, processes):
     assert json.loads(cluster.admin("logs", "db", "-n1", "-o", "json"))["payload"] == hostile
     with pytest.raises(Exception, match="no lines of wbe are stored"):
         logs("wbe")
+    with pytest.raises(Exception, match="no lines of the host nsa are stored"):
+        logs("--host=nsa")
 
     flags = [f"--http=127.0.0.1:{broker.http_port}", f"--cluster-secret-file={cluster.secret_file}"]
     follower = processes.start("logs", cluster.program, "logs", "web", "-n1", "-f", *flags)

@@ -22,7 +22,7 @@ import { badge, code, link, muted } from './layout.js';
 import { logHistogram } from './log_histogram.js';
 import { logList } from './log_list.js';
 import { searchBar, searchToggle } from './search_bar.js';
-import { showStatus } from './status_message.js';
+import { showWarning } from './status_message.js';
 import { boundsOf, isOngoing } from './time_range.js';
 
 const MAX_EVENTS = 200;
@@ -146,7 +146,7 @@ function alertMeLink(sources, stream, { contains, regex, exclude, ignore_case: i
   ].filter(Boolean);
   const onclick = () => {
     if (differences.length > 0) {
-      showStatus(`The rule is wider than the search. ${differences.join(' ')}`);
+      showWarning(`The rule is wider than the search. ${differences.join(' ')}`);
     }
   };
   return el('a', { class: 'button', href, onclick }, 'Alert me');

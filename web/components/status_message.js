@@ -32,6 +32,11 @@ export function showStatus(text) {
   }
 }
 
+/** Shows a warning until the user closes it. */
+export function showWarning(text) {
+  display(statusMessage(text, 'warning'));
+}
+
 /** Shows an error until the user closes it. */
 function showError(error) {
   display(statusMessage(`Error: ${error.message}`, 'critical'));

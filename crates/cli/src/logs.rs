@@ -194,25 +194,37 @@ impl LogPrinter<'_> {
         Ok(page)
     }
 
-    /// Fails if a name has no lines at all, because empty output would look like a search without result.
+    /// Fails if a name or the host has no lines at all, because empty output would look like a search without result.
     async fn check_names(&mut self) -> anyhow::Result<()> {
+        if let Some(host) = &self.args.host {
+            let text = format!(
+                "no lines of the host {host} are stored. `aklight containers` lists the hosts that have containers"
+            );
+            self.check_has_lines("+", text).await?;
+        }
         for name in &self.args.names {
-            let options = SearchOptions {
-                patterns: self.args.patterns_of(name)?,
-                limit: 1,
-                ..SearchOptions::default()
-            };
-            if !self.search(&options).await?.progress.tail.0.is_empty() {
-                continue;
-            }
             let text = format!(
                 "no lines of {name} are stored. `aklight containers` lists the names of containers; those with the label aklight.logs=false have no lines"
             );
-            if !self.args.follow {
-                bail!(text);
-            }
-            anstream::eprintln!("warning: {}", printable(text));
+            self.check_has_lines(name, text).await?;
         }
+        Ok(())
+    }
+
+    async fn check_has_lines(&mut self, name: &str, error_text: String) -> anyhow::Result<()> {
+        let options = SearchOptions {
+            patterns: self.args.patterns_of(name)?,
+            limit: 1,
+            ..SearchOptions::default()
+        };
+        if !self.search(&options).await?.progress.tail.0.is_empty() {
+            return Ok(());
+        }
+
+        if !self.args.follow {
+            bail!(error_text);
+        }
+        anstream::eprintln!("warning: {}", printable(error_text));
         Ok(())
     }
 
