@@ -36,7 +36,7 @@ use tracing::warn;
 
 use super::NotifierHandle;
 use super::evaluator::AlertEvaluator;
-use crate::alerts::notification_log::{AlertKey, LoggedAlert};
+use crate::alerts::notification_log::{AlertKey, Delivery, LoggedAlert};
 use crate::alerts::{AlertEvent, ConsumerState};
 
 /// Where the dispatcher sends notifications and alert events. [`EngineParts`](super::EngineParts) describes the fields.
@@ -276,6 +276,12 @@ impl Dispatcher {
             if let Some(previous) = self.log.remove(&key) {
                 logged.is_unrecorded = previous.is_unrecorded || !previous.deliveries.is_empty();
                 logged.deliveries = previous.deliveries;
+            }
+            if !logged.is_firing() && !reconcile::is_about_channel(&logged.alert) {
+                logged
+                    .deliveries
+                    .values_mut()
+                    .for_each(Delivery::on_resolved);
             }
             self.log.insert(key, logged);
             self.mark_dirty(DirtyState::Urgent);

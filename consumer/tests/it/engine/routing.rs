@@ -266,6 +266,22 @@ fn a_webhook_with_a_new_url_gets_what_fires_and_the_resolutions_that_it_lacks() 
 }
 
 #[test]
+fn a_problem_that_ends_while_its_channel_fails_is_reported_afterwards() {
+    let mut harness = start(MEMORY_RULE, &[route("phone", None)]);
+    harness.sample(WEB, 99.0);
+    harness.engine.commit(NOW_MS);
+    let id = harness.take_ids()[0];
+    harness.fail(id, "the webhook returned 401");
+    harness.feed_at(WEB, NOW_MS + 1_000, 10.0);
+
+    let mut lines = Vec::new();
+    for minute in 1..10 {
+        lines.extend(delivered(&mut harness, NOW_MS + minute * 60_000));
+    }
+    assert_eq!(lines, ["phone container-memory Resolved"]);
+}
+
+#[test]
 fn a_channel_that_cannot_be_used_counts_as_failing() {
     let mut harness = start(aklight_rules::DEFAULTS, &[route("chat", None)]);
     harness.engine.set_unusable_channels(vec![ChannelError {
