@@ -46,6 +46,7 @@ def pytest_addoption(parser):
         help="write Prometheus's results to crates/promql/tests/it/expected_results.txt",
     )
     option("--write-fixtures", action="store_true", help="add this version to tests/fixtures/releases")
+    option("--ageing-minutes", type=float, help="run test_ageing.py, with a load of this duration")
     option("--dashboard", type=Path, action="append", metavar="FILE", help="compare a Grafana dashboard's queries")
     for name, metavar, text in [
         ("--librdkafka", "DIR", "run the tests of confluentinc/librdkafka, after `make libs && make -C tests build`"),

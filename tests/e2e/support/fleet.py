@@ -103,6 +103,10 @@ class Host:
         self._sequence = 0
         self._series = {}
 
+    def rename_last_container(self, name):
+        self._usages[name] = self._usages.pop(self.containers[-1])
+        self.containers[-1] = name
+
     def measure(self):
         """Returns the next records, each as the container or "", the metric, the payload and its numbers."""
         records = []
