@@ -314,7 +314,7 @@ def test_the_lines_that_an_outage_and_a_removal_have_lost_are_marked(start_clust
     broker.start()
     cluster.wait_until_ready()
 
-    wait_for(lambda: stored(broker, "gone", contains="because the container was removed"))
+    wait_for(lambda: stored(broker, "gone", contains="Earlier lines may be missing"))
     assert stored_texts(broker, "gone")[0].startswith("1 x")
 
 

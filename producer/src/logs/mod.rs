@@ -10,7 +10,8 @@
 //! buffer. A new collector continues after the last lines that the brokers have.
 //!
 //! Invariants: each line that the engine still has is stored once, in the order of its container's log, or a record
-//! marks where it is missing. The memory does not depend on how much is printed.
+//! marks where it is missing. docs/reference/monitoring.md lists the exceptions. The memory does not depend on how much
+//! is printed.
 
 mod container_log;
 mod decoder;
