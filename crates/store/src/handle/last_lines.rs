@@ -6,7 +6,9 @@ use aklight_common::boxed;
 use aklight_common::text::quote_line;
 use aklight_partition::StoreError;
 use aklight_protocol::api::{RecordFilter, SearchOrder};
-use aklight_protocol::monitoring::log::{ContainerSource, printed_us};
+use aklight_protocol::monitoring::log::{
+    ContainerSource, SKIPPED_HEADER, UNKNOWN_COUNT, printed_us,
+};
 
 use super::StoreHandle;
 use super::search::{FoundRecord, SearchRequest};
@@ -29,7 +31,8 @@ const SEARCH_TIME: Duration = Duration::from_millis(200);
 
 impl StoreHandle {
     /// Returns the last stored lines of the minute before `exit_ms`, which is in Unix milliseconds by the host's clock.
-    /// The oldest comes first. They are shortened and without escape sequences, and empty ones are omitted.
+    /// The oldest comes first. They are shortened and without escape sequences. Empty ones are omitted, and so are the
+    /// marks of gaps of unknown length.
     ///
     /// # Errors
     /// `Invalid` if a name is, `Denied` if the principal may not read the container's log, and the errors of reads.
@@ -60,7 +63,10 @@ impl StoreHandle {
         self.search(&patterns, move |searcher| {
             let mut page = vec![String::new(); READ_LINES_MAX];
             let mut quote = |found: FoundRecord<'_>| {
-                if printed_us(&found.record).is_none_or(|printed_us| printed_us < end_us) {
+                let skipped = found.record.attributes.header(SKIPPED_HEADER);
+                let is_gap = skipped == Some(UNKNOWN_COUNT.as_bytes());
+                if !is_gap && printed_us(&found.record).is_none_or(|printed_us| printed_us < end_us)
+                {
                     page[found.index] = quote_line(found.record.payload);
                 }
             };
