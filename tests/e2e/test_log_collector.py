@@ -7,6 +7,7 @@ import re
 import shutil
 import signal
 import subprocess
+import tempfile
 import time
 from datetime import UTC, datetime
 from pathlib import Path
@@ -16,6 +17,7 @@ from playwright.sync_api import expect
 
 from support import run, wait_for
 from support.browser import open_page
+from support.engine_proxy import EngineProxy
 from support.logs import search, stdout, texts
 
 PREFIX = f"aklight-logs-{os.getpid()}"
@@ -23,6 +25,7 @@ IMAGE = "debian:bookworm-slim"
 # Prints 20 numbered lines a second, every third to stderr. `docker stop` ends it at once.
 COUNTER = r"""$| = 1; $SIG{TERM} = sub { exit };
     while (++$n) { print { $n % 3 ? STDOUT : STDERR } "$ENV{HOSTNAME} line $n\n"; select undef, undef, undef, 0.05 }"""
+END_MARK = "The last lines may be missing, because the container was removed as soon as it had stopped"
 
 
 def full_name(name):
@@ -57,6 +60,28 @@ def stored(broker, name, stream="+", **query):
 
 def stored_texts(broker, name, stream="+", **query):
     return [record["payload"] for record in stored(broker, name, stream, **query)]
+
+
+def is_mark(record):
+    return "skipped" in dict(record["headers"])
+
+
+def stored_lines(broker, name, stream="+"):
+    return [record["payload"] for record in stored(broker, name, stream) if not is_mark(record)]
+
+
+def wait_until_following(broker):
+    start_container("earlier", "echo read")
+    wait_for(lambda: stored(broker, "earlier"))
+
+
+def is_removed(name):
+    return not run("docker", "ps", "--all", "--quiet", f"--filter=name={full_name(name)}")
+
+
+def omits_last_lines():
+    """Returns whether the engine may end a response before the last lines of a container that stops."""
+    return int(run("docker", "version", "--format={{.Server.Version}}").split(".")[0]) < 23
 
 
 def has_unread_input(broker, client_pid):
@@ -98,6 +123,13 @@ def remove_containers():
     yield
     containers = run("docker", "ps", "--all", "--quiet", f"--filter=name={PREFIX}-").split()
     run("docker", "rm", "--force", *containers, check=False)
+
+
+@pytest.fixture
+def proxy():
+    # The path of a socket must be shorter than those in `tmp_path`.
+    with tempfile.TemporaryDirectory() as directory, EngineProxy(f"{directory}/docker.sock") as proxy:
+        yield proxy
 
 
 def test_each_line_is_stored_once_and_in_order_despite_failures(start_cluster):
@@ -148,8 +180,12 @@ def test_each_line_is_stored_once_and_in_order_despite_failures(start_cluster):
 
     for name, streams in expected.items():
         for stream, lines in streams.items():
-            wait_for(lambda: lines[-1] in stored_texts(survivor, name, stream), what=f"the last line of {name}")
-            assert stored_texts(survivor, name, stream) == lines, (name, stream)
+            wait_for(lambda: len(stored_lines(survivor, name, stream)) >= len(lines), what=f"the last line of {name}")
+            assert stored_lines(survivor, name, stream) == lines, (name, stream)
+
+        marks = [record["payload"] for record in stored(survivor, name) if is_mark(record)]
+        is_end_unknown = name in ["c0", "c1"] and omits_last_lines()
+        assert marks == [] or (is_end_unknown and marks == [END_MARK]), name
 
 
 def test_all_forms_of_output_are_stored(start_cluster):
@@ -163,10 +199,6 @@ def test_all_forms_of_output_are_stored(start_cluster):
     forms = {"json": ["--log-driver=json-file"], "local": ["--log-driver=local"], "terminal": ["--tty"]}
     for name, flags in forms.items():
         start_container(name, long_lines, *flags, shell=("perl", "-e"))
-    for number in range(5):
-        # On a busy host, a container that exits at once can be gone before its log is requested.
-        start_container("job", f"sleep 1; echo run {number}", "--rm")
-        wait_for(lambda: not run("docker", "ps", "--all", "--quiet", f"--filter=name={full_name('job')}"))
     start_container("private", "echo swordfish; sleep 1; exit 3", "--label=aklight.logs=false")
     start_container("none", "echo lost; sleep 600", "--log-driver=none")
     start_container("own", "echo FIRING", "--label=aklight.alert.log=off")
@@ -175,14 +207,6 @@ def test_all_forms_of_output_are_stored(start_cluster):
         wait_for(lambda: "no break" in stored_texts(broker, name), what=name)
         assert stored_texts(broker, name) == ["a" * 40000, "b" * 262144, "", "\x1b[31m|\\ ä", "no break"], name
         assert dict(stored(broker, name)[1]["headers"])["truncated"] == str(300000 - 262144)
-    # If Docker deletes the file before it has sent the last line, a mark takes the place of the line.
-    runs = "".join(f"(run {number};(mark;)?|mark;)" for number in range(5))
-
-    def job_log():
-        return "".join(re.sub("Lines may be missing .*", "mark", text) + ";" for text in stored_texts(broker, "job"))
-
-    wait_for(lambda: re.fullmatch(runs, job_log()))
-    assert "run" in job_log()
     assert "own" in dict(wait_for(lambda: stored(broker, "own"))[0]["headers"])
     events = f"events/docker/nas/{full_name('private')}"
     wait_for(lambda: search(broker, match=events, contains='"die"'))
@@ -322,20 +346,55 @@ def test_a_container_that_is_removed_before_its_log_is_requested_is_marked(start
     cluster = start_cluster(1, auth=True)
     broker = cluster[1]
     agent = Agent(cluster)
-    start_container("job", "echo read; exec sleep 600", "--rm", "--stop-timeout=0")
-    wait_for(lambda: stored_texts(broker, "job") == ["read"])
-    run("docker", "stop", full_name("job"))
-    wait_for(lambda: not run("docker", "ps", "--all", "--quiet", f"--filter=name={full_name('job')}"))
+    wait_until_following(broker)
 
     collector = agent.collector()
     os.kill(collector, signal.SIGSTOP)
     run("docker", "run", "--rm", "--network=none", f"--name={full_name('job')}", IMAGE, "echo", "unread")
+    run("docker", "run", "--rm", "--network=none", f"--name={full_name('never')}", IMAGE, "/missing", check=False)
     os.kill(collector, signal.SIGCONT)
 
-    wait_for(lambda: len(stored(broker, "job")) > 1)
-    line, mark = stored(broker, "job")
-    assert line["payload"] == "read"
+    start_container("later", "echo read")
+    wait_for(lambda: stored(broker, "job") and stored(broker, "later"))
+    (mark,) = stored(broker, "job")
     assert "removed before" in mark["payload"] and dict(mark["headers"])["skipped"] == "unknown"
+    assert not stored(broker, "never")
+
+
+def test_the_log_of_a_container_with_rm_is_not_requested_after_its_exit(start_cluster, proxy):
+    cluster = start_cluster(1, auth=True)
+    broker = cluster[1]
+    Agent(cluster, f"--docker-host={proxy.address}")
+    wait_until_following(broker)
+
+    expected = []
+    for number in range(3):
+        start_container("job", f"echo run {number}; exec sleep 600", "--rm", "--stop-timeout=0")
+        container_id = run("docker", "inspect", "--format={{.Id}}", full_name("job")).strip()
+        expected.append(f"run {number}")
+        wait_for(lambda: stored_texts(broker, "job") == expected)
+
+        run("docker", "stop", full_name("job"))
+        wait_for(lambda: is_removed("job"))
+        if omits_last_lines():
+            expected.append(END_MARK)
+        wait_for(lambda: stored_texts(broker, "job") == expected)
+        # Such a request can make Docker fail to remove the container.
+        assert len([path for path in proxy.paths if container_id in path and "follow=true" in path]) == 1
+
+
+def test_the_log_of_a_container_that_exits_at_once_is_requested_before_it_has_started(start_cluster, proxy):
+    cluster = start_cluster(1, auth=True)
+    broker = cluster[1]
+    Agent(cluster, f"--docker-host={proxy.address}")
+    wait_until_following(broker)
+
+    proxy.replace = lambda path, chunk: b"" if b'"Action":"start"' in chunk else chunk
+    names = [f"job{number}" for number in range(5)]
+    for name in names:
+        start_container(name, "echo ran", "--rm")
+    # On an overloaded host, the collector can be slower than the start of a single container.
+    wait_for(lambda: any(stored_lines(broker, name) == ["ran"] for name in names))
 
 
 def test_a_container_that_is_removed_while_no_agent_runs_is_marked(start_cluster):
@@ -438,6 +497,45 @@ def test_a_burst_that_fills_several_small_files_has_no_unmarked_gap(start_cluste
     numbers = [text.split()[0] for text in stored_texts(broker, "burst")]
     pairs = [pair for pair in itertools.pairwise(numbers) if all(map(str.isdigit, pair))]
     assert [(first, second) for first, second in pairs if int(second) != int(first) + 1] == []
+
+
+@pytest.mark.parametrize("max_size", ["1m", "10m"])
+def test_lines_that_docker_omits_while_it_follows_are_noticed(start_cluster, proxy, max_size):
+    cluster = start_cluster(1, auth=True)
+    broker = cluster[1]
+    # The agent cannot know how full the file of an earlier container is.
+    start_container("web", "echo before; exec sleep 600", f"--log-opt=max-size={max_size}", "--stop-timeout=0")
+    Agent(cluster, f"--docker-host={proxy.address}")
+    wait_for(lambda: stored(broker, "web"))
+
+    # The first response has the whole log, and later ones a tail.
+    proxy.replace = lambda path, chunk: b"" if path.endswith("follow=true") and b"omitted" in chunk else chunk
+    print_line("web", "$(sleep 0.1)omitted >/proc/1/fd/1; echo after")
+    wait_for(lambda: "after" in stored_texts(broker, "web"))
+    run("docker", "stop", full_name("web"))
+
+    if max_size == "1m":
+        assert stored_texts(broker, "web") == ["before", "omitted", "after"]
+    else:
+        # Only a flood above the rate limit fills such a file so quickly, so a mark is enough.
+        wait_for(lambda: stored(broker, "web", regex="^omitted$|Docker has skipped a file"))
+
+
+def test_a_read_error_that_does_not_recur_drops_no_line(start_cluster, proxy):
+    cluster = start_cluster(1, auth=True)
+    broker = cluster[1]
+    Agent(cluster, f"--docker-host={proxy.address}")
+    wait_until_following(broker)
+
+    def fail_once(path, chunk):
+        # The first byte of a frame is its stream, and 3 is that of errors.
+        is_first_response = path.endswith("follow=true") and b" 100\n" in chunk
+        return b"\3" + chunk[1:] if is_first_response else chunk
+
+    proxy.replace = fail_once
+    start_container("web", r'$| = 1; print "$_\n" and select undef, undef, undef, 0.001 for 1..2000', shell=("perl", "-e"))
+    wait_for(lambda: "2000" in stored_texts(broker, "web"))
+    assert stored_texts(broker, "web") == [str(number) for number in range(1, 2001)]
 
 
 @pytest.mark.exclusive

@@ -247,19 +247,32 @@ impl DockerClient {
         since: Option<u64>,
         until: Option<u64>,
     ) -> Result<EventStream, EngineError> {
-        let filters = HashMap::from([
-            ("type".to_owned(), vec!["container".to_owned()]),
-            (
-                "event".to_owned(),
-                EVENT_ACTIONS.map(str::to_owned).to_vec(),
-            ),
-        ]);
         let options = EventsOptions {
             since: since.map(nanosecond_timestamp),
             until: until.map(nanosecond_timestamp),
-            filters: Some(filters),
+            filters: Some(event_filters(&["container"], &EVENT_ACTIONS)),
         };
+        self.open_events(options).await
+    }
 
+    /// Requests the events from now on. Those of Docker include the events of networks, such as `connect`.
+    ///
+    /// # Errors
+    /// When there is no response.
+    pub async fn events_with_connections(&self) -> Result<EventStream, EngineError> {
+        if self.is_podman {
+            return self.events(None, None).await;
+        }
+
+        let actions = [EVENT_ACTIONS.as_slice(), &["connect"]].concat();
+        let options = EventsOptions {
+            filters: Some(event_filters(&["container", "network"], &actions)),
+            ..EventsOptions::default()
+        };
+        self.open_events(options).await
+    }
+
+    async fn open_events(&self, options: EventsOptions) -> Result<EventStream, EngineError> {
         let transport = EngineTransport::new(&self.address, EVENT_BYTES_MAX);
         let accepted = &transport.accepted;
         let events = self.call_with_transport(&transport, EVENTS_PATH, |docker| async move {
@@ -361,6 +374,14 @@ impl LogStream {
         self.transport.reset_limit();
         Ok(frame.map(|frame| frame.into_data().unwrap_or_default()))
     }
+}
+
+fn event_filters(types: &[&str], actions: &[&str]) -> HashMap<String, Vec<String>> {
+    let owned = |values: &[&str]| values.iter().map(ToString::to_string).collect();
+    HashMap::from([
+        ("type".to_owned(), owned(types)),
+        ("event".to_owned(), owned(actions)),
+    ])
 }
 
 /// Formats Unix nanoseconds for the parameters `since` and `until`.

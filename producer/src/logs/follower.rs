@@ -13,15 +13,17 @@ use aklight_protocol::monitoring::log::{
     CONTAINER_ID_HEADER, OWN_HEADER, SKIPPED_HEADER, TRUNCATED_HEADER, UNKNOWN_COUNT, is_error_line,
 };
 use hyper::body::Bytes;
-use tokio::sync::{OnceCell, OwnedMutexGuard, watch};
+use jiff::Timestamp;
+use tokio::sync::{OwnedMutexGuard, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::{debug, warn};
 
 use super::container_log::ContainerLog;
 use super::decoder::{LogDecoder, LogLine, OutputStream, UnreadableLog};
+use super::engine_log::{EngineLog, TAIL_FACTOR, TAIL_LINES, TAIL_LINES_MAX, is_removal};
 use super::position::{LineId, LineStatus, LogPosition, SKEW_NS};
 use super::rate_limit::LineRateLimit;
-use super::rotation::{BurstDetector, fill_time_ns};
+use super::rotation::{LogExcerpt, Pause, PauseDetector, PauseStatus, UncheckedPauses};
 use super::sender::{LogRecord, LogSender, StoredContainer};
 use super::unfinished::{UnfinishedContainer, UnfinishedContainers, UnfinishedGuard};
 use crate::docker::client::{DockerClient, LogQuery, LogStream};
@@ -34,7 +36,7 @@ use crate::docker::logs::remove_login_tokens;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The same after the first lines of a response, and after [`BUSY_LINES_MIN`] further ones. Docker 20.10 can miss a
-/// rotation, and continues at the next one without the file between them. So the check must come before a file is full.
+/// rotation, and sends nothing until the next one.
 const BUSY_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 const BUSY_LINES_MIN: usize = 16;
 
@@ -56,14 +58,15 @@ const MARK_DELAY: Duration = Duration::from_secs(1);
 
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// The number of lines with which a response begins. If they prove too few, the next one has [`TAIL_FACTOR`] times as
-/// many, up to [`TAIL_LINES_MAX`], and then all.
-///
-/// A request for a time would be simpler. But Docker reads the whole file for that, and version 20.10 then omits
-/// rotated files that are compressed, and lines after the clock was set back.
-const TAIL_LINES: usize = 32;
-const TAIL_FACTOR: usize = 16;
-const TAIL_LINES_MAX: usize = 1 << 21;
+/// Where the responses begin that follow an error, before the file counts as corrupt. Docker 20.10 also fails if it opens
+/// the file during a rotation, and Docker 26 on some tails of rotated files.
+const RETRY_STARTS: [LogStart; 2] = [LogStart::RECENT, LogStart::ALL];
+
+/// The shortest time between two comparisons of pauses with the engine's files.
+const CHECK_INTERVAL: Duration = Duration::from_millis(300);
+
+/// How long a container that has stopped is left alone, because it may be about to be removed.
+const REMOVAL_DELAY: Duration = Duration::from_secs(1);
 
 /// What a follower knows of its container. A new value means that there may be new lines.
 #[derive(Debug, Clone)]
@@ -72,6 +75,8 @@ pub(super) struct FollowedContainer {
     pub log: Rc<ContainerLog>,
     /// Increases whenever it may have been started.
     pub starts: u64,
+    /// Whether Docker is starting it for the first time.
+    pub is_starting: bool,
     /// Whether log rules ignore its lines.
     pub is_exempt: bool,
     /// Whether it has got a name that the filter excludes.
@@ -101,8 +106,10 @@ impl FollowerContext {
 enum LogStart {
     /// This many lines before the end.
     Tail(usize),
-    /// Like [`Self::RECENT`], after a response has ended. No other request precedes this one, because Docker removes a
-    /// container with `--rm` within milliseconds.
+    /// At the first line of a container that Docker is starting.
+    DuringStart,
+    /// Like [`Self::RECENT`], after a response has ended. No other request precedes this one, because Compose removes a
+    /// container within milliseconds after it has stopped it.
     AfterEnd,
     /// After the place at which the engine cannot read its file, as after a power failure.
     AfterCorruption,
@@ -110,11 +117,12 @@ enum LogStart {
 
 impl LogStart {
     const RECENT: Self = Self::Tail(TAIL_LINES);
+    const ALL: Self = Self::Tail(TAIL_LINES_MAX + 1);
 
     fn earlier(self) -> Self {
         match self {
             Self::Tail(lines) => Self::Tail(lines * TAIL_FACTOR),
-            Self::AfterEnd => Self::RECENT.earlier(),
+            Self::DuringStart | Self::AfterEnd => Self::RECENT.earlier(),
             Self::AfterCorruption => self,
         }
     }
@@ -129,13 +137,20 @@ struct LogResponse {
     awaited: Option<LogLine>,
     /// When it was requested, in Unix nanoseconds.
     requested_ns: u64,
-    bursts: BurstDetector,
+    /// Whether it has come to lines that were printed after that. Docker reads the earlier ones from all its files.
+    is_following: bool,
+    /// The lines with which the last check has compared pauses. It may have those of the next ones.
+    excerpt: LogExcerpt,
+    /// Whether a mark says that lines may be missing in the current burst.
+    is_burst_marked: bool,
     /// The number of lines since Docker may have skipped a file, if the response could not be replaced then.
     lines_after_skip: Option<usize>,
     /// When the follower began to wait for the next line.
     idle_since: Instant,
     /// The number of lines since the follower has checked that it has all.
     unchecked_lines: usize,
+    /// Whether that check has found a further line, and nothing has arrived since.
+    is_behind: bool,
     /// Whether it has had a line, or has waited for one. Docker also ends a response at once if the removal of the
     /// container has just deleted its file (moby #40729).
     has_found_log: bool,
@@ -176,7 +191,7 @@ struct SkippedLines {
 
 /// The task of one container.
 pub(super) struct LogFollower {
-    id: String,
+    engine_log: EngineLog,
     context: Rc<FollowerContext>,
     /// Closed when the container is removed.
     container: watch::Receiver<FollowedContainer>,
@@ -190,12 +205,16 @@ pub(super) struct LogFollower {
     stored_name: Option<String>,
     rate_limit: LineRateLimit,
     skipped: Option<SkippedLines>,
-    /// The result of [`fill_time_ns`], which is requested at the first burst.
-    fill_time_ns: OnceCell<Option<u64>>,
+    pause_detector: PauseDetector,
+    unchecked: UncheckedPauses,
+    /// When the next comparison of pauses may begin.
+    next_check: Instant,
     /// Whether a response has ended since the container was started.
     has_response_ended: bool,
     /// Whether a response has had all lines that the engine would provide, and no later one has shown more.
     has_reached_end: bool,
+    /// Whether the last record is the mark of its removal.
+    is_removal_marked: bool,
     has_warned: bool,
 }
 
@@ -225,7 +244,7 @@ impl LogFollower {
         };
 
         let mut follower = Self {
-            id,
+            engine_log: EngineLog::new(id),
             rate_limit: LineRateLimit::new(context.lines_per_second),
             context,
             container,
@@ -235,13 +254,17 @@ impl LogFollower {
             position: LogPosition::new(stored.start_ns, &stored.last_lines),
             stored_name: stored.topic_level,
             skipped: None,
-            fill_time_ns: OnceCell::new(),
+            pause_detector: PauseDetector::new(is_new),
+            unchecked: UncheckedPauses::default(),
+            next_check: Instant::now(),
             has_response_ended: false,
             has_reached_end: false,
+            is_removal_marked: false,
             has_warned: false,
         };
         loop {
             follower.read_until_stopped().await;
+            follower.check_after_stop().await;
             follower.lock = None;
             follower.unfinished = None;
 
@@ -255,7 +278,7 @@ impl LogFollower {
     fn note_unfinished(&mut self) {
         let guard = self
             .context
-            .add_unfinished(&self.id, &self.container.borrow());
+            .add_unfinished(&self.engine_log.id, &self.container.borrow());
         self.unfinished = Some(guard);
     }
 
@@ -273,12 +296,22 @@ impl LogFollower {
 
     /// Sends requests until the container has stopped and all its lines are read, or the engine refuses.
     async fn read_until_stopped(&mut self) {
-        let mut start = LogStart::RECENT;
+        let mut start = if self.container.borrow().is_starting {
+            LogStart::DuringStart
+        } else {
+            LogStart::RECENT
+        };
         self.has_response_ended = false;
         self.has_reached_end = false;
+        let mut read_errors = 0;
         while !self.is_excluded() {
+            let first_position = self.position.last();
             let result = self.follow(start).await;
             self.mark_missing_lines().await;
+
+            if self.position.last() != first_position {
+                read_errors = 0;
+            }
 
             // Docker fails if it has just deleted the file. The event of the removal then follows.
             let is_server_error = matches!(
@@ -295,12 +328,16 @@ impl LogFollower {
             let next = match result {
                 Ok(next) => next,
                 Err(_) if is_server_error && self.is_removed() => return self.mark_removal().await,
+                Err(FollowError::Unreadable(_)) if read_errors < RETRY_STARTS.len() => {
+                    read_errors += 1;
+                    Some(RETRY_STARTS[read_errors - 1])
+                }
                 Err(FollowError::Unreadable(_)) if start != LogStart::AfterCorruption => {
                     Some(LogStart::AfterCorruption)
                 }
-                Err(FollowError::Engine(EngineError::ErrorStatus {
-                    status: 404 | 409, ..
-                })) => return self.mark_removal().await,
+                Err(FollowError::Engine(error)) if is_removal(&error) => {
+                    return self.mark_removal().await;
+                }
                 // The logging driver `none` gives 501, and a proxy that forbids logs 403.
                 Err(
                     error @ (FollowError::Unreadable(_)
@@ -323,16 +360,31 @@ impl LogFollower {
         }
     }
 
+    /// Checks the remaining pauses of a container that has stopped, unless it is removed soon.
+    async fn check_after_stop(&mut self) {
+        if self.unchecked.pauses.is_empty() {
+            return;
+        }
+        // The change must remain unseen in the follower's own receiver.
+        let _ = timeout(REMOVAL_DELAY, self.container.clone().changed()).await;
+
+        let client = self.container.borrow().client.clone();
+        self.check_earlier_pauses(&client).await;
+    }
+
     /// Reads one response. Returns where the next begins, or `None` if the container has stopped and has no more lines.
     async fn follow(&mut self, start: LogStart) -> Result<Option<LogStart>, FollowError> {
         // The request comes first, because the engine keeps the log of a removed container only for open responses.
-        let FollowedContainer { client, starts, .. } = self.container.borrow_and_update().clone();
+        let FollowedContainer {
+            client, mut starts, ..
+        } = self.container.borrow_and_update().clone();
         let mut response = self.request(&client, start).await?;
         let requested = Instant::now();
         self.has_reached_end &= start == LogStart::AfterEnd;
         self.lock_log().await;
-        if self.must_replace(&mut response, requested) {
-            return Ok(Some(start));
+        if self.must_replace(&mut response, requested, &client).await {
+            let is_started = start == LogStart::DuringStart;
+            return Ok(Some(if is_started { LogStart::RECENT } else { start }));
         }
 
         let first_position = self.position.last();
@@ -340,19 +392,28 @@ impl LogFollower {
             let mut lines = Vec::new();
             let is_complete = match self.next_event(&mut response).await? {
                 ResponseEvent::Bytes(bytes) => {
+                    response.is_behind = false;
                     response.decoder.push(&bytes, &mut lines).map(|()| false)
                 }
                 ResponseEvent::End => response.decoder.finish(&mut lines).map(|()| true),
-                ResponseEvent::Idle if self.is_removed() => return Ok(None),
+                ResponseEvent::Idle if self.is_removed() => {
+                    self.mark_removal().await;
+                    return Ok(None);
+                }
                 ResponseEvent::Idle
                     if response.awaited.is_some() && !response.decoder.has_unfinished_line() =>
                 {
                     return Ok(Some(LogStart::AfterCorruption));
                 }
+                ResponseEvent::Idle if response.is_behind => return Ok(Some(LogStart::RECENT)),
+                // The line may be on its way. A new response would come too late if it is the last of a `--rm` job.
                 ResponseEvent::Idle if self.has_unread_line(&client).await => {
-                    return Ok(Some(LogStart::RECENT));
+                    response.is_behind = true;
+                    Ok(false)
                 }
                 ResponseEvent::Idle => {
+                    self.check_earlier_pauses(&client).await;
+                    response.excerpt = LogExcerpt::default();
                     response.unchecked_lines = 0;
                     response.has_found_log = true;
                     Ok(false)
@@ -369,6 +430,11 @@ impl LogFollower {
             }
 
             if is_complete? {
+                if start == LogStart::DuringStart && response.has_found_log {
+                    // The event of this start may still be on its way, and must not count as a further one.
+                    let _ = self.container.wait_for(|known| known.starts > 0).await;
+                    starts = 1;
+                }
                 let has_new_lines = self.position.last() != first_position;
                 let next = self.end_response(&response, &client, has_new_lines).await;
                 if self.container.borrow().starts != starts {
@@ -378,7 +444,7 @@ impl LogFollower {
                 }
                 return Ok(next);
             }
-            if self.must_replace(&mut response, received) {
+            if self.must_replace(&mut response, received, &client).await {
                 return Ok(Some(LogStart::RECENT));
             }
             response.idle_since = Instant::now();
@@ -393,20 +459,24 @@ impl LogFollower {
         has_new_lines: bool,
     ) -> Option<LogStart> {
         let is_repeated = std::mem::replace(&mut self.has_response_ended, true);
-        self.has_reached_end = response.has_found_log || is_repeated;
+        self.has_reached_end = if client.may_omit_last_lines() {
+            is_repeated && (response.has_found_log || self.position.last().is_none())
+        } else {
+            is_repeated || response.has_found_log
+        };
 
-        if response.lines_after_skip > Some(BUFFERED_LINES_MIN)
-            && let Some(last) = self.position.last()
-        {
+        if response.lines_after_skip > Some(BUFFERED_LINES_MIN) {
             let text = "Earlier lines may be missing, because the container was removed before they could be stored";
-            self.mark_skipped_lines().await;
-            self.store_mark(last, None, text).await;
+            self.mark_gap(text).await;
         }
         if response.awaited.is_some() {
             return Some(LogStart::AfterCorruption);
         }
 
-        // A needless request can make Docker fail to remove the container (moby #40729).
+        // A start that fails leaves a container that has never run.
+        if self.container.borrow().starts == 0 {
+            return None;
+        }
         let has_all_lines = if client.may_omit_last_lines() {
             is_repeated && !has_new_lines
         } else {
@@ -427,11 +497,16 @@ impl LogFollower {
 
         let mut end = None;
         let tail = match start {
-            LogStart::AfterCorruption => Some(self.count_readable_lines(client).await?),
+            LogStart::DuringStart => None,
+            LogStart::AfterCorruption => Some(
+                self.engine_log
+                    .count_readable_lines(client, time_ns)
+                    .await?,
+            ),
             _ if time_ns == 0 || is_clock_behind => None,
             LogStart::AfterEnd => Some(TAIL_LINES),
             LogStart::Tail(lines) => {
-                end = self.first_line_of_tail(client, 1, None).await?;
+                end = self.engine_log.first_line_of_tail(client, 1, None).await?;
                 (end.is_some() && lines <= TAIL_LINES_MAX).then_some(lines)
             }
         };
@@ -444,15 +519,23 @@ impl LogFollower {
             follows: true,
         };
         let requested_ns = self.context.clock.wall_us() * 1000;
+        let stream = if start == LogStart::DuringStart {
+            self.engine_log.open_during_start(client, query).await?
+        } else {
+            self.engine_log.open(client, query).await?
+        };
         Ok(LogResponse {
-            stream: client.logs(&self.id, query).await?,
+            stream,
             decoder: LogDecoder::new(client.is_podman),
             awaited: end.filter(|end| !client.is_podman && end.time_ns > time_ns),
             requested_ns,
-            bursts: BurstDetector::default(),
+            is_following: false,
+            excerpt: LogExcerpt::default(),
+            is_burst_marked: false,
             lines_after_skip: None,
             idle_since: Instant::now(),
             unchecked_lines: BUSY_LINES_MIN,
+            is_behind: false,
             has_found_log: false,
         })
     }
@@ -473,25 +556,24 @@ impl LogFollower {
         }
 
         for line in lines {
-            let pause_ns = response.bursts.push(line.time_ns, now_ns);
+            response.is_following |= line.time_ns >= response.requested_ns;
             let has_skipped = response.has_skipped_to(&line);
             let status = self.position.classify(&line, client.is_podman, now_ns);
             self.has_reached_end &= status == LineStatus::Known;
             match status {
-                LineStatus::Known => {}
+                LineStatus::Known => {
+                    let last = self.position.last();
+                    if last.is_none_or(|last| last.time_ns == line.time_ns) {
+                        self.pause_detector.push(&line, now_ns);
+                    }
+                }
                 LineStatus::BeginsTooLate => return Some(start.earlier()),
                 LineStatus::New(_) if has_skipped => return Some(LogStart::AfterCorruption),
                 LineStatus::New(id) => {
-                    if let Some(pause_ns) = pause_ns
-                        && line.time_ns >= response.requested_ns
-                        && self.can_fill_file(pause_ns, client).await
-                    {
-                        if !self.is_removed() {
-                            return Some(LogStart::RECENT);
-                        }
-                        response.lines_after_skip.get_or_insert(0);
+                    if self.lacks_lines_before(&line, response, client).await {
+                        return Some(LogStart::RECENT);
                     }
-                    self.store_line(id, line).await;
+                    self.store_line(id, line, now_ns, client).await;
                 }
                 LineStatus::AfterGap { last, id } => {
                     if let Some(lines) =
@@ -505,22 +587,112 @@ impl LogFollower {
                     }
                     let text =
                         "Lines may be missing here, because the engine could not provide them";
-                    self.store_mark(last, None, text).await;
-                    self.store_line(id, line).await;
+                    self.mark_gap(text).await;
+                    self.store_line(id, line, now_ns, client).await;
                 }
             }
         }
         None
     }
 
-    /// Whether Docker can have filled a whole file of the log in this time.
-    async fn can_fill_file(&self, pause_ns: u64, client: &DockerClient) -> bool {
-        if client.is_podman {
+    /// Whether Docker has skipped lines before this one, which a new response will have. If none can, they are marked.
+    async fn lacks_lines_before(
+        &mut self,
+        line: &LogLine,
+        response: &mut LogResponse,
+        client: &DockerClient,
+    ) -> bool {
+        if client.is_podman || !response.is_following {
             return false;
         }
-        let inspect = || async { fill_time_ns(client.inspect(&self.id).await.ok()??) };
-        let fill_time_ns = *self.fill_time_ns.get_or_init(inspect).await;
-        fill_time_ns.is_some_and(|fill_time_ns| pause_ns >= fill_time_ns)
+        let file_bytes = self.engine_log.file_bytes();
+        let long_pause = file_bytes.and_then(|bytes| self.pause_detector.pause_before(line, bytes));
+        let Some(long_pause) = long_pause else {
+            return false;
+        };
+
+        let pause = long_pause.pause;
+        let mut status = response.excerpt.status(pause);
+        if status.is_none() {
+            if long_pause.may_be_checked_later() {
+                self.unchecked.pauses.push(pause);
+                return false;
+            }
+            response.excerpt = self.check_pauses(Some(pause), client).await;
+            status = response.excerpt.status(pause);
+        }
+
+        match status {
+            Some(PauseStatus::Empty) => {
+                response.is_burst_marked = false;
+                false
+            }
+            Some(PauseStatus::Skipped) if !self.is_being_removed(client).await => true,
+            Some(PauseStatus::Skipped) => {
+                let text = "Lines are missing here, because the container was removed before they could be read";
+                self.mark_gap(text).await;
+                false
+            }
+            Some(PauseStatus::Deleted) | None => {
+                response.is_burst_marked &= long_pause.follows_burst;
+                let precedes_burst = response.excerpt.begins_with_burst();
+                if long_pause.is_skip_likely(precedes_burst) && !response.is_burst_marked {
+                    response.is_burst_marked = true;
+                    let text = "Lines may be missing in this burst, because the engine has deleted its files too soon";
+                    self.mark_gap(text).await;
+                }
+                false
+            }
+        }
+    }
+
+    async fn check_earlier_pauses(&mut self, client: &DockerClient) {
+        self.check_pauses(None, client).await;
+    }
+
+    /// Compares the unchecked pauses with the engine's files, and marks lines that are missing in them. Returns the
+    /// lines of the files, which include those of `next`, or none if the engine does not provide them.
+    async fn check_pauses(&mut self, next: Option<Pause>, client: &DockerClient) -> LogExcerpt {
+        let unchecked = std::mem::take(&mut self.unchecked);
+        let mut all = unchecked.pauses.iter().copied().chain(next);
+        let Some(first) = all.next() else {
+            return LogExcerpt::default();
+        };
+        let times_ns = first.start_ns..all.last().unwrap_or(first).end_ns;
+        if self.is_removed() {
+            return LogExcerpt::default();
+        }
+
+        sleep_until(self.next_check).await;
+        let result = self
+            .engine_log
+            .read_excerpt(client, times_ns, unchecked.lines)
+            .await;
+        self.next_check = Instant::now() + CHECK_INTERVAL;
+        let excerpt = match result {
+            Ok(excerpt) => excerpt,
+            Err(error) if is_removal(&error) => return LogExcerpt::default(),
+            Err(error) => {
+                debug!(%error, "cannot check the log of {}", self.log.name);
+                self.unchecked = unchecked;
+                self.unchecked.pauses.extend(next);
+                if self.unchecked.note_failure() {
+                    let text = "Earlier lines may be missing, because the engine has not responded";
+                    self.mark_gap(text).await;
+                }
+                return LogExcerpt::default();
+            }
+        };
+
+        let is_skipped = |pause: &&Pause| excerpt.status(**pause) == Some(PauseStatus::Skipped);
+        if let Some(skipped) = unchecked.pauses.iter().find(is_skipped) {
+            let time = Timestamp::from_nanosecond(skipped.start_ns.into()).unwrap_or_default();
+            let text = format!(
+                "Earlier lines are missing, because Docker has skipped a file of the log after {time:.3}"
+            );
+            self.mark_gap(&text).await;
+        }
+        excerpt
     }
 
     /// Returns the number of lines from `start` to a line that was read, if that follows a line with a later time. The
@@ -541,7 +713,7 @@ impl LogFollower {
 
         let mut count = 0;
         let mut has_later_line = false;
-        let search = self.find_line(client, query, |line| {
+        let search = self.engine_log.find_line(client, query, |line| {
             count += 1;
             has_later_line |= line.time_ns > id.time_ns;
             line.stream == id.stream && line.time_ns == id.time_ns
@@ -554,76 +726,29 @@ impl LogFollower {
     async fn has_unread_line(&self, client: &DockerClient) -> bool {
         // With the time, Docker need not decompress its rotated files.
         let since_ns = self.position.time_ns().saturating_sub(SKEW_NS);
-        let end = self.first_line_of_tail(client, 1, Some(since_ns)).await;
+        let end = self
+            .engine_log
+            .first_line_of_tail(client, 1, Some(since_ns))
+            .await;
         matches!(end, Ok(Some(end)) if self.position.is_before(&end))
     }
 
-    /// Returns the length of the longest tail that the engine can read, and that has only new lines.
-    async fn count_readable_lines(&self, client: &DockerClient) -> Result<usize, EngineError> {
-        let mut readable = 0;
-        let mut unreadable = TAIL_LINES_MAX;
-        while readable + 1 < unreadable {
-            // Short tails are cheap, so the length doubles before the range is halved.
-            let lines = (2 * readable + 1).min(readable.midpoint(unreadable));
-            match self.first_line_of_tail(client, lines, None).await? {
-                Some(line) if line.time_ns > self.position.time_ns() => readable = lines,
-                _ => unreadable = lines,
-            }
-        }
-        Ok(readable)
-    }
-
-    /// Returns the line that is `lines` before the end of the log, or `None` if the engine provides none.
-    async fn first_line_of_tail(
-        &self,
-        client: &DockerClient,
-        lines: usize,
-        since_ns: Option<u64>,
-    ) -> Result<Option<LogLine>, EngineError> {
-        let query = LogQuery {
-            tail: Some(lines),
-            since_ns,
-            follows: false,
-        };
-        let timed_out = |_| EngineError::Timeout(format!("the log of {}", self.log.name));
-        let search = self.find_line(client, query, |_| true);
-        timeout(IDLE_TIMEOUT, search).await.map_err(timed_out)?
-    }
-
-    /// Returns the first line of a separate response that meets a condition, as far as the engine can read its file.
-    async fn find_line(
-        &self,
-        client: &DockerClient,
-        query: LogQuery,
-        mut is_wanted: impl FnMut(&LogLine) -> bool,
-    ) -> Result<Option<LogLine>, EngineError> {
-        let mut stream = client.logs(&self.id, query).await?;
-        let mut decoder = LogDecoder::new(client.is_podman);
-        loop {
-            let mut lines = Vec::new();
-            let has_more = match stream.next().await? {
-                Some(bytes) => decoder.push(&bytes, &mut lines).is_ok(),
-                None => {
-                    // An error leaves the lines as they are.
-                    let _ = decoder.finish(&mut lines);
-                    false
-                }
-            };
-
-            let found = lines.into_iter().find(&mut is_wanted);
-            if found.is_some() || !has_more {
-                return Ok(found);
-            }
-        }
-    }
-
     /// Whether the response was not read for too long. That of a removed container is the only source of its lines.
-    fn must_replace(&self, response: &mut LogResponse, blocked_since: Instant) -> bool {
+    async fn must_replace(
+        &self,
+        response: &mut LogResponse,
+        blocked_since: Instant,
+        client: &DockerClient,
+    ) -> bool {
         if blocked_since.elapsed() <= BLOCKED_MAX {
             return false;
         }
         response.lines_after_skip.get_or_insert(0);
-        !self.is_removed()
+        !self.is_being_removed(client).await
+    }
+
+    async fn is_being_removed(&self, client: &DockerClient) -> bool {
+        self.is_removed() || self.engine_log.is_being_removed(client).await
     }
 
     /// Waits until the former container of the current name has no more lines.
@@ -664,7 +789,9 @@ impl LogFollower {
                 MARK_DELAY
             } else if is_removed {
                 REMOVED_IDLE_TIMEOUT
-            } else if response.awaited.is_none() && response.unchecked_lines >= BUSY_LINES_MIN {
+            } else if response.is_behind
+                || (response.awaited.is_none() && response.unchecked_lines >= BUSY_LINES_MIN)
+            {
                 BUSY_IDLE_TIMEOUT
             } else {
                 IDLE_TIMEOUT
@@ -683,8 +810,20 @@ impl LogFollower {
         }
     }
 
-    async fn store_line(&mut self, id: LineId, mut line: LogLine) {
+    /// Stores or skips a new line, which has arrived at `received_ns`.
+    async fn store_line(
+        &mut self,
+        id: LineId,
+        mut line: LogLine,
+        received_ns: u64,
+        client: &DockerClient,
+    ) {
+        if self.unchecked.count_line(line.time_ns) {
+            self.check_earlier_pauses(client).await;
+        }
+        self.pause_detector.push(&line, received_ns);
         self.position.advance(id);
+        self.is_removal_marked = false;
         self.log.lines.update(|count| count + 1);
         if !self.rate_limit.admits(line.time_ns, line.text.len()) {
             self.log.skipped.update(|count| count + 1);
@@ -728,17 +867,30 @@ impl LogFollower {
 
     /// Marks the end of the lines of a removed container, unless they were all read.
     async fn mark_removal(&mut self) {
-        if self.has_reached_end {
+        if self.has_reached_end || self.is_removal_marked || self.container.borrow().starts == 0 {
             return;
         }
+        self.is_removal_marked = true;
         self.lock_log().await;
+
+        let text = if self.has_response_ended {
+            "The last lines may be missing, because the container was removed as soon as it had stopped"
+        } else {
+            "Lines may be missing here, because the container was removed before they could be read"
+        };
+        self.mark_gap(text).await;
+    }
+
+    /// Marks an unknown number of missing lines, at the current position.
+    async fn mark_gap(&mut self, text: &str) {
+        self.pause_detector.note_gap();
+        self.mark_skipped_lines().await;
 
         let id = self.position.last().unwrap_or(LineId {
             stream: OutputStream::Stdout,
             time_ns: self.context.clock.wall_us() * 1000,
             index: 0,
         });
-        let text = "Lines may be missing here, because the container was removed before they could be read";
         self.store_mark(id, None, text).await;
     }
 
@@ -764,7 +916,10 @@ impl LogFollower {
 
     fn new_record(&self, id: LineId, text: Vec<u8>) -> LogRecord {
         let mut headers = RecordAttributesBuf::default();
-        headers.push(CONTAINER_ID_HEADER, short_id(&self.id).as_bytes());
+        headers.push(
+            CONTAINER_ID_HEADER,
+            short_id(&self.engine_log.id).as_bytes(),
+        );
         id.add_headers(&mut headers);
         LogRecord {
             log: self.log.clone(),

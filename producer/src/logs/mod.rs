@@ -15,6 +15,7 @@
 
 mod container_log;
 mod decoder;
+mod engine_log;
 mod follower;
 pub(crate) mod pending_batch;
 mod position;

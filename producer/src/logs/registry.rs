@@ -10,7 +10,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bollard::models::{ContainerSummary, EventMessage};
+use bollard::models::{ContainerSummary, EventMessage, EventMessageTypeEnum};
 use futures_util::future::OptionFuture;
 use tokio::sync::watch;
 use tokio::task::spawn_local;
@@ -138,6 +138,11 @@ impl FollowerRegistry {
 
     /// Returns whether the event has updated or removed the container.
     fn on_event(&mut self, client: &Arc<DockerClient>, event: &EventMessage) -> bool {
+        if event.typ == Some(EventMessageTypeEnum::NETWORK) {
+            self.on_network_event(event);
+            return false;
+        }
+
         let id = container_id(event);
         let is_running = self
             .containers
@@ -163,6 +168,22 @@ impl FollowerRegistry {
         self.update(client, &ContainerIdentity::from_event(event), change);
         self.set_running(id, change != ContainerChange::Created);
         true
+    }
+
+    /// Docker connects a container to its networks while it starts it. This event is the only sign of a start that is
+    /// early enough to request the log of a container that exits at once.
+    fn on_network_event(&self, event: &EventMessage) {
+        let actor = event.actor.as_ref();
+        let id = actor.and_then(|actor| actor.attributes.as_ref()?.get("container"));
+        let Some(container) = id.and_then(|id| self.containers.get(id)) else {
+            return;
+        };
+
+        container.follower.send_if_modified(|followed| {
+            let is_first = followed.starts == 0 && !followed.is_starting;
+            followed.is_starting |= is_first;
+            is_first
+        });
     }
 
     /// Applies a list, except to the containers in `changed`. Before the first list of a connection, any container may
@@ -207,7 +228,8 @@ impl FollowerRegistry {
         let (_, receiver) = watch::channel(FollowedContainer {
             client: client.clone(),
             log: self.logs.get_or_create(&container.name, &container.id),
-            starts: 0,
+            starts: 1,
+            is_starting: false,
             is_exempt: false,
             is_excluded: false,
         });
@@ -260,7 +282,12 @@ impl FollowerRegistry {
             return;
         }
 
-        let starts = known.map_or(0, |known| known.follower.borrow().starts);
+        let known_starts = known.map_or(0, |known| known.follower.borrow().starts);
+        let starts = match change {
+            ContainerChange::Created => known_starts,
+            ContainerChange::Started => known_starts + 1,
+            ContainerChange::Running | ContainerChange::Stopped => known_starts.max(1),
+        };
         let log = match known {
             Some(known) if !is_renamed => known.follower.borrow().log.clone(),
             _ => {
@@ -271,7 +298,8 @@ impl FollowerRegistry {
         let followed = FollowedContainer {
             client: client.clone(),
             log,
-            starts: starts + u64::from(change == ContainerChange::Started),
+            starts,
+            is_starting: false,
             is_exempt: has_label(labels, RULES_LABEL, "off"),
             is_excluded: false,
         };
@@ -338,7 +366,7 @@ async fn watch_connection(
 ) -> Result<Infallible, EngineError> {
     // The events are requested before the list, so that no change is missed between the two.
     let client = Arc::new(DockerClient::connect(address).await?);
-    let mut events = client.events(None, None).await?;
+    let mut events = client.events_with_connections().await?;
     let mut list_ticks = interval(LIST_INTERVAL);
     let mut is_first_list = true;
 
