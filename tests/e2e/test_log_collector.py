@@ -397,6 +397,45 @@ def test_the_log_of_a_container_that_exits_at_once_is_requested_before_it_has_st
     wait_for(lambda: any(stored_lines(broker, name) == ["ran"] for name in names))
 
 
+def test_a_restart_of_a_container_with_rm_is_no_removal(start_cluster, proxy):
+    cluster = start_cluster(1, auth=True)
+    broker = cluster[1]
+    Agent(cluster, f"--docker-host={proxy.address}")
+    wait_until_following(broker)
+
+    # The collector inspects `slow` during the restart, while Docker 20.10 denies that it has `--rm`.
+    for name, shutdown in {"quick": "exit", "slow": "seq 20; sleep 2; exit"}.items():
+        start_container(name, f"trap '{shutdown}' TERM; echo up; while :; do sleep 0.1; done", "--rm")
+        container_id = run("docker", "inspect", "--format={{.Id}}", full_name(name)).strip()
+        wait_for(lambda: stored(broker, name))
+        run("docker", "restart", full_name(name))
+        wait_for(lambda: len(stored(broker, name, contains="up")) == 2)
+        assert not any(map(is_mark, stored(broker, name)))
+
+        proxy.paths.clear()
+        run("docker", "kill", full_name(name))
+        wait_for(lambda: is_removed(name))
+        assert not [path for path in proxy.paths if container_id in path and "follow=true" in path]
+
+
+def test_a_container_that_is_renamed_before_its_start_has_no_line_under_its_first_name(start_cluster, proxy):
+    cluster = start_cluster(1, auth=True)
+    broker = cluster[1]
+    Agent(cluster, f"--docker-host={proxy.address}", f"--exclude={full_name('secret')}")
+    wait_until_following(broker)
+
+    # Compose recreates containers like this. Their lines can arrive before the event of the start.
+    proxy.replace = lambda path, chunk: b"" if b'"Action":"start"' in chunk else chunk
+    for name in ["secret", "web"]:
+        run("docker", "create", "--network=none", f"--name={full_name('temporary')}", IMAGE, "echo", name)
+        run("docker", "rename", full_name("temporary"), full_name(name))
+        run("docker", "start", "--attach", full_name(name))
+
+    wait_for(lambda: search(broker, match="$logs/#", contains="web"))
+    assert stored_texts(broker, "web") == ["web"]
+    assert not search(broker, match="$logs/#", contains="secret")
+
+
 def test_a_container_that_is_removed_while_no_agent_runs_is_marked(start_cluster):
     cluster = start_cluster(1, auth=True)
     broker = cluster[1]

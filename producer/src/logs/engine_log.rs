@@ -156,7 +156,14 @@ impl EngineLog {
     ) -> Result<Option<ContainerInspectResponse>, EngineError> {
         let result = client.inspect(&self.id).await;
         match &result {
-            Ok(Some(details)) => self.settings.set(Some(LogSettings::new(details))),
+            Ok(Some(details)) => {
+                let mut settings = LogSettings::new(details);
+                // Docker 20.10 clears the flag while it restarts a container.
+                let earlier = self.settings.get();
+                settings.is_removed_on_exit |=
+                    earlier.is_some_and(|earlier| earlier.is_removed_on_exit);
+                self.settings.set(Some(settings));
+            }
             Ok(None) => {}
             Err(error) => debug!(%error, "the settings of a log are unknown"),
         }
@@ -233,7 +240,7 @@ impl EngineLog {
                 let has_end = times_ns.len() == EXCERPT_LINES_MAX
                     || times_ns.iter().any(|time_ns| *time_ns >= range.end);
                 if has_end || is_last_attempt {
-                    return Ok(LogExcerpt::new(times_ns));
+                    return Ok(LogExcerpt::new(start_ns, times_ns));
                 }
             }
             lines *= TAIL_FACTOR;

@@ -68,6 +68,9 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(300);
 /// How long a container that has stopped is left alone, because it may be about to be removed.
 const REMOVAL_DELAY: Duration = Duration::from_secs(1);
 
+/// How long Docker may take from the exit of a container to its next start, or to its removal.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// What a follower knows of its container. A new value means that there may be new lines.
 #[derive(Debug, Clone)]
 pub(super) struct FollowedContainer {
@@ -226,7 +229,8 @@ impl LogFollower {
         mut container: watch::Receiver<FollowedContainer>,
         context: Rc<FollowerContext>,
     ) {
-        if is_new && container.changed().await.is_err() {
+        let has_begun = |known: &FollowedContainer| known.is_starting || known.starts > 0;
+        if container.wait_for(has_begun).await.is_err() {
             return;
         }
         let unfinished = context.add_unfinished(&id, &container.borrow());
@@ -306,6 +310,7 @@ impl LogFollower {
         let mut read_errors = 0;
         while !self.is_excluded() {
             let first_position = self.position.last();
+            let starts = self.container.borrow().starts;
             let result = self.follow(start).await;
             self.mark_missing_lines().await;
 
@@ -336,6 +341,9 @@ impl LogFollower {
                     Some(LogStart::AfterCorruption)
                 }
                 Err(FollowError::Engine(error)) if is_removal(&error) => {
+                    if self.is_restarted(starts).await {
+                        return;
+                    }
                     return self.mark_removal().await;
                 }
                 // The logging driver `none` gives 501, and a proxy that forbids logs 403.
@@ -358,6 +366,14 @@ impl LogFollower {
             let Some(next) = next else { return };
             start = next;
         }
+    }
+
+    /// Whether a container that seems about to be removed is started again instead, as `docker restart` does with `--rm`.
+    async fn is_restarted(&self, starts: u64) -> bool {
+        // The change must remain unseen in the follower's own receiver.
+        let mut container = self.container.clone();
+        let restart = container.wait_for(|known| known.starts > starts.max(1));
+        matches!(timeout(RESTART_TIMEOUT, restart).await, Ok(Ok(_)))
     }
 
     /// Checks the remaining pauses of a container that has stopped, unless it is removed soon.
@@ -634,9 +650,8 @@ impl LogFollower {
                 false
             }
             Some(PauseStatus::Deleted) | None => {
-                response.is_burst_marked &= long_pause.follows_burst;
-                let precedes_burst = response.excerpt.begins_with_burst();
-                if long_pause.is_skip_likely(precedes_burst) && !response.is_burst_marked {
+                response.is_burst_marked &= long_pause.is_read_late;
+                if long_pause.is_skip_likely(status) && !response.is_burst_marked {
                     response.is_burst_marked = true;
                     let text = "Lines may be missing in this burst, because the engine has deleted its files too soon";
                     self.mark_gap(text).await;

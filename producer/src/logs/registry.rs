@@ -144,16 +144,16 @@ impl FollowerRegistry {
         }
 
         let id = container_id(event);
-        let is_running = self
-            .containers
-            .get(id)
-            .is_some_and(|known| known.is_running);
+        let known = self.containers.get(id);
+        let is_running = known.is_some_and(|known| known.is_running);
+        let is_new = known.is_some_and(|known| known.follower.borrow().starts == 0);
         let change = match event.action.as_deref().unwrap_or_default() {
             "create" => ContainerChange::Created,
             "start" => ContainerChange::Started,
             // Compose renames a stopped container before it removes it. Its last lines belong to the former name, so
             // only the next list has an effect on such a container.
             "rename" if is_running => ContainerChange::Running,
+            "rename" if is_new => ContainerChange::Created,
             "die" | "died" => {
                 self.set_running(id, false);
                 return false;

@@ -20,6 +20,7 @@ const LINE_OVERHEAD_BYTES_MAX: u64 = 1024;
 const OPEN_DELAY_NS: u64 = 20_000_000;
 
 /// A container prints a burst if [`BURST_LINES_MIN`] of its last 32 lines have followed their predecessor this closely.
+/// A line counts once for each KiB.
 const BURST_PAUSE_NS_MAX: u64 = 500_000;
 const BURST_LINES_MIN: u32 = 24;
 
@@ -44,8 +45,8 @@ pub(super) struct Pause {
 pub(super) struct LongPause {
     pub pause: Pause,
     /// Whether it had ended when Docker opened the next file, as far as the arrival of the first line shows that.
-    is_read_late: bool,
-    pub follows_burst: bool,
+    pub is_read_late: bool,
+    follows_burst: bool,
     has_large_file: bool,
 }
 
@@ -53,14 +54,13 @@ impl LongPause {
     /// Whether the next line may be stored before the pause is checked. Lines that are then found in it get only a
     /// mark, like others in such a flood. This saves most requests with the usual sizes of files.
     pub(super) fn may_be_checked_later(self) -> bool {
-        self.has_large_file && !self.is_read_late && !self.follows_burst
+        self.has_large_file && !self.is_read_late
     }
 
-    /// Whether Docker was behind a burst, which is when it skips files. This decides if the files of the pause are
-    /// deleted. Each of the signs also occurs alone in ordinary output.
-    pub(super) fn is_skip_likely(self, precedes_burst: bool) -> bool {
-        let signs = [self.is_read_late, self.follows_burst, precedes_burst];
-        signs.into_iter().filter(|is_seen| *is_seen).count() >= 2
+    /// Whether Docker was behind, which is when it skips files. This decides if the engine cannot tell.
+    pub(super) fn is_skip_likely(self, status: Option<PauseStatus>) -> bool {
+        // Without a status, the container is usually removed, and its last lines have waited for the previous check.
+        self.is_read_late && (status == Some(PauseStatus::Deleted) || self.follows_burst)
     }
 }
 
@@ -108,14 +108,19 @@ impl PauseDetector {
 
     /// Notes the next line, and when it has arrived.
     pub(super) fn push(&mut self, line: &LogLine, received_ns: u64) {
-        let is_close = line.time_ns.saturating_sub(self.printed_ns) <= BURST_PAUSE_NS_MAX;
         let text_bytes = (line.text.len() + line.truncated_bytes) as u64;
+        let weight = text_bytes.div_ceil(1024).max(1);
+        let is_close = line.time_ns.saturating_sub(self.printed_ns) <= weight * BURST_PAUSE_NS_MAX;
+        let mut close_lines = self.close_lines;
+        for _ in 0..weight.min(u32::BITS.into()) {
+            close_lines = (close_lines << 1) | u32::from(is_close);
+        }
         let file_bytes = LINE_OVERHEAD_BYTES_MAX + FILE_BYTES_PER_BYTE_MAX * text_bytes;
 
         *self = Self {
             printed_ns: line.time_ns,
             received_ns,
-            close_lines: (self.close_lines << 1) | u32::from(is_close),
+            close_lines,
             log_bytes_max: self.log_bytes_max.saturating_add(file_bytes),
         };
     }
@@ -170,22 +175,17 @@ pub(super) enum PauseStatus {
 /// The times of consecutive lines in the engine's files, in Unix nanoseconds.
 #[derive(Debug, Default)]
 pub(super) struct LogExcerpt {
+    /// The time from which lines were requested. Earlier ones follow if the clock is set back.
+    start_ns: u64,
     times_ns: Vec<u64>,
 }
 
 impl LogExcerpt {
-    pub(super) fn new(times_ns: Vec<u64>) -> Self {
-        Self { times_ns }
+    pub(super) fn new(start_ns: u64, times_ns: Vec<u64>) -> Self {
+        Self { start_ns, times_ns }
     }
 
-    pub(super) fn begins_with_burst(&self) -> bool {
-        let pairs = self.times_ns.array_windows().take(u32::BITS as usize);
-        let close_lines = pairs
-            .filter(|[time_ns, next_ns]| next_ns.saturating_sub(*time_ns) <= BURST_PAUSE_NS_MAX);
-        close_lines.count() >= BURST_LINES_MIN as usize
-    }
-
-    /// Returns `None` if the pause is beyond the excerpt. It must not begin before the line that was requested.
+    /// Returns `None` if the pause is outside the excerpt.
     pub(super) fn status(&self, pause: Pause) -> Option<PauseStatus> {
         let mut pairs = self.times_ns.array_windows();
         if pairs
@@ -199,6 +199,7 @@ impl LogExcerpt {
         }
 
         match *self.times_ns.first()? {
+            _ if pause.start_ns < self.start_ns => None,
             first_ns if first_ns >= pause.end_ns => Some(PauseStatus::Deleted),
             first_ns if first_ns > pause.start_ns => Some(PauseStatus::Skipped),
             _ => None,
@@ -245,36 +246,45 @@ mod tests {
     }
 
     #[test]
-    fn a_skip_is_likely_if_docker_was_behind_a_burst() {
-        let is_likely = |interval_ns, delay_ns, later_interval_ns: u64| {
-            let later_times_ns = (0..100).map(|number| number * later_interval_ns);
-            let excerpt = LogExcerpt::new(later_times_ns.collect());
+    fn a_skip_is_likely_if_docker_was_behind() {
+        let is_likely = |interval_ns, delay_ns, status| {
             pause_after(false, 0, interval_ns, delay_ns)
-                .is_some_and(|pause| pause.is_skip_likely(excerpt.begins_with_burst()))
+                .is_some_and(|pause| pause.is_skip_likely(status))
         };
-        assert!(is_likely(MS / 100, 100 * MS, 10 * MS));
-        assert!(is_likely(10 * MS, 100 * MS, MS / 100));
-        assert!(is_likely(MS / 100, MS, MS / 100));
-        assert!(!is_likely(MS / 100, MS, 10 * MS));
-        assert!(!is_likely(10 * MS, 100 * MS, 10 * MS));
-        assert!(!is_likely(10 * MS, MS, MS / 100));
+        assert!(is_likely(10 * MS, 100 * MS, Some(PauseStatus::Deleted)));
+        assert!(!is_likely(MS / 100, MS, Some(PauseStatus::Deleted)));
+        assert!(is_likely(MS / 100, 100 * MS, None));
+        assert!(!is_likely(10 * MS, 100 * MS, None));
     }
 
     #[test]
-    fn only_an_ordinary_pause_in_a_large_file_is_checked_later() {
+    fn a_few_long_lines_are_a_burst() {
+        let mut detector = PauseDetector::new(false);
+        for printed_ns in [MS, 3 * MS, 5 * MS] {
+            let long_line = LogLine {
+                text: vec![b'x'; 20_000],
+                ..line(printed_ns)
+            };
+            detector.push(&long_line, printed_ns);
+        }
+        let pause = detector.pause_before(&line(50 * MS), 0);
+        assert!(pause.is_some_and(|pause| pause.follows_burst));
+    }
+
+    #[test]
+    fn only_a_pause_in_a_large_file_that_was_read_in_time_is_checked_later() {
         let is_later = |file_bytes, interval_ns, delay_ns| {
             pause_after(false, file_bytes, interval_ns, delay_ns)
                 .is_some_and(LongPause::may_be_checked_later)
         };
         assert!(is_later(10_000_000, 10 * MS, MS));
         assert!(!is_later(1_000_000, 10 * MS, MS));
-        assert!(!is_later(10_000_000, MS / 100, MS));
         assert!(!is_later(10_000_000, 10 * MS, 100 * MS));
     }
 
     #[test]
     fn an_excerpt_shows_what_a_pause_hides() {
-        let excerpt = LogExcerpt::new(vec![10, 20, 20, 30, 40, 40]);
+        let excerpt = LogExcerpt::new(5, vec![10, 20, 20, 30, 40, 40]);
         let status = |start_ns, end_ns| excerpt.status(Pause { start_ns, end_ns });
 
         assert_eq!(status(10, 20), Some(PauseStatus::Empty));
@@ -284,5 +294,6 @@ mod tests {
         assert_eq!(status(5, 20), Some(PauseStatus::Skipped));
         assert_eq!(status(5, 10), Some(PauseStatus::Deleted));
         assert_eq!(status(40, 50), None);
+        assert_eq!(status(1, 2), None);
     }
 }
