@@ -338,7 +338,7 @@ def test_the_lines_that_an_outage_and_a_removal_have_lost_are_marked(start_clust
     broker.start()
     cluster.wait_until_ready()
 
-    wait_for(lambda: stored(broker, "gone", contains="Earlier lines may be missing"))
+    wait_for(lambda: stored(broker, "gone", regex="(?i)lines may be missing.*removed before"))
     assert stored_texts(broker, "gone")[0].startswith("1 x")
 
 
@@ -558,6 +558,19 @@ def test_lines_that_docker_omits_while_it_follows_are_noticed(start_cluster, pro
     else:
         # Only a flood above the rate limit fills such a file so quickly, so a mark is enough.
         wait_for(lambda: stored(broker, "web", regex="^omitted$|Docker has skipped a file"))
+
+
+def test_a_long_line_whose_end_docker_omits_while_it_follows_is_read_again(start_cluster, proxy):
+    cluster = start_cluster(1, auth=True)
+    broker = cluster[1]
+    start_container("web", "echo before; exec sleep 600", "--log-opt=max-size=10m")
+    Agent(cluster, f"--docker-host={proxy.address}")
+    wait_for(lambda: stored(broker, "web"))
+
+    proxy.replace = lambda path, chunk: b"" if path.endswith("follow=true") and b"end" in chunk else chunk
+    run("docker", "exec", full_name("web"), "sh", "-c", r"printf '%20000s\nafter\n' end >/proc/1/fd/1")
+    wait_for(lambda: "after" in stored_texts(broker, "web"))
+    assert stored_texts(broker, "web") == ["before", "end".rjust(20000), "after"]
 
 
 def test_a_read_error_that_does_not_recur_drops_no_line(start_cluster, proxy):

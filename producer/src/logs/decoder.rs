@@ -56,6 +56,26 @@ pub(super) struct LogLine {
     pub text: Vec<u8>,
     /// The number of further bytes.
     pub truncated_bytes: usize,
+    /// Whether another line has followed in place of its last part, or a part has come twice.
+    pub has_irregular_parts: bool,
+}
+
+impl LogLine {
+    /// Returns its length, with the bytes that are not kept.
+    pub(super) fn bytes(&self) -> usize {
+        self.text.len() + self.truncated_bytes
+    }
+
+    /// Whether it has the length of some last parts of a longer line.
+    pub(super) fn can_be_end_of(&self, line_bytes: usize) -> bool {
+        line_bytes > self.bytes() && (line_bytes - self.bytes()).is_multiple_of(DOCKER_PART_BYTES)
+    }
+
+    /// Whether Docker may have skipped or repeated parts of it, when it has rotated a file of this size.
+    pub(super) fn may_be_damaged(&self, file_bytes: u64) -> bool {
+        let can_span_file = self.bytes() > DOCKER_PART_BYTES && file_bytes < LINE_BYTES_MAX as u64;
+        self.has_irregular_parts || can_span_file
+    }
 }
 
 /// The engine has sent an error message, or something else than lines. The rest of the response is useless.
@@ -213,15 +233,20 @@ impl LogDecoder {
         }
 
         let unfinished = &mut self.unfinished[stream as usize];
-        if !self.is_podman {
-            lines.extend(unfinished.take_if(|line| line.time_ns != time_ns));
+        if !self.is_podman
+            && let Some(mut line) = unfinished.take_if(|line| line.time_ns != time_ns)
+        {
+            line.has_irregular_parts = true;
+            lines.push(line);
         }
         let mut line = unfinished.take().unwrap_or(LogLine {
             stream,
             time_ns,
             text: Vec::new(),
             truncated_bytes: 0,
+            has_irregular_parts: false,
         });
+        line.has_irregular_parts |= line.text.chunks(DOCKER_PART_BYTES).any(|part| part == text);
         let kept_bytes = text.len().min(LINE_BYTES_MAX - line.text.len());
         line.text.extend_from_slice(&text[..kept_bytes]);
         line.truncated_bytes += text.len() - kept_bytes;
@@ -327,6 +352,22 @@ mod tests {
             texts(decode(false, &response.concat())),
             ["one", &format!("{part}end"), "prompt> "]
         );
+    }
+
+    #[test]
+    fn a_repeated_part_and_a_missing_end_are_noticed() {
+        let part = |letter: &str| frame(1, &message(1, &letter.repeat(DOCKER_PART_BYTES)));
+        let is_irregular = |second_part, end_ns| {
+            let response = [
+                part("a"),
+                part(second_part),
+                frame(1, &message(end_ns, "end\n")),
+            ];
+            decode(false, &response.concat()).expect("lines")[0].has_irregular_parts
+        };
+        assert!(!is_irregular("b", 1));
+        assert!(is_irregular("a", 1));
+        assert!(is_irregular("b", 2));
     }
 
     #[test]

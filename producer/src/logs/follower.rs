@@ -212,6 +212,8 @@ pub(super) struct LogFollower {
     unchecked: UncheckedPauses,
     /// When the next comparison of pauses may begin.
     next_check: Instant,
+    /// The time of the last line that was requested again. That happens only once, even if the engine's clock is ahead.
+    repeated_line_ns: Option<u64>,
     /// Whether a response has ended since the container was started.
     has_response_ended: bool,
     /// Whether a response has had all lines that the engine would provide, and no later one has shown more.
@@ -261,6 +263,7 @@ impl LogFollower {
             pause_detector: PauseDetector::new(is_new),
             unchecked: UncheckedPauses::default(),
             next_check: Instant::now(),
+            repeated_line_ns: None,
             has_response_ended: false,
             has_reached_end: false,
             is_removal_marked: false,
@@ -586,7 +589,9 @@ impl LogFollower {
                 LineStatus::BeginsTooLate => return Some(start.earlier()),
                 LineStatus::New(_) if has_skipped => return Some(LogStart::AfterCorruption),
                 LineStatus::New(id) => {
-                    if self.lacks_lines_before(&line, response, client).await {
+                    if self.must_read_again(&line, response, client).await
+                        || self.lacks_lines_before(&line, response, client).await
+                    {
                         return Some(LogStart::RECENT);
                     }
                     self.store_line(id, line, now_ns, client).await;
@@ -609,6 +614,24 @@ impl LogFollower {
             }
         }
         None
+    }
+
+    /// Whether Docker may have damaged a long line, which a new response will have intact.
+    async fn must_read_again(
+        &mut self,
+        line: &LogLine,
+        response: &LogResponse,
+        client: &DockerClient,
+    ) -> bool {
+        let file_bytes = self.engine_log.file_bytes();
+        let is_suspect = !client.is_podman
+            && response.is_following
+            && file_bytes.is_some_and(|bytes| line.may_be_damaged(bytes));
+        if !is_suspect || self.repeated_line_ns == Some(line.time_ns) {
+            return false;
+        }
+        self.repeated_line_ns = Some(line.time_ns);
+        !self.is_being_removed(client).await
     }
 
     /// Whether Docker has skipped lines before this one, which a new response will have. If none can, they are marked.

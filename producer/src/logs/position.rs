@@ -87,6 +87,7 @@ enum ResponsePhase {
 struct PreviousLine {
     id: LineId,
     checksum: u32,
+    bytes: usize,
 }
 
 /// How far the log of a container has been read.
@@ -203,7 +204,9 @@ impl LogPosition {
         let index = match *previous {
             Some(previous) if previous.id.time_ns == line.time_ns => {
                 // Docker reads the clock for each line, so it has repeated a line with the same time and text.
-                let is_repeated = !is_podman && previous.checksum == checksum;
+                // Of a long line, it repeats the parts that are in the new file.
+                let is_same = previous.checksum == checksum || line.can_be_end_of(previous.bytes);
+                let is_repeated = !is_podman && is_same;
                 previous.id.index.saturating_add((!is_repeated).into())
             }
             _ => 0,
@@ -214,7 +217,11 @@ impl LogPosition {
             time_ns: line.time_ns,
             index,
         };
-        *previous = Some(PreviousLine { id, checksum });
+        *previous = Some(PreviousLine {
+            id,
+            checksum,
+            bytes: line.bytes(),
+        });
         id
     }
 
@@ -270,6 +277,7 @@ mod tests {
             time_ns,
             text: b"text".to_vec(),
             truncated_bytes: 0,
+            has_irregular_parts: false,
         }
     }
 
@@ -305,6 +313,22 @@ mod tests {
             read_line(position, &line(Stdout, *time_ns), false, now_ns) != LineStatus::Known
         };
         times.into_iter().filter(is_new).collect()
+    }
+
+    #[test]
+    fn the_end_of_a_long_line_that_docker_repeats_is_known() {
+        let mut position = LogPosition::new(1, &[]);
+        position.begin_response(true);
+        let mut is_known = |bytes| {
+            let line = LogLine {
+                text: vec![b'x'; bytes],
+                ..line(Stdout, 2)
+            };
+            read_line(&mut position, &line, false, NOW_NS) == LineStatus::Known
+        };
+        assert!(!is_known(40_000));
+        assert!(is_known(40_000 - 16_384));
+        assert!(!is_known(100));
     }
 
     #[test]

@@ -6,8 +6,10 @@
 
 use super::decoder::LogLine;
 
-/// Docker writes a log at less than 250 MB a second.
-const WRITE_NS_PER_BYTE_MIN: u64 = 4;
+/// Limits of the speed at which Docker writes a log. The measured speeds were 140 bytes a microsecond with lines of 200
+/// bytes, and 550 with lines of 60 kB.
+const WRITE_BYTES_PER_US_MAX: u64 = 500;
+const BURST_WRITE_BYTES_PER_US_MAX: u64 = 4000;
 
 /// A container that fills a file of this size at once reaches the default rate limit.
 const LARGE_FILE_BYTES: u64 = 10_000_000;
@@ -20,7 +22,7 @@ const LINE_OVERHEAD_BYTES_MAX: u64 = 1024;
 const OPEN_DELAY_NS: u64 = 20_000_000;
 
 /// A container prints a burst if [`BURST_LINES_MIN`] of its last 32 lines have followed their predecessor this closely.
-/// A line counts once for each KiB.
+/// Each KiB of a long line counts as a further one.
 const BURST_PAUSE_NS_MAX: u64 = 500_000;
 const BURST_LINES_MIN: u32 = 24;
 
@@ -90,7 +92,13 @@ impl PauseDetector {
     /// Returns the pause before the next line, if a file of this size can be missing in it.
     pub(super) fn pause_before(&self, line: &LogLine, file_bytes: u64) -> Option<LongPause> {
         let pause_ns = line.time_ns.checked_sub(self.printed_ns)?;
-        let is_long = pause_ns > file_bytes.saturating_mul(WRITE_NS_PER_BYTE_MIN);
+        let follows_burst = self.close_lines.count_ones() >= BURST_LINES_MIN;
+        let bytes_per_us = if follows_burst {
+            BURST_WRITE_BYTES_PER_US_MAX
+        } else {
+            WRITE_BYTES_PER_US_MAX
+        };
+        let is_long = pause_ns / 1000 >= file_bytes / bytes_per_us && pause_ns > 0;
         if self.printed_ns == 0 || !is_long || self.log_bytes_max < file_bytes {
             return None;
         }
@@ -101,19 +109,18 @@ impl PauseDetector {
                 end_ns: line.time_ns,
             },
             is_read_late: line.time_ns < self.received_ns + OPEN_DELAY_NS,
-            follows_burst: self.close_lines.count_ones() >= BURST_LINES_MIN,
+            follows_burst,
             has_large_file: file_bytes >= LARGE_FILE_BYTES,
         })
     }
 
     /// Notes the next line, and when it has arrived.
     pub(super) fn push(&mut self, line: &LogLine, received_ns: u64) {
-        let text_bytes = (line.text.len() + line.truncated_bytes) as u64;
-        let weight = text_bytes.div_ceil(1024).max(1);
-        let is_close = line.time_ns.saturating_sub(self.printed_ns) <= weight * BURST_PAUSE_NS_MAX;
-        let mut close_lines = self.close_lines;
-        for _ in 0..weight.min(u32::BITS.into()) {
-            close_lines = (close_lines << 1) | u32::from(is_close);
+        let text_bytes = line.bytes() as u64;
+        let is_close = line.time_ns.saturating_sub(self.printed_ns) <= BURST_PAUSE_NS_MAX;
+        let mut close_lines = (self.close_lines << 1) | u32::from(is_close);
+        for _ in 0..(text_bytes / 1024).min(u32::BITS.into()) {
+            close_lines = (close_lines << 1) | 1;
         }
         let file_bytes = LINE_OVERHEAD_BYTES_MAX + FILE_BYTES_PER_BYTE_MAX * text_bytes;
 
@@ -220,6 +227,7 @@ mod tests {
             time_ns,
             text: b"text".to_vec(),
             truncated_bytes: 0,
+            has_irregular_parts: false,
         }
     }
 
@@ -240,7 +248,8 @@ mod tests {
     #[test]
     fn a_pause_is_long_if_a_file_that_is_not_the_first_can_be_filled_in_it() {
         assert!(pause_after(false, 10_000_000, MS, 0).is_some());
-        assert!(pause_after(false, 20_000_000, MS, 0).is_none());
+        assert!(pause_after(false, 30_000_000, MS, 0).is_none());
+        assert!(pause_after(false, 30_000_000, MS / 100, 0).is_some());
         assert!(pause_after(true, 10_000_000, MS, 0).is_none());
         assert!(pause_after(true, 100_000, MS, 0).is_some());
     }
