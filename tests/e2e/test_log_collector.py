@@ -585,7 +585,8 @@ def test_a_read_error_that_does_not_recur_drops_no_line(start_cluster, proxy):
         return b"\3" + chunk[1:] if is_first_response else chunk
 
     proxy.replace = fail_once
-    start_container("web", r'$| = 1; print "$_\n" and select undef, undef, undef, 0.001 for 1..2000', shell=("perl", "-e"))
+    script = r'$| = 1; for (1..2000) { print "$_\n"; select undef, undef, undef, 0.001 }'
+    start_container("web", script, shell=("perl", "-e"))
     wait_for(lambda: "2000" in stored_texts(broker, "web"))
     assert stored_texts(broker, "web") == [str(number) for number in range(1, 2001)]
 

@@ -674,7 +674,8 @@ impl LogFollower {
             }
             Some(PauseStatus::Deleted) | None => {
                 response.is_burst_marked &= long_pause.is_read_late;
-                if long_pause.is_skip_likely(status) && !response.is_burst_marked {
+                let precedes_burst = response.excerpt.begins_with_burst();
+                if long_pause.is_skip_likely(precedes_burst) && !response.is_burst_marked {
                     response.is_burst_marked = true;
                     let text = "Lines may be missing in this burst, because the engine has deleted its files too soon";
                     self.mark_gap(text).await;

@@ -59,10 +59,10 @@ impl LongPause {
         self.has_large_file && !self.is_read_late
     }
 
-    /// Whether Docker was behind, which is when it skips files. This decides if the engine cannot tell.
-    pub(super) fn is_skip_likely(self, status: Option<PauseStatus>) -> bool {
-        // Without a status, the container is usually removed, and its last lines have waited for the previous check.
-        self.is_read_late && (status == Some(PauseStatus::Deleted) || self.follows_burst)
+    /// Whether Docker was behind a burst, which is when it skips files. This decides if the engine cannot tell, as at
+    /// each rotation of a log that has only one file.
+    pub(super) fn is_skip_likely(self, precedes_burst: bool) -> bool {
+        self.is_read_late && (self.follows_burst || precedes_burst)
     }
 }
 
@@ -192,6 +192,13 @@ impl LogExcerpt {
         Self { start_ns, times_ns }
     }
 
+    pub(super) fn begins_with_burst(&self) -> bool {
+        let pairs = self.times_ns.array_windows().take(u32::BITS as usize);
+        let close_lines = pairs
+            .filter(|[time_ns, next_ns]| next_ns.saturating_sub(*time_ns) <= BURST_PAUSE_NS_MAX);
+        close_lines.count() >= BURST_LINES_MIN as usize
+    }
+
     /// Returns `None` if the pause is outside the excerpt.
     pub(super) fn status(&self, pause: Pause) -> Option<PauseStatus> {
         let mut pairs = self.times_ns.array_windows();
@@ -255,15 +262,17 @@ mod tests {
     }
 
     #[test]
-    fn a_skip_is_likely_if_docker_was_behind() {
-        let is_likely = |interval_ns, delay_ns, status| {
+    fn a_skip_is_likely_if_docker_was_behind_a_burst() {
+        let is_likely = |interval_ns, delay_ns, later_interval_ns: u64| {
+            let later_times_ns = (0..100).map(|number| number * later_interval_ns);
+            let excerpt = LogExcerpt::new(0, later_times_ns.collect());
             pause_after(false, 0, interval_ns, delay_ns)
-                .is_some_and(|pause| pause.is_skip_likely(status))
+                .is_some_and(|pause| pause.is_skip_likely(excerpt.begins_with_burst()))
         };
-        assert!(is_likely(10 * MS, 100 * MS, Some(PauseStatus::Deleted)));
-        assert!(!is_likely(MS / 100, MS, Some(PauseStatus::Deleted)));
-        assert!(is_likely(MS / 100, 100 * MS, None));
-        assert!(!is_likely(10 * MS, 100 * MS, None));
+        assert!(is_likely(MS / 100, 100 * MS, 10 * MS));
+        assert!(is_likely(10 * MS, 100 * MS, MS / 100));
+        assert!(!is_likely(MS / 100, MS, MS / 100));
+        assert!(!is_likely(10 * MS, 100 * MS, 10 * MS));
     }
 
     #[test]

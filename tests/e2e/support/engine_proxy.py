@@ -18,7 +18,7 @@ def read_head(file):
 class EngineProxy(socketserver.ThreadingUnixStreamServer):
     """Forwards requests, and notes their paths in `paths`.
 
-    Docker sends each event and each line of a log as one chunk. `replace(path, chunk)` returns what is sent in its place.
+    Docker sends each event and each line of a log as one chunk. `replace(path, chunk)` returns what is sent for it.
     """
 
     daemon_threads = True
