@@ -32,6 +32,10 @@ pub(super) const TAIL_LINES_MAX: usize = 1 << 21;
 /// How long the engine may take for a response that does not follow the log.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// Such a response is requested once more if it has not begun after this time. If Docker 26 opens the file during a
+/// rotation, it can search for the tail until the request is cancelled.
+const FIRST_LINE_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// The size of a file of the driver `local`, and of the cache that Docker keeps for remote drivers, by default.
 /// Source: <https://docs.docker.com/engine/logging/drivers/local/#options>.
 const LOCAL_FILE_BYTES: u64 = 20_000_000;
@@ -270,10 +274,17 @@ impl EngineLog {
         mut is_wanted: impl FnMut(&LogLine) -> bool,
     ) -> Result<Option<LogLine>, EngineError> {
         let mut stream = self.open(client, query).await?;
+        let mut next = if let Ok(first) = timeout(FIRST_LINE_TIMEOUT, stream.next()).await {
+            first?
+        } else {
+            stream = self.open(client, query).await?;
+            stream.next().await?
+        };
+
         let mut decoder = LogDecoder::new(client.is_podman);
         loop {
             let mut lines = Vec::new();
-            let has_more = match stream.next().await? {
+            let has_more = match next {
                 Some(bytes) => decoder.push(&bytes, &mut lines).is_ok(),
                 None => {
                     // An error leaves the lines as they are.
@@ -286,6 +297,7 @@ impl EngineLog {
             if found.is_some() || !has_more {
                 return Ok(found);
             }
+            next = stream.next().await?;
         }
     }
 }
