@@ -137,6 +137,10 @@ def test_the_command_merges_searches_and_follows(start_cluster, processes):
     assert json.loads(cluster.admin("logs", "db", "-n1", "-o", "json"))["payload"] == hostile
     with pytest.raises(Exception, match="no lines of wbe are stored"):
         logs("wbe")
+    with pytest.raises(Exception, match="These containers have lines: web$"):
+        logs("eb")
+    write_lines(broker, [Line(stdout("job"), "Lines are missing", now_ns, "skipped=unknown")])
+    assert logs("job") == ["[aklight: Lines are missing]"]
     with pytest.raises(Exception, match="no lines of the host nsa are stored"):
         logs("--host=nsa")
 

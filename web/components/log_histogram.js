@@ -94,7 +94,7 @@ export function logHistogram(query, range, options = {}) {
   const failure = [all.error, errors?.error].find((error) => error && error.status !== 400);
   const footer = [
     failure && muted(`The lines cannot be counted: ${failure.message}`),
-    reached && muted(`Still counting: the lines after ${formatTime(reached)} are missing.`),
+    reached && muted(`The lines after ${formatTime(reached)} are not counted yet.`),
   ];
   return chart({
     title: `${query.contains || query.regex ? 'Matches' : 'Lines'} per ${formatDuration(step)}`,

@@ -73,7 +73,7 @@ export function lineText({ text, fields, headers }, pattern) {
   const skipped = Number(headers.get('skipped'));
   const showsFields = fields.length > 0 && hiddenChars <= 0;
   return [
-    headers.has('skipped') && tag(skipped > 0 ? `${formatCount(skipped)} skipped` : 'skipped'),
+    headers.has('skipped') && tag(skipped > 0 ? `${formatCount(skipped)} skipped` : 'possible gap'),
     showsFields ? fieldsText(fields, pattern) : styledText(text.slice(0, MAX_SHOWN_CHARS), pattern),
     hiddenChars > 0 && tag(`${formatCount(hiddenChars)} more characters`),
     headers.has('truncated') &&

@@ -3,6 +3,7 @@
 //! A broker searches for a limited time, and returns a cursor. This command follows the cursors to the end, so its
 //! output is complete unless it says otherwise.
 
+use std::collections::BTreeSet;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ use aklight_common::topic::unescape;
 use aklight_common::{Pattern, series};
 use aklight_protocol::api::{RecordFilter, RecordView, SearchCursor, SearchOrder, SearchPage};
 use aklight_protocol::monitoring::log::{
-    ALL_LOGS, LOGS_PREFIX, LogTopic, TIME_HEADER, TRUNCATED_HEADER,
+    ALL_LOGS, LOGS_PREFIX, LogTopic, SKIPPED_HEADER, TIME_HEADER, TRUNCATED_HEADER,
 };
 use anstyle::{AnsiColor, Style};
 use anyhow::{Context as _, bail};
@@ -30,6 +31,9 @@ const TAIL_DEFAULT: usize = 100;
 
 /// The most lines that a broker returns in one response.
 const PAGE_LINES: usize = 1000;
+
+/// The most names that an error suggests.
+const SIMILAR_NAMES_MAX: usize = 8;
 
 /// How often new lines are requested.
 const FOLLOW_INTERVAL: Duration = Duration::from_millis(300);
@@ -196,35 +200,66 @@ impl LogPrinter<'_> {
 
     /// Fails if a name or the host has no lines at all, because empty output would look like a search without result.
     async fn check_names(&mut self) -> anyhow::Result<()> {
-        if let Some(host) = &self.args.host {
-            let text = format!(
+        if let Some(host) = &self.args.host
+            && !self.has_lines("+").await?
+        {
+            self.report_no_lines(format!(
                 "no lines of the host {host} are stored. `aklight containers` lists the hosts that have containers"
-            );
-            self.check_has_lines("+", text).await?;
+            ))?;
         }
         for name in &self.args.names {
-            let text = format!(
-                "no lines of {name} are stored. `aklight containers` lists the names of containers; those with the label aklight.logs=false have no lines"
-            );
-            self.check_has_lines(name, text).await?;
+            if self.has_lines(name).await? {
+                continue;
+            }
+            let similar = self.similar_names(name).await?;
+            let hint = if similar.is_empty() {
+                "`aklight containers` lists the names of containers; those with the label aklight.logs=false have no lines".to_owned()
+            } else {
+                format!("These containers have lines: {}", similar.join(", "))
+            };
+            self.report_no_lines(format!("no lines of {name} are stored. {hint}"))?;
         }
         Ok(())
     }
 
-    async fn check_has_lines(&mut self, name: &str, error_text: String) -> anyhow::Result<()> {
+    async fn has_lines(&mut self, name: &str) -> anyhow::Result<bool> {
         let options = SearchOptions {
             patterns: self.args.patterns_of(name)?,
             limit: 1,
             ..SearchOptions::default()
         };
-        if !self.search(&options).await?.progress.tail.0.is_empty() {
-            return Ok(());
-        }
+        Ok(!self.search(&options).await?.progress.tail.0.is_empty())
+    }
 
-        if !self.args.follow {
-            bail!(error_text);
+    /// Returns containers whose names contain a text, such as the name of their Compose project or service.
+    async fn similar_names(&mut self, text: &str) -> anyhow::Result<Vec<String>> {
+        let pattern = LogTopic::Container {
+            host: self.args.host.as_deref().unwrap_or("+"),
+            container: "+",
+            stream: "+",
+        };
+        let pattern = pattern.to_string();
+        let latest = self
+            .http
+            .query(|admin| admin.latest_records(&pattern))
+            .await?;
+
+        let mut names = BTreeSet::new();
+        for record in &latest.records {
+            if let Some(LogTopic::Container { container, .. }) = LogTopic::parse(&record.topic)
+                && container.contains(text.trim_matches('*'))
+            {
+                names.insert(printable(container));
+            }
         }
-        anstream::eprintln!("warning: {}", printable(error_text));
+        Ok(names.into_iter().take(SIMILAR_NAMES_MAX).collect())
+    }
+
+    fn report_no_lines(&self, text: String) -> anyhow::Result<()> {
+        if !self.args.follow {
+            bail!(text);
+        }
+        anstream::eprintln!("warning: {}", printable(text));
         Ok(())
     }
 
@@ -335,6 +370,9 @@ fn format_line(line: &RecordView, no_prefix: bool) -> String {
     let mut text = parts.join("\n    ");
     if let Some(bytes) = header(line, TRUNCATED_HEADER) {
         text += &format!(" [{} more bytes were not stored]", printable(bytes));
+    }
+    if header(line, SKIPPED_HEADER).is_some() {
+        text = format!("[aklight: {text}]");
     }
     if no_prefix {
         return text;
