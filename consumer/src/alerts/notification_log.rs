@@ -153,14 +153,6 @@ impl Delivery {
         }
     }
 
-    /// Makes the resolution due also if the notification of the alert has failed. The recipient would otherwise never
-    /// learn of the problem.
-    pub(crate) fn on_resolved(&mut self) {
-        if self.failure.is_some() && self.notified == NotifiedState::Ok {
-            self.notified = NotifiedState::Unknown;
-        }
-    }
-
     /// Records that the pending notification has not arrived yet, and is still tried.
     pub(crate) fn mark_delayed(&mut self, reason: &str) {
         self.failure = Some(DeliveryFailure {

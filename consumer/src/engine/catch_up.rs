@@ -1,7 +1,7 @@
 //! Tracks the backlog: the records that were stored while no consumer was running.
 //!
 //! The backlog is read first, as fast as it arrives, and evaluated like all other records. A problem may begin and end
-//! within the backlog. So notifications wait until the whole backlog is read, and report only what is still true then.
+//! within the backlog. So notifications wait until the whole backlog is read, and report each alert's final state.
 //!
 //! The backlog of a partition ends at the offset where its log ended when the consumer connected. The consumer may
 //! never reach that offset, because the last records may belong to topics that it does not subscribe to. So the backlog

@@ -20,6 +20,7 @@ mod silences;
 use std::collections::{BTreeMap, HashMap};
 use std::io;
 
+use aklight_app::format::format_duration;
 use aklight_common::Topic;
 use aklight_notify::Destination;
 use aklight_notify::console::Console;
@@ -27,7 +28,7 @@ use aklight_protocol::monitoring::ChannelError;
 use aklight_rules::alert::Alert;
 use aklight_rules::inhibition::InhibitRule;
 use aklight_rules::routing::ChannelRoute;
-use aklight_rules::{AlertTransition, ChangeKind, Container};
+use aklight_rules::{AlertTransition, ChangeKind, Container, Rule};
 use delivery::OutgoingNotification;
 use event_queue::AlertEventQueue;
 pub(super) use silences::Silences;
@@ -36,7 +37,7 @@ use tracing::warn;
 
 use super::NotifierHandle;
 use super::evaluator::AlertEvaluator;
-use crate::alerts::notification_log::{AlertKey, Delivery, LoggedAlert};
+use crate::alerts::notification_log::{AlertKey, LoggedAlert, NotifiedState};
 use crate::alerts::{AlertEvent, ConsumerState};
 
 /// Where the dispatcher sends notifications and alert events. [`EngineParts`](super::EngineParts) describes the fields.
@@ -273,18 +274,51 @@ impl Dispatcher {
             if logged.is_firing() {
                 logged.handling = handling;
             }
-            if let Some(previous) = self.log.remove(&key) {
+            if let Some(mut previous) = self.log.remove(&key) {
+                if !logged.is_firing() && self.was_due(&previous, &logged.alert, now_ms) {
+                    self.require_resolution(&mut previous, &mut logged, &transition.rule);
+                }
                 logged.is_unrecorded = previous.is_unrecorded || !previous.deliveries.is_empty();
                 logged.deliveries = previous.deliveries;
             }
-            if !logged.is_firing() && !reconcile::is_about_channel(&logged.alert) {
-                logged
-                    .deliveries
-                    .values_mut()
-                    .for_each(Delivery::on_resolved);
-            }
             self.log.insert(key, logged);
             self.mark_dirty(DirtyState::Urgent);
+        }
+    }
+
+    /// Whether the notification of an alert was due before now, when its resolution is evaluated.
+    fn was_due(&self, fired: &LoggedAlert, resolution: &Alert, now_ms: u64) -> bool {
+        // The samples of an outage are evaluated later, when a silence of that time may be over.
+        let was_silenced =
+            |alert: &Alert| self.silences.active(alert.at_ms).until_ms(alert).is_some();
+        let is_held = fired.handling.silenced_until_ms.is_some()
+            || fired.handling.inhibited_by.is_some()
+            || fired.handling.acknowledged_by.is_some()
+            || (was_silenced(&fired.alert) && was_silenced(resolution));
+
+        let fired_ms = fired.changed_ms.min(fired.alert.at_ms);
+        let is_overdue = now_ms > fired_ms.saturating_add(self.group_wait_ms);
+        fired.is_firing() && is_overdue && !is_held && !reconcile::is_about_channel(resolution)
+    }
+
+    /// Makes the resolution due also for the recipients that the alert has not reached, because their channel or this
+    /// consumer did not work. They would otherwise never learn of the problem.
+    fn require_resolution(&self, fired: &mut LoggedAlert, resolved: &mut LoggedAlert, rule: &Rule) {
+        let age_s = resolved.changed_ms.saturating_sub(resolved.alert.at_ms) / 1000;
+        if fired.deliveries.is_empty() && age_s > 0 {
+            let age = format_duration(age_s * 1000);
+            resolved.alert.context = format!("it ended {age} ago, before it could be reported");
+        }
+
+        let selected = self.selected_recipients(fired, Some(rule));
+        for (recipient, is_selected) in self.recipients.iter().zip(selected) {
+            if !is_selected {
+                continue;
+            }
+            let delivery = fired.deliveries.entry(recipient.id.clone()).or_default();
+            if delivery.notified == NotifiedState::Ok {
+                delivery.notified = NotifiedState::Unknown;
+            }
         }
     }
 

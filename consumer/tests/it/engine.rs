@@ -760,7 +760,7 @@ fn a_reminder_is_merged_into_a_pending_notification() {
 }
 
 /// The consumer was stopped for an hour. After its restart, it evaluates the records of that hour, but notifies users
-/// of only the final state of each alert.
+/// of only the final state of each alert. That includes an alert which has begun and ended in that hour.
 #[test]
 fn only_the_final_state_of_a_backlog_is_sent() {
     let mut harness = TestEngine::new(EMAIL_RULE);
@@ -783,15 +783,42 @@ fn only_the_final_state_of_a_backlog_is_sent() {
         .iter()
         .flat_map(|request| request.notification.alerts())
         .collect();
-    assert_eq!(notified.len(), 1, "{notified:?}");
+    let [firing, ended] = notified[..] else {
+        panic!("{notified:?}")
+    };
     assert_eq!(
-        (notified[0].topic.as_str(), notified[0].since_ms),
+        (firing.topic.as_str(), firing.since_ms),
         (CPU, Some(hour_ago + 1000))
+    );
+    assert_eq!(ended.kind, ChangeKind::Resolved);
+    assert_eq!(
+        ended.context,
+        "it ended 59m 58s ago, before it could be reported"
+    );
+}
+
+#[test]
+fn an_alert_of_late_samples_is_reported_although_it_has_ended() {
+    let mut harness = TestEngine::grouping(EMAIL_RULE, 5_000);
+    for (age_ms, value) in [(HOUR_MS, 90), (HOUR_MS / 2, 10)] {
+        let ts = NOW_MS - age_ms;
+        harness.payload(
+            CPU,
+            &format!(r#"{{"ts":{ts},"value":{value},"late":true}}"#),
+        );
+        harness.engine.commit(NOW_MS);
+    }
+
+    harness.feed(CPU, 10.0);
+    harness.engine.commit(NOW_MS + 5_000);
+    assert_eq!(
+        harness.take_alerts(|alert| alert.kind),
+        [ChangeKind::Resolved]
     );
 }
 
 /// A notification with two alerts is in its group wait. Meanwhile the consumer is killed. One of the alerts ends before
-/// the consumer runs again. The notification then contains only the other alert.
+/// the consumer runs again. The notification then reports its end, and the other alert.
 #[test]
 fn an_unsent_notification_is_updated_after_a_restart() {
     const DB: &str = "metrics/docker/db/cpu";
@@ -816,22 +843,25 @@ fn an_unsent_notification_is_updated_after_a_restart() {
         "{requests:?}"
     );
 
-    let expect = (
-        "hot".to_owned(),
-        "db: CPU use is 95.0 %, limit > 80, for 20s".to_owned(),
+    let expect = [
+        "db: CPU use is 95.0 %, limit > 80, for 20s",
+        "web: CPU use is back at 5.0 %, limit > 80, after 20s",
+    ];
+    assert_eq!(
+        emailed_texts(&requests),
+        expect.map(|text| ("hot".to_owned(), text.to_owned()))
     );
-    assert_eq!(emailed_texts(&requests), [expect]);
 
     // After this restart, it is not known whether the notifications were sent. So the resolution is sent in any case.
     let mut harness = harness.stop().standby(later_ms);
     harness.engine.activate(later_ms);
     harness.feed_at(DB, later_ms, 5.0);
     harness.engine.commit(later_ms + 5_000);
-    let expect = (
-        "hot".to_owned(),
-        "db: CPU use is back at 5.0 %, limit > 80, after 20s".to_owned(),
-    );
-    assert_eq!(harness.take_emails(), [expect]);
+    let expect = ["web", "db"].map(|name| {
+        let text = format!("{name}: CPU use is back at 5.0 %, limit > 80, after 20s");
+        ("hot".to_owned(), text)
+    });
+    assert_eq!(harness.take_emails(), expect);
 }
 
 /// A record may contain an impossible time, for example if the battery of a host's clock is empty or if a user wrote

@@ -317,7 +317,11 @@ impl Dispatcher {
     }
 
     /// Returns, for each recipient, whether it gets the alert while that fires.
-    fn selected_recipients(&self, logged: &LoggedAlert, rule: Option<&Rule>) -> Vec<bool> {
+    pub(super) fn selected_recipients(
+        &self,
+        logged: &LoggedAlert,
+        rule: Option<&Rule>,
+    ) -> Vec<bool> {
         if is_about_channel(&logged.alert) {
             return vec![true; self.recipients.len()];
         }

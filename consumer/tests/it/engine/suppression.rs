@@ -190,6 +190,20 @@ fn a_test_notification_uses_every_channel_at_once_despite_silences() {
 }
 
 #[test]
+fn an_alert_of_the_backlog_that_has_begun_and_ended_in_quiet_hours_is_not_sent() {
+    // `NOW_MS` is 02:52:07 UTC.
+    let rules = format!("[quiet]\nfrom = '01:00'\nto = '02:00'\nzone = 'UTC'\n{EMAIL_RULE}");
+    let mut harness = TestEngine::new(&rules);
+    harness.engine.set_backlog(&[(PartitionId(0), Offset(2))]);
+    for (ts, value) in [(NOW_MS - HOUR_MS, 90), (NOW_MS - HOUR_MS + 1_000, 10)] {
+        harness.payload(CPU, &format!(r#"{{"ts":{ts},"value":{value}}}"#));
+    }
+
+    harness.feed(CPU, 10.0);
+    harness.assert_sent(0, "quiet hours");
+}
+
+#[test]
 fn an_alert_acknowledged_during_a_silence_is_not_sent_afterwards() {
     let mut harness = TestEngine::new(RULES);
     let until = NOW_MS + 60_000;
