@@ -268,6 +268,16 @@ def test_large_scrapes_are_stored_whole(start_cluster, processes):
     assert [cluster[1].values(f"count({name})") for name in ("long", "many", "wanted")] == [[9000], [25_000], [1]]
 
 
+def test_two_stored_targets_with_one_job_and_one_port_are_both_scraped(start_cluster):
+    cluster = start_cluster(1, auth=True)
+    start_producer(cluster, "--docker=off", "--scrape-interval=1s")
+    with PageServer({"/a": Page("orders 1\n"), "/b": Page("orders 2\n")}) as server:
+        for name, path in {"a": "a", "b": "b", "copy": "a"}.items():
+            flags = ["--host=nas", "--job=shop", f"--url=http://{server.address}/{path}"]
+            wait_for(lambda: cluster.admin("targets", "add", name, *flags))
+        wait_for(lambda: cluster[1].values('orders{target="b"}') == [2] and cluster[1].values("sum(orders)") == [3])
+
+
 def test_discovery_finds_the_targets_that_prometheus_finds(start_cluster, processes, container, tmp_path):
     cluster = start_cluster(1, auth=True)
 

@@ -21,6 +21,9 @@ const LOGIN_BACKOFF: Duration = Duration::from_secs(30);
 /// The interval if the key lacks the permission.
 const REFUSED_INTERVAL: Duration = Duration::from_secs(300);
 
+/// The label that has the name of a stored target, if its job and its instance are those of another one.
+const TARGET_LABEL: &str = "target";
+
 /// What the cluster stores for this host.
 #[derive(Default, PartialEq)]
 pub(super) struct StoredSettings {
@@ -88,17 +91,23 @@ async fn fetch(
 fn merge(config: &AppsConfig, stored: &[SettingView]) -> Vec<ScrapeTarget> {
     let mut targets = config.targets.clone();
     for view in stored {
-        match to_target(config, view) {
-            Ok(target) => targets.push(target),
-            Err(error) => warn!("the stored target {} is not scraped: {error}", view.name),
+        let mut target = match to_target(config, view) {
+            Ok(target) => target,
+            Err(error) => {
+                warn!("the stored target {} is not scraped: {error}", view.name);
+                continue;
+            }
+        };
+
+        // Two paths of one port may have the same job. The same URL would be counted twice.
+        let other = targets.iter().find(|other| other.labels == target.labels);
+        if let Some(other) = other {
+            if other.url == target.url {
+                continue;
+            }
+            target.labels = target.labels.with(TARGET_LABEL, &view.name);
         }
-        if let Some(source) = ScrapeTarget::find_duplicate(&targets) {
-            warn!(
-                "the stored target {} is not scraped: another one is {source} already",
-                view.name
-            );
-            targets.pop();
-        }
+        targets.push(target);
     }
     targets
 }
