@@ -446,7 +446,7 @@ def test_every_archive_has_the_notices_of_its_programs(first):
     for text in ("GNU LESSER GENERAL PUBLIC LICENSE", "\nbollard ", "/aws-lc/LICENSE"):
         assert text in server
         assert text in agent
-    for text in ("\nopenraft ", "Swagger UI"):
+    for text in ("\nopenraft ", "Swagger UI", "\nreact-dom "):
         assert text in server
         assert text not in agent
 
