@@ -616,7 +616,7 @@ impl LogFollower {
         None
     }
 
-    /// Whether Docker may have damaged a long line, which a new response will have intact.
+    /// Whether Docker may have damaged a long line, which a new response will have intact. If none can, it is marked.
     async fn must_read_again(
         &mut self,
         line: &LogLine,
@@ -626,12 +626,20 @@ impl LogFollower {
         let file_bytes = self.engine_log.file_bytes();
         let is_suspect = !client.is_podman
             && response.is_following
-            && file_bytes.is_some_and(|bytes| line.may_be_damaged(bytes));
+            && file_bytes.is_some_and(|bytes| {
+                line.may_be_damaged(bytes) && self.pause_detector.may_rotate_within(line, bytes)
+            });
         if !is_suspect || self.repeated_line_ns == Some(line.time_ns) {
             return false;
         }
         self.repeated_line_ns = Some(line.time_ns);
-        !self.is_being_removed(client).await
+
+        let can_read_again = !self.is_being_removed(client).await;
+        if !can_read_again && line.has_irregular_parts {
+            let text = "Parts of the next line may be missing, because the container was removed before they could be read";
+            self.mark_gap(text).await;
+        }
+        can_read_again
     }
 
     /// Whether Docker has skipped lines before this one, which a new response will have. If none can, they are marked.

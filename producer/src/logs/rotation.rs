@@ -114,6 +114,11 @@ impl PauseDetector {
         })
     }
 
+    /// Whether a file of this size can be full before the end of the next line.
+    pub(super) fn may_rotate_within(&self, line: &LogLine, file_bytes: u64) -> bool {
+        self.log_bytes_max.saturating_add(file_bytes_max(line)) >= file_bytes
+    }
+
     /// Notes the next line, and when it has arrived.
     pub(super) fn push(&mut self, line: &LogLine, received_ns: u64) {
         let text_bytes = line.bytes() as u64;
@@ -122,13 +127,12 @@ impl PauseDetector {
         for _ in 0..(text_bytes / 1024).min(u32::BITS.into()) {
             close_lines = (close_lines << 1) | 1;
         }
-        let file_bytes = LINE_OVERHEAD_BYTES_MAX + FILE_BYTES_PER_BYTE_MAX * text_bytes;
 
         *self = Self {
             printed_ns: line.time_ns,
             received_ns,
             close_lines,
-            log_bytes_max: self.log_bytes_max.saturating_add(file_bytes),
+            log_bytes_max: self.log_bytes_max.saturating_add(file_bytes_max(line)),
         };
     }
 
@@ -136,6 +140,10 @@ impl PauseDetector {
     pub(super) fn note_gap(&mut self) {
         self.log_bytes_max = u64::MAX;
     }
+}
+
+fn file_bytes_max(line: &LogLine) -> u64 {
+    LINE_OVERHEAD_BYTES_MAX + FILE_BYTES_PER_BYTE_MAX * line.bytes() as u64
 }
 
 /// The long pauses that were not compared with the engine's files yet.
