@@ -396,9 +396,9 @@ def test_cpu_load_fires_an_alert_that_reaches_whatsapp_once_despite_429_500_and_
 
     alerts = len(project.alerts(FIRING, CPU_ALERT))
     assert len(project.alerts(RESOLVED, CPU_ALERT)) == alerts
-    # There may be fewer notifications than alerts: none is sent if the alert changes again while it is pending.
-    notified = notified_states(twilio)
-    assert notified == (["FIRING", "RESOLVED"] * (alerts - alerts_before))[: len(notified)], twilio.posts
+    # An alert that ends while its notification is retried has only its resolution, or none if it soon fires again.
+    notified = " ".join(notified_states(twilio)) + " "
+    assert re.fullmatch(f"((FIRING )?RESOLVED ){{1,{alerts - alerts_before}}}", notified), twilio.posts
 
 
 @pytest.mark.usefixtures("stress")

@@ -13,7 +13,7 @@ from support.twilio import FakeTwilio
 
 pytestmark = [pytest.mark.full, pytest.mark.exclusive]
 
-# The consumer sends no notification about samples that are more than 120 s late.
+# It is longer than the timeout of the watchdog.
 OUTAGE_SECONDS = 150
 # There is one sample per second. A busy host delays it a little.
 SAMPLE_GAP_MS_MAX = 1900
@@ -50,7 +50,7 @@ def crash(container):
     run("docker", "exec", container, "sh", "-c", "kill -KILL -1", check=False)
 
 
-def test_late_samples_are_stored_and_evaluated_without_notifications(broker, processes, aklight, container, twilio):
+def test_late_samples_are_stored_and_their_alert_is_reported_as_past(broker, processes, aklight, container, twilio):
     def payloads(pattern):
         with broker.connect() as connection:
             return [json.loads(record.payload) for record in connection.records(pattern)]
@@ -73,7 +73,7 @@ def test_late_samples_are_stored_and_evaluated_without_notifications(broker, pro
     down_at = time.time()
     time.sleep(3)
     crash(container)
-    time.sleep(5)
+    time.sleep(15)
     run("docker", "start", container)
     time.sleep(max(0, down_at + OUTAGE_SECONDS - time.time()))
     broker.cluster.start()
@@ -91,9 +91,10 @@ def test_late_samples_are_stored_and_evaluated_without_notifications(broker, pro
     wait_for(lambda: {"firing", "ok"} <= {event["state"] for event in payloads("alerts/failed/#")})
     assert any(FIRING in line and container in line for line in consumer.output().splitlines())
 
-    # The watchdog reports the outage and its end. The container's past failure is not sent, but a new one is.
-    wait_for(lambda: len(twilio.posts) >= 2)
-    assert ["alerting-down" in form["Body"] for form in twilio.accepted()] == [True, True], twilio.posts
+    # The watchdog reports the outage and its end. Of the container's past failure, only the resolution is sent.
+    wait_for(lambda: len(twilio.posts) >= 3)
+    (text,) = [form["Body"] for form in twilio.accepted() if "alerting-down" not in form["Body"]]
+    assert "RESOLVED" in text and container in text and "before it could be reported" in text, text
     crash(container)
-    wait_for(lambda: len(twilio.posts) > 2)
-    assert len(twilio.posts) == 3, twilio.posts
+    wait_for(lambda: len(twilio.posts) > 3)
+    assert len(twilio.posts) == 4, twilio.posts

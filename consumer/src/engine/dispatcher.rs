@@ -37,7 +37,7 @@ use tracing::warn;
 
 use super::NotifierHandle;
 use super::evaluator::AlertEvaluator;
-use crate::alerts::notification_log::{AlertKey, LoggedAlert, NotifiedState};
+use crate::alerts::notification_log::{AlertKey, Delivery, LoggedAlert, NotifiedState};
 use crate::alerts::{AlertEvent, ConsumerState};
 
 /// Where the dispatcher sends notifications and alert events. [`EngineParts`](super::EngineParts) describes the fields.
@@ -286,26 +286,39 @@ impl Dispatcher {
         }
     }
 
-    /// Whether the notification of an alert was due before now, when its resolution is evaluated.
+    /// Whether the notification of an alert was due before it has resolved.
     fn was_due(&self, fired: &LoggedAlert, resolution: &Alert, now_ms: u64) -> bool {
-        // The samples of an outage are evaluated later, when a silence of that time may be over.
-        let was_silenced =
-            |alert: &Alert| self.silences.active(alert.at_ms).until_ms(alert).is_some();
-        let is_held = fired.handling.silenced_until_ms.is_some()
-            || fired.handling.inhibited_by.is_some()
-            || fired.handling.acknowledged_by.is_some()
-            || (was_silenced(&fired.alert) && was_silenced(resolution));
+        if !fired.is_firing() || reconcile::is_about_channel(resolution) {
+            return false;
+        }
+        if fired
+            .deliveries
+            .values()
+            .any(|delivery| delivery.failure.is_some())
+        {
+            return true;
+        }
 
+        // The samples of an outage are evaluated later, so their own times count.
         let fired_ms = fired.changed_ms.min(fired.alert.at_ms);
-        let is_overdue = now_ms > fired_ms.saturating_add(self.group_wait_ms);
-        fired.is_firing() && is_overdue && !is_held && !reconcile::is_about_channel(resolution)
+        let was_silenced = |at_ms| self.silences.active(at_ms).until_ms(resolution).is_some();
+        let is_held = fired.handling.inhibited_by.is_some()
+            || fired.handling.acknowledged_by.is_some()
+            || (was_silenced(fired_ms) && was_silenced(resolution.at_ms));
+
+        let waited_ms = now_ms.saturating_sub(fired.changed_ms);
+        let lasted_ms = resolution.at_ms.saturating_sub(fired.alert.at_ms);
+        !is_held && waited_ms.max(lasted_ms) > self.group_wait_ms
     }
 
     /// Makes the resolution due also for the recipients that the alert has not reached, because their channel or this
     /// consumer did not work. They would otherwise never learn of the problem.
     fn require_resolution(&self, fired: &mut LoggedAlert, resolved: &mut LoggedAlert, rule: &Rule) {
         let age_s = resolved.changed_ms.saturating_sub(resolved.alert.at_ms) / 1000;
-        if fired.deliveries.is_empty() && age_s > 0 {
+        let is_reported = |delivery: &Delivery| {
+            delivery.pending.is_some() || matches!(delivery.notified, NotifiedState::Firing(_))
+        };
+        if age_s > 0 && !fired.deliveries.values().any(is_reported) {
             let age = format_duration(age_s * 1000);
             resolved.alert.context = format!("it ended {age} ago, before it could be reported");
         }

@@ -204,6 +204,24 @@ fn an_alert_of_the_backlog_that_has_begun_and_ended_in_quiet_hours_is_not_sent()
 }
 
 #[test]
+fn an_alert_of_the_backlog_that_is_read_in_quiet_hours_is_sent_after_them() {
+    let rules = format!("[quiet]\nfrom = '02:00'\nto = '02:53'\nzone = 'UTC'\n{EMAIL_RULE}");
+    let mut harness = TestEngine::new(&rules);
+    harness.engine.set_backlog(&[(PartitionId(0), Offset(2))]);
+    for (ts, value) in [(NOW_MS - HOUR_MS, 90), (NOW_MS - HOUR_MS + 1_000, 10)] {
+        harness.payload(CPU, &format!(r#"{{"ts":{ts},"value":{value}}}"#));
+    }
+    harness.feed(CPU, 10.0);
+    harness.assert_sent(0, "quiet hours");
+
+    harness.tick(NOW_MS + 60_000);
+    assert_eq!(
+        harness.take_alerts(|alert| alert.kind),
+        [ChangeKind::Resolved]
+    );
+}
+
+#[test]
 fn an_alert_acknowledged_during_a_silence_is_not_sent_afterwards() {
     let mut harness = TestEngine::new(RULES);
     let until = NOW_MS + 60_000;
