@@ -268,14 +268,17 @@ def test_large_scrapes_are_stored_whole(start_cluster, processes):
     assert [cluster[1].values(f"count({name})") for name in ("long", "many", "wanted")] == [[9000], [25_000], [1]]
 
 
-def test_two_stored_targets_with_one_job_and_one_port_are_both_scraped(start_cluster):
+def test_a_stored_target_with_the_job_and_the_port_of_a_flag_is_scraped_unless_it_is_the_same(start_cluster):
     cluster = start_cluster(1, auth=True)
-    start_producer(cluster, "--docker=off", "--scrape-interval=1s")
     with PageServer({"/a": Page("orders 1\n"), "/b": Page("orders 2\n")}) as server:
-        for name, path in {"a": "a", "b": "b", "copy": "a"}.items():
-            flags = ["--host=nas", "--job=shop", f"--url=http://{server.address}/{path}"]
-            wait_for(lambda: cluster.admin("targets", "add", name, *flags))
-        wait_for(lambda: cluster[1].values('orders{target="b"}') == [2] and cluster[1].values("sum(orders)") == [3])
+        url = f"http://{server.address}"
+        flags = [f"--scrape={job}={url}/a" for job in ("same", "shop")]
+        start_producer(cluster, "--docker=off", "--scrape-interval=1s", *flags)
+        wait_for(lambda: cluster.admin("targets", "add", "same", "--host=nas", f"--url={url}/a"))
+        cluster.admin("targets", "add", "shop", "--host=nas", f"--url={url}/b")
+
+        wait_for(lambda: cluster[1].values('sum(orders{job="shop"})') == [3])
+        assert cluster[1].values('orders{target!=""}') == [2]
 
 
 def test_discovery_finds_the_targets_that_prometheus_finds(start_cluster, processes, container, tmp_path):
