@@ -23,7 +23,7 @@ use super::decoder::{LogDecoder, LogLine, OutputStream, UnreadableLog};
 use super::engine_log::{EngineLog, TAIL_FACTOR, TAIL_LINES, TAIL_LINES_MAX, is_removal};
 use super::position::{LineId, LineStatus, LogPosition, SKEW_NS};
 use super::rate_limit::LineRateLimit;
-use super::rotation::{LogExcerpt, Pause, PauseDetector, PauseStatus, UncheckedPauses};
+use super::rotation::{LogExcerpt, LogPause, PauseDetector, PauseStatus, UncheckedPauses};
 use super::sender::{LogRecord, LogSender, StoredContainer};
 use super::unfinished::{UnfinishedContainer, UnfinishedContainers, UnfinishedGuard};
 use crate::docker::client::{DockerClient, LogQuery, LogStream};
@@ -699,7 +699,7 @@ impl LogFollower {
 
     /// Compares the unchecked pauses with the engine's files, and marks lines that are missing in them. Returns the
     /// lines of the files, which include those of `next`, or none if the engine does not provide them.
-    async fn check_pauses(&mut self, next: Option<Pause>, client: &DockerClient) -> LogExcerpt {
+    async fn check_pauses(&mut self, next: Option<LogPause>, client: &DockerClient) -> LogExcerpt {
         let unchecked = std::mem::take(&mut self.unchecked);
         let mut all = unchecked.pauses.iter().copied().chain(next);
         let Some(first) = all.next() else {
@@ -731,7 +731,7 @@ impl LogFollower {
             }
         };
 
-        let is_skipped = |pause: &&Pause| excerpt.status(**pause) == Some(PauseStatus::Skipped);
+        let is_skipped = |pause: &&LogPause| excerpt.status(**pause) == Some(PauseStatus::Skipped);
         if let Some(skipped) = unchecked.pauses.iter().find(is_skipped) {
             let time = Timestamp::from_nanosecond(skipped.start_ns.into()).unwrap_or_default();
             let text = format!(

@@ -37,7 +37,7 @@ pub(super) const EXCERPT_LINES_MAX: usize = 2 * UNCHECKED_LINES_MAX;
 
 /// The times of two lines that a response has had one after the other, in Unix nanoseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Pause {
+pub(super) struct LogPause {
     pub start_ns: u64,
     pub end_ns: u64,
 }
@@ -45,7 +45,7 @@ pub(super) struct Pause {
 /// A pause that is long enough to fill a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct LongPause {
-    pub pause: Pause,
+    pub pause: LogPause,
     /// Whether it had ended when Docker opened the next file, as far as the arrival of the first line shows that.
     pub is_read_late: bool,
     follows_burst: bool,
@@ -104,7 +104,7 @@ impl PauseDetector {
         }
 
         Some(LongPause {
-            pause: Pause {
+            pause: LogPause {
                 start_ns: self.printed_ns,
                 end_ns: line.time_ns,
             },
@@ -149,7 +149,7 @@ fn file_bytes_max(line: &LogLine) -> u64 {
 /// The long pauses that were not compared with the engine's files yet.
 #[derive(Debug, Default)]
 pub(super) struct UncheckedPauses {
-    pub pauses: Vec<Pause>,
+    pub pauses: Vec<LogPause>,
     /// The number of lines since the first of them began.
     pub lines: usize,
     failed_checks: u32,
@@ -208,7 +208,7 @@ impl LogExcerpt {
     }
 
     /// Returns `None` if the pause is outside the excerpt.
-    pub(super) fn status(&self, pause: Pause) -> Option<PauseStatus> {
+    pub(super) fn status(&self, pause: LogPause) -> Option<PauseStatus> {
         let mut pairs = self.times_ns.array_windows();
         if pairs
             .clone()
@@ -311,7 +311,7 @@ mod tests {
     #[test]
     fn an_excerpt_shows_what_a_pause_hides() {
         let excerpt = LogExcerpt::new(5, vec![10, 20, 20, 30, 40, 40]);
-        let status = |start_ns, end_ns| excerpt.status(Pause { start_ns, end_ns });
+        let status = |start_ns, end_ns| excerpt.status(LogPause { start_ns, end_ns });
 
         assert_eq!(status(10, 20), Some(PauseStatus::Empty));
         assert_eq!(status(20, 30), Some(PauseStatus::Empty));

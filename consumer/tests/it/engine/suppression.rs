@@ -189,10 +189,10 @@ fn a_test_notification_uses_every_channel_at_once_despite_silences() {
     assert_eq!(harness.take_events("deliveries/").len(), 2);
 }
 
-#[test]
-fn an_alert_of_the_backlog_that_has_begun_and_ended_in_quiet_hours_is_not_sent() {
-    // `NOW_MS` is 02:52:07 UTC.
-    let rules = format!("[quiet]\nfrom = '01:00'\nto = '02:00'\nzone = 'UTC'\n{EMAIL_RULE}");
+/// Returns an engine with quiet hours in UTC, which has read a backlog at 02:52:07. It had an alert of an hour before.
+fn read_past_alert(quiet_from: &str, quiet_to: &str) -> TestEngine {
+    let rules =
+        format!("[quiet]\nfrom = '{quiet_from}'\nto = '{quiet_to}'\nzone = 'UTC'\n{EMAIL_RULE}");
     let mut harness = TestEngine::new(&rules);
     harness.engine.set_backlog(&[(PartitionId(0), Offset(2))]);
     for (ts, value) in [(NOW_MS - HOUR_MS, 90), (NOW_MS - HOUR_MS + 1_000, 10)] {
@@ -200,18 +200,17 @@ fn an_alert_of_the_backlog_that_has_begun_and_ended_in_quiet_hours_is_not_sent()
     }
 
     harness.feed(CPU, 10.0);
-    harness.assert_sent(0, "quiet hours");
+    harness
+}
+
+#[test]
+fn an_alert_of_the_backlog_that_has_begun_and_ended_in_quiet_hours_is_not_sent() {
+    read_past_alert("01:00", "02:00").assert_sent(0, "quiet hours");
 }
 
 #[test]
 fn an_alert_of_the_backlog_that_is_read_in_quiet_hours_is_sent_after_them() {
-    let rules = format!("[quiet]\nfrom = '02:00'\nto = '02:53'\nzone = 'UTC'\n{EMAIL_RULE}");
-    let mut harness = TestEngine::new(&rules);
-    harness.engine.set_backlog(&[(PartitionId(0), Offset(2))]);
-    for (ts, value) in [(NOW_MS - HOUR_MS, 90), (NOW_MS - HOUR_MS + 1_000, 10)] {
-        harness.payload(CPU, &format!(r#"{{"ts":{ts},"value":{value}}}"#));
-    }
-    harness.feed(CPU, 10.0);
+    let mut harness = read_past_alert("02:00", "02:53");
     harness.assert_sent(0, "quiet hours");
 
     harness.tick(NOW_MS + 60_000);
