@@ -71,6 +71,13 @@ impl Backlog {
         }
     }
 
+    /// Begins to sync the samples that were written to the spool.
+    pub fn sync(&mut self) {
+        if let Some(spool) = &mut self.spool {
+            spool.sync();
+        }
+    }
+
     /// Removes and returns the oldest sample.
     pub fn pop_oldest(&mut self) -> Option<BacklogEntry> {
         if self.sending.is_empty()

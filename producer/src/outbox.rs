@@ -141,6 +141,7 @@ impl Outbox {
         }
         self.resend_in_flight();
         self.send_backlog();
+        self.backlog.sync();
     }
 
     /// Returns the unique producer id, `NAME.RANDOM`, under which this process sends its records.

@@ -20,14 +20,14 @@
 //! Invariants: segments are sorted and their sequences do not overlap; `bytes` is the sum of their sizes and
 //! never above the limit; only one process at a time uses the directory (a lock file).
 //!
-//! The spool does not call fsync, because the producer's loop must not wait for the disk. The samples survive
-//! a crash of the producer, but not a crash of the host.
+//! A record survives a crash of the producer at once, and a crash of the host when `Spool::sync` has reached it.
 #![expect(
     clippy::disallowed_methods,
     reason = "keeps samples on disk while no broker responds"
 )]
 
 mod segment;
+mod sync;
 
 use std::collections::VecDeque;
 use std::fs::{self, File};
@@ -39,6 +39,7 @@ use nix::fcntl::{Flock, FlockArg};
 use tracing::warn;
 
 use self::segment::{SegmentWriter, encode_frame};
+use self::sync::AsyncSync;
 use crate::docker::state_file;
 use crate::record::OutgoingRecord;
 
@@ -121,6 +122,8 @@ pub struct Spool {
     segments: VecDeque<Segment>,
     writer: Option<SegmentWriter>,
     evicted: Vec<EvictedSegment>,
+    syncs: AsyncSync,
+    has_logged_sync_error: bool,
     _lock: Flock<File>,
 }
 
@@ -135,6 +138,8 @@ struct Segment {
     bytes: u64,
     /// Whether the records were already loaded for sending.
     loaded: bool,
+    /// Whether it has changed since its last sync began.
+    is_dirty: bool,
 }
 
 /// A segment that was evicted before brokers had stored all of its records.
@@ -167,6 +172,8 @@ impl Spool {
             segments: VecDeque::new(),
             writer: None,
             evicted: Vec::new(),
+            syncs: AsyncSync::default(),
+            has_logged_sync_error: false,
             _lock: lock,
         };
         spool.recover_segments().map_err(unusable)?;
@@ -241,6 +248,33 @@ impl Spool {
             newest.last = record.sequence;
             newest.unacked += 1;
             newest.bytes += frame.len() as u64;
+            newest.is_dirty = true;
+        }
+        Ok(())
+    }
+
+    /// Begins to sync the segments that have changed, unless the last sync still runs. It does not wait for the disk.
+    pub(crate) fn sync(&mut self) {
+        if let Err(error) = self.try_sync()
+            && !std::mem::replace(&mut self.has_logged_sync_error, true)
+        {
+            warn!(
+                "the spool cannot be synced ({error}): a crash of this host can lose its newest samples"
+            );
+        }
+    }
+
+    fn try_sync(&mut self) -> io::Result<()> {
+        if !self.segments.iter().any(|segment| segment.is_dirty) || !self.syncs.is_finished()? {
+            return Ok(());
+        }
+
+        // The directory has the names of new segments.
+        self.syncs.start(&File::open(&self.dir)?)?;
+        let dirty = self.segments.iter_mut().filter(|segment| segment.is_dirty);
+        for segment in dirty.take(sync::FILES_MAX - 1) {
+            segment.is_dirty = false;
+            self.syncs.start(&File::open(&segment.path)?)?;
         }
         Ok(())
     }
@@ -397,6 +431,7 @@ impl Spool {
             unacked: 0,
             bytes: writer.bytes(),
             loaded: false,
+            is_dirty: true,
         };
         self.segments.insert(index, segment);
         Ok(writer)
@@ -461,6 +496,7 @@ fn recover_segment(path: PathBuf) -> io::Result<Option<Segment>> {
         unacked: content.records.len() as u64,
         bytes,
         loaded: false,
+        is_dirty: true,
     }))
 }
 

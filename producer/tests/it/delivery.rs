@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, HashSet};
 use std::path::Path;
+use std::process::Command;
 use std::time::SystemTime;
 
 use aklight_producer::record::OutgoingRecord;
@@ -47,17 +48,20 @@ fn wait_for_after(broker: &FakeBroker, ts: u64) {
     }
 }
 
+/// Returns the number of samples of a metric in the spool.
+fn count_spooled(dir: &Path, metric: &str) -> usize {
+    // In a segment, the length of the key follows the topic. Its first byte is 0.
+    let topic = format!("metrics/docker/p1/{metric}\0");
+    let files = std::fs::read_dir(dir).expect("listed").flatten();
+    let segments = files.filter_map(|file| std::fs::read(file.path()).ok());
+    segments
+        .map(|bytes| String::from_utf8_lossy(&bytes).matches(&topic).count())
+        .sum()
+}
+
 /// Waits until the spool has gained `count` samples of each metric.
 fn wait_for_spooled(dir: &Path, count: usize) {
-    let spooled = |metric: &str| -> usize {
-        // In a segment, the length of the key follows the topic. Its first byte is 0.
-        let topic = format!("metrics/docker/p1/{metric}\0");
-        let files = std::fs::read_dir(dir).expect("listed").flatten();
-        let segments = files.filter_map(|file| std::fs::read(file.path()).ok());
-        segments
-            .map(|bytes| String::from_utf8_lossy(&bytes).matches(&topic).count())
-            .sum()
-    };
+    let spooled = |metric: &str| count_spooled(dir, metric);
 
     for (metric, before) in METRICS.into_iter().zip(METRICS.map(spooled)) {
         wait_until("samples are spooled", || spooled(metric) >= before + count);
@@ -388,6 +392,58 @@ fn a_producer_killed_in_an_outage_loses_nothing_it_had_spooled() {
         assert!(records.is_sorted_by_key(StoredRecord::ts), "{metric}");
     }
     assert_eq!(broker.lock().below_window, 0);
+}
+
+/// A file system in an image, which is unmounted when this is dropped.
+struct LoopMount(tempfile::TempDir);
+
+impl LoopMount {
+    /// The file system does not commit its journal by itself while a test runs.
+    fn new(image: &Path) -> Self {
+        let directory = tempfile::tempdir().expect("a directory");
+        let status = Command::new("mount")
+            .args(["-o", "loop,commit=3600"])
+            .args([image, directory.path()])
+            .status();
+        assert!(status.expect("started").success());
+        Self(directory)
+    }
+}
+
+impl Drop for LoopMount {
+    fn drop(&mut self) {
+        let _ = Command::new("umount")
+            .arg("--lazy")
+            .arg(self.0.path())
+            .status();
+    }
+}
+
+#[test]
+#[ignore = "needs root and a loop device"]
+fn the_spool_survives_a_power_loss() {
+    let (dir, broker) = dir_and_broker();
+    broker.stop();
+    let image = dir.path().join("image");
+    let status = Command::new("mkfs.ext4")
+        .arg("-q")
+        .arg(&image)
+        .arg("16M")
+        .status();
+    assert!(status.expect("started").success());
+    let disk = LoopMount::new(&image);
+    let producer = ProducerProcess::start(&broker.name(), disk.0.path());
+    producer.collectors();
+    wait_for_spooled(disk.0.path(), 8);
+
+    // The image has only what was written to the device. The producer is paused, so that the copy is consistent.
+    let copy = dir.path().join("copy");
+    wait_until("the samples are on the device", || {
+        producer.signal(Signal::SIGSTOP);
+        std::fs::copy(&image, &copy).expect("copied");
+        producer.signal(Signal::SIGCONT);
+        count_spooled(LoopMount::new(&copy).0.path(), "cpu") >= 8
+    });
 }
 
 #[test]
