@@ -45,7 +45,7 @@ use lease_task::{LeaseTask, lease_changed};
 use log_rules::{LogRuleRunner, next_log_result};
 use process::SignalHandlers;
 pub use process::run;
-use rule_groups::{GroupRunner, next_evaluation};
+use rule_groups::{GroupRunner, next_query_result};
 use settings_sync::{EffectiveSettings, StoredSettings};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
@@ -385,7 +385,7 @@ impl MainLoop {
                 Some(state) = self.polled_states.recv() => self.on_polled_state(&state),
                 Some(stored) = self.settings_updates.recv() => self.on_stored_settings(stored).await,
                 Some(request) = self.replies.recv() => self.on_reply(request),
-                Some(evaluation) = next_evaluation(&mut self.group_runner) => self.on_evaluation(&evaluation),
+                Some(result) = next_query_result(&mut self.group_runner), if can_evaluate => self.on_query_result(result),
                 Some(result) = next_log_result(&mut self.log_rule_runner), if can_evaluate => self.on_log_result(&result),
                 code = signals.next() => match code {
                     Some(code) => break code,

@@ -62,6 +62,20 @@ groups:
         annotations:
           summary: 'at {{ $value }}, {{ with query "free" }}{{ . | first | value }}{{ end }} free'
 """
+OUTAGE_RULES = """
+groups:
+  - name: alerts
+    interval: 1s
+    rules:
+      - {alert: Hot, expr: celsius > 50, for: 2s}
+      - {alert: RecordedHot, expr: fahrenheit > 122, for: 2s}
+      - {alert: Silent, expr: "absent_over_time(celsius[2s]) and on () max(celsius) == 21"}
+  - name: records
+    interval: 1s
+    rules:
+      - {record: fahrenheit, expr: scaled + 32}
+      - {record: scaled, expr: celsius * 1.8}
+"""
 
 
 class Installation:
@@ -227,6 +241,38 @@ def test_a_firing_alert_has_current_values_and_an_edited_recording_rule_ends_its
     wait_for(lambda: summaries() == [("99", "at 99, 9 free")], timeout=90)
     assert len(installation.notified()) == 1
     assert len(installation.broker.records("history/alerts/Used/#")) == 1
+
+
+def test_an_alert_within_an_outage_is_reported_afterwards(installation):
+    def progress():
+        with installation.broker.connect() as connection:
+            statuses = [json.loads(record.payload) for record in connection.records("consumers/+/rules/+/status")]
+        newest_first = sorted((status["progress"] for status in statuses), key=lambda known: -known["evaluated_ms"])
+        return next(iter(newest_first), {})
+
+    (installation.rules / "outage.yml").write_text(OUTAGE_RULES)
+    consumer = installation.start_consumer()
+    wait_for(progress)
+    consumer.kill()
+
+    # The duration is what is tested, so there is no condition to wait for.
+    start_ms = int(time.time() * 1000)
+    time.sleep(12)
+    values = {0: 20, 1: 60, 5: 21, 9: 20}
+    samples = [(start_ms + second * 1000, value) for second, value in values.items()]
+
+    # The samples arrive after the rules have resumed, and the consumer that has found the outage does not replay it.
+    consumer = installation.start_consumer()
+    wait_for(lambda: "outages" in progress())
+    consumer.kill()
+    remote_write(installation.broker.url, [({"__name__": "celsius"}, samples)], key=installation.cluster.key)
+    installation.start_consumer()
+
+    for rule in ("Hot", "RecordedHot"):
+        alert = installation.wait_for_alert(rule, "ok")
+        assert alert["ts"] - alert["since"] == 4000 and abs(alert["since"] - start_ms - 1500) <= 500, alert
+    wait_for(lambda: "outages" not in progress(), timeout=120)
+    assert sorted(alert["rule"] for alert in installation.notified()) == ["Hot", "RecordedHot"]
 
 
 def test_dead_letters_fire_a_built_in_rule_and_queues_have_a_history(installation):

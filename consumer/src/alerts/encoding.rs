@@ -372,6 +372,7 @@ pub(super) mod tests {
                 recurrence_clear_ms: 13,
                 removed_ms: 14,
                 exited_ms: 15,
+                resolved_ms: 0,
                 increase: example_increase(),
                 details: None,
                 mean: WindowMean::default(),

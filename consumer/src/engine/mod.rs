@@ -38,6 +38,7 @@ use aklight_protocol::monitoring::topics::{ACTIONS, EVENTS_PREFIX, INFO_PREFIX, 
 use aklight_protocol::monitoring::{ChannelError, ConsumerStatus, LeaseState};
 use aklight_rules::container::{BROKERS, belongs_to_host};
 use aklight_rules::container_names::ContainerUpdate;
+use aklight_rules::evaluator::outage_replay::OutageReplay;
 use aklight_rules::log_rule::LogEvaluation;
 use aklight_rules::query::RuleEvaluation;
 use aklight_rules::routing::ChannelRoute;
@@ -330,6 +331,12 @@ impl Engine {
     /// Processes the result of a PromQL rule.
     pub fn on_evaluation(&mut self, evaluation: &RuleEvaluation, now_ms: u64) {
         let transitions = self.evaluator.apply_evaluation(evaluation, now_ms);
+        self.on_transitions(&transitions, now_ms);
+    }
+
+    /// Processes the evaluations of a PromQL rule for the time of an outage.
+    pub fn on_replay(&mut self, replay: OutageReplay, now_ms: u64) {
+        let transitions = self.evaluator.rules.apply_replay(replay, now_ms);
         self.on_transitions(&transitions, now_ms);
     }
 

@@ -6,18 +6,21 @@
 //! Invariant: an alerting rule has a result only if its query has succeeded, and so have the recording rules that it
 //! reads. Otherwise its alerts keep their state.
 
+mod outages;
+
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use aklight_client::{ClientError, ConnectionPool};
+use aklight_client::{ClientError, ConnectionPool, QuerySample};
 use aklight_common::budget::Budget;
 use aklight_common::clock::SharedClock;
 use aklight_common::labels::{AMBIGUOUS_MATCH_PHRASE, DUPLICATE_SERIES_PHRASE};
 use aklight_common::sample::{STALE, Value};
 use aklight_common::series::{self, RecordHeader, RecordWriter};
 use aklight_protocol::monitoring::{MonitoringTopic, RuleWarning};
-use aklight_protocol::rule_groups::{GroupStatus, rule_name};
+use aklight_protocol::rule_groups::{EvaluationProgress, GroupStatus, rule_name};
+use aklight_rules::evaluator::outage_replay::OutageReplay;
 use aklight_rules::query::{
     QueryRule, RULE_BYTES_MAX, RuleEvaluation, RuleGroup, RulePosition, limit_alerts,
     recording_dependencies,
@@ -26,7 +29,7 @@ use aklight_rules::template::QueryFunction;
 use parking_lot::Mutex;
 use serde_json::json;
 use tokio::runtime::Handle;
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::{OnceCell, Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
 use tracing::{debug, info, warn};
@@ -97,10 +100,16 @@ pub(super) struct RecordedResult {
     fields: BTreeSet<String>,
 }
 
+/// What the evaluation of an alerting rule has found.
+pub(super) enum QueryResult {
+    Current(RuleEvaluation),
+    Outage(Box<OutageReplay>),
+}
+
 /// The tasks that evaluate the groups. They end when this is dropped.
 pub(super) struct GroupRunner {
     shared: Arc<RunnerState>,
-    pub(super) evaluations: mpsc::Receiver<RuleEvaluation>,
+    results: mpsc::Receiver<QueryResult>,
     _tasks: JoinSet<()>,
 }
 
@@ -114,7 +123,10 @@ struct RunnerState {
     clock: SharedClock,
     permits: Semaphore,
     slow_permits: Semaphore,
-    evaluations: mpsc::Sender<RuleEvaluation>,
+    results: mpsc::Sender<QueryResult>,
+    progress: watch::Sender<EvaluationProgress>,
+    /// Set when `progress` continues that of the earlier runs.
+    progress_loaded: OnceCell<()>,
     /// For each rule of each group.
     health: Mutex<Vec<Vec<RuleHealth>>>,
     /// The time of the last evaluation of each alerting rule that has found data, or `None` if the last check has
@@ -143,7 +155,7 @@ impl MainLoop {
                 |group: &&RuleGroup| !self.args.has_custom_patterns() || !group.is_built_in();
             let groups: Arc<[RuleGroup]> =
                 self.groups.iter().filter(is_selected).cloned().collect();
-            let (sender, evaluations) = mpsc::channel(CONCURRENT_GROUPS_MAX);
+            let (sender, results) = mpsc::channel(CONCURRENT_GROUPS_MAX);
             let shared = Arc::new(RunnerState {
                 health: Mutex::new(
                     groups
@@ -161,7 +173,9 @@ impl MainLoop {
                 clock: Arc::clone(&self.clock),
                 permits: Semaphore::new(CONCURRENT_GROUPS_MAX),
                 slow_permits: Semaphore::new(1),
-                evaluations: sender,
+                results: sender,
+                progress: watch::Sender::default(),
+                progress_loaded: OnceCell::new(),
             });
 
             let removed = shared.removed_results();
@@ -173,18 +187,26 @@ impl MainLoop {
                 tasks.spawn(Arc::clone(&shared).run_group(index, last_ms.unwrap_or_default()));
             }
             tasks.spawn(Arc::clone(&shared).end_series(removed));
+            tasks.spawn(Arc::clone(&shared).replay_outages());
             GroupRunner {
                 shared,
-                evaluations,
+                results,
                 _tasks: tasks,
             }
         });
     }
 
-    pub(super) fn on_evaluation(&mut self, evaluation: &RuleEvaluation) {
-        if self.can_evaluate() {
-            let now_ms = self.now_ms();
-            self.engine.on_evaluation(evaluation, now_ms);
+    pub(super) fn on_query_result(&mut self, result: QueryResult) {
+        // A process that was suspended may have lost its lease since it began to wait.
+        if !self.holds_lease() {
+            self.group_runner = None;
+            return;
+        }
+
+        let now_ms = self.now_ms();
+        match result {
+            QueryResult::Current(evaluation) => self.engine.on_evaluation(&evaluation, now_ms),
+            QueryResult::Outage(replay) => self.engine.on_replay(*replay, now_ms),
         }
     }
 }
@@ -219,6 +241,12 @@ impl GroupRunner {
     }
 }
 
+/// Returns the newest time for which a group is evaluated at `now_ms`.
+fn evaluation_time_ms(group: &RuleGroup, now_ms: u64) -> u64 {
+    let due_ms = now_ms.saturating_sub(DELAY_MS + group.query_offset_ms);
+    due_ms - due_ms % group.interval_ms
+}
+
 fn no_data_warning(rule: &QueryRule) -> RuleWarning {
     let names = Vec::from_iter(rule.metric_names.iter().map(String::as_str)).join(" or ");
     RuleWarning::note(&format!(
@@ -242,9 +270,9 @@ fn failure_warning(rule: &QueryRule, health: &RuleHealth) -> Option<RuleWarning>
 }
 
 /// Returns the next result of an alerting rule. Waits forever if no groups are evaluated.
-pub(super) async fn next_evaluation(runner: &mut Option<GroupRunner>) -> Option<RuleEvaluation> {
+pub(super) async fn next_query_result(runner: &mut Option<GroupRunner>) -> Option<QueryResult> {
     match runner {
-        Some(runner) => runner.evaluations.recv().await,
+        Some(runner) => runner.results.recv().await,
         None => std::future::pending().await,
     }
 }
@@ -274,10 +302,8 @@ impl RunnerState {
                     // The marker precedes the next evaluation, in which another rule may continue the series.
                     let at_ms =
                         now_ms.clamp(result.at_ms + 1, result.at_ms + result.interval_ms - 1);
-                    match self
-                        .store_samples(&key.group, at_ms, result.interval_ms, &markers)
-                        .await
-                    {
+                    let header = record_header(at_ms, result.interval_ms);
+                    match self.store_samples(&key.group, header, &markers).await {
                         Ok(()) => break,
                         Err(error @ ClientError::Rejected(_)) => {
                             warn!(%error, rule = key.name, "the series of an edited rule cannot be ended: queries show them for five more minutes");
@@ -334,24 +360,31 @@ impl RunnerState {
                 }
             };
 
-            let due_ms = now_ms.saturating_sub(DELAY_MS + group.query_offset_ms);
-            let at_ms = due_ms - due_ms % group.interval_ms;
+            let at_ms = evaluation_time_ms(group, now_ms);
             // Another broker's clock may be a little behind. A larger step back is a correction of the clock.
             if at_ms > last_ms || at_ms + group.interval_ms < last_ms {
-                let status = self.evaluate_group(index, &dependencies, at_ms).await;
+                let mut status = self.evaluate_group(index, &dependencies, at_ms).await;
 
                 let is_due = published_ms.abs_diff(at_ms) >= REPUBLISH_MS;
                 if is_due && self.publish(&topic, &group.definition(self.version)).await {
                     published_ms = at_ms;
                 }
-                self.publish(&status_topic, &status).await;
+                // A status must not replace the stored progress before that is read.
+                if self.load_progress(now_ms).await.is_ok() {
+                    if status.errors.len() < group.rules.len() {
+                        self.note_evaluation(now_ms);
+                    }
+                    status.progress = self.progress.borrow().clone();
+                    self.publish(&status_topic, &status).await;
+                }
                 last_ms = at_ms;
                 is_slow = self.clock.monotonic_ms() - start_ms > SLOW_GROUP_MS;
             }
 
             drop(permits);
             let elapsed_ms = self.clock.monotonic_ms() - start_ms;
-            let wait_ms = (at_ms + group.interval_ms - due_ms).saturating_sub(elapsed_ms) + 1;
+            let next_ms = at_ms + group.interval_ms + DELAY_MS + group.query_offset_ms;
+            let wait_ms = next_ms.saturating_sub(now_ms + elapsed_ms) + 1;
             sleep(Duration::from_millis(wait_ms)).await;
         }
     }
@@ -422,6 +455,25 @@ impl RunnerState {
             .map_err(describe)?;
         let completeness = limit_alerts(&mut result);
 
+        let has_alerts = !result.is_empty();
+        let evaluation = self.to_evaluation(group_index, rule, at_ms, result).await?;
+
+        // The receiver is closed only together with this task.
+        let _ = self.results.send(QueryResult::Current(evaluation)).await;
+        if !self.groups[group_index].is_built_in() {
+            self.check_data(rule, has_alerts, at_ms).await;
+        }
+        completeness
+    }
+
+    /// Expands the templates of an alerting rule for the result of its query.
+    async fn to_evaluation(
+        self: &Arc<Self>,
+        group_index: usize,
+        rule: &QueryRule,
+        at_ms: u64,
+        result: Vec<QuerySample>,
+    ) -> Result<RuleEvaluation, String> {
         let budget = Budget::new(self.clock.clone(), TEMPLATES_TIMEOUT, RULE_BYTES_MAX);
         let _cancel = budget.cancel_on_drop();
         let has_alerts = !result.is_empty();
@@ -432,20 +484,13 @@ impl RunnerState {
             move || own_rule.evaluate(&groups[group_index], at_ms, &result, &budget, &query);
 
         // An idle consumer needs no further thread.
-        let evaluation = if has_alerts {
+        if has_alerts {
             tokio::task::spawn_blocking(evaluate)
                 .await
-                .map_err(|error| error.to_string())??
+                .map_err(|error| error.to_string())?
         } else {
-            evaluate()?
-        };
-
-        // The receiver is closed only together with this task.
-        let _ = self.evaluations.send(evaluation).await;
-        if !self.groups[group_index].is_built_in() {
-            self.check_data(rule, has_alerts, at_ms).await;
+            evaluate()
         }
-        completeness
     }
 
     /// Returns the function `query` of templates. It blocks, so it must be called in a thread of its own.
@@ -513,7 +558,7 @@ impl RunnerState {
         }
 
         let interval_ms = group.interval_ms;
-        self.store_samples(&group.name, at_ms, interval_ms, &samples)
+        self.store_samples(&group.name, record_header(at_ms, interval_ms), &samples)
             .await
             .map_err(describe)?;
         self.recorded.lock().insert(
@@ -531,15 +576,9 @@ impl RunnerState {
     async fn store_samples(
         &self,
         group: &str,
-        at_ms: u64,
-        interval_ms: u64,
+        header: RecordHeader,
         samples: &BTreeMap<String, Value>,
     ) -> Result<(), ClientError> {
-        let header = RecordHeader {
-            ts: Some(at_ms.cast_signed()),
-            interval_ms: Some(interval_ms),
-            ..RecordHeader::default()
-        };
         let mut writer = RecordWriter::new(header);
         for (field, value) in samples {
             writer.push(field, value);
@@ -591,6 +630,15 @@ impl RunnerState {
         stored
             .inspect_err(|error| debug!(%error, topic, "cannot store the status of a group"))
             .is_ok()
+    }
+}
+
+/// Returns the header of the recorded samples of one evaluation.
+fn record_header(at_ms: u64, interval_ms: u64) -> RecordHeader {
+    RecordHeader {
+        ts: Some(at_ms.cast_signed()),
+        interval_ms: Some(interval_ms),
+        ..RecordHeader::default()
     }
 }
 

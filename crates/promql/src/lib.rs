@@ -48,6 +48,7 @@ pub use crate::data::{
     ResultSeries, Sample, SelectRequest, Series, SeriesChunks, SeriesVisitor,
 };
 use crate::evaluator::Evaluator;
+use crate::functions::Function;
 pub use crate::lexer::duration_ms;
 pub use crate::matcher::Matcher;
 use crate::value_type::ValueType;
@@ -92,17 +93,37 @@ impl Query {
     #[must_use]
     pub fn metric_names(&self) -> BTreeSet<String> {
         let mut names = BTreeSet::new();
+        for expr in self.expressions() {
+            if let Expr::Selector(matchers, _) | Expr::Range(matchers, ..) = expr {
+                let exact_names = matchers
+                    .iter()
+                    .filter(|matcher| matcher.name == NAME)
+                    .filter_map(Matcher::only_value);
+                names.extend(exact_names.map(str::to_owned));
+            }
+        }
+        names
+    }
+
+    /// Whether the query calls `absent` or `absent_over_time`.
+    #[must_use]
+    pub fn calls_absent(&self) -> bool {
+        self.expressions().iter().any(|expr| {
+            matches!(
+                expr,
+                Expr::Call(Function::Absent | Function::AbsentOverTime, _)
+            )
+        })
+    }
+
+    /// Returns the query's expression, and all expressions within it.
+    fn expressions(&self) -> Vec<&Expr> {
+        let mut expressions = Vec::new();
         let mut unvisited = vec![&self.0];
         while let Some(expr) = unvisited.pop() {
+            expressions.push(expr);
             match expr {
-                Expr::Number(_) | Expr::Text(_) => {}
-                Expr::Selector(matchers, _) | Expr::Range(matchers, ..) => {
-                    let exact_names = matchers
-                        .iter()
-                        .filter(|matcher| matcher.name == NAME)
-                        .filter_map(Matcher::only_value);
-                    names.extend(exact_names.map(str::to_owned));
-                }
+                Expr::Number(_) | Expr::Text(_) | Expr::Selector(..) | Expr::Range(..) => {}
                 Expr::Subquery(inner, ..) | Expr::Negation(inner) => unvisited.push(inner),
                 Expr::Call(_, arguments) | Expr::Aggregate(.., arguments) => {
                     unvisited.extend(arguments)
@@ -110,7 +131,7 @@ impl Query {
                 Expr::Binary(binary) => unvisited.extend([&binary.left, &binary.right]),
             }
         }
-        names
+        expressions
     }
 
     /// Whether the result is a scalar or an instant vector, as a range query and a rule require.

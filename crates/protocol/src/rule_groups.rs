@@ -60,6 +60,28 @@ pub struct GroupStatus {
     pub seconds: Vec<f64>,
     /// The errors, by the index of their rule.
     pub errors: BTreeMap<usize, String>,
+    /// The progress of all groups of the consumer.
+    pub progress: EvaluationProgress,
+}
+
+/// For which times a consumer has evaluated its PromQL rules.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct EvaluationProgress {
+    /// When a rule was last evaluated, in Unix milliseconds of the broker's clock, or 0.
+    pub evaluated_ms: u64,
+    /// The earlier times for which the rules have yet to be evaluated, the oldest first.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub outages: Vec<Outage>,
+}
+
+/// A time in which no PromQL rule was evaluated, in Unix milliseconds of the broker's clock.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub struct Outage {
+    /// The last evaluation before it.
+    pub start_ms: u64,
+    /// The first evaluation after it.
+    pub end_ms: u64,
 }
 
 /// The maximum length of a rule's name in bytes. It leaves space for the rest of the topic `alerts/{rule}/{topic}`.

@@ -11,6 +11,7 @@
 //! source has a [`quota`] of both.
 
 mod log_rules;
+pub mod outage_replay;
 mod queries;
 pub mod quota;
 mod removed_containers;

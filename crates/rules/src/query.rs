@@ -23,7 +23,7 @@ use crate::template::{QueryFunction, Template, TemplateExpander, number_of};
 use crate::{Comparison, Condition, Predicate, Rule, RuleSet, Severity, Threshold, ValueCondition};
 
 /// The maximum number of alerts of one rule, whatever the `limit` of its group. Each is in the state file.
-const ALERTS_MAX: usize = 10_000;
+pub(crate) const ALERTS_MAX: usize = 10_000;
 
 /// The memory for parsing the expression of a rule, and for the alerts of one evaluation, in bytes.
 pub const RULE_BYTES_MAX: usize = 128 << 20;
@@ -55,6 +55,8 @@ pub struct QueryRule {
     pub definition: RuleDefinition,
     /// The names of the metrics that the expression selects.
     pub metric_names: BTreeSet<String>,
+    /// Whether the expression calls `absent` or `absent_over_time`.
+    pub calls_absent: bool,
     labels: Vec<(String, Template)>,
     annotations: Vec<(String, Template)>,
 }
@@ -139,6 +141,7 @@ impl QueryRule {
         Ok(Self {
             definition,
             metric_names: query.metric_names(),
+            calls_absent: query.calls_absent(),
             ..Self::default()
         })
     }
@@ -272,7 +275,7 @@ impl QueryRule {
     }
 
     /// Returns the rule whose state machines get the results of an alerting rule.
-    fn alerting_rule(&self) -> Option<Rule> {
+    pub(crate) fn alerting_rule(&self) -> Option<Rule> {
         let RuleDefinition {
             name,
             alert_id,

@@ -163,6 +163,9 @@ pub struct AlertInstanceState {
     /// For a PromQL rule, the labels and annotations from the last result with this series.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub details: Option<Arc<AlertDetails>>,
+    /// For a PromQL rule, the time of the evaluation that has last resolved the alert, or 0.
+    #[serde(skip)]
+    pub resolved_ms: u64,
 }
 
 impl AlertInstanceState {
@@ -578,6 +581,9 @@ pub(crate) fn on_query_result(
 
     // `keep_firing_for` means what it does in Prometheus, so it is not extended for a recurring problem.
     after.ended_ms = 0;
+    if before.is_firing() && !after.is_firing() {
+        after.resolved_ms = evaluation.at_ms;
+    }
     after.missed = if active.is_some() {
         0
     } else {

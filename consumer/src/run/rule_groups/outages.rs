@@ -1,0 +1,400 @@
+//! Evaluates the PromQL rules for the times at which no consumer could, once the agents have sent the samples that they
+//! have kept.
+//!
+//! The status of each group has the progress of all groups, so an outage is known after a restart and a takeover.
+//!
+//! Invariant: an outage stays in the progress until the engine has received its alerts.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+use std::time::Duration;
+
+use aklight_app::format::format_time;
+use aklight_client::{ClientError, ConnectionPool, QuerySample};
+use aklight_common::sample::STALE;
+use aklight_common::series::RecordHeader;
+use aklight_protocol::monitoring::MonitoringTopic;
+use aklight_protocol::rule_groups::{EvaluationProgress, GroupStatus, Outage};
+use aklight_rules::evaluator::outage_replay::OutageReplay;
+use aklight_rules::query::{
+    QueryRule, RuleGroup, RulePosition, limit_alerts, recording_dependencies,
+};
+use tokio::time::sleep;
+use tracing::{debug, info, warn};
+
+use super::{QueryResult, RunnerState, describe, evaluation_time_ms, record_header};
+
+/// How much longer than the shortest interval the time between two evaluations may be, in milliseconds.
+const LATENESS_MS_MAX: u64 = 5_000;
+
+/// Only this much of an outage is evaluated, as for log rules.
+const OUTAGE_MS_MAX: u64 = 86_400_000;
+
+/// Further outages extend the last one, which limits the size of a status.
+const OUTAGES_MAX: usize = 16;
+
+/// An evaluation that is this much older than the last one shows that the clock was set back, in milliseconds. A slow
+/// group or another broker's clock explain less.
+const CLOCK_STEP_MS_MIN: u64 = 300_000;
+
+/// Agents send their spooled samples at least this many times as fast as they have measured them.
+const SPOOL_SPEEDUP_MIN: u64 = 20;
+
+/// The limits of the wait for these samples, in milliseconds. Agents try to connect every five seconds, and the engine
+/// remembers for ten minutes which alerts it has reported since the outage.
+const SPOOL_WAIT_MS_MIN: u64 = 20_000;
+const SPOOL_WAIT_MS_MAX: u64 = 300_000;
+
+/// The number of evaluations in one range query, until one fails.
+const STEPS_PER_QUERY: u64 = 128;
+
+/// A rule is given up when this many of its queries for one time have failed, so that the other rules get their turn.
+const FAILURES_MAX: u32 = 64;
+
+/// The delay before a request is repeated that no broker could answer.
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+
+/// Notes that a rule was evaluated. A longer pause than `pause_ms_max` is an outage.
+fn advance(progress: &mut EvaluationProgress, now_ms: u64, pause_ms_max: u64) {
+    let last_ms = progress.evaluated_ms;
+    if now_ms < last_ms && last_ms - now_ms < CLOCK_STEP_MS_MIN {
+        return;
+    }
+    progress.evaluated_ms = now_ms;
+    if last_ms == 0 || now_ms.saturating_sub(last_ms) <= pause_ms_max {
+        return;
+    }
+
+    let mut start_ms = last_ms;
+    if progress.outages.len() >= OUTAGES_MAX
+        && let Some(last) = progress.outages.pop()
+    {
+        start_ms = last.start_ms;
+    }
+    progress.outages.push(Outage {
+        start_ms: start_ms.max(now_ms.saturating_sub(OUTAGE_MS_MAX)),
+        end_ms: now_ms,
+    });
+}
+
+/// The results of a rule's query for the multiples of an interval, which are read a part at a time.
+struct RangeQuery<'a> {
+    pool: &'a ConnectionPool,
+    rule: &'a QueryRule,
+    interval_ms: u64,
+    /// The times that have not been requested.
+    times_ms: RangeInclusive<u64>,
+    steps: u64,
+    failures: u32,
+    results: BTreeMap<u64, Vec<QuerySample>>,
+}
+
+impl<'a> RangeQuery<'a> {
+    /// `times_ms` begins at a multiple of the group's interval.
+    fn new(
+        pool: &'a ConnectionPool,
+        group: &RuleGroup,
+        rule: &'a QueryRule,
+        times_ms: RangeInclusive<u64>,
+    ) -> Self {
+        Self {
+            pool,
+            rule,
+            interval_ms: group.interval_ms,
+            times_ms,
+            steps: STEPS_PER_QUERY,
+            failures: 0,
+            results: BTreeMap::new(),
+        }
+    }
+
+    /// Returns the next time and its result. A time for which the query fails is left out, as in a current evaluation.
+    async fn next(&mut self) -> Option<(u64, Vec<QuerySample>)> {
+        while self.results.is_empty() && !self.times_ms.is_empty() && self.failures < FAILURES_MAX {
+            self.read().await;
+        }
+        self.results.pop_first()
+    }
+
+    async fn read(&mut self) {
+        let first_ms = *self.times_ms.start();
+        let end_ms = *self.times_ms.end();
+        let last_ms = end_ms.min(first_ms + (self.steps - 1) * self.interval_ms);
+        let expr = &self.rule.definition.expr;
+        let result = self
+            .pool
+            .query(expr, first_ms..=last_ms, self.interval_ms)
+            .await;
+
+        match result {
+            Ok(samples) => {
+                for at_ms in (first_ms..=last_ms).step_by(self.interval_ms as usize) {
+                    self.results.insert(at_ms, Vec::new());
+                }
+                for sample in samples {
+                    self.results.entry(sample.ms).or_default().push(sample);
+                }
+            }
+            Err(error) => {
+                let is_retryable = error.is_retryable();
+                if is_retryable {
+                    sleep(RETRY_DELAY).await;
+                }
+                // The limits of a query apply to all its steps together.
+                if self.steps > 1 {
+                    self.steps /= 2;
+                    return;
+                }
+
+                self.failures += 1;
+                if self.failures == FAILURES_MAX || (self.failures == 1 && !is_retryable) {
+                    warn_of_failure(self.rule, &describe(error));
+                }
+                if is_retryable {
+                    return;
+                }
+            }
+        }
+        self.times_ms = last_ms + self.interval_ms..=end_ms;
+    }
+}
+
+fn warn_of_failure(rule: &QueryRule, error: &str) {
+    let rule = &rule.definition.name;
+    warn!(
+        rule,
+        error, "a rule cannot be evaluated for all of an outage"
+    );
+}
+
+impl RunnerState {
+    /// Reads the progress of the earlier runs, if that has not been done.
+    ///
+    /// # Errors
+    /// When no broker can answer now.
+    pub(super) async fn load_progress(&self, now_ms: u64) -> Result<(), ClientError> {
+        let load = async || {
+            match self.stored_progress(now_ms).await {
+                Ok(stored) => self.progress.send_modify(|progress| *progress = stored),
+                Err(error) if error.is_retryable() => return Err(error),
+                Err(error) => {
+                    warn!(%error, "PromQL rules are not evaluated for the time before this start")
+                }
+            }
+            Ok(())
+        };
+        self.progress_loaded.get_or_try_init(load).await.copied()
+    }
+
+    async fn stored_progress(&self, now_ms: u64) -> Result<EvaluationProgress, ClientError> {
+        if !self.publishes {
+            return Ok(EvaluationProgress::default());
+        }
+        let topics = MonitoringTopic::RuleGroupStatus {
+            consumer: &self.consumer,
+            group: "+",
+        };
+        let records = self.pool.last(&topics.pattern()?).await?;
+
+        // The statuses of removed groups remain, also if they were stored while the clock was ahead.
+        let newest = records
+            .iter()
+            .filter_map(|record| serde_json::from_slice::<GroupStatus>(&record.payload).ok())
+            .map(|status| status.progress)
+            .filter(|progress| progress.evaluated_ms < now_ms + CLOCK_STEP_MS_MIN)
+            .max_by_key(|progress| progress.evaluated_ms);
+        Ok(newest.unwrap_or_default())
+    }
+
+    /// Notes that a rule was evaluated at `now_ms`, by the broker's clock.
+    pub(super) fn note_evaluation(&self, now_ms: u64) {
+        let intervals_ms = self.groups.iter().map(|group| group.interval_ms);
+        let pause_ms_max = intervals_ms.min().unwrap_or_default() + LATENESS_MS_MAX;
+        self.progress
+            .send_modify(|progress| advance(progress, now_ms, pause_ms_max));
+    }
+
+    /// Evaluates the rules for one outage after the other, forever.
+    pub(super) async fn replay_outages(self: Arc<Self>) {
+        let mut changes = self.progress.subscribe();
+        loop {
+            let oldest = changes.borrow_and_update().outages.first().copied();
+            let Some(outage) = oldest else {
+                // `self` has the sender.
+                let _ = changes.changed().await;
+                continue;
+            };
+
+            let duration_ms = outage.end_ms.saturating_sub(outage.start_ms);
+            let wait_ms =
+                (duration_ms / SPOOL_SPEEDUP_MIN).clamp(SPOOL_WAIT_MS_MIN, SPOOL_WAIT_MS_MAX);
+            sleep(Duration::from_millis(wait_ms)).await;
+            self.replay(outage, outage.end_ms + wait_ms).await;
+
+            // All places are free only when the engine has taken the results.
+            let _ = self.results.reserve_many(self.results.max_capacity()).await;
+            self.progress
+                .send_modify(|progress| progress.outages.retain(|other| *other != outage));
+            info!(
+                from = format_time(outage.start_ms),
+                to = format_time(outage.end_ms),
+                "the PromQL rules were evaluated for the time of an outage"
+            );
+        }
+    }
+
+    /// Evaluates the alerting rules, and the recording rules that they read. The alerting rules are evaluated until
+    /// `complete_ms`, because the current evaluations may have lacked spooled samples until then.
+    async fn replay(self: &Arc<Self>, outage: Outage, complete_ms: u64) {
+        let rule_at = |position: &RulePosition| &self.groups[position.group].rules[position.rule];
+        let mut alerting = Vec::new();
+        let mut recording = BTreeSet::new();
+        for (index, group) in self.groups.iter().enumerate() {
+            for rule in &group.rules {
+                let dependencies = recording_dependencies(&self.groups, rule);
+                // The outage itself explains missing samples, as it does for a rule with `absent`.
+                let calls_absent = rule.calls_absent
+                    || dependencies
+                        .iter()
+                        .any(|position| rule_at(position).calls_absent);
+                if rule.definition.alert_id.is_some() && !calls_absent {
+                    alerting.push((index, rule));
+                    recording.extend(dependencies);
+                }
+            }
+        }
+
+        // A rule has more dependencies than each of its dependencies has.
+        let mut recording = Vec::from_iter(recording);
+        recording.sort_by_cached_key(|position| {
+            recording_dependencies(&self.groups, rule_at(position)).len()
+        });
+        for position in &recording {
+            let group = &self.groups[position.group];
+            if let Err(error) = self
+                .replay_recording(group, rule_at(position), outage)
+                .await
+            {
+                warn_of_failure(rule_at(position), &error);
+            }
+        }
+
+        for (index, rule) in alerting {
+            let replay = self.replay_alerts(index, rule, outage, complete_ms).await;
+            // The receiver is closed only together with this task.
+            let _ = self.results.send(QueryResult::Outage(replay.into())).await;
+        }
+    }
+
+    /// Stores the samples that a recording rule has missed.
+    async fn replay_recording(
+        &self,
+        group: &RuleGroup,
+        rule: &QueryRule,
+        outage: Outage,
+    ) -> Result<(), String> {
+        // The evaluations for the first and the last of these times have run.
+        let first_ms = evaluation_time_ms(group, outage.start_ms);
+        let last_ms = evaluation_time_ms(group, outage.end_ms);
+        let mut query = RangeQuery::new(&self.pool, group, rule, first_ms..=last_ms);
+
+        let mut previous = BTreeSet::new();
+        while let Some((at_ms, result)) = query.next().await {
+            let mut samples = rule.record(group, result)?;
+            let fields = samples.keys().cloned().collect();
+            if at_ms == first_ms || at_ms == last_ms {
+                samples.clear();
+            }
+            samples.extend(
+                previous
+                    .difference(&fields)
+                    .map(|field| (String::clone(field), STALE.into())),
+            );
+            previous = fields;
+
+            // Threshold rules have already seen newer samples.
+            let header = || RecordHeader {
+                imported: true,
+                ..record_header(at_ms, group.interval_ms)
+            };
+            while let Err(error) = self.store_samples(&group.name, header(), &samples).await {
+                if !error.is_retryable() {
+                    // An earlier replay may have stored other values for this time.
+                    debug!(%error, at_ms, "recorded samples of an outage are refused");
+                    break;
+                }
+                sleep(RETRY_DELAY).await;
+            }
+        }
+        Ok(())
+    }
+
+    async fn replay_alerts(
+        self: &Arc<Self>,
+        group_index: usize,
+        rule: &QueryRule,
+        outage: Outage,
+        complete_ms: u64,
+    ) -> OutageReplay {
+        let group = &self.groups[group_index];
+        let missed_ms = evaluation_time_ms(group, outage.start_ms);
+        let lookback_ms = (rule.definition.for_ms + 1).next_multiple_of(group.interval_ms);
+        let times_ms =
+            missed_ms.saturating_sub(lookback_ms)..=evaluation_time_ms(group, complete_ms);
+        let mut query = RangeQuery::new(&self.pool, group, rule, times_ms);
+
+        let mut replay = OutageReplay::new(rule, missed_ms);
+        let mut first_error = None;
+        while let Some((at_ms, mut result)) = query.next().await {
+            let completeness = limit_alerts(&mut result);
+            let evaluation = self.to_evaluation(group_index, rule, at_ms, result).await;
+            let applied = evaluation.and_then(|evaluation| replay.apply(&evaluation));
+            first_error = first_error.or(applied.and(completeness).err());
+        }
+        if let Some(error) = first_error {
+            warn_of_failure(rule, &error);
+        }
+        replay
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const START_MS: u64 = 10 * OUTAGE_MS_MAX;
+
+    /// Returns the outages, in seconds since `START_MS`, after evaluations at these seconds.
+    fn outages(seconds: impl IntoIterator<Item = u64>) -> Vec<RangeInclusive<u64>> {
+        let mut progress = EvaluationProgress::default();
+        for second in seconds {
+            advance(&mut progress, START_MS + second * 1000, 20_000);
+        }
+        let to_seconds = |ms: u64| (ms - START_MS) / 1000;
+        progress
+            .outages
+            .iter()
+            .map(|outage| to_seconds(outage.start_ms)..=to_seconds(outage.end_ms))
+            .collect()
+    }
+
+    #[test]
+    fn a_long_pause_is_an_outage() {
+        assert_eq!(outages([0, 15, 35, 100, 115]), [35..=100]);
+        assert_eq!(outages([0, 100_000]), [13_600..=100_000]);
+    }
+
+    #[test]
+    fn neither_a_slow_group_nor_a_clock_that_is_set_back_hides_or_causes_an_outage() {
+        assert_eq!(outages([15, 30, 0, 45]), []);
+        assert_eq!(outages([9000, 0, 15, 100]), [15..=100]);
+    }
+
+    #[test]
+    fn the_last_outage_includes_those_beyond_the_limit() {
+        let found = outages((0..=20).map(|minute| minute * 60));
+        assert_eq!(found.len(), OUTAGES_MAX);
+        assert_eq!(found.last(), Some(&(900..=1200)));
+    }
+}
