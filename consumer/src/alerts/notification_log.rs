@@ -55,6 +55,9 @@ pub(crate) struct LoggedAlert {
     pub deliveries: BTreeMap<String, Delivery>,
     /// Whether `deliveries` has changed since its last record.
     pub is_unrecorded: bool,
+    /// The first of the changes in quick succession that no notification has reported yet.
+    #[serde(skip)]
+    pub waiting_since_ms: Option<u64>,
 }
 
 impl LoggedAlert {
@@ -67,7 +70,15 @@ impl LoggedAlert {
             handling: AlertHandlingState::default(),
             deliveries: BTreeMap::new(),
             is_unrecorded: false,
+            waiting_since_ms: Some(now_ms),
         }
+    }
+
+    /// Returns when the wait for other alerts has begun. Further changes do not begin it again, or an alert that keeps
+    /// changing would never be sent.
+    pub(crate) fn group_start_ms(&self) -> u64 {
+        self.changed_ms
+            .min(self.waiting_since_ms.unwrap_or(u64::MAX))
     }
 
     pub(crate) fn is_firing(&self) -> bool {
@@ -79,6 +90,9 @@ impl LoggedAlert {
         shift(&mut self.changed_ms);
         shift(&mut self.described_ms);
         shift(&mut self.printed_ms);
+        if let Some(ms) = &mut self.waiting_since_ms {
+            shift(ms);
+        }
         for delivery in self.deliveries.values_mut() {
             if let NotifiedState::Firing(ms) = &mut delivery.notified {
                 shift(ms);

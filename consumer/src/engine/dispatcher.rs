@@ -275,8 +275,11 @@ impl Dispatcher {
                 logged.handling = handling;
             }
             if let Some(mut previous) = self.log.remove(&key) {
-                if !logged.is_firing() && self.was_due(&previous, &logged.alert, now_ms) {
+                if !logged.is_firing() && self.was_due(&previous, &logged.alert) {
                     self.require_resolution(&mut previous, &mut logged, &transition.rule);
+                }
+                if now_ms <= previous.changed_ms + self.group_wait_ms {
+                    logged.waiting_since_ms = previous.waiting_since_ms.or(Some(now_ms));
                 }
                 logged.is_unrecorded = previous.is_unrecorded || !previous.deliveries.is_empty();
                 logged.deliveries = previous.deliveries;
@@ -286,8 +289,8 @@ impl Dispatcher {
         }
     }
 
-    /// Whether the notification of an alert was due before it has resolved.
-    fn was_due(&self, fired: &LoggedAlert, resolution: &Alert, now_ms: u64) -> bool {
+    /// Whether an alert that has resolved was to be notified.
+    fn was_due(&self, fired: &LoggedAlert, resolution: &Alert) -> bool {
         if !fired.is_firing() || reconcile::is_about_channel(resolution) {
             return false;
         }
@@ -305,14 +308,11 @@ impl Dispatcher {
         let is_held = fired.handling.inhibited_by.is_some()
             || fired.handling.acknowledged_by.is_some()
             || (was_silenced(fired_ms) && was_silenced(resolution.at_ms));
-
-        let waited_ms = now_ms.saturating_sub(fired.changed_ms);
-        let lasted_ms = resolution.at_ms.saturating_sub(fired.alert.at_ms);
-        !is_held && waited_ms.max(lasted_ms) > self.group_wait_ms
+        !is_held
     }
 
-    /// Makes the resolution due also for the recipients that the alert has not reached, because their channel or this
-    /// consumer did not work. They would otherwise never learn of the problem.
+    /// Makes the resolution due also for the recipients that the alert has not reached, because it was too short, or
+    /// their channel or this consumer did not work. They would otherwise never learn of the problem.
     fn require_resolution(&self, fired: &mut LoggedAlert, resolved: &mut LoggedAlert, rule: &Rule) {
         let age_s = resolved.changed_ms.saturating_sub(resolved.alert.at_ms) / 1000;
         let is_reported = |delivery: &Delivery| {

@@ -679,15 +679,28 @@ fn the_alert_of_a_removed_rule_ends_without_a_notification() {
     }
 }
 
+#[test]
+fn an_alert_that_changes_faster_than_the_group_wait_is_reported() {
+    let mut harness = TestEngine::grouping(EMAIL_RULE, 5_000);
+    let mut requests = Vec::new();
+    for (second, value) in (0..10).zip([90.0, 10.0].into_iter().cycle()) {
+        let now_ms = NOW_MS + second * 1000;
+        harness.sample_at(CPU, now_ms, value);
+        harness.engine.commit(now_ms);
+        requests.extend(harness.take_requests());
+    }
+    assert_eq!(requests.len(), 1);
+}
+
 /// Each test case, such as `90 10 …`, is a list of steps. A number is the value of a sample, and the rule's limit is
 /// 80. `…` means that the waiting notifications are sent.
 #[test]
 fn a_notification_has_the_state_at_the_time_of_sending() {
     use ChangeKind::{Fired, Resolved};
     for (script, expect) in [
-        ("90 10 …", vec![]),
+        ("90 10 …", vec![Resolved]),
         ("90 10 90 …", vec![Fired]),
-        ("90 10 90 10 …", vec![]),
+        ("90 10 90 10 …", vec![Resolved]),
         ("90 … 10 90 …", vec![Fired]),
         ("90 … 10 90 10 …", vec![Fired, Resolved]),
         ("90 … 10 …", vec![Fired, Resolved]),

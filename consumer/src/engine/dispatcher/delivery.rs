@@ -153,6 +153,12 @@ impl Dispatcher {
                     .requests
                     .try_send(request)
                     .is_ok();
+
+                for alert in outgoing.notification.alerts() {
+                    if let Some(logged) = self.log.get_mut(&AlertKey::of(alert)) {
+                        logged.waiting_since_ms = None;
+                    }
+                }
             }
             if !outgoing.is_in_flight {
                 self.next_due_ms = self.next_due_ms.min(outgoing.due_ms);

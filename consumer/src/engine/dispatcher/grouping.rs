@@ -1,7 +1,7 @@
 //! Puts what a recipient must receive into notifications.
 //!
 //! **Grouping.** A change waits for `group_wait`, and those that occur meanwhile are sent with it. So an alert that
-//! fires and resolves in that time is not reported.
+//! fires and resolves in that time is reported only by its resolution.
 //!
 //! **Floods.** When [`DETAILED_MAX`] alerts of one rule and one source are on their way to a recipient, further ones are
 //! only counted, so that other alerts are not delayed behind them. The count is sent as one alert. Every alert is still

@@ -200,7 +200,7 @@ impl Dispatcher {
         recipient: &Recipient,
         repeat_ms: Option<u64>,
     ) -> Option<(ChangeKind, u64)> {
-        let change_due_ms = logged.changed_ms.saturating_add(self.group_wait_ms);
+        let change_due_ms = logged.group_start_ms().saturating_add(self.group_wait_ms);
         if !logged.is_firing() {
             return (notified != NotifiedState::Ok)
                 .then_some((ChangeKind::Resolved, change_due_ms));
