@@ -136,6 +136,8 @@ pub struct ContainerDetails {
     pub is_interactive: bool,
     /// Whether the container has ports or a check, and was started in the background.
     pub is_server: bool,
+    /// Whether it runs in the background, so that no user sees it fail.
+    pub is_detached: bool,
     /// The number of the signal that stops the container.
     pub stop_signal: i64,
     /// How often the container engine has restarted the container.
@@ -219,6 +221,7 @@ impl ContainerDetails {
                 digits.chars().take(SHORT_ID_DIGITS).collect()
             }),
             is_server: (has_ports || labels.contains_key(CHECK_LABEL)) && is_detached,
+            is_detached,
             labels,
             created_ms: unix_ms(inspected.created).unwrap_or(0),
             started_ms: unix_ms(state.started_at),
@@ -359,6 +362,7 @@ impl ContainerDetails {
             failed: self.is_failed(),
             ended: self.has_ended(),
             run_seconds: self.is_failed().then(|| self.last_run_ms() / 1000),
+            detached: self.is_failed().then_some(self.is_detached),
         })
     }
 

@@ -470,13 +470,17 @@ fn the_crash_of_a_removed_container_outlasts_a_reload_a_restart_and_a_takeover()
         (r#","aklight.alert.state":"failed""#, MEMORY_RULE),
         ("", aklight_rules::DEFAULTS),
     ] {
-        for change in ["none", "reload", "restart", "takeover"] {
+        for change in ["none", "reload", "restart", "takeover", "detached"] {
             let mut harness = TestEngine::new(rules);
             harness.payload("info/docker/p/web", &info(labels));
             harness.send_action("silence", "+", "#", NOW_MS + SILENCE_MS);
             let exit = format!(r#""ts":{NOW_MS},"failed":1,"exit_code":4"#);
             let event = format!(r#"{{{exit},"value":1,"event":"die"}}"#);
-            let state = format!(r#"{{{exit},"value":0,"state":"exited","run_seconds":90}}"#);
+            let run = match change {
+                "detached" => r#""run_seconds":1,"detached":true"#,
+                _ => r#""run_seconds":90"#,
+            };
+            let state = format!(r#"{{{exit},"value":0,"state":"exited",{run}}}"#);
             harness.payload("events/docker/p/web", &event);
             harness.payload("metrics/docker/p/web/state", &state);
             harness.remove_web();

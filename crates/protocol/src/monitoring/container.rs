@@ -269,6 +269,9 @@ pub struct ContainerStateSample {
     /// For how long a container that has failed had been running, in seconds.
     #[serde(deserialize_with = "scalar", skip_serializing_if = "Option::is_none")]
     pub run_seconds: Option<u64>,
+    /// Whether a container that has failed had been running in the background.
+    #[serde(deserialize_with = "flag", skip_serializing_if = "Option::is_none")]
+    pub detached: Option<bool>,
 }
 
 impl Payload for ContainerStateSample {}

@@ -31,7 +31,7 @@ const RECREATE_GRACE_MS: u64 = 10_000;
 /// How long the alerts of a removed container are retained. Every `docker run --rm` may have another name.
 const RETENTION_MS: u64 = 3_600_000;
 
-/// A container that fails sooner may be a mistyped command, whose user has seen the error.
+/// A container in the foreground that fails sooner may be a mistyped command, whose user has seen the error.
 const SERVICE_RUN_SECONDS_MIN: f64 = 60.0;
 
 impl RuleEvaluator {
@@ -106,7 +106,8 @@ pub(super) fn is_notifiable_exit(
     }
 
     let has_run_long = sample.number("run_seconds") >= Some(SERVICE_RUN_SECONDS_MIN);
-    let is_watched = has_run_long || has_recurred || rule.name == STATE_RULE;
+    let is_detached = sample.flag("detached") == Some(true);
+    let is_watched = is_detached || has_run_long || has_recurred || rule.name == STATE_RULE;
     sample.flag("ended") == Some(true) || (sample.flag("failed") == Some(true) && is_watched)
 }
 
