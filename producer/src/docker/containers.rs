@@ -466,6 +466,7 @@ impl ContainerRegistry {
                 container.report_info(now, out);
             }
         } else {
+            details.warn_of_omitted_labels();
             self.add_container(engine, details, topics, cause, now, out);
         }
     }

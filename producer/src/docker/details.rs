@@ -409,20 +409,7 @@ impl ContainerDetails {
             ..removal(&self.id, wall_ms)
         };
 
-        let mut remaining = LABEL_BYTES_MAX;
-        for (name, value) in self
-            .labels
-            .iter()
-            .filter(|(name, _)| is_reported_label(name))
-        {
-            // The size limit applies to the length after JSON escaping, because in rare cases escaping turns one
-            // byte into six (`\u0001`).
-            let escaped = serde_json::Value::from(value.as_str()).to_string().len();
-            match remaining.checked_sub(name.len() + escaped + ",\"\":".len()) {
-                Some(rest) => remaining = rest,
-                None => break,
-            }
-
+        for (name, value) in self.reported_labels() {
             match name.as_str() {
                 PROJECT_LABEL => description.project = Some(value.clone()),
                 SERVICE_LABEL => description.service = Some(value.clone()),
@@ -434,6 +421,31 @@ impl ContainerDetails {
             }
         }
         description
+    }
+
+    /// Returns the labels for the `info` record, as far as they fit.
+    fn reported_labels(&self) -> impl Iterator<Item = (&String, &String)> {
+        let mut bytes = 0;
+        self.labels
+            .iter()
+            .filter(|(name, _)| is_reported_label(name))
+            .take_while(move |(name, value)| {
+                // In rare cases, escaping turns one byte into six (`\u0001`).
+                let escaped = serde_json::Value::from(value.as_str()).to_string().len();
+                bytes += name.len() + escaped + ",\"\":".len();
+                bytes <= LABEL_BYTES_MAX
+            })
+    }
+
+    /// Logs a warning if labels do not fit into the `info` record, because their rules and checks then do not apply.
+    pub(crate) fn warn_of_omitted_labels(&self) {
+        let mut names = self.labels.keys().filter(|name| is_reported_label(name));
+        if let Some(name) = names.nth(self.reported_labels().count()) {
+            tracing::warn!(
+                "the labels of {} are ignored from {name:.100} on: shorten its labels aklight.* to {LABEL_BYTES_MAX} bytes",
+                self.name
+            );
+        }
     }
 
     /// Whether [`Self::info`] returns a different record for these details than for `before`.
