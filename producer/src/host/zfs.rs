@@ -66,10 +66,22 @@ impl<'a> ZfsDataset<'a> {
         let ancestors = mounted
             .iter()
             .filter(|dataset| self.is_within(dataset.name) && has_same_limit(dataset.available));
-        let limit = ancestors
+        let mut limit = ancestors
             .map(|dataset| dataset.name)
             .min_by_key(|name| name.len())
             .unwrap_or(self.name);
+
+        // A parent that is not mounted may have the quota. Siblings with equal quotas of their own can have similar
+        // available space, so only exactly the same shows that.
+        for (end, _) in limit.rmatch_indices('/') {
+            let parent = &self.name[..end];
+            let has_peer = within(parent)
+                .any(|dataset| !dataset.is_within(limit) && dataset.available == self.available);
+            let has_more_space = within(parent).any(|dataset| dataset.available > self.available);
+            if has_peer && !has_more_space {
+                limit = parent;
+            }
+        }
         SharedUsage {
             limited_by: limit,
             used: used(limit),
@@ -133,6 +145,31 @@ mod tests {
                 ("tank2", 57),
                 ("tank2/var/log", 7)
             ]
+        );
+    }
+
+    #[test]
+    fn a_quota_of_a_parent_that_is_not_mounted_is_shared() {
+        let mounted = [
+            ("tank", 4, 90_000),
+            ("tank/data/home/ann", 500, 20),
+            ("tank/data/home/bob", 480, 20),
+            ("tank/guests/eve", 70, 30),
+            ("tank/guests/joe", 71, 29),
+        ]
+        .map(|(name, used, available)| ZfsDataset {
+            name,
+            used,
+            available,
+        });
+
+        let limits = mounted
+            .map(|dataset| dataset.shared_usage(&mounted))
+            .map(|shared| (shared.limited_by, shared.used));
+        let home = ("tank/data/home", 980);
+        assert_eq!(
+            limits[1..],
+            [home, home, ("tank/guests/eve", 70), ("tank/guests/joe", 71)]
         );
     }
 }
