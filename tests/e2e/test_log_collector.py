@@ -560,6 +560,20 @@ def test_lines_that_docker_omits_while_it_follows_are_noticed(start_cluster, pro
         wait_for(lambda: stored(broker, "web", regex="^omitted$|Docker has skipped a file"))
 
 
+def test_lines_that_docker_omits_before_a_burst_are_marked_while_it_lasts(start_cluster, proxy):
+    cluster = start_cluster(1, auth=True)
+    broker = cluster[1]
+    start_container("web", "echo before; exec sleep 600", "--log-opt=max-size=10m")
+    Agent(cluster, f"--docker-host={proxy.address}")
+    wait_for(lambda: stored(broker, "web"))
+
+    proxy.replace = lambda path, chunk: b"" if path.endswith("follow=true") and b"omitted" in chunk else chunk
+    run("docker", "exec", full_name("web"), "sh", "-c", "{ sleep 0.1; echo omitted; seq 200; } >/proc/1/fd/1")
+    wait_for(lambda: "200" in stored_texts(broker, "web"))
+    texts = stored_texts(broker, "web")
+    assert any(text == "omitted" or "Docker has skipped a file" in text for text in texts[: texts.index("200")])
+
+
 def test_a_long_line_whose_end_docker_omits_while_it_follows_is_read_again(start_cluster, proxy):
     cluster = start_cluster(1, auth=True)
     broker = cluster[1]

@@ -865,7 +865,8 @@ impl LogFollower {
         received_ns: u64,
         client: &DockerClient,
     ) {
-        if self.unchecked.count_line(line.time_ns) {
+        // A burst may be the end of the flood that has filled a skipped file, and its container may soon be gone.
+        if self.unchecked.count_line(line.time_ns) || self.pause_detector.is_in_burst() {
             self.check_earlier_pauses(client).await;
         }
         self.pause_detector.push(&line, received_ns);

@@ -56,7 +56,7 @@ impl LongPause {
     /// Whether the next line may be stored before the pause is checked. Lines that are then found in it get only a
     /// mark, like others in such a flood. This saves most requests with the usual sizes of files.
     pub(super) fn may_be_checked_later(self) -> bool {
-        self.has_large_file && !self.is_read_late
+        self.has_large_file && !self.is_read_late && !self.follows_burst
     }
 
     /// Whether Docker was behind a burst, which is when it skips files. This decides if the engine cannot tell, as at
@@ -92,7 +92,7 @@ impl PauseDetector {
     /// Returns the pause before the next line, if a file of this size can be missing in it.
     pub(super) fn pause_before(&self, line: &LogLine, file_bytes: u64) -> Option<LongPause> {
         let pause_ns = line.time_ns.checked_sub(self.printed_ns)?;
-        let follows_burst = self.close_lines.count_ones() >= BURST_LINES_MIN;
+        let follows_burst = self.is_in_burst();
         let bytes_per_us = if follows_burst {
             BURST_WRITE_BYTES_PER_US_MAX
         } else {
@@ -112,6 +112,11 @@ impl PauseDetector {
             follows_burst,
             has_large_file: file_bytes >= LARGE_FILE_BYTES,
         })
+    }
+
+    /// Whether the last lines are a burst.
+    pub(super) fn is_in_burst(&self) -> bool {
+        self.close_lines.count_ones() >= BURST_LINES_MIN
     }
 
     /// Whether a file of this size can be full before the end of the next line.
@@ -305,6 +310,7 @@ mod tests {
         };
         assert!(is_later(10_000_000, 10 * MS, MS));
         assert!(!is_later(1_000_000, 10 * MS, MS));
+        assert!(!is_later(10_000_000, MS / 100, MS));
         assert!(!is_later(10_000_000, 10 * MS, 100 * MS));
     }
 
