@@ -9,7 +9,7 @@ use aklight_common::record::Record;
 use aklight_partition::StoreError;
 use serde_json::{Map, Value};
 
-const ACTIONS_TOPIC: &str = "actions/alerts";
+pub(super) const ACTIONS_TOPIC: &str = "actions/alerts";
 const HOSTS_PREFIX: &str = "info/docker/";
 const CONSUMERS_PREFIX: &str = "consumers/";
 
@@ -84,7 +84,8 @@ fn audited_action(account: &str, payload: &[u8]) -> Result<AuditedWrite, StoreEr
     })
 }
 
-fn check_action_size(payload: &[u8]) -> Result<(), StoreError> {
+/// Refuses an action that consumers would ignore for its size.
+pub(super) fn check_action_size(payload: &[u8]) -> Result<(), StoreError> {
     if payload.len() > ACTION_BYTES_MAX {
         let text =
             format!("a record of {ACTIONS_TOPIC} must have at most {ACTION_BYTES_MAX} bytes");

@@ -15,6 +15,8 @@ pub(super) enum SpecialTopic {
     Queue,
     /// Its records may change alerting, which is written to the audit log.
     Audited,
+    /// Its records are actions on alerts, of a client without an account.
+    AnonymousAction,
     /// Its records may name the owner of a job.
     Job,
 }
@@ -27,6 +29,8 @@ impl SpecialTopic {
             Some(Self::Queue)
         } else if has_account && audit::is_audited_topic(topic) {
             Some(Self::Audited)
+        } else if topic == audit::ACTIONS_TOPIC {
+            Some(Self::AnonymousAction)
         } else if has_account && topic.starts_with("jobs/") {
             Some(Self::Job)
         } else {
@@ -47,6 +51,7 @@ impl BatchWriter {
         match topic {
             SpecialTopic::Queue => self.add_message(record),
             SpecialTopic::Audited => self.add_audited(record, partitioning),
+            SpecialTopic::AnonymousAction => self.add_anonymous_action(record, partitioning),
             SpecialTopic::Job => self.add_job_record(record, partitioning),
         }
     }
@@ -76,6 +81,16 @@ impl BatchWriter {
             principal.audit(&audited.action);
         }
         Ok(partition)
+    }
+
+    #[cold]
+    fn add_anonymous_action(
+        &mut self,
+        record: &Record<'_>,
+        partitioning: Partitioning,
+    ) -> Result<PartitionId, StoreError> {
+        audit::check_action_size(record.payload)?;
+        self.add_to_batch(record, partitioning)
     }
 
     #[cold]
