@@ -135,8 +135,13 @@ fn check_origin(request: &Request, server: &MqttServer) -> Result<(), AuthError>
 
 /// Names MQTT as the subprotocol in `response`, if the client has offered it.
 fn choose_subprotocol(request: &Request, response: &mut Response) {
-    let offered = header_text(request, header::SEC_WEBSOCKET_PROTOCOL).unwrap_or_default();
-    let is_offered = |name: &&str| offered.split(',').any(|protocol| protocol.trim() == *name);
+    let headers = request.headers().get_all(header::SEC_WEBSOCKET_PROTOCOL);
+    let is_offered = |name: &&str| {
+        headers
+            .iter()
+            .flat_map(|offered| offered.to_str().unwrap_or_default().split(','))
+            .any(|protocol| protocol.trim() == *name)
+    };
     if let Some(name) = ["mqtt", "mqttv3.1"].into_iter().find(is_offered) {
         response.headers_mut().insert(
             header::SEC_WEBSOCKET_PROTOCOL,
