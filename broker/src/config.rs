@@ -164,7 +164,7 @@ pub struct BrokerArgs {
     #[arg(long, env = "AKLIGHT_MAX_SERIES", value_name = "N")]
     pub max_series: Option<usize>,
 
-    /// The same for one source of OTLP or remote write: the series with the same job and instance
+    /// The same for one source, such as the series with the same job and instance
     #[arg(long, env = "AKLIGHT_MAX_SOURCE_SERIES", default_value_t = PER_SOURCE_MAX, value_name = "N")]
     pub max_source_series: usize,
 

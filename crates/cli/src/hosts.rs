@@ -35,7 +35,7 @@ enum HostsCommand {
     Add(AddArgs),
     /// Print the command that replaces the agent of a host with that of the server
     Upgrade(DownloadArgs),
-    /// Remove a decommissioned host from all views, and end its alerts
+    /// Remove a decommissioned host from all views, and end its alerts; `keys remove` revokes its key
     Remove(ForgetArgs),
 }
 

@@ -21,7 +21,7 @@ pub struct RetentionArgs {
 
 #[derive(Debug, Subcommand)]
 enum RetentionCommand {
-    /// Show the limits, the disk use, and how many days of metrics fit
+    /// Show the limits, the disk use, and how many days of metrics fit; `stream list` has the limits of each stream
     Show(AdminArgs),
     /// Change limits at all brokers; the value 'default' restores that of a broker's flag
     Set(Box<SetArgs>),
