@@ -70,6 +70,7 @@ groups:
       - {alert: Hot, expr: celsius > 50, for: 2s}
       - {alert: RecordedHot, expr: fahrenheit > 122, for: 2s}
       - {alert: Silent, expr: "absent_over_time(celsius[2s]) and on () max(celsius) == 21"}
+      - {alert: Unmeasured, expr: "unknown or vector(time()) > OUTAGE + 4 < OUTAGE + 8"}
   - name: records
     interval: 1s
     rules:
@@ -250,13 +251,15 @@ def test_an_alert_within_an_outage_is_reported_afterwards(installation):
         newest_first = sorted((status["progress"] for status in statuses), key=lambda known: -known["evaluated_ms"])
         return next(iter(newest_first), {})
 
-    (installation.rules / "outage.yml").write_text(OUTAGE_RULES)
+    rules = installation.rules / "outage.yml"
+    rules.write_text(OUTAGE_RULES.replace("OUTAGE", "0"))
     consumer = installation.start_consumer()
     wait_for(progress)
     consumer.kill()
 
     # The duration is what is tested, so there is no condition to wait for.
     start_ms = int(time.time() * 1000)
+    rules.write_text(OUTAGE_RULES.replace("OUTAGE", str(start_ms // 1000)))
     time.sleep(12)
     values = {0: 20, 1: 60, 5: 21, 9: 20}
     samples = [(start_ms + second * 1000, value) for second, value in values.items()]

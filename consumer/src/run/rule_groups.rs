@@ -247,6 +247,15 @@ fn evaluation_time_ms(group: &RuleGroup, now_ms: u64) -> u64 {
     due_ms - due_ms % group.interval_ms
 }
 
+/// Returns a query that has a result if any metric of a rule has. `apply` makes an expression of a metric's selector.
+fn count_query(rule: &QueryRule, apply: impl Fn(String) -> String) -> String {
+    let counts = rule.metric_names.iter().map(|name| {
+        let selector = format!("{{__name__={}}}", json!(name));
+        format!("count({})", apply(selector))
+    });
+    Vec::from_iter(counts).join(" or ")
+}
+
 fn no_data_warning(rule: &QueryRule) -> RuleWarning {
     let names = Vec::from_iter(rule.metric_names.iter().map(String::as_str)).join(" or ");
     RuleWarning::note(&format!(
@@ -383,7 +392,8 @@ impl RunnerState {
 
             drop(permits);
             let elapsed_ms = self.clock.monotonic_ms() - start_ms;
-            let next_ms = at_ms + group.interval_ms + DELAY_MS + group.query_offset_ms;
+            let next_ms =
+                (at_ms + group.interval_ms).saturating_add(DELAY_MS + group.query_offset_ms);
             let wait_ms = next_ms.saturating_sub(now_ms + elapsed_ms) + 1;
             sleep(Duration::from_millis(wait_ms)).await;
         }
@@ -525,11 +535,7 @@ impl RunnerState {
             return;
         }
 
-        let counts = rule
-            .metric_names
-            .iter()
-            .map(|name| format!("count({{__name__={}}})", json!(name)));
-        let query = Vec::from_iter(counts).join(" or ");
+        let query = count_query(rule, |selector| selector);
         let has_data = has_alerts || {
             let result = self.pool.query(&query, at_ms..=at_ms, 1).await;
             !result.is_ok_and(|samples| samples.is_empty())

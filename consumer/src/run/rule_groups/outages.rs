@@ -23,7 +23,7 @@ use aklight_rules::query::{
 use tokio::time::sleep;
 use tracing::{debug, info, warn};
 
-use super::{QueryResult, RunnerState, describe, evaluation_time_ms, record_header};
+use super::{QueryResult, RunnerState, count_query, describe, evaluation_time_ms, record_header};
 
 /// How much longer than the shortest interval the time between two evaluations may be, in milliseconds.
 const LATENESS_MS_MAX: u64 = 5_000;
@@ -49,7 +49,12 @@ const SPOOL_WAIT_MS_MAX: u64 = 300_000;
 /// The number of evaluations in one range query, until one fails.
 const STEPS_PER_QUERY: u64 = 128;
 
-/// A rule is given up when this many of its queries for one time have failed, so that the other rules get their turn.
+/// A time is evaluated only if a metric of the rule has a sample that is at most this old, in milliseconds, or as old as
+/// the group's interval. If nothing was measured, PromQL would repeat the last values for five minutes, and `time()`
+/// would advance without them.
+const SAMPLE_AGE_MS_MAX: u64 = 60_000;
+
+/// A rule is given up after this many failed requests, so that the other rules get their turn.
 const FAILURES_MAX: u32 = 64;
 
 /// The delay before a request is repeated that no broker could answer.
@@ -120,22 +125,11 @@ impl<'a> RangeQuery<'a> {
     async fn read(&mut self) {
         let first_ms = *self.times_ms.start();
         let end_ms = *self.times_ms.end();
-        let last_ms = end_ms.min(first_ms + (self.steps - 1) * self.interval_ms);
-        let expr = &self.rule.definition.expr;
-        let result = self
-            .pool
-            .query(expr, first_ms..=last_ms, self.interval_ms)
-            .await;
+        let length_ms = (self.steps - 1).saturating_mul(self.interval_ms);
+        let last_ms = end_ms.min(first_ms.saturating_add(length_ms));
 
-        match result {
-            Ok(samples) => {
-                for at_ms in (first_ms..=last_ms).step_by(self.interval_ms as usize) {
-                    self.results.insert(at_ms, Vec::new());
-                }
-                for sample in samples {
-                    self.results.entry(sample.ms).or_default().push(sample);
-                }
-            }
+        match self.query(first_ms..=last_ms).await {
+            Ok(results) => self.results = results,
             Err(error) => {
                 let is_retryable = error.is_retryable();
                 if is_retryable {
@@ -156,7 +150,39 @@ impl<'a> RangeQuery<'a> {
                 }
             }
         }
-        self.times_ms = last_ms + self.interval_ms..=end_ms;
+        self.times_ms = last_ms.saturating_add(self.interval_ms)..=end_ms;
+    }
+
+    /// Returns the result for each time at which the rule's metrics were measured.
+    async fn query(
+        &self,
+        times_ms: RangeInclusive<u64>,
+    ) -> Result<BTreeMap<u64, Vec<QuerySample>>, ClientError> {
+        let age_ms = SAMPLE_AGE_MS_MAX.max(self.interval_ms);
+        let measured = if self.rule.metric_names.is_empty() {
+            "vector(1)".to_owned()
+        } else {
+            count_query(self.rule, |selector| {
+                format!("last_over_time({selector}[{age_ms}ms])")
+            })
+        };
+        let counts = self
+            .pool
+            .query(&measured, times_ms.clone(), self.interval_ms)
+            .await?;
+        let mut results: BTreeMap<_, _> =
+            counts.iter().map(|count| (count.ms, Vec::new())).collect();
+        if results.is_empty() {
+            return Ok(results);
+        }
+
+        let expr = &self.rule.definition.expr;
+        for sample in self.pool.query(expr, times_ms, self.interval_ms).await? {
+            if let Some(result) = results.get_mut(&sample.ms) {
+                result.push(sample);
+            }
+        }
+        Ok(results)
     }
 }
 
@@ -204,7 +230,15 @@ impl RunnerState {
             .map(|status| status.progress)
             .filter(|progress| progress.evaluated_ms < now_ms + CLOCK_STEP_MS_MIN)
             .max_by_key(|progress| progress.evaluated_ms);
-        Ok(newest.unwrap_or_default())
+
+        // Any key with the role of a consumer may have written the record.
+        let mut progress = newest.unwrap_or_default();
+        progress.outages.retain(|outage| {
+            outage.end_ms < now_ms + CLOCK_STEP_MS_MIN
+                && outage.end_ms.abs_diff(outage.start_ms) <= OUTAGE_MS_MAX
+        });
+        progress.outages.truncate(OUTAGES_MAX);
+        Ok(progress)
     }
 
     /// Notes that a rule was evaluated at `now_ms`, by the broker's clock.
@@ -217,6 +251,9 @@ impl RunnerState {
 
     /// Evaluates the rules for one outage after the other, forever.
     pub(super) async fn replay_outages(self: Arc<Self>) {
+        // Agents may have lost their connections together with this consumer, also long after a stored outage.
+        sleep(Duration::from_millis(SPOOL_WAIT_MS_MIN)).await;
+
         let mut changes = self.progress.subscribe();
         loop {
             let oldest = changes.borrow_and_update().outages.first().copied();
@@ -229,7 +266,8 @@ impl RunnerState {
             let duration_ms = outage.end_ms.saturating_sub(outage.start_ms);
             let wait_ms =
                 (duration_ms / SPOOL_SPEEDUP_MIN).clamp(SPOOL_WAIT_MS_MIN, SPOOL_WAIT_MS_MAX);
-            sleep(Duration::from_millis(wait_ms)).await;
+            let age_ms = changes.borrow().evaluated_ms.saturating_sub(outage.end_ms);
+            sleep(Duration::from_millis(wait_ms.saturating_sub(age_ms))).await;
             self.replay(outage, outage.end_ms + wait_ms).await;
 
             // All places are free only when the engine has taken the results.
@@ -239,7 +277,7 @@ impl RunnerState {
             info!(
                 from = format_time(outage.start_ms),
                 to = format_time(outage.end_ms),
-                "the PromQL rules were evaluated for the time of an outage"
+                "finished evaluating the PromQL rules for the time of an outage"
             );
         }
     }
@@ -300,6 +338,7 @@ impl RunnerState {
         let mut query = RangeQuery::new(&self.pool, group, rule, first_ms..=last_ms);
 
         let mut previous = BTreeSet::new();
+        let mut failures = 0;
         while let Some((at_ms, result)) = query.next().await {
             let mut samples = rule.record(group, result)?;
             let fields = samples.keys().cloned().collect();
@@ -324,6 +363,10 @@ impl RunnerState {
                     debug!(%error, at_ms, "recorded samples of an outage are refused");
                     break;
                 }
+                failures += 1;
+                if failures == FAILURES_MAX {
+                    return Err(describe(error));
+                }
                 sleep(RETRY_DELAY).await;
             }
         }
@@ -338,13 +381,14 @@ impl RunnerState {
         complete_ms: u64,
     ) -> OutageReplay {
         let group = &self.groups[group_index];
-        let missed_ms = evaluation_time_ms(group, outage.start_ms);
-        let lookback_ms = (rule.definition.for_ms + 1).next_multiple_of(group.interval_ms);
+        let start_ms = evaluation_time_ms(group, outage.start_ms);
+        let lookback_ms =
+            (rule.definition.for_ms.min(OUTAGE_MS_MAX) + 1).next_multiple_of(group.interval_ms);
         let times_ms =
-            missed_ms.saturating_sub(lookback_ms)..=evaluation_time_ms(group, complete_ms);
+            start_ms.saturating_sub(lookback_ms)..=evaluation_time_ms(group, complete_ms);
         let mut query = RangeQuery::new(&self.pool, group, rule, times_ms);
 
-        let mut replay = OutageReplay::new(rule, missed_ms);
+        let mut replay = OutageReplay::new(rule, start_ms);
         let mut first_error = None;
         while let Some((at_ms, mut result)) = query.next().await {
             let completeness = limit_alerts(&mut result);

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use aklight_common::Topic;
 
-use super::{AlertTransition, RuleEvaluator};
+use super::{AlertTransition, RuleEvaluator, TOPICS_MAX};
 use crate::query::{ALERTS_MAX, QueryRule, RuleEvaluation};
 use crate::state_machine::{AlertInstanceState, AlertPhase, ChangeKind, StateChange};
 
@@ -15,11 +15,9 @@ use crate::state_machine::{AlertInstanceState, AlertPhase, ChangeKind, StateChan
 #[derive(Debug)]
 pub struct OutageReplay {
     evaluator: RuleEvaluator,
-    /// The time of the first evaluation that was missed, in Unix milliseconds.
-    first_missed_ms: u64,
-    /// The time of the last evaluation that was applied.
-    end_ms: u64,
-    /// The last alert of each topic that has fired since `first_missed_ms`.
+    /// The time of the last evaluation that was due before the outage, in Unix milliseconds.
+    start_ms: u64,
+    /// The last alert of each topic that has fired since `start_ms`.
     alerts: BTreeMap<Topic, ReplayedAlert>,
 }
 
@@ -31,14 +29,13 @@ struct ReplayedAlert {
 }
 
 impl OutageReplay {
-    /// Creates a replay without evaluations. Those before `first_missed_ms` only show which alerts were already pending
+    /// Creates a replay without evaluations. Those before `start_ms` only show which alerts were already pending
     /// or firing, so they must cover the rule's duration `for`.
     #[must_use]
-    pub fn new(rule: &QueryRule, first_missed_ms: u64) -> Self {
+    pub fn new(rule: &QueryRule, start_ms: u64) -> Self {
         Self {
             evaluator: RuleEvaluator::new(Vec::from_iter(rule.alerting_rule())),
-            first_missed_ms,
-            end_ms: 0,
+            start_ms,
             alerts: BTreeMap::new(),
         }
     }
@@ -50,7 +47,6 @@ impl OutageReplay {
     pub fn apply(&mut self, evaluation: &RuleEvaluation) -> Result<(), String> {
         let at_ms = evaluation.at_ms;
         let transitions = self.evaluator.apply_evaluation(evaluation, at_ms)?;
-        self.end_ms = at_ms;
 
         let mut result = Ok(());
         for AlertTransition { topic, change, .. } in transitions {
@@ -58,7 +54,7 @@ impl OutageReplay {
                 && let Some(alert) = self.alerts.get_mut(&topic)
             {
                 alert.resolved = Some(change);
-            } else if change.kind == ChangeKind::Fired && at_ms >= self.first_missed_ms {
+            } else if change.kind == ChangeKind::Fired && at_ms >= self.start_ms {
                 if self.alerts.len() >= ALERTS_MAX && !self.alerts.contains_key(&topic) {
                     result = Err(format!("the rule has over {ALERTS_MAX} alerts"));
                     continue;
@@ -75,49 +71,60 @@ impl OutageReplay {
 }
 
 impl RuleEvaluator {
-    /// Returns the changes of the alerts that only the replay has seen. An alert that is pending here gets its real
-    /// start, and fires if it has fired in the replay.
-    pub fn apply_replay(&mut self, replay: OutageReplay, now_ms: u64) -> Vec<AlertTransition> {
-        for replayed in replay.evaluator.states() {
-            if let AlertPhase::Pending { since_ms: start_ms } = replayed.state.phase
-                && let Some(current) = self.query_state(replayed.topic)
-                && let AlertPhase::Pending { since_ms } = &mut current.phase
-                && *since_ms <= replay.end_ms
-            {
-                *since_ms = start_ms.min(*since_ms);
-            }
+    /// Returns the changes of the alerts that only the replay has seen. One that still fires or is pending at its end
+    /// continues here, with its real start.
+    pub fn apply_replay(&mut self, mut replay: OutageReplay, now_ms: u64) -> Vec<AlertTransition> {
+        let mut transitions = Vec::new();
+        for (topic, alert) in std::mem::take(&mut replay.alerts) {
+            self.merge(&topic, &mut transitions, |current| {
+                let replayed = replay
+                    .evaluator
+                    .topics
+                    .get(&topic)
+                    .and_then(|states| states.first());
+                alert.merge_into(current, replayed.map(|(_, state)| state), now_ms)
+            });
         }
 
-        let mut transitions = Vec::new();
-        for (topic, alert) in replay.alerts {
-            // The rule may have been removed meanwhile.
-            let Some((rule, mut unknown)) = self.new_states(&topic).pop() else {
-                continue;
-            };
-            let current = self.query_state(&topic).unwrap_or(&mut unknown);
-            let changes = alert.merge_into(current, replay.end_ms, now_ms);
-            transitions.extend(
-                changes
-                    .into_iter()
-                    .map(|change| AlertTransition::new(&rule, &topic, change)),
-            );
+        for replayed in replay.evaluator.states() {
+            if matches!(replayed.state.phase, AlertPhase::Pending { .. }) {
+                self.merge(replayed.topic, &mut transitions, |current| {
+                    Vec::from_iter(merge_pending(current, replayed.state, now_ms))
+                });
+            }
         }
         transitions
     }
 
-    /// The topic of a PromQL alert matches only its own rule.
-    fn query_state(&mut self, topic: &Topic) -> Option<&mut AlertInstanceState> {
-        let (_, state) = self.topics.get_mut(topic)?.first_mut()?;
-        Some(state)
+    /// Lets `change` modify the state of a PromQL alert. A new state is kept, unless there is no space for it.
+    fn merge(
+        &mut self,
+        topic: &Topic,
+        transitions: &mut Vec<AlertTransition>,
+        change: impl FnOnce(&mut AlertInstanceState) -> Vec<StateChange>,
+    ) {
+        let mut states = self
+            .topics
+            .remove(topic)
+            .unwrap_or_else(|| self.new_states(topic));
+        // The topic matches only its own rule, which may have been removed meanwhile.
+        let Some((rule, state)) = states.first_mut() else {
+            return;
+        };
+        let changes = change(state).into_iter();
+        transitions.extend(changes.map(|change| AlertTransition::new(rule, topic, change)));
+        if self.topics.len() < TOPICS_MAX || state.is_firing() {
+            self.topics.insert(topic.clone(), states);
+        }
     }
 }
 
 impl ReplayedAlert {
-    /// Returns the changes that users have not been notified of. `end_ms` is the end of the replay.
+    /// Returns the changes that users have not been notified of. `replayed` is the state at the end of the replay.
     fn merge_into(
         self,
         current: &mut AlertInstanceState,
-        end_ms: u64,
+        replayed: Option<&AlertInstanceState>,
         now_ms: u64,
     ) -> Vec<StateChange> {
         let Self { fired, resolved } = self;
@@ -125,26 +132,50 @@ impl ReplayedAlert {
             return Vec::new();
         }
 
-        let is_pending = current.phase != AlertPhase::Ok;
-        if is_pending && resolved.is_none() {
-            current.phase = AlertPhase::Firing {
-                since_ms: fired.since_ms.unwrap_or(fired.at_ms),
-            };
+        // The current evaluations may have lacked its samples. If it is over, the next one resolves it.
+        let Some(resolved) = resolved else {
+            *current = replayed.cloned().unwrap_or_default();
+            current.last_seen_ms = now_ms;
             return vec![StateChange::new(ChangeKind::Fired, current, now_ms)];
-        }
+        };
 
-        let resolved = resolved.unwrap_or_else(|| StateChange {
-            kind: ChangeKind::Resolved,
-            at_ms: end_ms,
-            ..fired.clone()
-        });
         current.resolved_ms = resolved.at_ms;
         let mut changes = vec![fired, resolved];
         // The last record of an alert must have its current state.
-        if is_pending {
+        if current.phase != AlertPhase::Ok {
             changes.push(StateChange::new(ChangeKind::Pending, current, now_ms));
         }
         changes
+    }
+}
+
+/// Continues an alert that is pending at the end of a replay, unless a later evaluation has found it interrupted.
+fn merge_pending(
+    current: &mut AlertInstanceState,
+    replayed: &AlertInstanceState,
+    now_ms: u64,
+) -> Option<StateChange> {
+    match current.phase {
+        AlertPhase::Pending { since_ms } if since_ms <= replayed.sample_ms => {
+            let start_ms = replayed.since_ms(replayed.sample_ms)?;
+            current.phase = AlertPhase::Pending {
+                since_ms: start_ms.min(since_ms),
+            };
+            None
+        }
+        AlertPhase::Ok if current.sample_ms <= replayed.sample_ms => {
+            *current = AlertInstanceState {
+                last_seen_ms: now_ms,
+                resolved_ms: current.resolved_ms,
+                ..replayed.clone()
+            };
+            Some(StateChange::new(
+                ChangeKind::Pending,
+                current,
+                replayed.sample_ms,
+            ))
+        }
+        _ => None,
     }
 }
 
@@ -199,14 +230,22 @@ mod tests {
             apply(&mut evaluator, evaluation);
         }
 
-        let first_missed = live.find(' ').expect("an outage") as u64 + 1;
-        let mut replay = OutageReplay::new(rule, first_missed * MINUTE_MS);
-        for evaluation in evaluations(stored, 1) {
-            replay.apply(&evaluation).expect("few");
-        }
+        let replay = || {
+            let last_minute = live.find(' ').expect("an outage") as u64;
+            let mut replay = OutageReplay::new(rule, last_minute * MINUTE_MS);
+            for evaluation in evaluations(stored, 1) {
+                replay.apply(&evaluation).expect("few");
+            }
+            replay
+        };
 
         let now = live.len() as u64;
-        let mut transitions = evaluator.apply_replay(replay, now * MINUTE_MS);
+        let mut transitions = evaluator.apply_replay(replay(), now * MINUTE_MS);
+        assert_eq!(
+            evaluator.apply_replay(replay(), now * MINUTE_MS),
+            [],
+            "a repetition"
+        );
         for evaluation in evaluations(later, now + 1) {
             transitions.extend(apply(&mut evaluator, evaluation));
         }
@@ -228,7 +267,20 @@ mod tests {
     fn an_alert_that_has_ended_before_it_could_fire_again_is_reported() {
         let expected = [(ChangeKind::Fired, 5), (ChangeKind::Resolved, 8)];
         assert_eq!(changes(".     x..", "..xxxxx..", ""), expected);
-        assert_eq!(changes(".     xx.", "..xxxxxx", ""), expected);
+
+        let expected = [(ChangeKind::Fired, 9), (ChangeKind::Resolved, 10)];
+        assert_eq!(changes(".     xx.", "..xxxxxx", "."), expected);
+    }
+
+    #[test]
+    fn an_alert_whose_samples_the_current_evaluation_has_lacked_continues() {
+        assert_eq!(
+            changes(".      .", "..xxxxxx", "x"),
+            [(ChangeKind::Fired, 8)]
+        );
+
+        let expected = [(ChangeKind::Pending, 8), (ChangeKind::Fired, 9)];
+        assert_eq!(changes(".      .", "......xx", "x"), expected);
     }
 
     #[test]
