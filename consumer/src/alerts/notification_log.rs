@@ -70,7 +70,7 @@ impl LoggedAlert {
             handling: AlertHandlingState::default(),
             deliveries: BTreeMap::new(),
             is_unrecorded: false,
-            waiting_since_ms: Some(now_ms),
+            waiting_since_ms: None,
         }
     }
 

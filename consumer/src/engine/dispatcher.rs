@@ -271,11 +271,12 @@ impl Dispatcher {
                 self.unprinted.push(alert.clone());
             }
             let mut logged = LoggedAlert::new(alert, now_ms);
+            logged.waiting_since_ms = Some(now_ms);
             if logged.is_firing() {
                 logged.handling = handling;
             }
             if let Some(mut previous) = self.log.remove(&key) {
-                if !logged.is_firing() && self.was_due(&previous, &logged.alert) {
+                if !logged.is_firing() && self.is_reportable(&previous, &logged.alert, now_ms) {
                     self.require_resolution(&mut previous, &mut logged, &transition.rule);
                 }
                 if now_ms <= previous.changed_ms + self.group_wait_ms {
@@ -289,8 +290,8 @@ impl Dispatcher {
         }
     }
 
-    /// Whether an alert that has resolved was to be notified.
-    fn was_due(&self, fired: &LoggedAlert, resolution: &Alert) -> bool {
+    /// Whether the recipients must learn of an alert that has resolved, even if it has not reached them.
+    fn is_reportable(&self, fired: &LoggedAlert, resolution: &Alert, now_ms: u64) -> bool {
         if !fired.is_firing() || reconcile::is_about_channel(resolution) {
             return false;
         }
@@ -308,7 +309,14 @@ impl Dispatcher {
         let is_held = fired.handling.inhibited_by.is_some()
             || fired.handling.acknowledged_by.is_some()
             || (was_silenced(fired_ms) && was_silenced(resolution.at_ms));
-        !is_held
+
+        // A resolution has a reason if the subject of the alert is gone. An alert just before that belongs to the
+        // removal. The evaluator holds the alerts of crashes beyond it.
+        let waited_ms = now_ms.saturating_sub(fired.changed_ms);
+        let lasted_ms = resolution.at_ms.saturating_sub(fired.alert.at_ms);
+        let is_part_of_removal =
+            !resolution.reason.is_empty() && waited_ms.max(lasted_ms) <= self.group_wait_ms;
+        !is_held && !is_part_of_removal
     }
 
     /// Makes the resolution due also for the recipients that the alert has not reached, because it was too short, or

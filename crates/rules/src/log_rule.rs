@@ -158,7 +158,7 @@ pub struct LogEvaluation {
 #[derive(Debug)]
 pub struct LineWindow {
     window_ms: u64,
-    /// How long a count is reported at least, in milliseconds. An alert that ends at once would not be sent.
+    /// How long a count is reported at least, in milliseconds. An alert that ends at once would be sent only as resolved.
     pub hold_ms: u64,
     /// The request for the lines that are not counted yet.
     pub request: LineCountRequest,

@@ -279,6 +279,11 @@ impl ContainerDetails {
         Some(self.exit_code).filter(|code| *code != EXIT_CODE_UNKNOWN)
     }
 
+    /// Whether Compose or a systemd unit of Podman has started it.
+    pub(crate) fn has_service_manager(&self) -> bool {
+        self.labels.contains_key(SERVICE_LABEL) || self.labels.contains_key("PODMAN_SYSTEMD_UNIT")
+    }
+
     /// Returns the output of the failed health check, if the container is unhealthy and the check printed anything.
     pub(crate) fn failed_check_output(&self) -> Option<&str> {
         let has_output = self.is_running() && !self.health_output.is_empty();

@@ -96,6 +96,10 @@ async fn inspect(
     if !with_output || !allows_output(&details.labels) {
         details.health_output.clear();
     }
+    // Podman describes every container as detached.
+    if client.is_podman {
+        details.is_detached &= details.has_service_manager();
+    }
 
     // A container's events show whether a stop was requested. If this call was caused by the container's `die`
     // event, the earlier events have already been received. Otherwise they have to be fetched from the engine.

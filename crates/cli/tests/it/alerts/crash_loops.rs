@@ -356,13 +356,15 @@ fn the_exit_of_a_service_is_notified_although_the_engine_removes_it_at_once() {
         exit_code,
         expected,
     };
-    let plain = json!({});
+    let plain = json!({"AttachStdout": true});
+    let detached = json!({"AttachStdout": false});
     let server = json!({"ExposedPorts": {"80/tcp": {}}});
-    let labelled = json!({"Labels": {"aklight.alert.state": "failed"}});
+    let labelled = json!({"AttachStdout": true, "Labels": {"aklight.alert.state": "failed"}});
     let cases = [
         case(&plain, 2 * MINUTE, 1, Some("stopped with exit code 1")),
         case(&plain, 2 * MINUTE, 0, None),
         case(&plain, 10 * SECOND, 1, None),
+        case(&detached, 10 * SECOND, 1, Some("stopped with exit code 1")),
         case(&labelled, 10 * SECOND, 1, Some("stopped with exit code 1")),
         case(&server, 2 * MINUTE, 0, Some("container-ended")),
     ];
