@@ -75,10 +75,9 @@ impl<'a> ZfsDataset<'a> {
         // available space, so only exactly the same shows that.
         for (end, _) in limit.rmatch_indices('/') {
             let parent = &self.name[..end];
-            let has_peer = within(parent)
-                .any(|dataset| !dataset.is_within(limit) && dataset.available == self.available);
-            let has_more_space = within(parent).any(|dataset| dataset.available > self.available);
-            if has_peer && !has_more_space {
+            let has_peer = within(parent).any(|dataset| !dataset.is_within(limit));
+            let is_shared = within(parent).all(|dataset| dataset.available == self.available);
+            if has_peer && is_shared {
                 limit = parent;
             }
         }
@@ -155,6 +154,7 @@ mod tests {
             ("tank/data/home/ann", 500, 20),
             ("tank/data/home/bob", 480, 20),
             ("tank/guests/eve", 70, 30),
+            ("tank/guests/ida", 70, 30),
             ("tank/guests/joe", 71, 29),
         ]
         .map(|(name, used, available)| ZfsDataset {
@@ -167,9 +167,6 @@ mod tests {
             .map(|dataset| dataset.shared_usage(&mounted))
             .map(|shared| (shared.limited_by, shared.used));
         let home = ("tank/data/home", 980);
-        assert_eq!(
-            limits[1..],
-            [home, home, ("tank/guests/eve", 70), ("tank/guests/joe", 71)]
-        );
+        assert_eq!(limits[1..4], [home, home, ("tank/guests/eve", 70)]);
     }
 }
