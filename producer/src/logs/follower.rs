@@ -866,7 +866,7 @@ impl LogFollower {
         client: &DockerClient,
     ) {
         // A burst may be the end of the flood that has filled a skipped file, and its container may soon be gone.
-        if self.unchecked.count_line(line.time_ns) || self.pause_detector.is_in_burst() {
+        if self.unchecked.count_line(line.time_ns) || self.pause_detector.has_rapid_lines() {
             self.check_earlier_pauses(client).await;
         }
         self.pause_detector.push(&line, received_ns);

@@ -49,6 +49,7 @@ pub(super) struct LongPause {
     /// Whether it had ended when Docker opened the next file, as far as the arrival of the first line shows that.
     pub is_read_late: bool,
     follows_burst: bool,
+    follows_rapid_lines: bool,
     has_large_file: bool,
 }
 
@@ -56,7 +57,7 @@ impl LongPause {
     /// Whether the next line may be stored before the pause is checked. Lines that are then found in it get only a
     /// mark, like others in such a flood. This saves most requests with the usual sizes of files.
     pub(super) fn may_be_checked_later(self) -> bool {
-        self.has_large_file && !self.is_read_late && !self.follows_burst
+        self.has_large_file && !self.is_read_late && !self.follows_rapid_lines
     }
 
     /// Whether Docker was behind a burst, which is when it skips files. This decides if the engine cannot tell, as at
@@ -74,6 +75,8 @@ pub(super) struct PauseDetector {
     received_ns: u64,
     /// A bit for each of the last lines, which is set if the line has followed its predecessor closely.
     close_lines: u32,
+    /// The same without further bits for long lines.
+    rapid_lines: u32,
     /// An upper limit of the size of the log. Nothing is skipped before the first file is full.
     log_bytes_max: u64,
 }
@@ -85,6 +88,7 @@ impl PauseDetector {
             printed_ns: 0,
             received_ns: 0,
             close_lines: 0,
+            rapid_lines: 0,
             log_bytes_max: if is_new { 0 } else { u64::MAX },
         }
     }
@@ -92,7 +96,7 @@ impl PauseDetector {
     /// Returns the pause before the next line, if a file of this size can be missing in it.
     pub(super) fn pause_before(&self, line: &LogLine, file_bytes: u64) -> Option<LongPause> {
         let pause_ns = line.time_ns.checked_sub(self.printed_ns)?;
-        let follows_burst = self.is_in_burst();
+        let follows_burst = self.close_lines.count_ones() >= BURST_LINES_MIN;
         let bytes_per_us = if follows_burst {
             BURST_WRITE_BYTES_PER_US_MAX
         } else {
@@ -110,13 +114,14 @@ impl PauseDetector {
             },
             is_read_late: line.time_ns < self.received_ns + OPEN_DELAY_NS,
             follows_burst,
+            follows_rapid_lines: self.has_rapid_lines(),
             has_large_file: file_bytes >= LARGE_FILE_BYTES,
         })
     }
 
-    /// Whether the last lines are a burst.
-    pub(super) fn is_in_burst(&self) -> bool {
-        self.close_lines.count_ones() >= BURST_LINES_MIN
+    /// Whether the last lines are a burst by their times alone. By their size, some logs always are.
+    pub(super) fn has_rapid_lines(&self) -> bool {
+        self.rapid_lines.count_ones() >= BURST_LINES_MIN
     }
 
     /// Whether a file of this size can be full before the end of the next line.
@@ -137,6 +142,7 @@ impl PauseDetector {
             printed_ns: line.time_ns,
             received_ns,
             close_lines,
+            rapid_lines: (self.rapid_lines << 1) | u32::from(is_close),
             log_bytes_max: self.log_bytes_max.saturating_add(file_bytes_max(line)),
         };
     }
@@ -299,7 +305,7 @@ mod tests {
             detector.push(&long_line, printed_ns);
         }
         let pause = detector.pause_before(&line(50 * MS), 0);
-        assert!(pause.is_some_and(|pause| pause.follows_burst));
+        assert!(pause.is_some_and(|pause| pause.follows_burst && !pause.follows_rapid_lines));
     }
 
     #[test]
