@@ -1,8 +1,7 @@
 """Tests SQL and jobs as a user runs them, with servers and workers that are killed.
 
 The results are compared with DuckDB's, and S3 is moto's server. The deployment `small` has one broker. `large` has
-three, and the example's 1.86 million transactions. With optimized programs, `pytest -s` then shows the times that
-docs/benchmarks/features.md reports.
+three, and the example's 1.86 million transactions. With optimized programs, `pytest -s` then shows the times.
 """
 
 import bz2

@@ -1,6 +1,6 @@
 """Tests MQTT with other projects' clients, against real brokers, some of which are killed.
 
-The tests marked `full` use the sizes that docs/benchmarks/features.md reports. `pytest -s` shows their measurements.
+The tests marked `full` use large sizes. `pytest -s` shows their measurements.
 """
 
 import re

@@ -29,7 +29,7 @@ static CLOSED_CONNECTIONS: AtomicU64 = AtomicU64::new(0);
 ///
 /// By default there are up to eight arenas for each core (`M_ARENA_MAX` in mallopt(3)). Checkpoints and compaction run
 /// on changing threads, and each arena keeps the free memory of the largest job that has used it. With 16 arenas, a
-/// broker that used 22 MiB held 96 MiB (`docs/benchmarks/README.md`).
+/// broker that used 22 MiB held 96 MiB.
 #[cfg(target_env = "gnu")]
 #[expect(
     clippy::disallowed_methods,

@@ -3,7 +3,7 @@
 //! Most goals are multiples of another system's figure in the same run. The other goals are fixed figures.
 //!
 //! Some goals compare AKLight with Iggy, another message broker, which the bench does not run. Iggy was
-//! measured by hand in one session (`docs/benchmarks/iggy.md`). These goals are therefore converted to multiples
+//! measured by hand in one session. These goals are therefore converted to multiples
 //! of a system that the bench does run.
 //!
 //! The goals for reading back, for memory and for recovery assume two million stored records, as in the
