@@ -81,6 +81,9 @@ class Installation:
         assert response["status"] == "success", response
         return prometheus.results(response)
 
+    def flush_series(self):
+        http(f"{self.url}/api/series/flush", b"", key=self.key, timeout=3600)
+
     def wait_until_ready(self):
         wait_for(lambda: http(f"{self.url}/readyz"), timeout=600, what="the server is ready")
 
@@ -139,7 +142,7 @@ def write_history(installation, host):
             agent.send(time_ms)
     agent.wait()
     agent.close()
-    http(f"{installation.url}/api/series/flush", b"", key=installation.key, timeout=3600)
+    installation.flush_series()
 
 
 def write_records(installation, count):
@@ -309,6 +312,9 @@ def run_with_faults(installation, minutes):
         print(f"{(time.monotonic() - started) / 60:5.1f} min: {usages[-1]}", flush=True)
         if step in faults:
             faults[step]()
+        # New samples stay in memory for up to two hours. The last sixths are comparable if they begin without any.
+        if step in (60, 80, 100):
+            installation.flush_series()
     return usages
 
 
