@@ -108,6 +108,9 @@ struct World {
     silenced_until_ms: [u64; HOSTS],
     /// How often the alert of each host has fired or resolved.
     changes: [usize; HOSTS],
+    fired_ms: [u64; HOSTS],
+    /// How often it has resolved within the group wait. A receiver may then get only the resolution.
+    short_alerts: [usize; HOSTS],
     /// The events after which it may be unknown whether a notification has arrived.
     interruptions: usize,
 }
@@ -130,6 +133,8 @@ impl World {
             is_firing: [false; HOSTS],
             silenced_until_ms: [0; HOSTS],
             changes: [0; HOSTS],
+            fired_ms: [0; HOSTS],
+            short_alerts: [0; HOSTS],
             interruptions: 0,
         };
         world.start_channels();
@@ -156,6 +161,11 @@ impl World {
         match step {
             Step::Sample { host, is_high } => {
                 self.changes[host] += usize::from(self.is_firing[host] != is_high);
+                if !self.is_firing[host] {
+                    self.fired_ms[host] = now_ms;
+                } else if !is_high && now_ms - self.fired_ms[host] <= GROUP_WAIT_MS {
+                    self.short_alerts[host] += 1;
+                }
                 self.is_firing[host] = is_high;
                 self.harness
                     .sample_at(&topic_of(host), now_ms, if is_high { 90.0 } else { 10.0 });
@@ -332,7 +342,10 @@ proptest! {
                 let states = receiver.received.get(&topic_of(host)).cloned().unwrap_or_default();
                 let repeated = states.windows(2).filter(|pair| pair[0] == pair[1]).count();
                 prop_assert!(states.len() - repeated <= world.changes[host], "{states:?}");
-                prop_assert!(repeated <= world.interruptions, "{states:?}");
+
+                let repeated_resolutions = states.windows(2).filter(|pair| **pair == [false, false]).count();
+                let of_short_alerts = repeated_resolutions.min(world.short_alerts[host]);
+                prop_assert!(repeated - of_short_alerts <= world.interruptions, "{states:?}");
             }
         }
     }
