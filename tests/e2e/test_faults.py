@@ -119,9 +119,11 @@ class TestFaults:
     def test_the_disk_is_full(self, notifications, disk):
         with outage("full disk", notifications) as is_reported:
             assert "No space" in run("dd", "if=/dev/zero", f"of={disk}/filler", "bs=1M", fails=True)
-            # The broker keeps working until the space that it has preallocated in its segments is used.
-            fill = "head -c 12M /dev/urandom | base64 -w 4000 | timeout 20 aklight produce filler"
-            run("docker", "exec", "aklight", "sh", "-c", fill, check=False)
+            # Alerting works until the space that is preallocated for the stream `state` is used. Large batches are
+            # refused while small ones still fit.
+            produce = "base64 -w 4000 | timeout 10 aklight produce consumers/filler/notified/0"
+            fill = f"for size in 12M 64K 300; do while head -c $size /dev/urandom | {produce}; do :; done; done"
+            run("docker", "exec", "aklight", "timeout", "120", "sh", "-c", fill, check=False, timeout=180)
             wait_for(is_reported, NOTIFICATION_TIMEOUT)
             (disk / "filler").unlink()
 
