@@ -6,7 +6,7 @@
 //! | `cluster/checks/heartbeat/{name}` | the same. A job that is still waited for is `up` |
 //! | `cluster/checks/certificate/{name}` | `valid` or `expiring`. `value` is the days that are left |
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 
 use aklight_app::format::format_time;
 use aklight_common::Topic;
@@ -109,12 +109,17 @@ impl Engine {
         failures.count = 0;
 
         let mut existing = HashSet::new();
+        let seen_failures_ms = std::mem::take(&mut self.evaluator.job_failures_ms);
         for check in checks {
             let kind = match check.r#type {
                 CheckType::Heartbeat => "heartbeat",
                 _ => "probe",
             };
-            let mut samples = vec![(kind, CheckSample::from_check(check))];
+            let mut samples = Vec::new();
+            if let Some(sample) = self.missed_failure(check, &seen_failures_ms) {
+                samples.push((kind, Some(sample)));
+            }
+            samples.push((kind, CheckSample::from_check(check)));
             // A probe that fails may not get as far as the certificate, which has not been renewed by that.
             if check.certificate.is_some() || check.state != CheckState::Up {
                 samples.push((
@@ -136,6 +141,25 @@ impl Engine {
 
         let ended = self.evaluator.remove_checks(&existing, now_ms);
         self.on_transitions(&ended, now_ms);
+    }
+
+    /// Notes the last failure of a job. Returns a sample if the job has failed and succeeded again since the last poll.
+    fn missed_failure(
+        &mut self,
+        check: &CheckStatus,
+        seen_failures_ms: &HashMap<String, u64>,
+    ) -> Option<CheckSample<'static>> {
+        let failure = check.heartbeat.as_ref()?.last_failure.as_ref();
+        let failed_ms = failure.map_or(0, |failure| failure.at_ms);
+        self.evaluator
+            .job_failures_ms
+            .insert(check.name.clone(), failed_ms);
+
+        let failure = failure?;
+        let is_missed =
+            check.state == CheckState::Up && failed_ms != *seen_failures_ms.get(&check.name)?;
+        is_missed
+            .then(|| CheckSample::new(0.0, CheckState::Down.as_str(), Some(failure.reason.clone())))
     }
 
     fn evaluate_check(&mut self, topic: &Topic, sample: &CheckSample<'_>, now_ms: u64) {

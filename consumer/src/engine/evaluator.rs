@@ -53,6 +53,8 @@ pub(super) struct AlertEvaluator {
     /// Whether an action has tried to add or remove a rule since the rules were loaded.
     pub(super) has_refused_rule_action: bool,
     pub(super) check_failures: CheckPollFailures,
+    /// When the job of each heartbeat had last failed at the last poll, or 0.
+    pub(super) job_failures_ms: HashMap<String, u64>,
     /// Why a result of a PromQL rule was not applied, if that has happened since the rules were loaded.
     overflow: Option<String>,
     /// The hosts that users have removed from monitoring and that have sent no samples since.
@@ -83,6 +85,7 @@ impl AlertEvaluator {
             forbidden: Vec::new(),
             has_refused_rule_action: false,
             check_failures: CheckPollFailures::default(),
+            job_failures_ms: HashMap::new(),
             overflow: None,
             removed_hosts: HashSet::new(),
             units: BTreeMap::new(),

@@ -5,7 +5,9 @@
 use std::time::Duration;
 
 use aklight_app::format::{format_duration, format_time};
-use aklight_protocol::api::{CheckSetting, CheckState, CheckStatus, FieldError, HeartbeatStatus};
+use aklight_protocol::api::{
+    CheckSetting, CheckState, CheckStatus, FieldError, HeartbeatFailure, HeartbeatStatus,
+};
 use aklight_protocol::monitoring::topics::PINGS_PREFIX;
 use serde::{Deserialize, Serialize};
 
@@ -43,22 +45,25 @@ enum Timing {
 pub enum PingKind {
     /// A run has begun.
     Start,
-    /// A run has ended, with success or failure.
-    Result,
+    /// A run has ended with success.
+    Success,
+    /// A run has failed. A later success does not replace this ping, so a consumer cannot miss it between two polls.
+    Failure,
     /// A text that changes no state.
     Log,
 }
 
 impl PingKind {
     /// All kinds.
-    pub const ALL: [Self; 3] = [Self::Start, Self::Result, Self::Log];
+    pub const ALL: [Self; 4] = [Self::Start, Self::Success, Self::Failure, Self::Log];
 
     /// Returns the topic of these pings of the check `name`.
     #[must_use]
     pub fn topic(self, name: &str) -> String {
         let level = match self {
             Self::Start => "start",
-            Self::Result => "result",
+            Self::Success => "result",
+            Self::Failure => "failure",
             Self::Log => "log",
         };
         format!("{PINGS_PREFIX}{name}/{level}")
@@ -85,18 +90,22 @@ impl Ping {
     pub fn from_signal(signal: Option<&str>) -> Option<(PingKind, Self)> {
         let mut ping = Self::default();
         let kind = match signal {
-            None => PingKind::Result,
+            None => PingKind::Success,
             Some("start") => PingKind::Start,
             Some("log") => PingKind::Log,
             Some("fail") => {
                 ping.failed = true;
-                PingKind::Result
+                PingKind::Failure
             }
             Some(number) => {
                 let exit_code = number.parse().ok()?;
                 ping.exit_code = Some(exit_code);
                 ping.failed = exit_code != 0;
-                PingKind::Result
+                if ping.failed {
+                    PingKind::Failure
+                } else {
+                    PingKind::Success
+                }
             }
         };
         Some((kind, ping))
@@ -186,7 +195,12 @@ impl Heartbeat {
         now_ms: u64,
     ) {
         let is_own = |received: &&ReceivedPing| received.ping.created_ms == self.created_ms;
-        let result = newest(PingKind::Result).filter(is_own);
+        let success = newest(PingKind::Success).filter(is_own);
+        let failure = newest(PingKind::Failure).filter(is_own);
+        let result = success
+            .into_iter()
+            .chain(failure)
+            .max_by_key(|result| result.time_us);
         let running = newest(PingKind::Start)
             .filter(is_own)
             .filter(|start| result.is_none_or(|result| result.time_us < start.time_us));
@@ -227,6 +241,10 @@ impl Heartbeat {
             running_since_ms: running.map(ReceivedPing::ms),
             deadline_ms,
             output: with_output.map(|received| received.ping.output.clone()),
+            last_failure: failure.map(|failure| HeartbeatFailure {
+                at_ms: failure.ms(),
+                reason: failure.ping.describe_failure(),
+            }),
             ping_path: None,
         });
     }

@@ -383,6 +383,23 @@ fn the_record_of_a_firing_alert_has_current_values_and_its_history_has_only_its_
 }
 
 #[test]
+fn the_failure_of_a_job_is_reported_although_it_has_succeeded_before_the_next_poll() {
+    let mut harness = start(aklight_rules::DEFAULTS, &[route("phone", None)]);
+    let mut lines = Vec::new();
+    for (minute, failed_ms) in (0..).zip([1, 1, 2, 2]) {
+        let check = json!({
+            "name": "backup", "type": "heartbeat", "state": "up",
+            "heartbeat": {"last_failure": {"at_ms": failed_ms, "reason": "it reported a failure"}},
+        });
+        let check: CheckStatus = serde_json::from_value(check).expect("a status");
+        let now_ms = NOW_MS + minute * 60_000;
+        harness.engine.on_checks(Ok(&[check]), now_ms);
+        lines.extend(delivered(&mut harness, now_ms));
+    }
+    assert_eq!(lines, ["phone heartbeat-down Resolved"]);
+}
+
+#[test]
 fn each_outage_of_a_site_notifies_and_resolves_soon() {
     let mut harness = start(aklight_rules::DEFAULTS, &[route("phone", None)]);
     let mut lines = Vec::new();

@@ -177,8 +177,20 @@ pub struct HeartbeatStatus {
     pub deadline_ms: u64,
     /// The end of the newest text that the job has sent.
     pub output: Option<String>,
+    /// The newest failure that the job has reported, even if it has succeeded since.
+    pub last_failure: Option<HeartbeatFailure>,
     /// The path that the job requests, as in `/ping/backup.TOKEN`. Only administrators get it.
     pub ping_path: Option<String>,
+}
+
+/// A failed run of a job.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct HeartbeatFailure {
+    /// When the job has reported it, in Unix milliseconds.
+    pub at_ms: u64,
+    /// The exit code, and the end of the text that the job has sent.
+    pub reason: String,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

@@ -31,8 +31,8 @@ pub use account::{
     LoginLink, Session,
 };
 pub use check::{
-    CertificateStatus, CheckSetting, CheckState, CheckStatus, CheckType, Checks, HeartbeatStatus,
-    ProbeStatus,
+    CertificateStatus, CheckSetting, CheckState, CheckStatus, CheckType, Checks, HeartbeatFailure,
+    HeartbeatStatus, ProbeStatus,
 };
 pub use cluster::{BrokerState, BrokerView, ClusterView, RaftGroupView, ReplicaView};
 pub use consumer::{
