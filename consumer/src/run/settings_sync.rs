@@ -272,15 +272,14 @@ impl EffectiveSettings {
 
         let mut definitions = self.own_rules.definitions.clone();
         for group in &self.own_rules.groups {
-            for rule in group.rules.iter().map(|rule| &rule.definition) {
-                if rule.alert_id.is_none() {
-                    continue;
-                }
-                let pending_period = (rule.for_ms > 0).then(|| format!("{}s", rule.for_ms / 1000));
-                let fields = json!({ "expr": rule.expr, "for": pending_period });
+            for rule in group
+                .rules
+                .iter()
+                .filter(|rule| rule.definition.alert_id.is_some())
+            {
                 definitions
-                    .entry(rule_name(&rule.name))
-                    .or_insert_with(|| (group.file.clone(), fields));
+                    .entry(rule_name(&rule.definition.name))
+                    .or_insert_with(|| (group.file.clone(), rule.to_fields(group)));
             }
         }
 

@@ -18,6 +18,7 @@ use aklight_protocol::rule_groups::{
     ALERT_TOPIC_PREFIX, GroupDefinition, RuleDefinition, rule_name,
 };
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 
 use crate::template::{QueryFunction, Template, TemplateExpander, number_of};
 use crate::{Comparison, Condition, Predicate, Rule, RuleSet, Severity, Threshold, ValueCondition};
@@ -266,6 +267,38 @@ impl QueryRule {
             }
         }
         Ok(samples)
+    }
+
+    /// Returns the keys of the stored rule that is closest to this alerting rule, for the editor. It lacks the other
+    /// annotations than the summary.
+    pub fn to_fields(&self, group: &RuleGroup) -> serde_json::Value {
+        let RuleDefinition {
+            expr,
+            labels,
+            annotations,
+            ..
+        } = &self.definition;
+        let duration = |ms: u64| (ms > 0).then(|| format!("{}s", ms.div_ceil(1000)));
+        let other_labels: Vec<_> = labels
+            .iter()
+            .filter(|(name, _)| *name != "severity")
+            .map(|(name, value)| format!("{name}={value}"))
+            .collect();
+        let texts = ["summary", "description", "message"].map(|name| annotations.get(name));
+
+        let mut fields = json!({
+            "expr": expr,
+            "for": duration(self.definition.for_ms),
+            "clear_for": duration(self.definition.keep_firing_for_ms),
+            "interval": duration(group.interval_ms),
+            "severity": severity_of(labels.get("severity")),
+            "labels": (!other_labels.is_empty()).then_some(other_labels),
+            "summary": texts.into_iter().find(|text| !text.is_empty()),
+        });
+        if let Some(fields) = fields.as_object_mut() {
+            fields.retain(|_, value| !value.is_null());
+        }
+        fields
     }
 
     /// Whether the state machines of `rule` get the results of this rule.

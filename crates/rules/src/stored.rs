@@ -140,6 +140,32 @@ mod tests {
     }
 
     #[test]
+    fn a_rule_of_prometheus_keeps_its_routing_and_its_text_when_it_is_stored() {
+        let text = r#"
+groups:
+  - name: g
+    interval: 30s
+    labels: {team: shop}
+    rules:
+      - alert: A
+        expr: x
+        for: 2m
+        keep_firing_for: 5m
+        labels: {severity: critical}
+        annotations: {summary: "at {{ $value }}"}
+"#;
+        let file =
+            crate::prometheus_file::parse(std::path::Path::new("r.yml"), text).expect("valid");
+        let original = &file.groups[0];
+        let stored = parse("A", &original.rules[0].to_fields(original)).expect("valid");
+        assert_eq!(stored.groups[0].interval_ms, original.interval_ms);
+        assert_eq!(
+            stored.groups[0].rules[0].definition,
+            original.rules[0].definition
+        );
+    }
+
+    #[test]
     fn a_stored_rule_replaces_or_disables_the_rule_of_its_name() {
         let mut rules = defaults();
         let count = rules.list.len();
