@@ -2,6 +2,7 @@
 
 import { changeSetting, fieldError, send } from '../lib/api.js';
 import { el } from '../lib/dom.js';
+import { isLoopbackUrl, pollServer, publicUrlOf } from '../lib/session.js';
 import { formButton } from './dialog.js';
 import { field, secretField } from './form.js';
 
@@ -184,18 +185,20 @@ function toChannel(setting, values) {
   };
 }
 
-function defaults() {
-  // A link to localhost is of no use on a phone, so the consumer's own setting then applies.
-  const isLoopback = /^(localhost|127\.|\[::1\])/.test(location.hostname);
+function defaults(server) {
+  // The consumer's own setting follows a change of the server's address or to HTTPS. But a link to
+  // localhost is of no use on a phone.
+  const isPageBetter = !publicUrlOf(server) && !isLoopbackUrl(location.href);
   return {
     service: 'ntfy',
     route: '',
-    link_url: isLoopback ? '' : location.origin + location.pathname,
+    link_url: isPageBetter ? location.origin + location.pathname : '',
   };
 }
 
 /** The button that adds a channel, or edits `setting`. */
 export function channelButton(setting = undefined) {
+  const server = pollServer().value;
   const fields = ({ service, route }) => [
     field('name', 'Name', { required: true, readonly: Boolean(setting), placeholder: 'phone' }),
     field('service', 'Service', { options: [...SERVICE_TITLES] }),
@@ -236,7 +239,7 @@ export function channelButton(setting = undefined) {
           service: serviceOf(setting.value),
           route: routeOf(setting.value),
         }
-      : defaults(),
+      : defaults(server),
     button: 'Save',
     otherButtons: el(
       'button',

@@ -52,6 +52,14 @@ export function pollServer() {
   return poll('/server', null, loadServer);
 }
 
+export const isLoopbackUrl = (url) =>
+  /^https?:\/\/(localhost|127\.[\d.]+|\[::1\])(:|\/|$)/.test(url);
+
+/** Returns the URL under which other hosts reach the server, or null if none is configured. */
+export function publicUrlOf({ public_url: url }) {
+  return url && !isLoopbackUrl(url) ? url : null;
+}
+
 function grantAllows(grant, verb, topic) {
   if (!grant.startsWith(`${verb} `)) {
     return false;

@@ -7,14 +7,13 @@ import { actionButton } from '../components/status_message.js';
 import { get, isAuthRequired, send, sleep, urlOf } from '../lib/api.js';
 import { el, render } from '../lib/dom.js';
 import { entityLink, loadOverview } from '../lib/overview.js';
-import { may, pollServer } from '../lib/session.js';
+import { may, pollServer, publicUrlOf } from '../lib/session.js';
 
-const LOOPBACK_URL = /^https?:\/\/(localhost|127\.[\d.]+|\[::1\])(:|\/|$)/;
 const CONNECTION_INTERVAL_MS = 1000;
 
 /** The URL from which hosts download the agent: the public one, or else that of this page. */
-function downloadUrl({ public_url: url }) {
-  return url && !LOOPBACK_URL.test(url) ? url : urlOf('.').replace(/\/$/, '');
+function downloadUrl(server) {
+  return publicUrlOf(server) ?? urlOf('.').replace(/\/$/, '');
 }
 
 function warningNotice(text) {
