@@ -48,6 +48,8 @@ services:
   aklight:
     <<: *daemon
     container_name: aklight
+    # The server's certificate has its host name, under which other containers reach it.
+    hostname: aklight
     depends_on: { prepare: { condition: service_completed_successfully } }
     stop_grace_period: 30s
     # The addresses in links and for clients follow the published ones, unless .env sets them.
