@@ -164,9 +164,24 @@ impl ServeArgs {
     }
 }
 
+/// The variable is no error, because the user may have set it for another cluster.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the variable is no setting of this command"
+)]
+fn warn_of_peers() {
+    if std::env::var_os("AKLIGHT_PEERS").is_some_and(|peers| !peers.is_empty()) {
+        anstream::eprintln!(
+            "Warning: AKLIGHT_PEERS is ignored, because `aklight serve` runs a single broker. To form a cluster, \
+             run `aklight broker` with its data: see docs/operations/cluster.md."
+        );
+    }
+}
+
 /// Runs the three processes until the program is ended.
 pub fn run(mut args: ServeArgs, log: &LogArgs) -> anyhow::Result<ExitCode> {
     crate::backup::dirs::check_formats(&args.dir)?;
+    warn_of_peers();
     let http_port = args.listen_http().port();
     args.published
         .set_defaults(&mut args.security, &mut args.listeners, http_port);

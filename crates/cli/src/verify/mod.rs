@@ -82,7 +82,7 @@ fn verify_brokers(
     let count = brokers.len();
     let summary = format!(
         "{count} brokers, {partitions} partitions, {records} records \
-         ({bytes} bytes of keys and payloads) and {samples} samples compared"
+         ({bytes} bytes of keys and payloads) and {samples} samples compared, without the topics that begin with $,"
     );
     let counts = json!({
         "brokers": brokers, "partitions": partitions, "records": records, "bytes": bytes, "samples": samples,

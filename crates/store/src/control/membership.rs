@@ -149,7 +149,7 @@ pub async fn apply_change(store: &Store, change: ClusterChange) -> ChangeResult 
 /// # Errors
 /// When its id or address cannot be used, or no majority replies.
 async fn add(store: &Store, broker: BrokerId, peer: &str) -> ChangeResult {
-    let hint = register_broker(store, broker, peer).await?;
+    let hint = register_broker(store, broker, peer, None).await?;
     Ok(format!("broker {broker} is expected at {peer}. {hint}"))
 }
 
@@ -323,7 +323,7 @@ async fn replace(store: &Store, dead: BrokerId, broker: BrokerId, peer: &str) ->
             .map_err(StoreError::Refused)?;
     }
 
-    let hint = register_broker(store, broker, peer).await?;
+    let hint = register_broker(store, broker, peer, Some(dead)).await?;
     remove_and_wait(store, dead).await?;
     Ok(format!(
         "broker {dead} is removed, and broker {broker} is expected at {peer}. {hint}"
@@ -456,7 +456,12 @@ fn find_broker(store: &Store, broker: BrokerId) -> Result<BrokerInfo, StoreError
 
 /// Registers a broker that will join the cluster. Returns instructions for starting that broker. The call is
 /// idempotent.
-async fn register_broker(store: &Store, broker: BrokerId, peer: &str) -> ChangeResult {
+async fn register_broker(
+    store: &Store,
+    broker: BrokerId,
+    peer: &str,
+    replaced: Option<BrokerId>,
+) -> ChangeResult {
     validate_new_broker(broker, peer)?;
     metadata_barrier(store).await?;
     let brokers = store.metadata.state().brokers();
@@ -465,7 +470,7 @@ async fn register_broker(store: &Store, broker: BrokerId, peer: &str) -> ChangeR
         .is_none_or(|own| own.peer.is_empty())
     {
         return Err(StoreError::Refused(format!(
-            "broker {} was started without --peers, so no other broker can reach it: restart it with --peers {}@HOST:PORT, its own address for other brokers",
+            "broker {} was started without --peers, so no other broker can reach it: restart it with --peers {}@HOST:PORT, its own address for other brokers. `aklight serve` cannot have peers: run `aklight broker` with its data",
             store.broker, store.broker
         )));
     }
@@ -523,7 +528,7 @@ async fn register_broker(store: &Store, broker: BrokerId, peer: &str) -> ChangeR
         .info("control", format!("broker {broker} is expected at {peer}"));
     let mut peer_list: Vec<_> = brokers
         .iter()
-        .filter(|(id, info)| **id != broker && info.peer != peer)
+        .filter(|(id, info)| **id != broker && Some(**id) != replaced && info.peer != peer)
         .map(|(id, info)| format!("{id}@{}", info.peer))
         .collect();
     peer_list.push(format!("{broker}@{peer}"));
