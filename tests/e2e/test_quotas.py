@@ -145,7 +145,8 @@ def test_a_host_with_too_many_topics_does_not_silence_another(start_cluster, pro
         start_consumer(broker, processes, aklight, receiver)
         attacker = Attacker(broker)
         victim = Victim(broker, receiver)
-        attacker.report_containers(101_000, is_down=False)
+        # A consumer keeps the state of 250,000 topics.
+        attacker.report_containers(251_000, is_down=False)
         victim.work()
         wait_for(lambda: any("alert-state-quota" in text and "web1" in text for text in receiver.texts("")))
     print(f"alert {victim.longest_alert:.2f} s")
