@@ -145,8 +145,8 @@ def write_history(installation, host):
     installation.flush_series()
 
 
-def write_records(installation, count):
-    produce(installation, [f"PRODUCE|ageing/records|{number}|{random_text(16_384)}" for number in range(count)])
+def write_records(installation, count, topic="ageing/records"):
+    produce(installation, [f"PRODUCE|{topic}|{number}|{random_text(16_384)}" for number in range(count)])
 
 
 def write_log_lines(installation, count):
@@ -157,6 +157,9 @@ def fill_streams(installation, limits):
     """Writes more than the limits allow. Random text in Base64 is compressed to three quarters."""
     for _ in range(2 * limits["default"] * 3 // 2 // (4 * MIB) + 1):
         write_records(installation, 256)
+    # The history has far fewer samples in a day than an agent sends. No rule reads this topic.
+    for _ in range(limits["containers"] * 3 // 2 // (4 * MIB) + 1):
+        write_records(installation, 256, "metrics/docker/ageing/filler/records/random")
     for _ in range(limits["log-lines"] * 3 // 2 // MIB + 1):
         write_log_lines(installation, 1024)
 

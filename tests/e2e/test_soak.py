@@ -234,6 +234,9 @@ def test_hostile_clients_do_not_affect_legitimate_ones(
             with cluster[1].connect() as connection:
                 for number in range(512):
                     assert connection.request(f"PRODUCE|soak/filling|{number}|{'x' * 65_000}").startswith("ACK|")
+            # These records fill those of the built-in streams.
+            for _ in range(20):
+                attacks.malformed_records(cluster[1])
             time.sleep(WARM_UP_SECONDS)
             before_mib = memory_mib()
             attack_start_ms = time.time() * 1000
