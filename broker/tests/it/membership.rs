@@ -115,6 +115,12 @@ fn a_lost_broker_is_replaced_by_an_empty_one() {
     cluster.post_refused(1, "/cluster/replace", &replace, 409, "broker 2 is alive");
     cluster.kill(2);
 
+    // The host with the empty disk first starts under its old id. That must not reserve the directory for it.
+    let [one, two, three] = [1, 2, 3].map(|id| cluster.peer(id));
+    let peers = format!("1@{one},2@{two},3@{three}");
+    BrokerProcess::spawn(&cluster.data_dir(4), &["--node-id", "2", "--peers", &peers])
+        .expect_failure(&["aklight cluster replace 2"]);
+
     // One of two brokers would be no majority.
     cluster.post_refused(3, "/cluster/remove", &json!({ "id": 1 }), 409, "dead: 2");
     cluster.post_ok(1, "/cluster/replace", &replace);

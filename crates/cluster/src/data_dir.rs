@@ -244,6 +244,13 @@ pub struct BrokerIdentity {
     pub is_restored: bool,
 }
 
+impl BrokerIdentity {
+    /// Whether a broker has written this file, and has then neither formed nor joined a cluster. Its logs are empty.
+    const fn has_never_joined(&self) -> bool {
+        !self.incarnation.is_empty() && self.cluster.is_empty() && !self.is_complete
+    }
+}
+
 /// A broker's data directory, which is locked as long as this value exists.
 pub struct DataDir {
     disk: Arc<dyn Disk>,
@@ -296,31 +303,36 @@ impl DataDir {
             is_removed: false,
             is_restored: false,
         };
-        let (identity, is_new) = match read(&*disk, &path) {
-            Ok(bytes) => {
-                let mut stored: BrokerIdentity =
-                    serde_json::from_slice(&bytes).map_err(|cause| {
-                        DataDirError::InvalidIdentity {
-                            file: path.clone(),
-                            cause,
-                        }
-                    })?;
-                if stored.broker != broker.0 {
-                    return Err(DataDirError::BrokerIdMismatch {
-                        dir: dir.to_owned(),
-                        stored: stored.broker,
-                        given: broker,
-                    });
+        let stored: Option<BrokerIdentity> = match read(&*disk, &path) {
+            Ok(bytes) => Some(serde_json::from_slice(&bytes).map_err(|cause| {
+                DataDirError::InvalidIdentity {
+                    file: path.clone(),
+                    cause,
                 }
+            })?),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+            Err(error) => return Err(failed("broker.json cannot be read")(error)),
+        };
 
-                if stored.is_removed {
-                    return Err(DataDirError::Removed {
-                        file: path,
-                        broker,
-                        cluster: stored.cluster,
-                    });
-                }
-
+        let (identity, is_new) = match stored {
+            None => (new, true),
+            // A broker with an empty disk is refused by its cluster, and must then start here under another id.
+            Some(stored) if stored.broker != broker.0 && stored.has_never_joined() => (new, true),
+            Some(stored) if stored.broker != broker.0 => {
+                return Err(DataDirError::BrokerIdMismatch {
+                    dir: dir.to_owned(),
+                    stored: stored.broker,
+                    given: broker,
+                });
+            }
+            Some(stored) if stored.is_removed => {
+                return Err(DataDirError::Removed {
+                    file: path,
+                    broker,
+                    cluster: stored.cluster,
+                });
+            }
+            Some(mut stored) => {
                 // A file that a user has written to replace a corrupt one has no incarnation.
                 let is_new = stored.incarnation.is_empty();
                 if is_new {
@@ -328,8 +340,6 @@ impl DataDir {
                 }
                 (stored, is_new)
             }
-            Err(error) if error.kind() == io::ErrorKind::NotFound => (new, true),
-            Err(error) => return Err(failed("broker.json cannot be read")(error)),
         };
 
         let state = Mutex::new(IdentityFileState {
