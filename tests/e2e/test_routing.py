@@ -152,20 +152,45 @@ def test_the_heartbeat_stops_while_no_channel_delivers(cluster, receiver):
     wait_for(lambda: len(receiver.texts("/heartbeat")) == 2)
 
 
-@pytest.mark.parametrize("seconds", [0, pytest.param(300, marks=pytest.mark.full)])
-def test_alertmanager_lists_an_alert_for_as_long_as_it_fires(cluster, processes, tmp_path, seconds):
+def start_alertmanager(processes, config):
+    """Returns its URL."""
     address = f"127.0.0.1:{free_port()}"
-    (tmp_path / "alertmanager.yml").write_text(alertmanager_config({}))
-    flags = [f"--config.file={tmp_path}/alertmanager.yml", f"--storage.path={tmp_path}/alertmanager"]
+    directory = processes.directory
+    (directory / "alertmanager.yml").write_text(config)
+    flags = [f"--config.file={directory}/alertmanager.yml", f"--storage.path={directory}/alertmanager"]
     flags += [f"--web.listen-address={address}", "--cluster.listen-address="]
     processes.start("alertmanager", "prometheus-alertmanager", *flags)
+    wait_for(lambda: http(f"http://{address}/api/v2/alerts").json() == [])
+    return f"http://{address}"
+
+
+def test_alertmanager_notifies_of_an_alert_that_has_ended_before_it_was_sent(cluster, processes, receiver):
+    config = {
+        "route": {"receiver": "pager", "group_wait": "2s"},
+        "receivers": [{"name": "pager", "webhook_configs": [{"url": f"{receiver.url}/pager"}]}],
+    }
+    url = start_alertmanager(processes, json.dumps(config))
+    cluster[1].http("/settings/rules/hot", method="PUT", json=HOT)
+    add_channel(cluster, "pager", url, service="alertmanager")
+    start_consumer(cluster, "consumer", cluster.key, AKLIGHT_GROUP_WAIT="5s")
+    wait_for(lambda: consumer_status(cluster).get("evaluating") and "hot" in consumer_status(cluster)["rule_names"])
+
+    with cluster[1].connect() as connection:
+        connection.send("PRODUCE|metrics/room/a|a|90", "PRODUCE|metrics/room/a|a|10")
+        [text] = wait_for(lambda: receiver.texts("/pager"))
+    summary = json.loads(text)["commonAnnotations"]["summary"]
+    assert "is back at 10" in summary and "the alert was: metrics/room/a is 90" in summary
+
+
+@pytest.mark.parametrize("seconds", [0, pytest.param(300, marks=pytest.mark.full)])
+def test_alertmanager_lists_an_alert_for_as_long_as_it_fires(cluster, processes, seconds):
+    url = start_alertmanager(processes, alertmanager_config({}))
 
     def listed():
-        return http(f"http://{address}/api/v2/alerts").json()
+        return http(f"{url}/api/v2/alerts").json()
 
-    wait_for(lambda: listed() == [])
     cluster[1].http("/settings/rules/hot", method="PUT", json=HOT | {"labels": ["team=db"]})
-    add_channel(cluster, "pager", f"http://{address}", service="alertmanager")
+    add_channel(cluster, "pager", url, service="alertmanager")
     start_consumer(cluster, "consumer", cluster.key)
     wait_for(lambda: consumer_status(cluster).get("evaluating") and "hot" in consumer_status(cluster)["rule_names"])
 

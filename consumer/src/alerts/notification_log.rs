@@ -85,6 +85,22 @@ impl LoggedAlert {
         self.alert.kind != ChangeKind::Resolved
     }
 
+    /// Returns the alert as a notification of this kind reports it to the recipient with this id.
+    pub(crate) fn alert_for(&self, recipient: &str, kind: ChangeKind) -> Alert {
+        let mut alert = Alert {
+            kind,
+            ..self.alert.clone()
+        };
+        let notified = self
+            .deliveries
+            .get(recipient)
+            .map(|delivery| delivery.notified);
+        if matches!(notified, Some(NotifiedState::Firing(_))) {
+            alert.unreported_text.clear();
+        }
+        alert
+    }
+
     pub(crate) fn on_clock_jump(&mut self, by_ms: i64) {
         let shift = |ms: &mut u64| *ms = ms.saturating_add_signed(by_ms);
         shift(&mut self.changed_ms);

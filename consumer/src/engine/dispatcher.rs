@@ -25,7 +25,7 @@ use aklight_common::Topic;
 use aklight_notify::Destination;
 use aklight_notify::console::Console;
 use aklight_protocol::monitoring::ChannelError;
-use aklight_rules::alert::Alert;
+use aklight_rules::alert::{Alert, describe};
 use aklight_rules::inhibition::InhibitRule;
 use aklight_rules::routing::ChannelRoute;
 use aklight_rules::{AlertTransition, ChangeKind, Container, Rule};
@@ -331,6 +331,11 @@ impl Dispatcher {
             resolved.alert.context = format!("it ended {age} ago, before it could be reported");
         }
 
+        // The text is saved, so it must not quote logs.
+        let fired_text = describe(&Alert {
+            log_context: String::new(),
+            ..fired.alert.clone()
+        });
         let selected = self.selected_recipients(fired, Some(rule));
         for (recipient, is_selected) in self.recipients.iter().zip(selected) {
             if !is_selected {
@@ -339,6 +344,7 @@ impl Dispatcher {
             let delivery = fired.deliveries.entry(recipient.id.clone()).or_default();
             if delivery.notified == NotifiedState::Ok {
                 delivery.notified = NotifiedState::Unknown;
+                resolved.alert.unreported_text.clone_from(&fired_text);
             }
         }
     }

@@ -858,7 +858,7 @@ fn an_unsent_notification_is_updated_after_a_restart() {
 
     let expect = [
         "db: CPU use is 95.0 %, limit > 80, for 20s",
-        "web: CPU use is back at 5.0 %, limit > 80, after 20s",
+        "web: CPU use is back at 5.0 %, limit > 80, after 20s; the alert was: web: CPU use is 95.0 %, limit > 80",
     ];
     assert_eq!(
         emailed_texts(&requests),
@@ -870,11 +870,14 @@ fn an_unsent_notification_is_updated_after_a_restart() {
     harness.engine.activate(later_ms);
     harness.feed_at(DB, later_ms, 5.0);
     harness.engine.commit(later_ms + 5_000);
-    let expect = ["web", "db"].map(|name| {
-        let text = format!("{name}: CPU use is back at 5.0 %, limit > 80, after 20s");
-        ("hot".to_owned(), text)
-    });
-    assert_eq!(harness.take_emails(), expect);
+    let expect = [
+        "web: CPU use is back at 5.0 %, limit > 80, after 20s; the alert was: web: CPU use is 95.0 %, limit > 80",
+        "db: CPU use is back at 5.0 %, limit > 80, after 20s; the alert was: db: CPU use is 95.0 %, limit > 80, for 20s",
+    ];
+    assert_eq!(
+        harness.take_emails(),
+        expect.map(|text| ("hot".to_owned(), text.to_owned()))
+    );
 }
 
 /// A record may contain an impossible time, for example if the battery of a host's clock is empty or if a user wrote

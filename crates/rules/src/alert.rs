@@ -84,6 +84,9 @@ pub struct Alert {
     /// an outage.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub context: String,
+    /// In a resolution, the text of the firing alert if the recipient has not received that. Otherwise empty.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub unreported_text: String,
     /// The text of an alert that comes from no rule, or was read from the record of another consumer. For all other
     /// alerts, the text is built from the other fields.
     #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -138,6 +141,7 @@ impl Alert {
             value_kind,
             reason: change.reason.unwrap_or_default().to_owned(),
             context: String::new(),
+            unreported_text: String::new(),
             custom_text: String::new(),
             details: change.details.clone(),
             line: None,
@@ -282,6 +286,7 @@ impl Alert {
             value_kind: ValueKind::Value,
             reason: String::new(),
             context: String::new(),
+            unreported_text: String::new(),
             custom_text: String::new(),
             details: None,
             line: None,
@@ -453,8 +458,14 @@ pub fn describe(alert: &Alert) -> String {
     };
     let context = context_suffix(context.as_ref().unwrap_or(&alert.context));
     let log_context = context_suffix(&alert.log_context);
+    let unreported = match alert.unreported_text.as_str() {
+        "" => String::new(),
+        text => format!("; the alert was: {text}"),
+    };
     let summary = summarize(alert);
-    truncate_line(&format!("{summary}{elapsed}{late}{context}{log_context}"))
+    truncate_line(&format!(
+        "{summary}{elapsed}{late}{context}{log_context}{unreported}"
+    ))
 }
 
 fn context_suffix(context: &str) -> String {

@@ -112,7 +112,7 @@ impl Dispatcher {
         for updates in detailed.chunks(GROUP_MAX).take(capacity) {
             let alerts = updates
                 .iter()
-                .map(|update| self.describe(evaluator, update, now_ms))
+                .map(|update| self.describe(evaluator, recipient, update, now_ms))
                 .collect();
             self.add_notification(recipient, alerts, updates, due_ms, now_ms);
         }
@@ -122,6 +122,7 @@ impl Dispatcher {
     fn describe(
         &mut self,
         evaluator: &AlertEvaluator,
+        recipient: usize,
         update: &NeededUpdate,
         now_ms: u64,
     ) -> Alert {
@@ -131,10 +132,7 @@ impl Dispatcher {
         if logged.is_firing() && (is_old || update.kind == ChangeKind::Reminder) {
             self.refresh(evaluator, &update.key, now_ms);
         }
-        Alert {
-            kind: update.kind,
-            ..self.log[&update.key].alert.clone()
-        }
+        self.log[&update.key].alert_for(&self.recipients[recipient].id, update.kind)
     }
 
     /// Takes the alerts that are now held back out of an interrupted notification, whose arrival then says nothing about
@@ -156,10 +154,10 @@ impl Dispatcher {
 
     /// Sends a notification again under its reference, by which a delivery service or a receiver detects a duplicate.
     fn resume_notification(&mut self, recipient: usize, updates: &[NeededUpdate], now_ms: u64) {
-        let alerts = updates.iter().map(|update| Alert {
-            kind: update.kind,
-            ..self.log[&update.key].alert.clone()
-        });
+        let recipient_id = &self.recipients[recipient].id;
+        let alerts = updates
+            .iter()
+            .map(|update| self.log[&update.key].alert_for(recipient_id, update.kind));
         let pending = updates.first().and_then(|update| update.in_doubt.clone());
         if let Some(PendingDelivery {
             id, reference, sid, ..

@@ -18,6 +18,10 @@ pub(super) const API_PATH: &str = "/api/v2/alerts";
 /// may be lost.
 const VALID_MS: u64 = 240_000;
 
+/// Alertmanager notifies nobody of an alert that it has seen only as resolved. So an alert that has ended before it was
+/// sent fires there for this long, in milliseconds. That is more than the default `group_interval` of five minutes.
+const UNREPORTED_MS: u64 = 360_000;
+
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct PostableAlert<'a> {
@@ -54,7 +58,8 @@ pub(super) fn render(outgoing: OutgoingMessage<'_>, now_ms: u64) -> String {
             alert.labels.get("topic")
         };
         let ends_ms = match alert.kind {
-            ChangeKind::Resolved => now_ms,
+            ChangeKind::Resolved if alert.unreported_text.is_empty() => now_ms,
+            ChangeKind::Resolved => now_ms + UNREPORTED_MS,
             _ => now_ms + VALID_MS,
         };
         PostableAlert {
