@@ -55,7 +55,7 @@ use failover::PredecessorState;
 use lag::LagTracker;
 use removals::RecentRemovals;
 use serde_json::json;
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
 use tracing::{info, warn};
 
 use crate::alerts::actions::ActionError;
@@ -106,6 +106,8 @@ pub struct NotifierHandle {
     pub destinations: Vec<Destination>,
     /// The queue to the sender task. It has capacity for `NOTIFICATIONS_MAX` notifications.
     pub requests: mpsc::Sender<SendRequest>,
+    /// See [`NotificationSender::retry_signal`](aklight_notify::sender::NotificationSender::retry_signal).
+    pub retry_signal: Arc<Notify>,
 }
 
 /// A processed record that may be acknowledged to the broker.
@@ -708,7 +710,7 @@ impl Engine {
                         .acknowledge(&self.evaluator, key, &by, now_ms);
                 }
             }
-            AlertAction::Retry => self.dispatcher.retry_now(|_| true),
+            AlertAction::Retry => self.dispatcher.retry_all(),
             AlertAction::Test { by, channel } => {
                 self.dispatcher
                     .test_channels(&by, channel.as_deref(), now_ms)

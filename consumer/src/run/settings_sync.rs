@@ -188,13 +188,6 @@ impl EffectiveSettings {
         let ConsumerContext { args, clock, .. } = &self.context;
         let (requests, queue) = mpsc::channel(NOTIFICATIONS_MAX);
         let mut tasks = JoinSet::new();
-        let handle = NotifierHandle {
-            route,
-            is_forwarding: notifier.is_forwarding(),
-            url: String::new(),
-            destinations: notifier.destinations(),
-            requests,
-        };
         if let Notifier::Twilio(twilio) = &notifier
             && args.persistent
         {
@@ -202,8 +195,19 @@ impl EffectiveSettings {
             tasks.spawn(poller.run(self.is_active.subscribe()));
         }
 
+        let is_forwarding = notifier.is_forwarding();
+        let destinations = notifier.destinations();
         let sender =
             NotificationSender::new(&args.id, notifier, self.policy.clone(), Arc::clone(clock));
+        let handle = NotifierHandle {
+            route,
+            is_forwarding,
+            url: String::new(),
+            destinations,
+            requests,
+            retry_signal: sender.retry_signal(),
+        };
+
         let (with_context, sender_queue) = mpsc::channel(NOTIFICATIONS_MAX);
         // An idle connection may have been closed, so one retry is needed.
         let pool = ConnectionPool::with_retries(self.context.config.clone(), 1);

@@ -3,10 +3,12 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use aklight_notify::sender::{DeliveryEvent, SendRequest};
+use aklight_common::clock::SystemClock;
+use aklight_notify::sender::{DeliveryEvent, NotificationSender, SendRequest};
 use aklight_notify::{ChannelArgs, Destination, Notifier, PendingNotification, RetryPolicy};
 use aklight_rules::alert::Alert;
 use serde_json::Value;
+use tokio::sync::mpsc;
 use wiremock::matchers::method;
 use wiremock::{Mock, MockServer, Request, ResponseTemplate};
 
@@ -312,6 +314,38 @@ async fn notifications_behind_an_open_breaker_are_reported_as_delayed_and_expire
         assert!(events.contains(&event), "{event:?}: {events:?}");
     }
     assert_eq!(received_requests(&server).await.len(), 1);
+}
+
+#[tokio::test]
+async fn a_requested_retry_ends_the_backoff_and_the_pause_of_the_breaker() {
+    let server = webhook_server(vec![ResponseTemplate::new(503)]).await;
+    let policy = RetryPolicy {
+        backoff_initial: LONG_TIMEOUT * 2,
+        backoff_max: LONG_TIMEOUT * 2,
+        breaker_failures: 1,
+        breaker_open: LONG_TIMEOUT * 2,
+        breaker_open_max: LONG_TIMEOUT * 2,
+        fallback_after: Duration::ZERO,
+        ..fast_policy()
+    };
+    let notifier = webhook(&server.uri(), None);
+    let sender = NotificationSender::new("c1", notifier, policy, SystemClock::shared());
+    let retry_signal = sender.retry_signal();
+    let (requests, queue) = mpsc::channel(1);
+    let (events_tx, mut events) = mpsc::channel(1);
+    tokio::spawn(sender.run(queue, events_tx));
+
+    let request = SendRequest::new(new_notification(7, webhook_destination()), false);
+    requests.send(request).await.expect("taken");
+    let event = events.recv().await;
+    assert!(
+        matches!(event, Some(DeliveryEvent::Delayed { .. })),
+        "{event:?}"
+    );
+
+    retry_signal.notify_one();
+    let event = tokio::time::timeout(LONG_TIMEOUT, events.recv()).await;
+    assert_eq!(event, Ok(Some(DELIVERED)));
 }
 
 async fn notification_ids(server: &MockServer) -> Vec<String> {

@@ -105,6 +105,13 @@ impl CircuitBreaker {
         }
     }
 
+    /// Ends the pause of an open breaker, so that the next attempt is permitted.
+    pub const fn end_pause(&mut self) {
+        if let CircuitState::Open { until_ms } = &mut self.state {
+            *until_ms = 0;
+        }
+    }
+
     /// Returns a permit if an attempt may be made now.
     pub fn try_acquire(&mut self, now_ms: u64) -> Option<BreakerPermit> {
         match &mut self.state {

@@ -373,8 +373,16 @@ impl Dispatcher {
         self.record_delivery(id, status, Some(reason), now_ms);
     }
 
+    /// Sends at once what has failed, and what the sender tasks are still trying to deliver.
+    pub(in crate::engine) fn retry_all(&mut self) {
+        self.retry_now(|_| true);
+        for notifier in &self.notifiers {
+            notifier.retry_signal.notify_one();
+        }
+    }
+
     /// Makes the failed notifications of some recipients due, by the recipients' ids.
-    pub(in crate::engine) fn retry_now(&mut self, is_selected: impl Fn(&str) -> bool) {
+    fn retry_now(&mut self, is_selected: impl Fn(&str) -> bool) {
         let deliveries = self
             .log
             .values_mut()

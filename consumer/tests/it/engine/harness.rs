@@ -89,6 +89,7 @@ impl EngineSetup {
             url: String::new(),
             destinations,
             requests: requests_tx.clone(),
+            retry_signal: Arc::default(),
         });
         let parts = EngineParts {
             rules,
@@ -256,6 +257,7 @@ impl TestEngine {
                 to: route.name.clone(),
             }],
             requests: sender.clone(),
+            retry_signal: Arc::default(),
         });
         self.engine.replace_notifiers(notifiers.collect());
     }

@@ -24,6 +24,7 @@ mod state_machine;
 use std::collections::HashSet;
 use std::num::NonZeroU32;
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_app::circuit_breaker::{
@@ -35,8 +36,8 @@ use aklight_rules::alert::Alert;
 use aklight_rules::{ChangeKind, Severity};
 use governor::clock::{Clock as _, DefaultClock};
 use governor::{DefaultDirectRateLimiter, Quota, RateLimiter};
-use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::{SendError, TryRecvError};
+use tokio::sync::{Notify, mpsc};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
@@ -162,6 +163,7 @@ pub struct NotificationSender {
     /// The WhatsApp recipients who can be sent only pre-approved templates, not free text. Their phone numbers are
     /// masked, as in the logs. The set holds each recipient at most once, so it stays small.
     outside_window: HashSet<String>,
+    retry_signal: Arc<Notify>,
 }
 
 impl NotificationSender {
@@ -200,7 +202,15 @@ impl NotificationSender {
             paused_until_ms: 0,
             last_error: None,
             outside_window: HashSet::new(),
+            retry_signal: Arc::default(),
         }
+    }
+
+    /// Returns the signal that ends the backoff of all waiting notifications, with `notify_one`. The rate limit and a
+    /// delay that the delivery service has requested still apply.
+    #[must_use]
+    pub fn retry_signal(&self) -> Arc<Notify> {
+        Arc::clone(&self.retry_signal)
     }
 
     /// Sends notifications until `requests` is closed and every notification is finished, or until the receiver of
@@ -265,12 +275,26 @@ impl NotificationSender {
                     None => is_closed = true,
                 },
                 () = tokio::time::sleep(wait.unwrap_or_default()), if wait.is_some() => {}
+                () = self.retry_signal.notified() => self.end_backoff(),
                 () = events.closed() => return,
             }
         }
     }
 
+    fn end_backoff(&mut self) {
+        let now_ms = self.clock.monotonic_ms();
+        self.breaker.end_pause();
+        for job in self.jobs.iter_mut().filter(|job| job.is_unaccepted()) {
+            job.due_ms = job.due_ms.min(now_ms);
+        }
+    }
+
     fn enqueue(&mut self, request: SendRequest) {
+        // A user waits for the result of a test, perhaps after a repair.
+        if request.notification.alert.is_test() {
+            self.breaker.end_pause();
+        }
+
         let now_ms = self.clock.monotonic_ms();
         let mut job = NotificationDelivery::new(
             request.notification,

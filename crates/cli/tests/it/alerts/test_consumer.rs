@@ -1,6 +1,7 @@
 //! The consumer's rule engine with an injected clock. Its notifications are collected and count as delivered.
 
 use std::path::Path;
+use std::sync::Arc;
 
 use aklight_client::Message;
 use aklight_common::{Offset, PartitionId, Topic};
@@ -47,6 +48,7 @@ impl TestConsumer {
                 url: String::new(),
                 destinations,
                 requests: commands_tx,
+                retry_signal: Arc::default(),
             }],
             alert_events: alert_events_tx,
         };
