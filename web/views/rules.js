@@ -173,6 +173,14 @@ function ruleButtons(rule) {
   return buttons(toggle, remove);
 }
 
+function describeReplacement(source) {
+  const text = `The source of this rule is “${source}”. What you save here replaces it, until you restore it.`;
+  if (!/\.(ya?ml|rules)$/.test(source)) {
+    return text;
+  }
+  return `${text} A saved rule has only a summary: to keep a description, a runbook_url or other annotations, edit the file instead.`;
+}
+
 function describeSource({ source, replaces, updated_by: updatedBy }) {
   if (source !== 'stored') {
     return source;
@@ -540,11 +548,7 @@ function editorCards(name, rules) {
 
   const isBlank = !rule && !initial.match && !initial.expr;
   const replacesOriginal = rule && rule.source !== 'stored';
-  const note =
-    replacesOriginal &&
-    muted(
-      `The source of this rule is “${rule.source}”. What you save here replaces it, until you restore it.`,
-    );
+  const note = replacesOriginal && muted(describeReplacement(rule.source));
   return [
     isBlank && presetsCard(rules),
     card('Definition', note, root),
