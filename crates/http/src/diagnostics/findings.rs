@@ -104,7 +104,13 @@ pub fn check_brokers(cluster: &ClusterView, version: &str) -> Vec<Finding> {
     {
         let id = broker.id;
         let address = &broker.address;
-        let text = format!("broker {id} ({address}) does not respond: restart it");
+        let text = if broker.state == BrokerState::Expected {
+            format!(
+                "broker {id} has not joined yet: start it, or run `aklight cluster remove {id}`"
+            )
+        } else {
+            format!("broker {id} ({address}) does not respond: restart it")
+        };
         findings.push(Finding::problem("broker", text));
     }
 
@@ -443,7 +449,11 @@ mod tests {
     fn each_problem_is_reported_with_a_fix() {
         type Change = fn(&mut Diagnostics);
 
-        let cases: [(Change, &str); 16] = [
+        let cases: [(Change, &str); 17] = [
+            (
+                |diagnostics| diagnostics.cluster.brokers[0].state = BrokerState::Expected,
+                "has not joined yet: start it",
+            ),
             (
                 |diagnostics| diagnostics.cluster.brokers[0].state = BrokerState::Dead,
                 "does not respond: restart it",
