@@ -365,7 +365,12 @@ fn header<'a>(line: &'a RecordView, name: &str) -> Option<&'a str> {
 /// Returns a line for a terminal. If it has line breaks, the further lines are indented, so that they cannot pass for
 /// those of another container.
 fn format_line(line: &RecordView, no_prefix: bool) -> String {
-    let parts = line.payload.as_str().unwrap_or_default().split('\n');
+    // Shippers such as rsyslog end each record with a line break.
+    let parts = line
+        .payload
+        .as_str()
+        .unwrap_or_default()
+        .split_terminator('\n');
     let parts: Vec<_> = parts.map(without_escape_sequences).collect();
     let mut text = parts.join("\n    ");
     if let Some(bytes) = header(line, TRUNCATED_HEADER) {
