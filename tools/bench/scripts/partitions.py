@@ -36,7 +36,8 @@ IDLE_RATIO = 0.9
 # The limit for a step that concerns all partitions.
 TIMEOUT = 600
 RETRY_SECONDS = 0.05
-BUILT_IN_PARTITIONS = 5
+# More than a broker has of the built-in streams.
+BUILT_IN_REPLICAS_MAX = 20
 ACTIVE_PARTITIONS_MAX = 390
 FAILOVER_CLIENTS_MAX = 1000
 
@@ -137,7 +138,7 @@ async def write_to_all(brokers, lines, before=lambda: None):
 
 
 def measure_aklight(processes, program, brokers, partitions, streams):
-    replicas = math.ceil(partitions * min(brokers, 3) / brokers) + BUILT_IN_PARTITIONS
+    replicas = math.ceil(partitions * min(brokers, 3) / brokers) + BUILT_IN_REPLICAS_MAX
     cluster = Cluster(processes, program, brokers, f"--max-replicas={replicas}", default_timeouts=True).start()
     started = time.monotonic()
     lines = create_streams(cluster, partitions, streams)

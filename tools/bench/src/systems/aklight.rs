@@ -122,6 +122,8 @@ impl SystemDriver for Aklight {
             .arg(config.own.service.to_string());
         // The workloads choose the number of partitions, which is that of the stream `default`.
         command.env("AKLIGHT_CONTAINER_STREAM", "false");
+        // By default, a third of the open files would be reserved for replicas. The clients of `sse` need them.
+        command.args(["--max-replicas", "100"]);
         command.args(["--log-level", "warn", "--fsync"]);
         command.arg(match config.durability {
             Durability::Synced => "always",
