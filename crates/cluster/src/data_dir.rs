@@ -245,7 +245,7 @@ pub struct BrokerIdentity {
 }
 
 impl BrokerIdentity {
-    /// Whether a broker has written this file, and has then neither formed nor joined a cluster. Its logs are empty.
+    /// Whether a broker has written this file, and has then neither formed nor joined a cluster.
     const fn has_never_joined(&self) -> bool {
         !self.incarnation.is_empty() && self.cluster.is_empty() && !self.is_complete
     }
@@ -314,10 +314,18 @@ impl DataDir {
             Err(error) => return Err(failed("broker.json cannot be read")(error)),
         };
 
+        let has_partitions = || {
+            let names = disk.list(dir).map_err(failed("it cannot be read"))?;
+            Ok::<_, DataDirError>(names.iter().any(|name| partition_of_dir(name).is_some()))
+        };
         let (identity, is_new) = match stored {
             None => (new, true),
             // A broker with an empty disk is refused by its cluster, and must then start here under another id.
-            Some(stored) if stored.broker != broker.0 && stored.has_never_joined() => (new, true),
+            Some(stored)
+                if stored.broker != broker.0 && stored.has_never_joined() && !has_partitions()? =>
+            {
+                (new, true)
+            }
             Some(stored) if stored.broker != broker.0 => {
                 return Err(DataDirError::BrokerIdMismatch {
                     dir: dir.to_owned(),
