@@ -284,8 +284,10 @@ impl NotificationSender {
     fn end_backoff(&mut self) {
         let now_ms = self.clock.monotonic_ms();
         self.breaker.end_pause();
-        for job in self.jobs.iter_mut().filter(|job| job.is_unaccepted()) {
-            job.due_ms = job.due_ms.min(now_ms);
+        for job in &mut self.jobs {
+            if job.stage == DeliveryStage::Send {
+                job.due_ms = job.due_ms.min(now_ms);
+            }
         }
     }
 
