@@ -166,7 +166,7 @@ def start_alertmanager(processes, config):
 
 def test_alertmanager_notifies_of_an_alert_that_has_ended_before_it_was_sent(cluster, processes, receiver):
     config = {
-        "route": {"receiver": "pager", "group_wait": "2s"},
+        "route": {"receiver": "pager", "group_wait": "2s", "group_interval": "2s"},
         "receivers": [{"name": "pager", "webhook_configs": [{"url": f"{receiver.url}/pager"}]}],
     }
     url = start_alertmanager(processes, json.dumps(config))
@@ -176,10 +176,13 @@ def test_alertmanager_notifies_of_an_alert_that_has_ended_before_it_was_sent(clu
     wait_for(lambda: consumer_status(cluster).get("evaluating") and "hot" in consumer_status(cluster)["rule_names"])
 
     with cluster[1].connect() as connection:
-        connection.send("PRODUCE|metrics/room/a|a|90", "PRODUCE|metrics/room/a|a|10")
+        connection.send(*[f"PRODUCE|metrics/room/a|a|{value}" for value in (85, 10, 90, 10)])
         [text] = wait_for(lambda: receiver.texts("/pager"))
     summary = json.loads(text)["commonAnnotations"]["summary"]
     assert "is back at 10" in summary and "the alert was: metrics/room/a is 90" in summary
+
+    cluster[1].request("PRODUCE|metrics/room/a|a|99")
+    wait_for(lambda: "metrics/room/a is 99" in receiver.texts("/pager")[-1])
 
 
 @pytest.mark.parametrize("seconds", [0, pytest.param(300, marks=pytest.mark.full)])

@@ -87,18 +87,15 @@ impl LoggedAlert {
 
     /// Returns the alert as a notification of this kind reports it to the recipient with this id.
     pub(crate) fn alert_for(&self, recipient: &str, kind: ChangeKind) -> Alert {
-        let mut alert = Alert {
-            kind,
-            ..self.alert.clone()
+        let unreported_text = match self.deliveries.get(recipient) {
+            Some(delivery) if kind == ChangeKind::Resolved => delivery.unreported_text.clone(),
+            _ => String::new(),
         };
-        let notified = self
-            .deliveries
-            .get(recipient)
-            .map(|delivery| delivery.notified);
-        if matches!(notified, Some(NotifiedState::Firing(_))) {
-            alert.unreported_text.clear();
+        Alert {
+            kind,
+            unreported_text,
+            ..self.alert.clone()
         }
-        alert
     }
 
     pub(crate) fn on_clock_jump(&mut self, by_ms: i64) {
@@ -142,6 +139,9 @@ pub(crate) struct Delivery {
     pub pending: Option<PendingDelivery>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure: Option<DeliveryFailure>,
+    /// The text of the alert, if it has resolved before it reached the recipient. It quotes no logs.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub unreported_text: String,
 }
 
 /// The notification that reports an alert to a recipient.
@@ -170,6 +170,7 @@ impl Delivery {
     /// Records that a notification of this kind has arrived.
     pub(crate) fn mark_notified(&mut self, kind: ChangeKind, now_ms: u64) {
         self.failure = None;
+        self.unreported_text.clear();
         self.notified = match kind {
             ChangeKind::Resolved => NotifiedState::Ok,
             _ => NotifiedState::Firing(now_ms),

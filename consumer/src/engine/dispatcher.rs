@@ -331,7 +331,7 @@ impl Dispatcher {
             resolved.alert.context = format!("it ended {age} ago, before it could be reported");
         }
 
-        // The text is saved, so it must not quote logs.
+        // Users who may not read logs can read the records of the notification log.
         let fired_text = describe(&Alert {
             log_context: String::new(),
             ..fired.alert.clone()
@@ -342,9 +342,9 @@ impl Dispatcher {
                 continue;
             }
             let delivery = fired.deliveries.entry(recipient.id.clone()).or_default();
-            if delivery.notified == NotifiedState::Ok {
+            if !matches!(delivery.notified, NotifiedState::Firing(_)) {
                 delivery.notified = NotifiedState::Unknown;
-                resolved.alert.unreported_text.clone_from(&fired_text);
+                delivery.unreported_text.clone_from(&fired_text);
             }
         }
     }

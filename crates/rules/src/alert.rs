@@ -85,7 +85,7 @@ pub struct Alert {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub context: String,
     /// In a resolution, the text of the firing alert if the recipient has not received that. Otherwise empty.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[serde(skip)]
     pub unreported_text: String,
     /// The text of an alert that comes from no rule, or was read from the record of another consumer. For all other
     /// alerts, the text is built from the other fields.
@@ -432,8 +432,13 @@ pub struct AlertHandlingState {
 /// about the container. The text has no prefix and does not name the rule.
 #[must_use]
 pub fn describe(alert: &Alert) -> String {
+    let unreported = match alert.unreported_text.as_str() {
+        "" => String::new(),
+        text => format!("; the alert was: {text}"),
+    };
     if !alert.custom_text.is_empty() {
-        return truncate_line(&(alert.custom_text.clone() + &context_suffix(&alert.context)));
+        let context = context_suffix(&alert.context);
+        return truncate_line(&format!("{}{context}{unreported}", alert.custom_text));
     }
 
     let elapsed = alert
@@ -458,10 +463,6 @@ pub fn describe(alert: &Alert) -> String {
     };
     let context = context_suffix(context.as_ref().unwrap_or(&alert.context));
     let log_context = context_suffix(&alert.log_context);
-    let unreported = match alert.unreported_text.as_str() {
-        "" => String::new(),
-        text => format!("; the alert was: {text}"),
-    };
     let summary = summarize(alert);
     truncate_line(&format!(
         "{summary}{elapsed}{late}{context}{log_context}{unreported}"

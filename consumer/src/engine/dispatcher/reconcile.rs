@@ -181,7 +181,8 @@ impl Dispatcher {
                 let mut update = None;
                 // In Alertmanager, an alert that is not repeated would resolve.
                 let is_forwarded = self.notifiers[recipient.channel].is_forwarding
-                    && notified != NotifiedState::Ok;
+                    && notified != NotifiedState::Ok
+                    && delivery.is_some_and(|delivery| delivery.unreported_text.is_empty());
                 if (!is_held || is_forwarded) && (selected[index] || !logged.is_firing()) {
                     let repeat_ms = self.repeat_ms(evaluator, logged, rule, recipient);
                     update = self.needed_update(logged, notified, recipient, repeat_ms);

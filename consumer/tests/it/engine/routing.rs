@@ -241,6 +241,41 @@ fn an_alertmanager_keeps_an_alert_that_is_silenced_later() {
     );
 }
 
+/// Returns an engine whose alert has failed to reach Alertmanager.
+fn with_failed_alertmanager() -> TestEngine {
+    let mut harness = start(MEMORY_RULE, &[route("alertmanager", None)]);
+    harness.feed(WEB, 99.0);
+    let id = harness.take_unconfirmed()[0].notification.id;
+    harness.fail(id, "it is down");
+    harness
+}
+
+#[test]
+fn a_silence_holds_back_an_alert_that_has_ended_before_alertmanager_got_it() {
+    let mut harness = with_failed_alertmanager();
+    harness.send_action("silence", "+", "#", NOW_MS + HOUR_MS);
+    harness.feed(WEB, 5.0);
+    assert!(delivered(&mut harness, NOW_MS + HOUR_MS / 2).is_empty());
+    assert_eq!(
+        delivered(&mut harness, NOW_MS + 2 * HOUR_MS),
+        ["alertmanager container-memory Resolved"]
+    );
+}
+
+#[test]
+fn a_successor_sends_the_text_of_an_alert_that_has_ended_unreported() {
+    let mut first = with_failed_alertmanager();
+    first.feed(WEB, 5.0);
+
+    let mut second = start(MEMORY_RULE, &[route("alertmanager", None)]);
+    second.take_over(&first.take_records(), NOW_MS + 60_000);
+    let text = describe(&second.take_unconfirmed()[0].notification.alert);
+    assert!(
+        text.contains("the alert was: web on p: memory use is 99"),
+        "{text}"
+    );
+}
+
 #[test]
 fn a_webhook_with_a_new_url_gets_what_fires_and_the_resolutions_that_it_lacks() {
     let routes = [route("phone", None)];

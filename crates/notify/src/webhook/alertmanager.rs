@@ -57,13 +57,18 @@ pub(super) fn render(outgoing: OutgoingMessage<'_>, now_ms: u64) -> String {
         } else {
             alert.labels.get("topic")
         };
-        let ends_ms = match alert.kind {
-            ChangeKind::Resolved if alert.unreported_text.is_empty() => now_ms,
-            ChangeKind::Resolved => now_ms + UNREPORTED_MS,
-            _ => now_ms + VALID_MS,
+        let mut labels = alert.labels.with("topic", topic);
+        let ends_ms = if alert.kind != ChangeKind::Resolved {
+            now_ms + VALID_MS
+        } else if alert.unreported_text.is_empty() {
+            now_ms
+        } else {
+            // With the same labels, Alertmanager would not notify if the alert fires again meanwhile.
+            labels = labels.with("ended", "true");
+            now_ms + UNREPORTED_MS
         };
         PostableAlert {
-            labels: alert.labels.with("topic", topic),
+            labels,
             annotations,
             starts_at: format_time(alert.since_ms.unwrap_or(alert.at_ms).min(now_ms)),
             ends_at: format_time(ends_ms),
