@@ -205,7 +205,9 @@ fn a_successor_resolves_without_the_value_of_the_next_alert() {
     let notified = second.take_alerts(|alert| describe(&alert));
     assert_eq!(
         notified.first().map(String::as_str),
-        Some("web: the previous alert is over")
+        Some(
+            "web: the previous alert is over; the alert was: web: CPU use is 91.0 %, limit > 80, for 10s"
+        )
     );
     assert!(
         notified.iter().all(|text| !text.contains("93")),
