@@ -21,7 +21,7 @@ RUN cd /src \
 # ---- the programs -------------------------------------------------------------------------
 # The tag must match rust-toolchain.toml. That file is not copied into the image, because rustup would then download
 # clippy and rustfmt.
-FROM rust:1.95-slim-bookworm AS build
+FROM rust:1.100-slim-bookworm AS build
 # aws-lc-rs, which rustls uses, needs gcc and the headers of libc. The slim image has them today. They are
 # installed explicitly in case that changes.
 RUN apt-get update \

@@ -130,7 +130,7 @@ fn parse_watchdog_timeout(text: &str) -> Result<Duration, String> {
 /// Parses a path that may be empty, because Docker Compose files may pass an empty value. The method `rules_file`
 /// treats an empty path as no file.
 #[expect(clippy::unnecessary_wraps, reason = "clap's parsers give a Result")]
-fn parse_optional_path(text: &str) -> Result<PathBuf, std::convert::Infallible> {
+fn parse_optional_path(text: &str) -> Result<PathBuf, !> {
     Ok(PathBuf::from(text))
 }
 

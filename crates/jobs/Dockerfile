@@ -4,7 +4,7 @@
 #
 # It is not a target of the main Dockerfile, because the classic builder builds all stages before a target.
 
-FROM rust:1.95-slim-bookworm AS build
+FROM rust:1.100-slim-bookworm AS build
 RUN apt-get update \
  && apt-get install -y --no-install-recommends gcc libc6-dev \
  && rm -rf /var/lib/apt/lists/*

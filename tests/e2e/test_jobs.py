@@ -207,6 +207,7 @@ def test_errors_are_explained(jobs):
             ("select * from nothing", "show tables"),
             ("select nothing from stores", "store_name"),
             ("set datafusion.runtime.temp_directory = '/'", "the supported statements are"),
+            ("create external catalog c stored as iceberg location '/'", "the supported statements are"),
             ("create external table stores (a int) stored as csv location 'aklight:///a'", "OR REPLACE"),
             ("copy stores to 'aklight:///a'", "is not a path"),
         ]:
@@ -488,6 +489,10 @@ def test_workers_give_the_same_results(jobs):
     assert_reference_results(jobs, "on two workers")
     assert_reference_results(jobs, "on two workers, verified", "--verify", small=["q3"])
     wait_until_each_worker_has_finished_a_task(jobs)
+
+    # Workers cannot share the rows of a materialized expression.
+    pairs = "with s as {} (select store_name from stores) select count(*) n from s a join s b using (store_name)"
+    assert jobs.sql(pairs.format("materialized")) == jobs.sql(pairs.format(""))
 
 
 @uses_shop

@@ -1035,7 +1035,7 @@ fn metrics_show_jobs_and_the_workers_of_a_live_server() {
         r#"aklight_job_dead_letters{job_name="words"} 2"#,
         r#"aklight_job_result_timestamp_seconds{job_name="words"} 1.5"#,
         r#"aklight_jobs_worker_score_ratio{worker="w1"} 0.87"#,
-        "aklight_jobs_server_present{} 1",
+        "aklight_jobs_server_present 1",
     ] {
         assert_eq!(
             text.lines().filter(|line| *line == expected_line).count(),
@@ -1051,6 +1051,6 @@ fn metrics_show_jobs_and_the_workers_of_a_live_server() {
         &server_status(now_ms() - 700_000),
     );
     let text = scrape();
-    assert!(text.contains("aklight_jobs_server_present{} 0\n"), "{text}");
+    assert!(text.contains("aklight_jobs_server_present 0\n"), "{text}");
     assert!(!text.contains("aklight_jobs_worker"), "{text}");
 }

@@ -61,7 +61,7 @@ impl Schedule {
         let start = Timestamp::from_second((ms / 1000).try_into().ok()?).ok()?;
         let next = self
             .cron
-            .find_next_occurrence(&start.to_zoned(self.zone.clone()), false)
+            .find_next_occurrence(&start.to_zoned_datetime(self.zone.clone()), false)
             .ok()?;
         next.timestamp().as_millisecond().try_into().ok()
     }

@@ -16,7 +16,7 @@ use aklight_common::{Offset, PartitionId, PartitionOffsets, Pattern};
 use anyhow::ensure;
 use jiff::civil::{DateTime, Time};
 use jiff::tz::TimeZone;
-use jiff::{Timestamp, Zoned};
+use jiff::{Timestamp, ZonedDateTime};
 
 /// To find the newest matching records, this many records at the end of a partition are searched first.
 /// If too few of them match, the search is repeated with eight times as many records.
@@ -106,13 +106,17 @@ fn parse_local(text: &str, now_ms: u64) -> Option<Timestamp> {
             }
         }
     };
-    Some(time.to_zoned(now.time_zone().clone()).ok()?.timestamp())
+    Some(
+        time.to_zoned_datetime(now.time_zone().clone())
+            .ok()?
+            .timestamp(),
+    )
 }
 
 /// Returns a time in the time zone of this host.
-pub(crate) fn to_local_time(unix_ms: u64) -> Option<Zoned> {
+pub(crate) fn to_local_time(unix_ms: u64) -> Option<ZonedDateTime> {
     let time = Timestamp::from_millisecond(i64::try_from(unix_ms).ok()?).ok()?;
-    Some(time.to_zoned(TimeZone::system()))
+    Some(time.to_zoned_datetime(TimeZone::system()))
 }
 
 /// The stored records that match a pattern, in the order in which they arrived.

@@ -299,7 +299,7 @@ async fn serve(
     shared: &SharedProducerState,
     dialer: &mut Dialer,
     clock: &SharedClock,
-) -> Result<std::convert::Infallible, DisconnectReason> {
+) -> Result<!, DisconnectReason> {
     shared
         .state
         .lock()

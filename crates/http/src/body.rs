@@ -159,7 +159,6 @@ pub(crate) fn done_response(text: impl Into<String>) -> Json<DoneResponse> {
 
 #[cfg(test)]
 mod tests {
-    use std::convert::Infallible;
 
     use super::*;
 
@@ -169,7 +168,7 @@ mod tests {
         let read_buffer = Bytes::from(vec![b'x'; 4096]);
         let chunks = (0..3).map(move |_| {
             assert!(read_buffer.is_unique(), "an earlier chunk is retained");
-            Ok::<_, Infallible>(read_buffer.slice(..1))
+            Ok::<_, !>(read_buffer.slice(..1))
         });
         let mut body = Body::from_stream(futures_util::stream::iter(chunks));
 

@@ -52,7 +52,6 @@ mod sqs;
 mod sse_wait;
 mod streams;
 
-use std::convert::Infallible;
 use std::io;
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
@@ -307,7 +306,7 @@ pub async fn serve_connection(
         let response = routes.call(request);
         async move {
             let response = problem::standardize(response.await?).await;
-            Ok::<_, Infallible>(if is_grpc {
+            Ok::<_, !>(if is_grpc {
                 grpc::convert_error(response).await
             } else {
                 response

@@ -75,8 +75,6 @@ fn main() -> ExitCode {
     aklight_app::name_service::init();
     // A worker starts itself again as /proc/self/exe. Without this call, process lists would show it as `exe`.
     let _ = nix::sys::prctl::set_name(c"aklight-jobs");
-    // S3's client enables a second provider, so rustls would have no default. This first call cannot fail.
-    let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
 
     let Cli { mut log, command } = settings::parse();
     let is_service = matches!(command, Command::Server(_) | Command::Worker(_));

@@ -8,7 +8,6 @@
 //! disconnects, the pending replies are still written. When the replies cannot be written, the broker stops reading
 //! from the client.
 
-use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -63,7 +62,7 @@ const STARTUP_GRACE: Duration = Duration::from_secs(3);
 /// starts or waits for the rest of its cluster, and so cannot handle commands. The message tells clients to
 /// try another broker.
 #[boxed]
-pub async fn reject_while_starting(listener: Arc<TcpListener>) -> Infallible {
+pub async fn reject_while_starting(listener: Arc<TcpListener>) -> ! {
     tokio::time::sleep(STARTUP_GRACE).await;
     let error = ErrorCode::Unavailable.with_message(
         &format!("{BROKER_STARTING}, or waits for the others of its cluster: try another broker, or this one later (/debug/events on its HTTP port shows what it waits for)"),

@@ -74,7 +74,6 @@ async fn upgrade(
         .write_buffer_size(0)
         .max_message_size(message_bytes_max)
         .max_frame_size(message_bytes_max);
-    #[expect(clippy::result_large_err, reason = "the library defines the type")]
     let respond = |request: &Request, mut response: Response| {
         if let Err(error) = check_origin(request, server) {
             let authenticator = server.shared.store.authenticator();

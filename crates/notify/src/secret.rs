@@ -19,7 +19,7 @@ impl RedactedString {
 }
 
 impl FromStr for RedactedString {
-    type Err = std::convert::Infallible;
+    type Err = !;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         Ok(Self(text.to_owned()))

@@ -50,7 +50,7 @@ async fn connect_through_proxy(host: &str, port: u16) -> Result<TcpStream, BoxEr
     let matcher = Matcher::builder()
         .all(variable("ALL_PROXY"))
         .no(variable("NO_PROXY"))
-        .build();
+        .build_lossy();
     let mut direct = HttpConnector::new();
     direct.enforce_http(false);
 

@@ -146,7 +146,7 @@ impl TimestampGenerator {
         let next = |last: u64| now_us.max(last.saturating_add(1));
         let last = self
             .last_us
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |last| {
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, |last| {
                 Some(next(last))
             });
         last.map_or(now_us, next)

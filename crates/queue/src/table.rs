@@ -237,7 +237,7 @@ impl QueueTable {
             return Ok(Vec::new());
         }
         let queues: Vec<_> = self.iter().map(Queue::save).collect();
-        postcard::to_allocvec(&(self.end, &self.dedup.entries, queues)).map_err(invalid_data_error)
+        postcard::to_vec(&(self.end, &self.dedup.entries, queues)).map_err(invalid_data_error)
     }
 
     /// Decodes a table that [`Self::save`] encoded. All timers start at `now`.

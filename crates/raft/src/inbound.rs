@@ -124,7 +124,6 @@ impl RaftGroup {
     }
 
     /// Handles a stream of messages of another broker.
-    #[must_use]
     pub fn handle_stream(
         &self,
         kind: RpcKind,

@@ -303,7 +303,7 @@ fn decode_responses(
             };
 
             // A faulty follower may send more responses than it got requests.
-            let _ = pending.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |count| {
+            let _ = pending.try_update(Ordering::Relaxed, Ordering::Relaxed, |count| {
                 count.checked_sub(1)
             });
             let result = response.and_then(|body| decode_append_result(&terms, body));

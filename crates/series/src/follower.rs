@@ -13,6 +13,7 @@ use aklight_partition::partition::series::{is_sample_topic, may_have_samples};
 use aklight_partition::read::reader::{self, ReadAheadSize};
 use aklight_partition::stats::Irregularity;
 use aklight_raft::blocking::spawn_blocking_io;
+use parking_lot::MutexGuard;
 
 use crate::decode::SampleDecoder;
 
@@ -83,7 +84,8 @@ pub fn catch_up(
         }
 
         // The lock is released now and then, so that a waiting caller can notice that it is done or cancelled.
-        let _guard = series.append_lock.lock();
+        // Unless the lock is handed over, this loop takes it again before the caller has woken.
+        let guard = series.append_lock.lock();
         let mut reads = 0;
         let start = Offset(series.tsdb.next_offset());
         let result = read_records(partition, start..end, |offsets, batches| {
@@ -95,6 +97,7 @@ pub fn catch_up(
             result => result?,
         }
         series.shared.progress.notify_waiters();
+        MutexGuard::unlock_fair(guard);
     }
 
     if series.tsdb.next_offset() >= partition.end().0

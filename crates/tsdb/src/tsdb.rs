@@ -6,6 +6,7 @@
 
 mod appender;
 mod search;
+mod state_lock;
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,10 +20,11 @@ use aklight_common::budget::Budget;
 use aklight_common::labels::Labels;
 use aklight_log::disk::remove_if_exists;
 use aklight_log::{Disk, DiskFile};
-use parking_lot::{RwLock, RwLockReadGuard};
+use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 
 pub use self::appender::Appender;
+use self::state_lock::StateLock;
 use crate::block::{BLOCK_SUFFIX, Block, BlockCache, BlockDir, BlockMeta, BlockWriter};
 use crate::compaction::{CompactedBlock, Compaction, check_cancelled, due_blocks};
 use crate::conflicts::ConflictCounts;
@@ -103,7 +105,7 @@ pub struct Tsdb {
     /// Held by an [`Appender`], and by whoever must see only whole records. It is taken before `state`.
     append_lock: RwLock<()>,
     /// Writers of the log need this lock, so it is never held while samples are decoded or files are read.
-    state: RwLock<TsdbState>,
+    state: StateLock<TsdbState>,
     conflicts: Arc<ConflictCounts>,
 }
 
@@ -182,7 +184,7 @@ impl Tsdb {
                 open_remote: None,
             }),
             append_lock: RwLock::default(),
-            state: RwLock::default(),
+            state: StateLock::default(),
             conflicts: Arc::default(),
         }
     }
@@ -247,7 +249,7 @@ impl Tsdb {
 
     /// Returns the manifest. The files that it names are synced.
     pub fn manifest(&self) -> Manifest {
-        let state = self.read_briefly();
+        let state = self.state.read_briefly();
         let next_offset = state
             .first_unflushed
             .map_or(state.next_offset, |record| record.offset);
@@ -259,7 +261,7 @@ impl Tsdb {
 
     /// Returns the size of the store.
     pub fn stats(&self) -> TsdbStats {
-        let state = self.read_briefly();
+        let state = self.state.read_briefly();
         let head = &state.head;
         let metas = || state.blocks.iter().map(|block| &block.meta);
         TsdbStats {
@@ -278,12 +280,13 @@ impl Tsdb {
 
     /// Returns the offset of the next record that the store needs.
     pub fn next_offset(&self) -> u64 {
-        self.read_briefly().next_offset
+        self.state.read_briefly().next_offset
     }
 
     /// Returns the active series of a topic.
     pub fn active_series(&self, topic: &str) -> SeriesSize {
-        self.read_briefly()
+        self.state
+            .read_briefly()
             .head
             .active_by_topic
             .get(topic)
@@ -293,7 +296,7 @@ impl Tsdb {
 
     /// Returns the active series of all topics that begin with a prefix. It visits every topic.
     pub fn active_series_with_prefix(&self, prefix: &str) -> SeriesSize {
-        let by_topic = &self.read_briefly().head.active_by_topic;
+        let by_topic = &self.state.read_briefly().head.active_by_topic;
         by_topic
             .iter()
             .filter(|(topic, _)| topic.starts_with(prefix))
@@ -303,7 +306,8 @@ impl Tsdb {
 
     /// Returns the highest time of a series in the head, if the series is active.
     pub fn newest_ms(&self, labels: &str) -> Option<i64> {
-        self.read_briefly()
+        self.state
+            .read_briefly()
             .head
             .get(labels)
             .filter(|series| series.is_active())
@@ -313,12 +317,12 @@ impl Tsdb {
     /// Returns a time up to which a series may have samples that [`Self::newest_ms`] does not account for. They were
     /// written before a restart, or before the series was inactive, or they came from another replica.
     pub fn untracked_until_ms(&self) -> i64 {
-        self.read_briefly().head.untracked_until_ms
+        self.state.read_briefly().head.untracked_until_ms
     }
 
     /// Whether a series in the head has this label.
     pub fn head_has_label(&self, name: &str, value: &str) -> bool {
-        self.read_briefly().head.has_label(name, value)
+        self.state.read_briefly().head.has_label(name, value)
     }
 
     /// Stops counting the series that have had no sample in the hour before `now_ms`.
@@ -410,7 +414,8 @@ impl Tsdb {
     /// Whether the head is found to have another value for a series at a time. The search is short, and may miss one
     /// among thousands of unordered samples.
     pub fn head_has_conflict(&self, labels: &str, ms: i64, value: SampleValue<'_>) -> bool {
-        self.read_briefly()
+        self.state
+            .read_briefly()
             .head
             .get(labels)
             .is_some_and(|series| series.has_conflict(ms, value))
@@ -423,6 +428,7 @@ impl Tsdb {
     ) -> Option<impl FnOnce(&str) -> Result<Samples, TsdbError> + use<>> {
         let range = (ms..=ms).into();
         let blocks: Vec<_> = self
+            .state
             .read_briefly()
             .blocks_in(&range)
             .filter(|block| !block.meta.is_remote)
@@ -450,11 +456,6 @@ impl Tsdb {
         self.state.write().head.take_appended()
     }
 
-    /// Locks the state for a lookup. Unlike `read`, it does not queue behind an appender that waits for a query.
-    fn read_briefly(&self) -> RwLockReadGuard<'_, TsdbState> {
-        self.state.read_recursive()
-    }
-
     /// Adds the series that satisfy all matchers and have a chunk in the range of `set`.
     ///
     /// # Errors
@@ -470,7 +471,7 @@ impl Tsdb {
         // The chunks and the blocks are taken together, so that a flush moves no sample between them.
         let mut chunks = Vec::new();
         let blocks: Vec<_> = loop {
-            let generation = self.read_briefly().head.generation;
+            let generation = self.state.read_briefly().head.generation;
             let ids = self.match_head(matchers, &budget)?;
             let _append_guard = self.append_lock.read();
             let state = self.state.read();
@@ -515,7 +516,7 @@ impl Tsdb {
 
     /// Whether the head is large or old enough to be flushed at the time `now_ms`.
     pub fn needs_flush(&self, now_ms: i64) -> bool {
-        let state = self.read_briefly();
+        let state = self.state.read_briefly();
         let head = &state.head;
         let is_old = state
             .first_unflushed
@@ -621,7 +622,7 @@ impl Tsdb {
 
     /// Returns the compactions that are due at the time `now_ms`. With `i64::MAX`, each day becomes one block.
     pub fn compactions(&self, now_ms: i64) -> Vec<Compaction> {
-        let state = self.read_briefly();
+        let state = self.state.read_briefly();
         let days = state
             .blocks
             .chunk_by(|one, next| one.meta.day() == next.meta.day());
@@ -632,7 +633,8 @@ impl Tsdb {
 
     /// Returns a compaction of each single block, with which series can be removed from it.
     pub fn rewrites(&self) -> Vec<Compaction> {
-        self.read_briefly()
+        self.state
+            .read_briefly()
             .blocks
             .chunks(1)
             .map(|inputs| self.compaction(inputs))
@@ -690,7 +692,8 @@ impl Tsdb {
 
     /// Returns the blocks that were found to be missing or corrupt.
     pub fn corrupt_blocks(&self) -> Vec<BlockMeta> {
-        self.read_briefly()
+        self.state
+            .read_briefly()
             .blocks
             .iter()
             .filter(|block| block.is_corrupt.load(Ordering::Relaxed))
@@ -714,7 +717,7 @@ impl Tsdb {
 
     /// Whether [`Self::remove_unused`] may find a file.
     pub fn may_have_unused_files(&self) -> bool {
-        self.read_briefly().may_have_unused_files
+        self.state.read_briefly().may_have_unused_files
     }
 
     /// Removes the files that neither the manifest nor a running query needs.

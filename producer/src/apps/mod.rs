@@ -31,7 +31,6 @@ mod stored_settings;
 mod target;
 
 use std::collections::HashMap;
-use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, OwnedFd};
@@ -204,7 +203,7 @@ pub(crate) fn run(
     clock: &SharedClock,
     pipe: &OwnedFd,
     mut keep_alive: KeepAlive,
-) -> io::Result<Infallible> {
+) -> io::Result<!> {
     raise_open_file_limit();
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()

@@ -40,7 +40,6 @@ pub(crate) mod topics;
 mod transport;
 mod watcher;
 
-use std::convert::Infallible;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::PathBuf;
@@ -120,12 +119,13 @@ pub(crate) fn run(
     ticker: Ticker,
     pipe: &OwnedFd,
     keep_alive: KeepAlive,
-) -> io::Result<Infallible> {
+) -> io::Result<!> {
     raise_open_file_limit();
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
-    Ok(runtime.block_on(collect(config, clock, ticker, pipe, keep_alive))?)
+    let Err(error) = runtime.block_on(collect(config, clock, ticker, pipe, keep_alive));
+    Err(error.into())
 }
 
 /// The error of a collector that has found no engine.
@@ -139,7 +139,7 @@ async fn collect(
     mut ticker: Ticker,
     pipe: &OwnedFd,
     mut keep_alive: KeepAlive,
-) -> Result<Infallible, Errno> {
+) -> Result<!, Errno> {
     let interval_us = ticker.interval_us();
     let hierarchies = CgroupHierarchies::find(config.host.clone());
     let mut containers = ContainerRegistry::new(config, hierarchies, interval_us);
@@ -184,7 +184,7 @@ async fn collect(
                 }
                 *stats_targets.borrow_mut() = containers.stats_targets().collect();
             }
-            Some(never) = watchers.next() => match never {},
+            Some(never) = watchers.next() => never,
             () = apps.collect(&mut lines) => {}
             () = sleep(wait) => {}
         }

@@ -26,7 +26,6 @@
 //! The watcher only forwards messages. [`super::containers`] receives them and decides what to do.
 
 use std::collections::{HashMap, HashSet};
-use std::convert::Infallible;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -150,7 +149,7 @@ impl<'a> EngineWatcher<'a> {
     }
 
     /// Runs forever. Connects again when the connection to the container engine is lost.
-    pub async fn run(mut self) -> Infallible {
+    pub async fn run(mut self) -> ! {
         let backoff = ExponentialBuilder::new()
             .with_min_delay(BACKOFF_MIN)
             .with_max_delay(BACKOFF_MAX)
@@ -181,7 +180,7 @@ impl<'a> EngineWatcher<'a> {
     }
 
     /// Watches one container engine until the connection fails.
-    async fn watch_engine(&mut self) -> Result<Infallible, EngineError> {
+    async fn watch_engine(&mut self) -> Result<!, EngineError> {
         let client = Arc::new(DockerClient::connect(&self.address).await?);
         let mut events = client.events(self.newest_event, None).await?;
         if self.newest_event.is_some() {

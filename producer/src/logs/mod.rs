@@ -27,7 +27,6 @@ pub(crate) mod stored_times;
 pub(crate) mod unfinished;
 
 use std::cell::RefCell;
-use std::convert::Infallible;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::rc::Rc;
@@ -72,7 +71,7 @@ pub(crate) fn run(
     mut ticker: Ticker,
     pipe: &OwnedFd,
     mut keep_alive: KeepAlive,
-) -> io::Result<Infallible> {
+) -> io::Result<!> {
     raise_open_file_limit();
     exit_on_panic();
     let runtime = tokio::runtime::Builder::new_current_thread()

@@ -5,7 +5,6 @@
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::convert::Infallible;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -363,7 +362,7 @@ pub(super) async fn watch_engine(address: EngineAddress, registry: Rc<RefCell<Fo
 async fn watch_connection(
     address: &EngineAddress,
     registry: &RefCell<FollowerRegistry>,
-) -> Result<Infallible, EngineError> {
+) -> Result<!, EngineError> {
     // The events are requested before the list, so that no change is missed between the two.
     let client = Arc::new(DockerClient::connect(address).await?);
     let mut events = client.events_with_connections().await?;

@@ -20,7 +20,7 @@ use anyhow::{Context, anyhow, ensure};
 use futures_util::future::try_join_all;
 use rand::rngs::SmallRng;
 use rand::seq::index;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::time::{sleep, timeout};
 
 use super::brokers::TestBroker;

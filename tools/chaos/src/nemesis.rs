@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use aklight_common::clock::SharedClock;
 use nix::sys::signal::Signal;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 use tokio::time::{sleep, timeout};

@@ -370,7 +370,7 @@ fn digest(fields: &[&[u8]]) -> u64 {
     const PRIME: u64 = 0x0100_0000_01b3;
     let bytes = fields
         .iter()
-        .flat_map(|field| field.iter().copied().chain([b'|']));
+        .flat_map(|field| field.iter().copied().chain(*b"|"));
     bytes.fold(OFFSET_BASIS, |hash, byte| {
         (hash ^ u64::from(byte)).wrapping_mul(PRIME)
     })

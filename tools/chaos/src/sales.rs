@@ -6,7 +6,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use rand::Rng;
+use rand::RngExt;
 
 /// The number of sales. A query over this many takes a few tenths of a second, so most kills interrupt a query.
 const SALES: usize = 400_000;
@@ -36,7 +36,7 @@ pub struct TestQuery {
 }
 
 impl Sales {
-    pub fn new(rng: &mut impl Rng) -> Self {
+    pub fn new(rng: &mut impl RngExt) -> Self {
         let mut random_below = |end| rng.random_range(0..end);
         let sale = |_| Sale {
             store: random_below(STORES),
@@ -62,7 +62,7 @@ impl Sales {
     }
 
     /// Generates a random query with its result: a filter, sums, or a ranking.
-    pub fn random_query(&self, tag: &str, rng: &mut impl Rng) -> TestQuery {
+    pub fn random_query(&self, tag: &str, rng: &mut impl RngExt) -> TestQuery {
         let first = rng.random_range(0..SALES / 2);
         let sales = format!("sales WHERE id >= {first}");
         let selected = &self.0[first..];

@@ -6,7 +6,7 @@ use aklight_kafka::codec::api::{ApiKey, SUPPORTED_APIS};
 use aklight_kafka::codec::batch::{BatchEncoder, BatchProducer};
 use aklight_kafka::codec::wire::Encoder;
 use aklight_mqtt::codec::packet::{CONNECT, PUBLISH, SUBSCRIBE};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 

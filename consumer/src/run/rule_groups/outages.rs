@@ -404,6 +404,7 @@ impl RunnerState {
 }
 
 #[cfg(test)]
+#[expect(clippy::single_range_in_vec_init, reason = "an outage is a range")]
 mod tests {
     use super::*;
 

@@ -1,6 +1,5 @@
 //! The login flags of programs that use clap.
 
-use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 
 use super::{CaSource, KeyOrToken, KeySource, Login};
@@ -32,12 +31,12 @@ pub struct LoginArgs {
 /// Parses `--key`. It accepts any text, because clap would print a rejected key in its error message. The key is
 /// checked when it is used.
 #[expect(clippy::unnecessary_wraps, reason = "clap's parsers give a Result")]
-fn parse_key(text: &str) -> Result<KeyOrToken, Infallible> {
+fn parse_key(text: &str) -> Result<KeyOrToken, !> {
     Ok(KeyOrToken(text.trim().to_owned()))
 }
 
 #[expect(clippy::unnecessary_wraps, reason = "clap's parsers give a Result")]
-fn parse_path(text: &str) -> Result<PathBuf, Infallible> {
+fn parse_path(text: &str) -> Result<PathBuf, !> {
     Ok(PathBuf::from(text))
 }
 

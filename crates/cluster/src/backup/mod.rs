@@ -112,7 +112,8 @@ enum CopyError {
 }
 
 fn decode<T: DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
-    postcard::from_bytes(bytes).map_err(io::Error::other)
+    postcard::from_bytes(bytes)
+        .map_err(|error| io::Error::other(format!("cannot decode a part of the backup: {error}")))
 }
 
 fn read_metadata(checkpoint: &[u8]) -> io::Result<(MetadataStateMachine, Arc<StreamTable>)> {
@@ -331,7 +332,7 @@ where
         };
         write(
             "manifest",
-            &postcard::to_allocvec(&manifest).map_err(io::Error::other)?,
+            &postcard::to_vec(&manifest).map_err(io::Error::other)?,
         )?;
 
         for SnapshotFile { name, bytes, crc } in files_of(&manifest)? {

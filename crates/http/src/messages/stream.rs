@@ -15,7 +15,6 @@
 //! were sent, so a slow client lags and delays nobody. A client that wants only recent records, such as the web UI,
 //! sets `max_lag`. Its stream then ends when it lags, and it can begin a new one at the end of the log.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -180,7 +179,7 @@ pub(crate) async fn subscribe(
     conn.begin_stream();
 
     let chunks = stream::unfold(session, |mut session| async {
-        Some((Ok::<_, Infallible>(session.next().await?), session))
+        Some((Ok::<_, !>(session.next().await?), session))
     });
 
     // `x-accel-buffering` tells nginx not to buffer the response. The connection is not reused, because it now has the

@@ -15,22 +15,39 @@ use super::query::{put_annotations, truncated};
 
 endpoint!(
     /// Returns the labels of each matching series.
-    series, series_form, "/api/v1/series", SeriesParams, respond_with_series(put_series)
+    series,
+    series_form,
+    "/api/v1/series",
+    SeriesParams,
+    respond_with_series(put_series)
 );
 
 endpoint!(
     /// Returns the label names.
-    names, names_form, "/api/v1/labels", SeriesParams, respond_with_series(put_names)
+    names,
+    names_form,
+    "/api/v1/labels",
+    SeriesParams,
+    respond_with_series(put_names)
 );
 
 endpoint!(
     /// Returns the values of a label. Those of `__name__` are the names of the metrics.
-    values, values_form, "/api/v1/label/{name}/values", SeriesParams, respond_with_series(put_values), "name"
+    values,
+    values_form,
+    "/api/v1/label/{name}/values",
+    SeriesParams,
+    respond_with_series(put_values),
+    "name"
 );
 
 endpoint!(
     /// Returns the type, the unit and the help text of each metric that has had samples within a day.
-    metadata, metadata_form, "/api/v1/metadata", MetadataParams, respond_with_series(put_metadata)
+    metadata,
+    metadata_form,
+    "/api/v1/metadata",
+    MetadataParams,
+    respond_with_series(put_metadata)
 );
 
 /// Writes the sorted union of what `find` returns for each `match[]`, in the range from `start` to `end`.

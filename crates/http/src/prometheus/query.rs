@@ -20,17 +20,29 @@ const COMPAT_VERSION: &str = "3.5.0";
 
 endpoint!(
     /// Evaluates an instant query.
-    instant, instant_form, "/api/v1/query", InstantParams, respond_with_series(instant_query)
+    instant,
+    instant_form,
+    "/api/v1/query",
+    InstantParams,
+    respond_with_series(instant_query)
 );
 
 endpoint!(
     /// Evaluates a range query.
-    range, range_form, "/api/v1/query_range", RangeParams, respond_with_series(range_query)
+    range,
+    range_form,
+    "/api/v1/query_range",
+    RangeParams,
+    respond_with_series(range_query)
 );
 
 endpoint!(
     /// Returns an empty list, because exemplars are not stored.
-    exemplars, exemplars_form, "/api/v1/query_exemplars", InstantParams, respond_with_series(put_exemplars)
+    exemplars,
+    exemplars_form,
+    "/api/v1/query_exemplars",
+    InstantParams,
+    respond_with_series(put_exemplars)
 );
 
 fn put_exemplars(

@@ -39,7 +39,11 @@ const STATUS_TTL_US: u64 = 60_000_000;
 
 endpoint!(
     /// Returns the rules of all active consumers, each with its alerts that are pending or firing.
-    rules, rules_form, "/api/v1/rules", RulesParams, respond_with_records(put_rules)
+    rules,
+    rules_form,
+    "/api/v1/rules",
+    RulesParams,
+    respond_with_records(put_rules)
 );
 
 /// Returns the alerts that are pending or firing.

@@ -101,7 +101,7 @@ pub fn check_statement(statement: &Statement) -> Result<()> {
             ControlFlow::Continue(()) => table.order_exprs.visit(&mut size),
             stop => stop,
         },
-        Statement::Reset(_) => return Ok(()),
+        Statement::CreateExternalCatalog(_) | Statement::Reset(_) => return Ok(()),
     };
 
     ensure!(

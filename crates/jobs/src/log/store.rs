@@ -189,6 +189,7 @@ impl ObjectStore for LogStore {
             range: 0..meta.size,
             meta,
             attributes: Default::default(),
+            extensions: Default::default(),
         })
     }
 

@@ -193,7 +193,7 @@ impl TableProvider for TopicTable {
     async fn scan(
         &self,
         state: &dyn Session,
-        projection: Option<&Vec<usize>>,
+        projection: Option<&[usize]>,
         filters: &[Expr],
         limit: Option<usize>,
     ) -> datafusion::error::Result<Arc<dyn ExecutionPlan>> {
@@ -218,7 +218,7 @@ impl TableProvider for TopicTable {
         let scan = FileScanConfigBuilder::new(ObjectStoreUrl::parse(LOG_URL)?, source)
             .with_file_groups(tasks.iter().map(group).collect())
             .with_statistics(statistics)
-            .with_projection_indices(projection.cloned())?
+            .with_projection_indices(projection.map(<[usize]>::to_vec))?
             .with_limit(limit);
         Ok(DataSourceExec::from_data_source(scan.build()))
     }

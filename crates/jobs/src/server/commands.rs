@@ -4,7 +4,6 @@
 //! the statuses, applies the later commands to them, and runs the jobs that are still in the state `Running`.
 
 use std::collections::HashMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -88,7 +87,7 @@ pub async fn serve(
     server: ServerInstance,
     lease: Position,
     previous: Option<JobsServerLease>,
-) -> Result<Infallible> {
+) -> Result<!> {
     let journal = &engine.journal;
     let start = journal.recent_start(lease.partition).await?;
     let statuses = journal

@@ -94,7 +94,7 @@ impl LeaseManager {
     }
 
     /// Keeps the certificate for workers in the log. Returns only after an error.
-    pub async fn publish_identity(&self) -> Result<std::convert::Infallible> {
+    pub async fn publish_identity(&self) -> Result<!> {
         let Some(scheduler) = &self.activity.scheduler else {
             return std::future::pending().await;
         };

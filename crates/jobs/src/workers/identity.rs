@@ -90,14 +90,18 @@ impl WorkerIdentity {
     }
 
     /// Accepts clients that have the certificate, and connects them to the plain port `target` on loopback. Ballista
-    /// 55.0 opens the port for tasks itself, without TLS. Other users of the host can reach that port, but lack
+    /// opens the port for tasks itself, without TLS. Other users of the host can reach that port, but lack
     /// `task_token`.
     pub async fn forward(&self, listener: TcpListener, target: std::net::SocketAddr) -> Result<()> {
         let certificate = CertificateDer::from_pem_slice(self.certificate.as_bytes())?;
         let mut roots = rustls::RootCertStore::empty();
         roots.add(certificate.clone())?;
-        let mut config = rustls::ServerConfig::builder()
-            .with_client_cert_verifier(WebPkiClientVerifier::builder(roots.into()).build()?)
+        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+        let verifier =
+            WebPkiClientVerifier::builder_with_provider(roots.into(), provider.clone()).build()?;
+        let mut config = rustls::ServerConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()?
+            .with_client_cert_verifier(verifier)
             .with_single_cert(
                 vec![certificate],
                 PrivateKeyDer::from_pem_slice(self.key.as_bytes())?,

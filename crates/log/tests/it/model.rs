@@ -424,9 +424,9 @@ fn possible_states(step: &Step, before: &Model, target: &Model) -> Vec<Model> {
         Step::PurgePast(_) => {
             let mut truncated = before.clone();
             truncated.entries.truncate(before.purged);
-            for len in before.purged..before.entries.len() {
+            for entry in &before.entries[before.purged..] {
                 possible.push(truncated.clone());
-                truncated.entries.push(before.entries[len].clone());
+                truncated.entries.push(entry.clone());
             }
             return possible;
         }

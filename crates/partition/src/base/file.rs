@@ -425,7 +425,7 @@ fn read_frame(file: &dyn DiskFile, position: u64, bytes: u64) -> io::Result<Vec<
     read_exact_at(file, &mut frame, position)?;
     match frame.split_first_chunk() {
         Some((crc, rest)) if u32::from_le_bytes(*crc) == crc32c::crc32c(rest) => {
-            lz4_flex::decompress_size_prepended(rest).map_err(invalid_data)
+            lz4_flex::block::decompress_size_prepended(rest).map_err(invalid_data)
         }
         _ => Err(invalid_data(format!(
             "the checksum at byte {position} is wrong"
@@ -445,7 +445,8 @@ fn read_footer(file: &dyn DiskFile, file_bytes: u64) -> io::Result<FileFooter> {
     }
     let bytes = u64::from(u32::from_le_bytes([a, b, c, d]));
     let position = end.checked_sub(bytes).ok_or_else(invalid)?;
-    postcard::from_bytes(&read_frame(file, position, bytes)?).map_err(invalid_data)
+    postcard::from_bytes(&read_frame(file, position, bytes)?)
+        .map_err(|error| invalid_data(format!("cannot decode a frame: {error}")))
 }
 
 /// Returns the records of a block from `from` up to `to`, as one batch for each run of consecutive offsets.
@@ -456,7 +457,8 @@ fn read_block(
     to: Offset,
 ) -> io::Result<Vec<Batch>> {
     let bytes = read_frame(file, block.position, block.bytes)?;
-    let (header, body) = postcard::take_from_bytes::<BlockHeader>(&bytes).map_err(invalid_data)?;
+    let (header, body) = postcard::take_from_bytes::<BlockHeader>(&bytes)
+        .map_err(|error| invalid_data(format!("cannot decode the header of a block: {error}")))?;
     let mut records = Records::new(body, header.first_time_us);
 
     let mut batches = Vec::new();
@@ -658,7 +660,7 @@ impl<W: Write> BaseFileWriter<W> {
         }
 
         let header = std::mem::take(&mut self.header);
-        let mut content = postcard::to_allocvec(&header).map_err(io::Error::other)?;
+        let mut content = postcard::to_vec(&header).map_err(io::Error::other)?;
         content.extend_from_slice(&std::mem::take(&mut self.block).finish().bytes);
 
         let position = self.bytes;
@@ -675,7 +677,7 @@ impl<W: Write> BaseFileWriter<W> {
 
     /// Writes a frame, and returns its size.
     fn write_frame(&mut self, content: &[u8]) -> io::Result<u64> {
-        let compressed = lz4_flex::compress_prepend_size(content);
+        let compressed = lz4_flex::block::compress_prepend_size(content);
         let crc = crc32c::crc32c(&compressed).to_le_bytes();
         self.write(&[&crc[..], &compressed].concat())
     }
@@ -689,7 +691,7 @@ impl<W: Write> BaseFileWriter<W> {
 
     /// Ends the file, which covers these offsets. Returns its description.
     fn write_footer(&mut self, offsets: Range<u64>) -> io::Result<StoredFile> {
-        let footer = postcard::to_allocvec(&self.footer).map_err(io::Error::other)?;
+        let footer = postcard::to_vec(&self.footer).map_err(io::Error::other)?;
         let length = u32::try_from(self.write_frame(&footer)?).map_err(io::Error::other)?;
         self.write(&[length.to_le_bytes(), MAGIC].concat())?;
         Ok(StoredFile {

@@ -461,7 +461,6 @@ impl Partition {
     }
 
     /// Serves a stream of records that another broker forwards to the leader.
-    #[must_use]
     pub fn serve_forwarded(
         &self,
         from: BrokerId,

@@ -15,6 +15,7 @@
 
 use std::any::Any;
 use std::collections::BTreeMap;
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -84,13 +85,13 @@ pub trait ErasedQuery: Send + Sync {
     ) -> BoxFuture<'a, Result<ErasedOutput, StoreError>>;
 
     /// Encodes the request that runs the query on these partitions.
-    fn encode_request(&self, proxies: &[&PartitionProxy]) -> postcard::Result<Vec<u8>>;
+    fn encode_request(&self, proxies: &[&PartitionProxy]) -> io::Result<Vec<u8>>;
 
     /// Encodes the response for one partition.
-    fn encode_response(&self, response: QueryResponse<ErasedOutput>) -> postcard::Result<Vec<u8>>;
+    fn encode_response(&self, response: QueryResponse<ErasedOutput>) -> io::Result<Vec<u8>>;
 
     /// Decodes the response for one partition, and removes it from the start of `bytes`.
-    fn decode_response(&self, bytes: &mut &[u8]) -> postcard::Result<QueryResponse<ErasedOutput>>;
+    fn decode_response(&self, bytes: &mut &[u8]) -> io::Result<QueryResponse<ErasedOutput>>;
 }
 
 impl<Q: PartitionQuery> ErasedQuery for Q {
@@ -105,16 +106,19 @@ impl<Q: PartitionQuery> ErasedQuery for Q {
         Box::pin(async { Ok(Box::new(self.run(replica).await?) as ErasedOutput) })
     }
 
-    fn encode_request(&self, proxies: &[&PartitionProxy]) -> postcard::Result<Vec<u8>> {
-        postcard::to_allocvec(&(Q::NAME, minimum_ends(proxies, Q::IS_LINEARIZABLE), self))
+    fn encode_request(&self, proxies: &[&PartitionProxy]) -> io::Result<Vec<u8>> {
+        postcard::to_vec(&(Q::NAME, minimum_ends(proxies, Q::IS_LINEARIZABLE), self))
+            .map_err(io::Error::other)
     }
 
-    fn encode_response(&self, response: QueryResponse<ErasedOutput>) -> postcard::Result<Vec<u8>> {
-        postcard::to_allocvec(&response.map(|(state, output)| (state, downcast::<Q>(output))))
+    fn encode_response(&self, response: QueryResponse<ErasedOutput>) -> io::Result<Vec<u8>> {
+        postcard::to_vec(&response.map(|(state, output)| (state, downcast::<Q>(output))))
+            .map_err(io::Error::other)
     }
 
-    fn decode_response(&self, bytes: &mut &[u8]) -> postcard::Result<QueryResponse<ErasedOutput>> {
-        let (response, rest) = postcard::take_from_bytes::<QueryResponse<Q::Output>>(bytes)?;
+    fn decode_response(&self, bytes: &mut &[u8]) -> io::Result<QueryResponse<ErasedOutput>> {
+        let (response, rest) = postcard::take_from_bytes::<QueryResponse<Q::Output>>(bytes)
+            .map_err(io::Error::other)?;
         *bytes = rest;
         Ok(response.map(|(state, output)| (state, Box::new(output) as ErasedOutput)))
     }

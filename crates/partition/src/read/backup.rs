@@ -208,7 +208,7 @@ impl BackupQuery {
                     snapshot: snapshot.map(ByteString),
                     last_index: last.map(|index| index.0),
                 };
-                postcard::to_allocvec(&manifest).map_err(io::Error::other)
+                postcard::to_vec(&manifest).map_err(io::Error::other)
             }
             Self::Pin | Self::PauseMoves => Ok(Vec::new()),
             Self::File { name, position } => read_file(partition, name, *position),
@@ -221,7 +221,7 @@ impl BackupQuery {
                     .into_iter()
                     .map(BackupEntry::from)
                     .collect();
-                postcard::to_allocvec(&entries).map_err(io::Error::other)
+                postcard::to_vec(&entries).map_err(io::Error::other)
             }
         }
     }

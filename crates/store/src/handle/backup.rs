@@ -22,7 +22,7 @@ use super::ClusterHandle;
 const ALL_TOPICS: [&str; 4] = ["#", "$SYS/#", "$queue/#", "$jobs/#"];
 
 fn encode(response: &impl Serialize) -> Result<Bytes, StoreError> {
-    postcard::to_allocvec(response)
+    postcard::to_vec(response)
         .map(Bytes::from)
         .map_err(|error| StoreError::Internal(error.to_string()))
 }

@@ -47,7 +47,7 @@ fn decompress(bytes: &[u8]) -> Option<Vec<u8>> {
     if size > compressed.len() * LZ4_RATIO_MAX {
         return None;
     }
-    lz4_flex::decompress(compressed, size).ok()
+    lz4_flex::block::decompress(compressed, size).ok()
 }
 
 /// Replaces `ids` by the series ids that `differences` encodes. Returns the last id, or `None` if they are not valid.

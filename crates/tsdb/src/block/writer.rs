@@ -152,7 +152,7 @@ impl TableWriter {
 
     fn finish_page(&mut self, frames: &mut FrameWriter) -> io::Result<()> {
         if !self.page.is_empty() {
-            let frame = frames.push(&lz4_flex::compress_prepend_size(&self.page))?;
+            let frame = frames.push(&lz4_flex::block::compress_prepend_size(&self.page))?;
             self.pages.extend(self.page_start.to_le_bytes());
             self.pages.extend(frame.length.to_le_bytes());
             self.pages.extend(frame.position.to_le_bytes());
@@ -255,8 +255,9 @@ impl BlockWriter {
         if !samples.objects.is_empty() {
             let describe =
                 |key: &mut _| put_objects(values.iter().map(|value| samples.object(*value)), key);
-            let encode =
-                |key: &[u8], out: &mut Vec<u8>| *out = lz4_flex::compress_prepend_size(&key[1..]);
+            let encode = |key: &[u8], out: &mut Vec<u8>| {
+                *out = lz4_flex::block::compress_prepend_size(&key[1..])
+            };
             let frame = self
                 .values
                 .find_or_write(&mut self.frames, describe, encode)?;
@@ -354,7 +355,7 @@ impl BlockWriter {
         .concat();
         let footer = self
             .frames
-            .push(&lz4_flex::compress_prepend_size(&footer))?;
+            .push(&lz4_flex::block::compress_prepend_size(&footer))?;
         self.frames.buffer.extend(footer.length.to_le_bytes());
         self.frames.buffer.extend(MAGIC);
         self.frames.write()?;

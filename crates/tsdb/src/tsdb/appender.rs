@@ -2,9 +2,9 @@
 
 use std::ops::RangeInclusive;
 
-use parking_lot::RwLockWriteGuard;
+use parking_lot::{RecursiveRwLockWriteGuard, RwLockWriteGuard};
 
-use super::{Tsdb, TsdbState, UnflushedRecord};
+use super::{StateLock, Tsdb, TsdbState, UnflushedRecord};
 use crate::TsdbError;
 use crate::conflicts::ConflictCounts;
 use crate::samples::{SampleValue, Samples};
@@ -16,12 +16,25 @@ const APPENDER_CHUNKS_MAX: usize = 8;
 
 /// Appends the samples of consecutive records. Queries wait until it is dropped, so they see whole records.
 pub struct Appender<'a> {
-    state: RwLockWriteGuard<'a, TsdbState>,
-    _append_guard: RwLockWriteGuard<'a, ()>,
+    state: RecursiveRwLockWriteGuard<'a, TsdbState>,
+    state_lock: &'a StateLock<TsdbState>,
+    _append_guard: FairWriteGuard<'a>,
     /// The store gets it at the end. A manifest that is taken during a search must not skip the current record.
     next_offset: u64,
     record: UnflushedRecord,
     conflicts: &'a ConflictCounts,
+}
+
+/// Hands the lock to those that wait for it. During a rebuild, the next appender would otherwise take it again before a
+/// query or a flush has woken.
+struct FairWriteGuard<'a>(Option<RwLockWriteGuard<'a, ()>>);
+
+impl Drop for FairWriteGuard<'_> {
+    fn drop(&mut self) {
+        if let Some(guard) = self.0.take() {
+            RwLockWriteGuard::unlock_fair(guard);
+        }
+    }
 }
 
 impl Tsdb {
@@ -32,7 +45,8 @@ impl Tsdb {
         Appender {
             next_offset: state.next_offset,
             state,
-            _append_guard: append_guard,
+            state_lock: &self.state,
+            _append_guard: FairWriteGuard(Some(append_guard)),
             record: UnflushedRecord {
                 offset: 0,
                 time_ms: 0,
@@ -138,7 +152,8 @@ impl Appender<'_> {
         read: impl FnOnce(SelectedSeries) -> Result<T, TsdbError>,
     ) -> Result<T, TsdbError> {
         let lookup = self.state.lookup(labels, range, APPENDER_CHUNKS_MAX);
-        RwLockWriteGuard::unlocked(&mut self.state, || read(lookup.find(labels)?))
+        self.state_lock
+            .unlocked(&mut self.state, || read(lookup.find(labels)?))
     }
 }
 

@@ -20,7 +20,7 @@ impl Tsdb {
         matchers: &[LabelMatcher<'a>],
         budget: &Budget,
     ) -> Result<CandidateSeries<'a>, TsdbError> {
-        let count = self.read_briefly().head.series.len() as u32;
+        let count = self.state.read_briefly().head.series.len() as u32;
         let postings_len = |name: &str, value: &str| {
             Some(
                 self.state
@@ -123,7 +123,12 @@ impl Tsdb {
         }
 
         // The blocks come second, so they have whatever a flush has taken from the head meanwhile.
-        let blocks: Vec<_> = self.read_briefly().blocks_in(&range).cloned().collect();
+        let blocks: Vec<_> = self
+            .state
+            .read_briefly()
+            .blocks_in(&range)
+            .cloned()
+            .collect();
         for block in blocks {
             block.label_texts(name, visit)?;
             budget.check()?;
@@ -145,9 +150,9 @@ impl Tsdb {
     ) -> Result<(), TsdbError> {
         let range = times.into();
         let examples = loop {
-            let generation = self.read_briefly().head.generation;
+            let generation = self.state.read_briefly().head.generation;
             let examples = self.head_examples(name, matchers, &range, values.budget())?;
-            if self.read_briefly().head.generation == generation {
+            if self.state.read_briefly().head.generation == generation {
                 break examples;
             }
         };
@@ -156,7 +161,12 @@ impl Tsdb {
         }
 
         // The blocks come second, so they have whatever a flush has taken from the head meanwhile.
-        let blocks: Vec<_> = self.read_briefly().blocks_in(&range).cloned().collect();
+        let blocks: Vec<_> = self
+            .state
+            .read_briefly()
+            .blocks_in(&range)
+            .cloned()
+            .collect();
         for block in blocks {
             block.label_values(name, matchers, &range, values)?;
         }
