@@ -33,6 +33,8 @@ use std::collections::{BTreeMap, HashSet};
 use std::fmt::Write as _;
 
 use aklight_common::{Offset, PartitionId, Topic};
+use aklight_protocol::monitoring::SilenceStatus;
+use aklight_rules::silence::Silence;
 use serde_json::{Value, json};
 
 use super::ConsumerState;
@@ -287,7 +289,9 @@ fn parse_line(state: &mut ConsumerState, line: &str) -> Option<()> {
         }
         "labels" => state.labels.push(serde_json::from_str(rest).ok()?),
         "name" => state.names.push(serde_json::from_str(rest).ok()?),
-        "silence" => state.silences.push(serde_json::from_str(rest).ok()?),
+        "silence" => state
+            .silences
+            .extend(restore_silence(serde_json::from_str(rest).ok()?)),
         "print" => state.unprinted.push(serde_json::from_str(rest).ok()?),
         "state" => state.alert_states.push(serde_json::from_str(rest).ok()?),
         "notified" => state
@@ -299,6 +303,17 @@ fn parse_line(state: &mut ConsumerState, line: &str) -> Option<()> {
         _ => return None,
     }
     Some(())
+}
+
+/// A silence may have become invalid since it was saved, because an update of the host has removed its time zone. That
+/// is no sign of a corrupt file.
+fn restore_silence(definition: SilenceStatus) -> Option<Silence> {
+    let rule = definition.rule.clone();
+    Silence::try_from(definition)
+        .inspect_err(|error| {
+            tracing::warn!(rule, %error, "a silence is no longer valid, and has ended; create it again");
+        })
+        .ok()
 }
 
 /// Encodes a struct as a JSON object with the additional field `version`.
@@ -315,7 +330,6 @@ pub(crate) fn has_other_version(content: &[u8]) -> bool {
 
 #[cfg(test)]
 pub(super) mod tests {
-    use aklight_protocol::monitoring::SilenceStatus;
     use aklight_rules::alert::{Alert, ValueKind};
     use aklight_rules::container_names::ContainerNames;
     use aklight_rules::evaluator::ContainerLabels;
@@ -458,6 +472,17 @@ pub(super) mod tests {
                 assert!(decode(&good[..index]).is_err(), "truncated at {index}");
             }
         }
+    }
+
+    #[test]
+    fn a_silence_in_a_time_zone_that_the_host_lacks_costs_no_other_state() {
+        let text = String::from_utf8(encode(&example_state())).expect("text");
+        let (body, _) = text.rsplit_once("end|").expect("an end");
+        let schedule = json!({"cron": "0 2 * * *", "duration": "1h", "zone": "Mars/Olympus"});
+        let silence = json!({"rule": "+", "match": "#", "schedule": schedule});
+
+        let edited = format!("{body}silence|{silence}\nend|edited\n");
+        assert_eq!(decode(edited.as_bytes()), Ok(example_state()));
     }
 
     #[test]
