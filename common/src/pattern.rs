@@ -206,6 +206,8 @@ pub fn check_pattern(text: &[u8]) -> Result<&str, PatternError> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     fn check(pattern: &str, topic: &str, expect: bool) {
@@ -312,7 +314,7 @@ mod tests {
         assert_eq!(Pattern::new("##"), Err(PatternError::PartialWildcard));
         assert_eq!(Pattern::new("a/#/b"), Err(PatternError::HashNotLast));
         assert_eq!(Pattern::new("#/#"), Err(PatternError::HashNotLast));
-        assert!(matches!(Pattern::new("a//b"), Err(PatternError::Levels(_))));
-        assert!(matches!(Pattern::new(""), Err(PatternError::Levels(_))));
+        assert_matches!(Pattern::new("a//b"), Err(PatternError::Levels(_)));
+        assert_matches!(Pattern::new(""), Err(PatternError::Levels(_)));
     }
 }

@@ -564,6 +564,8 @@ impl CollectorProcess {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -595,7 +597,7 @@ mod tests {
         };
         let detector = HangDetector::new(Duration::from_secs(60)).expect("a socket");
         let error = fork(CollectorKind::Cpu, &config, &detector).expect_err("threads");
-        assert!(matches!(error, ForkError::Threads(n) if n > 1), "{error}");
+        assert_matches!(error, ForkError::Threads(n) if n > 1, "{error}");
     }
 
     #[test]

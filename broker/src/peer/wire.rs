@@ -172,6 +172,8 @@ fn too_long(what: &str, length: usize) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use proptest::prelude::*;
     use prost::Message as _;
 
@@ -236,7 +238,7 @@ mod tests {
     fn a_response_of_an_unknown_kind_has_an_unknown_outcome() {
         let read =
             Reply::decode(Bytes::from_static(&[0xFA, 0x07, 2, b'h', b'i'])).expect("readable");
-        assert!(matches!(Result::from(read), Err(PeerError::Unreachable(_))));
+        assert_matches!(Result::from(read), Err(PeerError::Unreachable(_)));
     }
 
     #[test]

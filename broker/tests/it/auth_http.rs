@@ -1,6 +1,7 @@
 //! Tests HTTP authentication and authorization. The first test is generated from the table of routes, so it also
 //! covers every route that is added later.
 
+use std::assert_matches;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
@@ -337,7 +338,7 @@ fn assert_auth_required(routes: &[Route]) {
             );
             if ANY_ACCOUNT_ROUTES.contains(&action.as_str()) {
                 let response = fixture.request(&request, &bearer(&no_permissions));
-                assert!(matches!(response.status, 200 | 404));
+                assert_matches!(response.status, 200 | 404);
             } else {
                 attempts.push(("a key without permissions", bearer(&no_permissions), 403));
                 let changes = route.method != "GET"

@@ -1,6 +1,7 @@
 //! Tests that a client that is not a member of the cluster cannot change anything through the peer port, whatever it
 //! sends.
 
+use std::assert_matches;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
@@ -141,10 +142,7 @@ fn an_implausibly_high_term_is_rejected() {
                     let refused = peer_client
                         .call(&target, message.clone())
                         .expect_err("refused");
-                    assert!(
-                        matches!(refused, PeerError::Refused(_)),
-                        "{kind:?} {term}: {refused}"
-                    );
+                    assert_matches!(refused, PeerError::Refused(_), "{kind:?} {term}: {refused}");
 
                     if kind == RpcKind::Append {
                         peer_client

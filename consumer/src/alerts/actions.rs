@@ -96,6 +96,8 @@ impl AlertAction {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     fn parse(action: &str, pattern: &str) -> Result<AlertAction, ActionError> {
@@ -119,30 +121,24 @@ mod tests {
 
     #[test]
     fn valid_actions_are_parsed_and_others_rejected() {
-        assert!(matches!(
+        assert_matches!(
             parse("acknowledge", "a/b"),
             Ok(AlertAction::Acknowledge { .. })
-        ));
-        assert!(matches!(
-            parse("unsilence", "a/b"),
-            Ok(AlertAction::Unsilence(_))
-        ));
-        assert!(matches!(
+        );
+        assert_matches!(parse("unsilence", "a/b"), Ok(AlertAction::Unsilence(_)));
+        assert_matches!(
             parse("test", "#"),
             Ok(AlertAction::Test { channel: None, .. })
-        ));
+        );
         assert_eq!(parse("retry", "#"), Ok(AlertAction::Retry));
 
         assert_eq!(parse("add_rule", "a/b"), Err(ActionError::RuleAction));
         assert_eq!(parse("silence", "a"), Err(ActionError::MissingUntil));
-        assert!(matches!(
-            parse("acknowledge", "a#"),
-            Err(ActionError::Field(_))
-        ));
-        assert!(matches!(parse("kill", "a"), Err(ActionError::Unknown(_))));
-        assert!(matches!(
+        assert_matches!(parse("acknowledge", "a#"), Err(ActionError::Field(_)));
+        assert_matches!(parse("kill", "a"), Err(ActionError::Unknown(_)));
+        assert_matches!(
             AlertAction::parse(b"12", None),
             Err(ActionError::Malformed(_))
-        ));
+        );
     }
 }

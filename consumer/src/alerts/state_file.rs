@@ -229,6 +229,8 @@ fn lock(dir: &Path, consumer: &str) -> Result<Flock<File>, StateFileError> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use aklight_common::{Offset, PartitionId};
 
     use super::*;
@@ -346,10 +348,7 @@ mod tests {
 
             let error = StateFile::open(dir.path(), "c", 1).expect_err("refused");
 
-            assert!(
-                matches!(error, StateFileError::OtherVersion { .. }),
-                "{error}"
-            );
+            assert_matches!(error, StateFileError::OtherVersion { .. }, "{error}");
             assert_eq!(std::fs::read_to_string(&path).expect("read"), content);
         }
     }

@@ -1,5 +1,6 @@
 //! Tests the delivery of notifications by webhook and e-mail, with fake servers that work, fail or hang.
 
+use std::assert_matches;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -338,10 +339,7 @@ async fn a_requested_retry_ends_the_backoff_and_the_pause_of_the_breaker() {
     let request = SendRequest::new(new_notification(7, webhook_destination()), false);
     requests.send(request).await.expect("taken");
     let event = events.recv().await;
-    assert!(
-        matches!(event, Some(DeliveryEvent::Delayed { .. })),
-        "{event:?}"
-    );
+    assert_matches!(event, Some(DeliveryEvent::Delayed { .. }));
 
     retry_signal.notify_one();
     let event = tokio::time::timeout(LONG_TIMEOUT, events.recv()).await;

@@ -1,5 +1,6 @@
 //! Tests of the authenticator and of principals, on a manual clock.
 
+use std::assert_matches;
 use std::net::{IpAddr, Ipv4Addr};
 use std::num::NonZeroU32;
 use std::sync::Arc;
@@ -132,7 +133,7 @@ fn is_forbidden<T>(result: Result<T, AuthError>) -> bool {
 async fn a_built_in_key_is_not_deleted_and_only_its_stale_values_are_replaced() {
     let broker = Fixture::new();
     let result = broker.root().delete_account(Key, "consumer");
-    assert!(matches!(result, Err(AuthError::Conflict(_))));
+    assert_matches!(result, Err(AuthError::Conflict(_)));
 
     let current = broker
         .authenticator
@@ -165,10 +166,7 @@ async fn a_key_that_is_renewed_or_created_again_has_another_secret() {
 
     let second = broker.key("shop.eu");
     assert!(is_unauthorized(principal.acl()) && broker.authenticate_text(&second).is_ok());
-    assert!(matches!(
-        principal.revoked().await,
-        AuthError::Unauthorized(_)
-    ));
+    assert_matches!(principal.revoked().await, AuthError::Unauthorized(_));
 
     broker.apply(broker.root().delete_account(Key, "shop.eu"));
     broker.add(Key, "shop.eu", &["write shop/#"]).await;
@@ -215,7 +213,7 @@ fn only_root_authenticates_before_accounts_are_loaded() {
             .is_ok_and(|grants| grants.is_unlimited())
     );
     let result = broker.authenticate_text(&broker.secrets.key("producer", 0));
-    assert!(matches!(result, Err(AuthError::Unavailable(_))));
+    assert_matches!(result, Err(AuthError::Unavailable(_)));
 }
 
 #[test]
@@ -338,8 +336,9 @@ async fn an_administrator_cannot_escalate_through_another_account() {
         .root()
         .edit_account(Key, "reader", edit(&["admin"]))
         .await;
-    assert!(
-        matches!(promoted, Err(AuthError::Conflict(_))),
+    assert_matches!(
+        promoted,
+        Err(AuthError::Conflict(_)),
         "its creator knows its secret"
     );
     assert!(
@@ -513,9 +512,7 @@ async fn account_limits_are_shared_by_all_its_connections() {
     assert!(one.try_request(1).is_ok() && other.try_request(1).is_ok());
 
     let rejected = one.try_request(1);
-    assert!(
-        matches!(rejected, Err(AuthError::RateLimited { retry_after: wait, .. }) if wait == Duration::from_millis(500))
-    );
+    assert_matches!(rejected, Err(AuthError::RateLimited { retry_after: wait, .. }) if wait == Duration::from_millis(500));
 
     let open = [one.connect("line", 100), other.connect("line", 100)];
     assert!(open.iter().all(Result::is_ok) && one.connect("line", 100).is_err());

@@ -292,6 +292,8 @@ pub(crate) fn timestamp_ms(message: &Message) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -301,7 +303,7 @@ mod tests {
             parse_start("1970-01-01T00:00:01Z"),
             Ok(StartPosition::Time(1000))
         );
-        assert!(matches!(parse_start("2h"), Ok(StartPosition::Time(ms)) if ms > 0));
+        assert_matches!(parse_start("2h"), Ok(StartPosition::Time(ms)) if ms > 0);
         for invalid in ["soon", "", "-1", "1969-01-01T00:00:00Z"] {
             assert!(parse_start(invalid).is_err(), "{invalid}");
         }

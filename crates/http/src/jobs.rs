@@ -106,7 +106,7 @@ fn read_staged(store: &StoreHandle, job: &Job, chunks: &[Position]) -> Result<St
         .take(CHUNKS_MAX)
         .map(|chunk| read_at(store, &job.staged_topic(), chunk.partition, chunk.offset))
         .collect::<Result<Vec<_>, _>>()?;
-    Ok(String::from_utf8_lossy(&chunks.concat()).into_owned())
+    Ok(String::from_utf8_lossy_owned(chunks.concat()))
 }
 
 /// Returns the error of a job, with its details if the client may read them.

@@ -177,6 +177,8 @@ fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsErr
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -186,17 +188,17 @@ mod tests {
         assert!(TlsFailure::find(&same_text).is_none());
 
         let nested = io::Error::other(io::Error::other(untrusted));
-        assert!(matches!(
+        assert_matches!(
             TlsFailure::find(&nested),
             Some(TlsFailure::UntrustedCertificate(_))
-        ));
+        );
 
         let clear_text = io::Error::other(rustls::Error::InvalidMessage(
             rustls::InvalidMessage::InvalidContentType,
         ));
-        assert!(matches!(
+        assert_matches!(
             TlsFailure::find(&clear_text),
             Some(TlsFailure::InvalidMessage)
-        ));
+        );
     }
 }

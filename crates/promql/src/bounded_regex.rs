@@ -254,6 +254,8 @@ fn may_ignore_case(text: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -313,7 +315,7 @@ mod tests {
         for pattern in ["a)|(b", r"(a)\1", "(?x)a", "a{1001}", "[a", r"\y"] {
             let result =
                 BoundedRegex::anchored(pattern, GroupMode::Capturing, &Budget::unlimited());
-            assert!(matches!(result, Err(RegexError::Syntax(_))), "{pattern}");
+            assert_matches!(result, Err(RegexError::Syntax(_)), "{pattern}");
         }
     }
 
@@ -322,7 +324,7 @@ mod tests {
         let folded = "(?i)".to_owned() + &"[ -\u{10ffff}]".repeat(5000);
         for pattern in [".*".repeat(15_000), "(a{999}){999}".to_owned(), folded] {
             let result = BoundedRegex::new(&pattern, &Budget::unlimited());
-            assert!(matches!(result, Err(RegexError::TooLarge)), "{pattern:.20}");
+            assert_matches!(result, Err(RegexError::TooLarge), "{pattern:.20}");
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Runs openraft's storage test suite on the segmented log and a real disk. Other tests run a group, for example one
 //! whose follower cannot be reached.
 
+use std::assert_matches;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -245,7 +246,7 @@ async fn a_crash_during_snapshot_install_leaves_no_higher_term_entries() {
         .expect("it is installed");
 
     let stale = log.read_offsets(Offset(0), Offset(1), 1000);
-    assert!(matches!(stale, Err(ReadError::Purged { .. })), "{stale:?}");
+    assert_matches!(stale, Err(ReadError::Purged { .. }));
     // Simulate a crash after the snapshot is installed, but before openraft purges the log. The restart must do the
     // purge instead.
     let follower = RaftGroup::start(group_config(2, log.clone(), BootstrapMode::Join))
@@ -343,10 +344,7 @@ async fn a_single_replica_rejects_writes_after_a_failed_sync_until_restart() {
         .await
         .expect("it is proposed");
     let response = group.committed(proposed).await;
-    assert!(
-        matches!(response, Err(ProposeError::Stopped(_))),
-        "{response:?}"
-    );
+    assert_matches!(response, Err(ProposeError::Stopped(_)));
 
     let refused = group.propose(command(), term).await.err();
     assert_eq!(refused, Some(ProposeError::NoLeader));

@@ -58,7 +58,7 @@ fn with_host(labels: Labels) -> Labels {
 }
 
 fn of_topic(topic: &str) -> Labels {
-    let text = |level: &str| String::from_utf8_lossy(&unescape(level)).into_owned();
+    let text = |level: &str| String::from_utf8_lossy_owned(unescape(level));
     let last_level = topic.rsplit('/').next().unwrap_or_default();
 
     if let Some(MonitoringTopic::ContainerSample {

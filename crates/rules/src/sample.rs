@@ -255,6 +255,8 @@ impl Sample {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -302,10 +304,7 @@ mod tests {
     fn an_invalid_payload_gives_the_reason() {
         assert_eq!(Sample::parse(b" 42").expect("a sample").value, 42.0);
         for invalid in [&b""[..], b"{", b"[1]", b"\xff", b"null"] {
-            assert!(matches!(
-                Sample::parse(invalid),
-                Err(SampleError::NotJson(_))
-            ));
+            assert_matches!(Sample::parse(invalid), Err(SampleError::NotJson(_)));
         }
         for invalid in [&b"{}"[..], br#"{"value":"1"}"#, br#"{"value":null}"#] {
             assert_eq!(Sample::parse(invalid), Err(SampleError::NoValue));

@@ -16,7 +16,7 @@ use crate::container::{BROKERS, CHANNELS, CHECKS, CONSUMERS, PROCESSES, host_of}
 /// other topic is returned unchanged.
 #[must_use]
 pub fn describe_subject(topic: &str) -> String {
-    let text = |level: &str| String::from_utf8_lossy(&unescape(level)).into_owned();
+    let text = |level: &str| String::from_utf8_lossy_owned(unescape(level));
     if let Some(ContainerSource { host, container }) = ContainerSource::parse(topic) {
         return format!("{} on {}", text(container), text(host));
     }

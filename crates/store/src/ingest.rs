@@ -526,7 +526,7 @@ impl SampleBatch {
             let value = |level: &str| match level {
                 "+" => String::new(),
                 _ => series::level_value(level)
-                    .unwrap_or_else(|| String::from_utf8_lossy(&unescape(level)).into_owned()),
+                    .unwrap_or_else(|| String::from_utf8_lossy_owned(unescape(level))),
             };
             let instance = acl.host().map_or_else(|| value(instance), str::to_owned);
             self.select_source(&value(job), &instance)?;

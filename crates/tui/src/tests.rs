@@ -1,5 +1,7 @@
 //! Tests of `aklight top`. The input is the responses of a broker. The output is the text on a terminal of 80 columns.
 
+use std::assert_matches;
+
 use aklight_client::{BrokerInfo, ClusterInfo, Message, PartitionInfo};
 use aklight_common::queue::QueueView;
 use aklight_common::{BrokerId, Offset, PartitionId, Topic};
@@ -470,7 +472,7 @@ fn a_container_is_shown_with_its_charts_and_its_last_minute() {
     assert_screen(&mut app, include_str!("tests/container.txt"));
 
     // Only the first request reads the events of a whole day.
-    assert!(matches!(
+    assert_matches!(
         due(&mut app, 2_000)[..],
         [
             BrokerRequest::Container(_),
@@ -480,7 +482,7 @@ fn a_container_is_shown_with_its_charts_and_its_last_minute() {
             },
             BrokerRequest::ContainerCharts { .. }
         ]
-    ));
+    );
 }
 
 #[test]
@@ -721,7 +723,7 @@ fn the_cluster_page_works_without_the_lag_of_replicas() {
 
     let mut app = sample_app();
     press(&mut app, "3");
-    assert!(matches!(due(&mut app, 0)[0], BrokerRequest::Cluster));
+    assert_matches!(due(&mut app, 0)[0], BrokerRequest::Cluster);
 
     app.on_response(members(1_000, NOW_MS));
     app.on_response(members(1_900, NOW_MS + 2_000));
@@ -756,7 +758,7 @@ fn queues_are_shown_with_their_workers() {
     };
     let mut app = sample_app();
     press(&mut app, "4");
-    assert!(matches!(due(&mut app, 0)[0], BrokerRequest::Queues));
+    assert_matches!(due(&mut app, 0)[0], BrokerRequest::Queues);
 
     show_queues(&mut app, &[], &[]);
     assert!(
@@ -778,7 +780,7 @@ fn queues_are_shown_with_their_workers() {
     ];
     show_queues(&mut app, &queues, &reports);
     assert_screen(&mut app, include_str!("tests/queues.txt"));
-    assert!(matches!(due(&mut app, 2_000)[..], [BrokerRequest::Queues]));
+    assert_matches!(due(&mut app, 2_000)[..], [BrokerRequest::Queues]);
 }
 
 #[test]
@@ -843,7 +845,7 @@ fn jobs_are_shown_with_their_server_or_without_one() {
     let leases = [message("jobs/server", &lease)];
     let mut app = sample_app();
     press(&mut app, "5");
-    assert!(matches!(due(&mut app, 0)[0], BrokerRequest::Jobs));
+    assert_matches!(due(&mut app, 0)[0], BrokerRequest::Jobs);
 
     let mut shows = |jobs, texts: &[&str]| {
         app.on_response(BrokerResponse::Jobs(jobs));
@@ -1031,30 +1033,30 @@ fn a_printed_list_without_a_match_names_the_filter() {
 #[test]
 fn only_what_the_page_shows_is_requested() {
     let mut app = sample_app();
-    assert!(matches!(
+    assert_matches!(
         due(&mut app, 0)[..],
         [
             BrokerRequest::Overview(_),
             BrokerRequest::RecentCpu,
             BrokerRequest::Alerts(AlertScope::Unresolved)
         ]
-    ));
+    );
     assert!(due(&mut app, 900).is_empty());
     let requests = due(&mut app, 1_000);
-    assert!(matches!(requests[..], [BrokerRequest::Overview(_)]));
+    assert_matches!(requests[..], [BrokerRequest::Overview(_)]);
     assert!(
         app.tick(NOW_MS + 2_000, &[requests[0].kind()]).is_empty(),
         "one is in flight"
     );
 
     press(&mut app, "2");
-    assert!(matches!(
+    assert_matches!(
         due(&mut app, 2_000)[..],
         [
             BrokerRequest::Counts,
             BrokerRequest::Alerts(AlertScope::WithResolved)
         ]
-    ));
+    );
 }
 
 #[test]
@@ -1062,7 +1064,7 @@ fn a_failed_request_is_shown_and_retried() {
     let mut app = sample_app();
     for after_ms in [0, 5_000] {
         let request = due(&mut app, after_ms).pop().expect("a request");
-        assert!(matches!(request, BrokerRequest::Alerts(_)));
+        assert_matches!(request, BrokerRequest::Alerts(_));
         assert!(due(&mut app, after_ms).is_empty(), "requested only once");
         app.on_response(BrokerResponse::Failed(
             request,
@@ -1087,10 +1089,7 @@ fn disconnects_and_reconnects_are_shown() {
         &["○ lost, trying again in 2s: connection refused", "12.5"],
     );
     assert!(due(&mut app, 1_000).is_empty());
-    assert!(matches!(
-        due(&mut app, 2_000)[..],
-        [BrokerRequest::Overview(_)]
-    ));
+    assert_matches!(due(&mut app, 2_000)[..], [BrokerRequest::Overview(_)]);
 
     app.on_response(BrokerResponse::Overview(
         "b2:7000".to_owned(),
@@ -1141,10 +1140,10 @@ fn ctrl_c_exits_with_130_and_q_with_0_except_while_typing() {
     press(&mut app, "/");
     assert!(press(&mut app, "q").is_none());
     assert_eq!(app.filter.text(), "q");
-    assert!(matches!(control(&mut app, 'c'), Some(KeyEffect::Exit(130))));
+    assert_matches!(control(&mut app, 'c'), Some(KeyEffect::Exit(130)));
     press(&mut app, "⎋");
-    assert!(matches!(press(&mut app, "q"), Some(KeyEffect::Exit(0))));
-    assert!(matches!(control(&mut app, 'z'), Some(KeyEffect::Suspend)));
+    assert_matches!(press(&mut app, "q"), Some(KeyEffect::Exit(0)));
+    assert_matches!(control(&mut app, 'z'), Some(KeyEffect::Suspend));
 }
 
 #[test]

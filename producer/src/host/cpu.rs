@@ -275,6 +275,8 @@ impl HostCpuTimes {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::super::fixture::{FakeFs, NO_CGROUPS};
     use super::*;
 
@@ -435,6 +437,6 @@ mod tests {
         let error = CpuReader::new(tree.root(), &NO_CGROUPS)
             .read(1)
             .expect_err("invalid file");
-        assert!(matches!(error, ReadError::InvalidContent { .. }), "{error}");
+        assert_matches!(error, ReadError::InvalidContent { .. }, "{error}");
     }
 }

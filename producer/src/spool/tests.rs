@@ -1,5 +1,7 @@
 //! Tests of the spool in a real directory.
 
+use std::assert_matches;
+
 use super::*;
 
 fn open(dir: &tempfile::TempDir) -> Spool {
@@ -142,7 +144,7 @@ fn the_directory_is_locked_by_one_process() {
     let dir = tempfile::tempdir().expect("a directory");
     let _first = open(&dir);
     let error = Spool::open(dir.path(), SPOOL_BYTES_MIN).expect_err("locked");
-    assert!(matches!(error, SpoolError::Locked(_)), "{error}");
+    assert_matches!(error, SpoolError::Locked(_), "{error}");
 }
 
 #[test]
@@ -151,7 +153,7 @@ fn an_unusable_directory_is_named_in_the_error() {
     let file = dir.path().join("file");
     fs::write(&file, "").expect("written");
     let error = Spool::open(&file.join("spool"), SPOOL_BYTES_MIN).expect_err("no directory");
-    assert!(matches!(&error, SpoolError::Unusable { .. }), "{error}");
+    assert_matches!(&error, SpoolError::Unusable { .. }, "{error}");
     assert!(error.to_string().contains("file/spool"), "{error}");
 }
 

@@ -1,5 +1,6 @@
 //! Kafka and MQTT with authentication required: logins, the audit log, and the effects of revoking a key.
 
+use std::assert_matches;
 use std::io::{ErrorKind, Read};
 use std::net::SocketAddr;
 
@@ -292,8 +293,9 @@ fn no_port_executes_the_body_of_an_http_request() {
                 let end = socket
                     .read_to_end(&mut response)
                     .map_err(|error| error.kind());
-                assert!(
-                    matches!(end, Ok(_) | Err(ErrorKind::ConnectionReset)),
+                assert_matches!(
+                    end,
+                    Ok(_) | Err(ErrorKind::ConnectionReset),
                     "{port}: {end:?}"
                 );
                 let response = String::from_utf8_lossy(&response);

@@ -1,6 +1,7 @@
 //! Tests the blocking producer link with a broker that misbehaves. Whatever happens to the
 //! connections, each record is stored once, in order, and gets exactly one result.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::net::TcpListener;
 use std::time::{Duration, Instant};
@@ -562,8 +563,5 @@ async fn the_pool_rejects_the_sequence_number_zero() {
     let broker = FakeBroker::start(vec![]);
     let pool = aklight_client::ConnectionPool::new(config(&[broker.name()]));
     let result = pool.produce_once("p", 0, "a/b", b"", &[b"1"]).await;
-    assert!(
-        matches!(result, Err(aklight_client::ClientError::InvalidInput(_))),
-        "{result:?}"
-    );
+    assert_matches!(result, Err(aklight_client::ClientError::InvalidInput(_)));
 }

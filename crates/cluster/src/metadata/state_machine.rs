@@ -773,6 +773,8 @@ fn read_checkpoint(checkpoint: &[u8]) -> io::Result<Metadata> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::metadata::FORMAT_VERSION;
 
@@ -826,10 +828,10 @@ mod tests {
             assert_eq!(strip_format_line(older.as_bytes()), Err(FormatError::Older));
         }
         for newer in ["format 999\n{}", "format 99999999999\n", "format x"] {
-            assert!(matches!(
+            assert_matches!(
                 strip_format_line(newer.as_bytes()),
                 Err(FormatError::Newer(_))
-            ));
+            );
         }
     }
 

@@ -1,5 +1,6 @@
 //! Tests counting the records of some topics in a range of offsets.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -122,10 +123,8 @@ fn lost_records_are_reported_and_not_left_out() {
     let end = log.bounds().end_offset;
     let count = |from, to| log.count_records(from, to, &|_| true);
     let error = count(Offset(0), end).expect_err("records are lost");
-    assert!(
-        matches!(error, ReadError::Corrupt { resume, .. } if resume == lost.resume),
-        "{error}"
-    );
+    assert_matches!(error, ReadError::Corrupt { resume, .. } if resume == lost.resume,
+        "{error}");
     assert_eq!(count(Offset(0), lost.from).expect("counted"), lost.from.0);
     assert_eq!(
         count(lost.resume, end).expect("counted"),

@@ -1,6 +1,7 @@
 //! Tests a log that uses no thread. Nothing is written before its owner runs the writer, and no caller waits
 //! forever.
 
+use std::assert_matches;
 use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -337,7 +338,7 @@ fn without_its_driver_a_log_is_read_only() {
     );
 
     let refused = log.append(vec![records(2, 1, 1, 10)], completions.done(2));
-    assert!(matches!(refused, Err(LogError::Closed)));
+    assert_matches!(refused, Err(LogError::Closed));
     log.truncate_after(None, completions.done(3));
     log.save_vote(vec![1], completions.done(4));
     log.purge_to(Term(1), RaftIndex(9), Some(Offset(9)), completions.done(5));
@@ -369,7 +370,7 @@ fn the_driver_closes_the_log_cleanly_after_the_last_handle_is_dropped() {
     let reopen = || Log::open(disk.shared(), dir(), small_opts(), clock.clone());
     drop(log);
     assert!(woken.load(Ordering::SeqCst) > 0, "the driver is woken");
-    assert!(matches!(reopen(), Err(OpenError::InUse { .. })));
+    assert_matches!(reopen(), Err(OpenError::InUse { .. }));
 
     while driver.run_once() {}
     assert!(!driver.run_once(), "the log stays closed");
@@ -391,6 +392,6 @@ fn a_failed_sync_fails_all_waiters_and_stops_writes() {
     let refused = driven
         .log
         .append(vec![records(2, 1, 1, 10)], driven.completions.done(2));
-    assert!(matches!(refused, Err(LogError::Failed(_))));
+    assert_matches!(refused, Err(LogError::Failed(_)));
     driven.log.close();
 }

@@ -1,5 +1,6 @@
 //! Tests a log whose disk fails, or loses or changes data.
 
+use std::assert_matches;
 use std::io;
 
 use aklight_common::clock::ManualClock;
@@ -49,8 +50,8 @@ fn after_a_failed_write_or_sync_the_log_is_read_only() {
             vec![records(2, 1, 1, 10)],
             Box::new(|_| panic!("not called")),
         );
-        assert!(matches!(refused, Err(LogError::Failed(_))), "{kind}");
-        assert!(matches!(log.health(), LogHealth::Failed(reason) if reason.contains("append")));
+        assert_matches!(refused, Err(LogError::Failed(_)), "{kind}");
+        assert_matches!(log.health(), LogHealth::Failed(reason) if reason.contains("append"));
         assert!(wait(|done| log.save_vote(vec![1], done)).is_err());
         assert!(truncate(&log, Some(0)).is_err());
         assert!(
@@ -501,7 +502,7 @@ fn an_unreadable_vote_fails_the_open_with_a_reason() {
         let (disk, _) = filled_log();
         corrupt_both_slots(&disk, name);
         let refused = try_open(&disk, small_opts()).expect_err("refused");
-        assert!(matches!(&refused, OpenError::MetadataCorrupt { path } if path.ends_with(name)));
+        assert_matches!(&refused, OpenError::MetadataCorrupt { path } if path.ends_with(name));
         assert!(
             refused
                 .to_string()

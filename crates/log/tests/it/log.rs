@@ -1,5 +1,6 @@
 //! Tests a log without disk faults.
 
+use std::assert_matches;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -56,8 +57,9 @@ fn appended_batches_are_readable_before_and_after_a_reopen() {
         let batches = fill(&log);
         log.check_space(1 << 20).expect("a mebibyte is free");
         let refused = log.check_space(1 << 60);
-        assert!(
-            matches!(refused, Err(DiskSpaceError::Full { .. })),
+        assert_matches!(
+            refused,
+            Err(DiskSpaceError::Full { .. }),
             "no disk has an exbibyte"
         );
 
@@ -144,13 +146,13 @@ fn a_read_by_offset_returns_whole_batches_up_to_the_limit() {
     );
 
     let refused = log.read_offsets(Offset(121), Offset(130), 1);
-    assert!(matches!(
+    assert_matches!(
         refused,
         Err(ReadError::BeyondEnd {
             requested: 121,
             end: Offset(120)
         })
-    ));
+    );
 }
 
 #[test]
@@ -158,31 +160,31 @@ fn appends_must_be_contiguous() {
     let (log, _) = open(&MemoryDisk::new(), small_opts());
     append(&log, vec![blank(5, 2), blank(6, 2)]).expect("an empty log takes any first entry");
     let refused = |batch| log.append(vec![batch], Box::new(|_| panic!("not called")));
-    assert!(matches!(
+    assert_matches!(
         refused(blank(8, 2)),
         Err(LogError::IndexGap {
             expected: RaftIndex(7),
             got: RaftIndex(8)
         })
-    ));
-    assert!(matches!(
+    );
+    assert_matches!(
         refused(blank(7, 1)),
         Err(LogError::TermRegression {
             last: Term(2),
             got: Term(1)
         })
-    ));
+    );
 
     let mut with_records = blank(7, 2);
     with_records.header.records = 1;
-    assert!(matches!(
+    assert_matches!(
         refused(with_records),
         Err(LogError::NoRecordsInKind(RaftIndex(7)))
-    ));
+    );
 
     let mut long = blank(7, 2);
     long.body = vec![0; aklight_log::BODY_BYTES_MAX + 1].into();
-    assert!(matches!(refused(long), Err(LogError::TooLarge { .. })));
+    assert_matches!(refused(long), Err(LogError::TooLarge { .. }));
     append(&log, vec![blank(7, 2)]).expect("nothing was appended by the refused ones");
 
     // The log begins at entry 5. A read from entry 0 succeeds, because the log never had the earlier entries
@@ -308,10 +310,10 @@ fn a_purge_drops_entries_and_removes_whole_segments() {
             assert_eq!(read_intact(log).len(), batches.len() - upto as usize - 1);
 
             let refused = log.read_indexes(RaftIndex(upto), RaftIndex(44), 1);
-            assert!(matches!(refused, Err(ReadError::Purged { .. })));
+            assert_matches!(refused, Err(ReadError::Purged { .. }));
             if start > Offset(0) {
                 let refused = log.read_offsets(Offset(0), bounds.end_offset, 1);
-                assert!(matches!(refused, Err(ReadError::Purged { first, .. }) if first == start));
+                assert_matches!(refused, Err(ReadError::Purged { first, .. }) if first == start);
             }
         };
 
@@ -820,7 +822,7 @@ fn an_open_log_locks_its_directory() {
         )
     };
     let refused = again().expect_err("in use");
-    assert!(matches!(refused, OpenError::InUse { .. }));
+    assert_matches!(refused, OpenError::InUse { .. });
     log.close();
     again().expect("free again");
 }
@@ -831,10 +833,10 @@ fn a_closed_log_refuses_writes_and_can_still_be_read() {
     append(&log, vec![blank(0, 1)]).expect("appended");
     log.close();
     log.close();
-    assert!(matches!(
+    assert_matches!(
         log.append(vec![blank(1, 1)], Box::new(|_| {})),
         Err(LogError::Closed)
-    ));
+    );
     assert!(wait(|done| log.save_vote(Vec::new(), done)).is_err());
     assert!(truncate(&log, None).is_err());
     assert!(log.save_checkpoint(RaftIndex(0), Vec::new()).is_err());

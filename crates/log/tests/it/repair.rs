@@ -1,6 +1,7 @@
 //! Tests how lost entries are restored from a replica. Entries that do not match are refused with a reason. After a
 //! crash, each gap is either unchanged or filled.
 
+use std::assert_matches;
 use std::io;
 use std::path::PathBuf;
 
@@ -498,10 +499,7 @@ fn a_lost_tail_is_repaired_with_the_entries_of_a_later_leader() {
     // end of the log.
     let entries = run_for(&scan_gaps(&disk).remaining[0], &healthy);
     let short = repair_with(&disk, &[entries[..entries.len() - 1].to_vec()]);
-    assert!(
-        matches!(short, Err(RepairError::TooFewEntries { lost: l, .. }) if l == lost),
-        "{short:?}"
-    );
+    assert_matches!(short, Err(RepairError::TooFewEntries { lost: l, .. }) if l == lost);
 
     for (count, term) in [(1, 5), (2, 5), (9, 5), (30, 7)] {
         let replaced = replaced_from(&healthy, from, count, term);
@@ -600,35 +598,23 @@ fn mismatched_entries_are_refused_and_nothing_changes() {
         error
     };
     let others = healthy[..2].to_vec();
-    assert!(matches!(
-        refused(vec![others]),
-        RepairError::NoGap(RaftIndex(0))
-    ));
-    assert!(matches!(
-        refused(vec![good[0][2..].to_vec()]),
-        RepairError::NoGap(_)
-    ));
-    assert!(matches!(
+    assert_matches!(refused(vec![others]), RepairError::NoGap(RaftIndex(0)));
+    assert_matches!(refused(vec![good[0][2..].to_vec()]), RepairError::NoGap(_));
+    assert_matches!(
         refused(vec![good[0][1..].to_vec()]),
         RepairError::EntryMismatch { .. }
-    ));
+    );
 
     let short = good[0][..len].to_vec();
-    assert!(matches!(
-        refused(vec![short]),
-        RepairError::GapNotFilled { .. }
-    ));
+    assert_matches!(refused(vec![short]), RepairError::GapNotFilled { .. });
 
     let too_long = healthy[first - 1..=first + len + 1].to_vec();
-    assert!(matches!(
-        refused(vec![too_long]),
-        RepairError::GapNotFilled { .. }
-    ));
+    assert_matches!(refused(vec![too_long]), RepairError::GapNotFilled { .. });
 
     let mut other = good[0].clone();
     other[0].header.term = Term(0);
     let differs = RaftIndex(first as u64 - 1);
-    assert!(matches!(refused(vec![other]), RepairError::Diverged(index) if index == differs));
+    assert_matches!(refused(vec![other]), RepairError::Diverged(index) if index == differs);
 
     for (supplied, pos) in [
         (
@@ -649,15 +635,14 @@ fn mismatched_entries_are_refused_and_nothing_changes() {
     ] {
         let error = refused(supplied);
         let index = good[0][pos + 1].header.index;
-        assert!(
-            matches!(&error, RepairError::EntryMismatch { index: i, .. } if *i == index),
-            "{error}"
-        );
+        assert_matches!(&error, RepairError::EntryMismatch { index: i, .. } if *i == index,
+            "{error}");
     }
 
     let (log, _) = open(&disk, small_segments());
-    assert!(
-        matches!(repair_with(&disk, &good), Err(RepairError::Open(_))),
+    assert_matches!(
+        repair_with(&disk, &good),
+        Err(RepairError::Open(_)),
         "in use"
     );
     log.close();
@@ -736,7 +721,7 @@ fn conflicting_entries_before_a_lost_tail_are_replaced() {
     let start = lost.from_index.0 as usize - 8;
     let committed = replaced_from(&healthy, from as u64 - 3, 4, 5);
     let supplied = |start: usize| repair_with(&disk, &[committed[start..].to_vec()]);
-    assert!(matches!(supplied(from - 1), Err(RepairError::Diverged(_))));
+    assert_matches!(supplied(from - 1), Err(RepairError::Diverged(_)));
 
     let known = repair(
         &disk,
@@ -744,8 +729,9 @@ fn conflicting_entries_before_a_lost_tail_are_replaced() {
         &[committed[start..].to_vec()],
         RaftIndex(from as u64),
     );
-    assert!(
-        matches!(known, Err(RepairError::EntryMismatch { .. })),
+    assert_matches!(
+        known,
+        Err(RepairError::EntryMismatch { .. }),
         "committed entries are kept"
     );
     assert_eq!(

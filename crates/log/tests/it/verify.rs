@@ -1,6 +1,7 @@
 //! Tests the check of a log's directory (`verify`). The check must read everything without changing
 //! anything. It must report every real problem, and no false ones.
 
+use std::assert_matches;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -77,7 +78,7 @@ fn an_intact_directory_is_counted_and_not_modified_even_while_open() {
         disk.take_trace();
     }
     let nothing = verify(&MemoryDisk::new(), dir());
-    assert!(matches!(nothing, Err(OpenError::Io { .. })), "{nothing:?}");
+    assert_matches!(nothing, Err(OpenError::Io { .. }));
 }
 
 #[test]

@@ -395,6 +395,8 @@ fn unreadable_response(cause: String) -> DeliveryError {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -416,17 +418,14 @@ mod tests {
         };
         assert_eq!(check("queued", None), Ok(receipt(false)));
         assert_eq!(check("read", None), Ok(receipt(true)));
-        assert!(matches!(
+        assert_matches!(
             check("failed", Some(63016)),
             Err(DeliveryError::OutsideWindow { .. })
-        ));
-        assert!(matches!(
+        );
+        assert_matches!(
             check("undelivered", Some(63018)),
             Err(DeliveryError::Transient { .. })
-        ));
-        assert!(matches!(
-            check("failed", None),
-            Err(DeliveryError::Permanent { .. })
-        ));
+        );
+        assert_matches!(check("failed", None), Err(DeliveryError::Permanent { .. }));
     }
 }

@@ -424,6 +424,8 @@ impl From<SequenceRun> for (u64, u64, u64) {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use proptest::prelude::*;
 
     use super::*;
@@ -538,10 +540,7 @@ mod tests {
                 .sum::<usize>()
         };
         assert!(sequences.read(capacity) <= 4 * RUNS_MAX);
-        assert!(matches!(
-            lookup(&sequences, "p0", 1),
-            SequenceStatus::Evicted(_)
-        ));
+        assert_matches!(lookup(&sequences, "p0", 1), SequenceStatus::Evicted(_));
 
         // The table of sequence numbers is full. It must still remember all numbers of a producer that needs little
         // space, whether that producer came before the others ("early") or after them ("late").

@@ -330,7 +330,7 @@ pub fn labels(
 ) -> Vec<(&'static str, String)> {
     let (producer, name) = key;
     let text = |text: &str| shorten(text, LABEL_CHARS_MAX, |_| 1).into_owned();
-    let name = String::from_utf8_lossy(&unescape(name)).into_owned();
+    let name = String::from_utf8_lossy_owned(unescape(name));
     match scheme {
         Otel => vec![
             ("container_name", name),

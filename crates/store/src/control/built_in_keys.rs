@@ -62,7 +62,7 @@ async fn refresh_key(
     let path = file.clone();
     let stored = match spawn_blocking_io(move || read(&*read_disk, &path)).await {
         Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
-        read => String::from_utf8_lossy(&read.map_err(file_error)?).into_owned(),
+        read => String::from_utf8_lossy_owned(read.map_err(file_error)?),
     };
     if authenticator.built_in_replacement(id, &stored).is_none() {
         return Ok(());

@@ -191,6 +191,8 @@ fn is_majority(subset: &BTreeSet<BrokerId>, voters: &BTreeSet<BrokerId>) -> bool
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     fn ids(ids: &[u64]) -> BTreeSet<BrokerId> {
@@ -255,14 +257,12 @@ mod tests {
     fn a_broker_that_has_not_caught_up_replaces_no_voter() {
         // Broker 2 was added very recently, so broker 1 is still the only one that votes.
         let error = check(&voters(&[1]), 1, &[2], &[1, 2]).expect_err("2 has no vote yet");
-        assert!(
-            matches!(&error, QuorumError::Unstable(reason) if reason.contains("broker 2 has no vote")),
-            "{error:?}"
-        );
+        assert_matches!(&error, QuorumError::Unstable(reason) if reason.contains("broker 2 has no vote"));
 
         let two_new = check(&voters(&[1, 2, 3]), 2, &[1, 3, 4, 5], &[1, 2, 3, 4, 5]);
-        assert!(
-            matches!(two_new, Err(QuorumError::Unstable(_))),
+        assert_matches!(
+            two_new,
+            Err(QuorumError::Unstable(_)),
             "two of four: {two_new:?}"
         );
         assert_eq!(
@@ -283,10 +283,7 @@ mod tests {
         };
         for unstable in [leaderless, changing, voters(&[])] {
             let result = check(&unstable, 3, &[1, 2], &[1, 2, 3]);
-            assert!(
-                matches!(result, Err(QuorumError::Unstable(_))),
-                "{result:?}"
-            );
+            assert_matches!(result, Err(QuorumError::Unstable(_)));
         }
     }
 }

@@ -1,5 +1,6 @@
 //! Tests the index, the summaries, the active series, and when work is due.
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::mpsc;
@@ -80,7 +81,7 @@ fn the_head_and_a_block_find_the_same_series_and_labels() {
             &[],
             &mut SeriesSet::new(ALL.into(), Budget::from_bytes(100_000)),
         );
-        assert!(matches!(full, Err(TsdbError::Budget(_))));
+        assert_matches!(full, Err(TsdbError::Budget(_)));
         flush(&tsdb);
     }
 }
@@ -256,7 +257,7 @@ fn large_objects_are_compacted_and_read_in_pieces() {
     assert_eq!(tsdb.stats().block_samples, COUNT.cast_unsigned());
 
     let series = &select(&tsdb, &[]).expect("readable")[0];
-    assert!(matches!(series.samples(&ALL), Err(TsdbError::Budget(_))));
+    assert_matches!(series.samples(&ALL), Err(TsdbError::Budget(_)));
     let end_ms = series.window_end(&ALL, 10 << 20).expect("readable");
     assert_eq!(
         series
@@ -298,7 +299,7 @@ fn only_the_samples_at_the_requested_times_are_returned() {
         let cancelled = Budget::unlimited();
         drop(cancelled.cancel_on_drop());
         let found = tsdb.hashed_samples_at(series.encoded(), &times, &cancelled);
-        assert!(matches!(found, Err(TsdbError::Budget(_))), "{place}");
+        assert_matches!(found, Err(TsdbError::Budget(_)), "{place}");
         flush(&tsdb);
     }
 }

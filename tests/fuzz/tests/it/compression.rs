@@ -1,6 +1,8 @@
 //! Checks the decoders of compressed batches. Random bytes would fail at the first magic number or checksum, so valid
 //! input is generated and then corrupted.
 
+use std::assert_matches;
+
 use aklight_common::record::{Record, RecordBatch, RecordBatchBuilder, Records};
 use aklight_common::varint::put_varint;
 use aklight_compression::kafka::{
@@ -174,9 +176,7 @@ fn a_batch_command_holds_only_whole_lines_that_produce() {
                     .iter()
                     .flat_map(|lines| lines.iter())
                 {
-                    assert!(
-                        matches!(command, Line::Complete(text) if text.starts_with(b"PRODUCE"))
-                    );
+                    assert_matches!(command, Line::Complete(text) if text.starts_with(b"PRODUCE"));
                 }
                 corrupt(&mut line, flips);
             }

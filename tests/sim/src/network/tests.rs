@@ -1,5 +1,6 @@
 //! Tests the simulated network with a handler that returns each message as its response.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -143,10 +144,7 @@ fn a_call_gets_a_response_and_a_dead_broker_refuses() {
     cluster.net.leave(2);
     let call = cluster.call("hello");
     cluster.advance_ms(20);
-    assert!(matches!(
-        cluster.result(call),
-        Err(PeerError::Unreachable(_))
-    ));
+    assert_matches!(cluster.result(call), Err(PeerError::Unreachable(_)));
 }
 
 #[test]
@@ -166,10 +164,7 @@ fn a_call_over_a_cut_link_ends_only_by_timeout() {
         cluster.advance_ms(500);
         assert!(!call.is_finished());
         cluster.advance_ms(600);
-        assert!(matches!(
-            cluster.result(call),
-            Err(PeerError::Unreachable(_))
-        ));
+        assert_matches!(cluster.result(call), Err(PeerError::Unreachable(_)));
     }
 }
 

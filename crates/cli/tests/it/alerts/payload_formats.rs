@@ -1,6 +1,8 @@
 //! Every form of rule against the payloads that every source stores, with an injected clock. `protocols` sends the
 //! same payloads through a real broker.
 
+use std::assert_matches;
+
 use aklight_common::labels::{Labels, NAME};
 use aklight_common::series::{
     MetricMetadata, MetricType as SeriesKind, sample_payload, series_topic,
@@ -408,10 +410,7 @@ fn increase_covers_only_the_window() {
     );
 
     let sent = timeline("fire = '< 60'\nincrease = '2m'", "a/b", &payloads);
-    assert!(
-        matches!(sent[..], [(560..=563, ChangeKind::Fired)]),
-        "{sent:?}"
-    );
+    assert_matches!(sent[..], [(560..=563, ChangeKind::Fired)], "{sent:?}");
 }
 
 #[test]
@@ -459,9 +458,7 @@ fn the_consumer_reports_a_rule_that_it_does_not_add() {
     let action = json!({"action": "add_rule", "rule": "r", "match": "a", "fire": "= 1"});
     consumer.record(0, "actions/alerts", action.to_string().as_bytes());
     let warnings = consumer.engine.status().rule_warnings;
-    assert!(
-        matches!(&warnings[..], [warning] if warning.is_error && warning.text.contains("aklight rules add"))
-    );
+    assert_matches!(&warnings[..], [warning] if warning.is_error && warning.text.contains("aklight rules add"));
 
     let consumer = TestConsumer::new(&rule("a", "fire = '> 1'\nnotify = ['webhook']"), 0);
     assert!(

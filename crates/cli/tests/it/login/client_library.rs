@@ -14,6 +14,7 @@ mod produce;
 #[path = "../../../../client/examples/queue.rs"]
 mod queue;
 
+use std::assert_matches;
 use std::time::Duration;
 
 use aklight_client::{
@@ -154,7 +155,7 @@ fn every_client_classifies_retryable_errors_and_fails_over() {
             .get::<Value>("@example.com/")
             .await
             .expect_err("no path");
-        assert!(matches!(error, ClientError::InvalidInput(_)), "{error}");
+        assert_matches!(error, ClientError::InvalidInput(_), "{error}");
 
         // The reply to a cancelled request is not mistaken for that of the next one.
         let mut queue = QueueClient::connect(config, "q").await?;
