@@ -180,6 +180,15 @@ async fn fault_while_silenced(fault: Fault, cause: &str) {
         .broker
         .append("actions/alerts", &silence.to_string(), 0);
     until("the first heartbeat", || fixture.heartbeats() > 0).await;
+    // A new silence causes a renewal at once, which must not be counted as one after the fault.
+    until("the lease has the silence", || {
+        let broker = fixture.broker.lock();
+        broker
+            .leases()
+            .iter()
+            .any(|lease| lease.sample["silences"][0]["by"] == "anna")
+    })
+    .await;
     fixture.broker.set_fault(Some(fault));
 
     let renewals = fixture.broker.lock().leases().len();
