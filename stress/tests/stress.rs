@@ -6,7 +6,6 @@ use std::fs;
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
-use assert_cmd::cargo::cargo_bin;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
@@ -14,7 +13,7 @@ use nix::unistd::Pid;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn start(args: &[&str]) -> Child {
-    Command::new(cargo_bin("stress"))
+    Command::new(env!("CARGO_BIN_EXE_stress"))
         .args(args)
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())

@@ -2,11 +2,11 @@
 
 use std::fs;
 use std::io::{BufRead, BufReader, Read};
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
-use assert_cmd::cargo::cargo_bin;
 use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::{Id, WaitPidFlag, waitid};
 use nix::unistd::Pid;
@@ -17,9 +17,21 @@ use crate::{LONG_TIMEOUT, wait_within};
 /// How long the output of an exited process may stay open. Its own children may still have the pipe.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Returns the path of a program of this workspace. Cargo names only the programs of the package under test, and puts
+/// those of other packages into the same directory.
+///
+/// # Panics
+/// Outside the integration tests of a package that has a program.
+fn program_path(name: &str) -> PathBuf {
+    let (_, own_program) = std::env::vars()
+        .find(|(variable, _)| variable.starts_with("CARGO_BIN_EXE_"))
+        .expect("Cargo runs an integration test of a package that has a program");
+    Path::new(&own_program).with_file_name(name)
+}
+
 /// Returns a command that runs a program of this workspace. Any `AKLIGHT_…` variables are removed from its environment.
 pub fn program(name: &str) -> Command {
-    let mut command = Command::new(cargo_bin(name));
+    let mut command = Command::new(program_path(name));
     for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("AKLIGHT_")) {
         command.env_remove(name);
     }

@@ -521,14 +521,14 @@ fn a_restore_names_the_credentials_that_it_makes_valid_again() {
 
 #[test]
 fn the_password_prompt_requires_confirmation_and_ctrl_c_cancels() {
-    let program = assert_cmd::cargo::cargo_bin("aklight");
+    let program = env!("CARGO_BIN_EXE_aklight");
     for (keys, expected) in [
         ("two\r", "the two passwords differ"),
         ("secret\x03", "no password was entered"),
         ("o\tne\r", "cannot contain a tab"),
     ] {
         // As with `su -c`, the program has no controlling terminal.
-        let command = format!("setsid --wait {} users password ada", program.display());
+        let command = format!("setsid --wait {program} users password ada");
         let mut terminal = Terminal::start(&command);
         terminal.wait_for_log("New password of ada:");
         terminal.press("one\r");

@@ -85,7 +85,7 @@ fn top_via(broker: &TestBroker, wrapper: &str) -> Terminal {
     let command = format!(
         "stty -g > {dir}/before; {wrapper} {program} top {brokers} --http=127.0.0.1:{http}; \
          echo \"ended with $?\"; stty -g > {dir}/after; echo done",
-        program = assert_cmd::cargo::cargo_bin("aklight").display(),
+        program = env!("CARGO_BIN_EXE_aklight"),
         brokers = broker.brokers,
         http = broker.port + 70,
         dir = broker.dir.path().display(),
@@ -234,8 +234,8 @@ fn it_restores_the_terminal_when_a_signal_terminates_it() {
 fn it_suspends_and_resumes() {
     let broker = seeded_broker();
     let mut terminal = Terminal::start("PS1='> ' bash --norc --noprofile -i");
-    let program = assert_cmd::cargo::cargo_bin("aklight");
-    terminal.press(&format!("{} top {}\r", program.display(), broker.brokers));
+    let program = env!("CARGO_BIN_EXE_aklight");
+    terminal.press(&format!("{program} top {}\r", broker.brokers));
     terminal.wait_for(&["Containers 2"]);
 
     let process = terminal.process("aklight");
