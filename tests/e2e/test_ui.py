@@ -652,10 +652,9 @@ def malformed_records():
     The last record of a topic is malformed too, so that a new page receives it.
     """
     values = [None, True, "text", "", -1, 0, 1e300, -1e300, 2**64 - 1, [], {}, [[1]], [None], {"a": {"b": 1}}]
-    values += ["\0\n<b>", "x" * 5000]
+    values += ["\0\n<b>"]
     texts = [b"", b"null", b"5", b'"text"', b"[]", b"[1,{}]", b"{", b"NaN", b'{"ts":1e999}', b'{"value":1e999,"ts":1}']
     texts += [b'{"state":"\\ud800"}', b'{"state":"firing","state":"ok"}', b"\xff\xfe", b'{"value":"\xff"}', b"\0"]
-    texts += [b"[" * 100000 + b"]" * 100000, b'{"a":' * 50000 + b"1" + b"}" * 50000]
     texts += [b'{"__proto__":{"value":1},"value":1}']
     now = now_ms()
     container = data.container("thing", "odd:1", 5, 10)
@@ -673,10 +672,13 @@ def malformed_records():
     for topic, _, payload in valid:
         # Alerts get a topic for each case, so that each of these records is the newest of its topic.
         is_alert = topic.startswith("alerts/")
+        # The broker refuses an action of over 4,400 bytes.
+        length, depth = (4000, 1400) if topic == "actions/alerts" else (5000, 100000)
+        nested = [b"[" * depth + b"]" * depth, b'{"a":' * (depth // 2) + b"1" + b"}" * (depth // 2)]
         for name in payload:
-            yield from ((topic, "k", payload | {name: value}) for value in values)
+            yield from ((topic, "k", payload | {name: value}) for value in [*values, "x" * length])
             yield f"{topic}-{name}" if is_alert else topic, "k", payload | {name: 5}
-        yield from ((f"{topic}{n}" if is_alert else topic, "k", text) for n, text in enumerate(texts))
+        yield from ((f"{topic}{n}" if is_alert else topic, "k", text) for n, text in enumerate(nested + texts))
     yield "alerts/x", "k", {"state": "firing", "rule": "r", "topic": 5, "ts": 1}
     # A matcher that backtracks would never finish with this topic and this pattern.
     yield "alerts/long", "k", {"ts": now, "state": "firing", "rule": "long", "topic": "a" * 3000}
