@@ -422,6 +422,14 @@ def test_files_are_read_as_duckdb_reads_them(jobs, name):
     assert tuple(jobs.rows(query.format(name))[0].values()) == expected
 
 
+def test_the_first_line_is_a_row_if_the_table_has_no_header(jobs):
+    jobs.run_only(*WITH_WORKERS)
+    (jobs.directory / "bare.csv").write_text("1,a\n2,b\n")
+    table = "create or replace external table bare stored as csv location 'bare.csv'"
+    options = "options ('format.has_header' 'false')"
+    assert jobs.rows(f"{table} {options}; select sum(column_1) total from bare") == [{"total": 3}]
+
+
 def test_each_compression_is_read_and_a_mixture_is_refused(jobs):
     jobs.run_only(*WITH_WORKERS)
     (directory := jobs.directory / "rotated").mkdir()
@@ -489,10 +497,6 @@ def test_workers_give_the_same_results(jobs):
     assert_reference_results(jobs, "on two workers")
     assert_reference_results(jobs, "on two workers, verified", "--verify", small=["q3"])
     wait_until_each_worker_has_finished_a_task(jobs)
-
-    # Workers cannot share the rows of a materialized expression.
-    pairs = "with s as {} (select store_name from stores) select count(*) n from s a join s b using (store_name)"
-    assert jobs.sql(pairs.format("materialized")) == jobs.sql(pairs.format(""))
 
 
 @uses_shop

@@ -245,8 +245,8 @@ impl Session {
         let context = &self.context;
         let format = definition.format.as_str();
         dialect::complete_options(context, &location, format, &mut command.options).await?;
-        let sample_rows = if format == "CSV" && definition.columns.is_empty() {
-            Some(inference::take_sample_rows(&mut command.options)?)
+        let csv_inference = if format == "CSV" && definition.columns.is_empty() {
+            Some(inference::CsvInference::take_from(&mut command.options)?)
         } else {
             None
         };
@@ -259,8 +259,8 @@ impl Session {
             "{} has no files",
             definition.location
         );
-        match (table.downcast_ref::<ListingTable>(), sample_rows) {
-            (Some(table), Some(rows)) => inference::with_csv_columns(context, table, rows).await,
+        match (table.downcast_ref::<ListingTable>(), csv_inference) {
+            (Some(table), Some(csv)) => inference::with_csv_columns(context, table, &csv).await,
             (Some(table), None) if format == "JSON" && definition.columns.is_empty() => {
                 inference::with_json_columns(table)
             }

@@ -9,6 +9,7 @@ use datafusion::arrow::array::AsArray;
 use datafusion::arrow::csv::{self, reader::Format};
 use datafusion::arrow::datatypes::{DataType, Field, Schema};
 use datafusion::catalog::TableProvider;
+use datafusion::config::ConfigField;
 use datafusion::datasource::file_format::csv::CsvFormat;
 use datafusion::datasource::listing::{ListingTable, ListingTableConfig};
 use datafusion::prelude::SessionContext;
@@ -18,25 +19,56 @@ use object_store::ObjectStoreExt;
 /// The number of rows of CSV from which the types are inferred, unless an option sets it.
 const SAMPLE_ROWS: usize = 10_000;
 
-/// Turns off DataFusion's inference of CSV types, and returns the number of rows that it would have examined.
-///
-/// That inference divides a file at line breaks, also at some within quotes. [`with_csv_columns`] replaces it.
-pub fn take_sample_rows(options: &mut HashMap<String, String>) -> Result<usize> {
-    let rows = options.insert("format.schema_infer_max_rec".to_owned(), "0".to_owned());
-    let rows = rows.map_or(Ok(SAMPLE_ROWS), |rows| rows.parse());
-    rows.context("format.schema_infer_max_rec must be a number of rows")
+/// The options of a CSV table that [`with_csv_columns`] applies in place of DataFusion.
+pub struct CsvInference {
+    sample_rows: usize,
+    has_header: Option<String>,
 }
 
-/// Returns a table over the same CSV files, with the types of their first `rows` rows. A column holds text if it has no
+impl CsvInference {
+    /// Turns off DataFusion's inference of names and types. It divides a file at line breaks, also at some within
+    /// quotes, and rejects a header in which a name is repeated.
+    pub fn take_from(options: &mut HashMap<String, String>) -> Result<Self> {
+        let rows = options.insert("format.schema_infer_max_rec".to_owned(), "0".to_owned());
+        let rows = rows.map_or(Ok(SAMPLE_ROWS), |rows| rows.parse());
+        Ok(Self {
+            sample_rows: rows.context("format.schema_infer_max_rec must be a number of rows")?,
+            has_header: options.insert("format.has_header".to_owned(), "false".to_owned()),
+        })
+    }
+
+    /// Returns a table over the same files that treats their first lines as the user has asked.
+    fn restore_header(&self, table: &ListingTable) -> Result<ListingTable> {
+        let mut csv_options = csv_format(table)?.options().clone();
+        csv_options.set("has_header", self.has_header.as_deref().unwrap_or("true"))?;
+
+        let mut options = table.options().clone();
+        options.format = Arc::new(CsvFormat::default().with_options(csv_options));
+        let config = ListingTableConfig::new_with_multi_paths(table.table_paths().clone())
+            .with_listing_options(options)
+            .with_schema(Arc::new(Schema::empty()));
+        Ok(ListingTable::try_new(config)?)
+    }
+}
+
+fn csv_format(table: &ListingTable) -> Result<&CsvFormat> {
+    let format = table.options().format.downcast_ref();
+    format.context("the files are not CSV")
+}
+
+/// Returns a table over the same CSV files, with the types of their first rows. A column holds text if it has no
 /// value there, or a number with a leading zero, such as the postal code 01234.
 pub async fn with_csv_columns(
     context: &SessionContext,
     table: &ListingTable,
-    rows: usize,
+    inference: &CsvInference,
 ) -> Result<Arc<dyn TableProvider>> {
+    let table = &inference.restore_header(table)?;
     let names = column_names(context, table).await?;
     let texts = with_columns(table, names.iter().map(|name| (name, DataType::Utf8)))?;
-    let scan = texts.scan(&context.state(), None, &[], Some(rows)).await?;
+    let scan = texts
+        .scan(&context.state(), None, &[], Some(inference.sample_rows))
+        .await?;
     let batches = datafusion::physical_plan::collect(scan, context.task_ctx()).await?;
 
     let mut writer = csv::WriterBuilder::new()
@@ -91,10 +123,7 @@ async fn column_names(context: &SessionContext, table: &ListingTable) -> Result<
     let state = context.state();
     let url = &table.table_paths()[0];
     let options = table.options();
-    let format = options
-        .format
-        .downcast_ref::<CsvFormat>()
-        .context("the files are not CSV")?;
+    let format = csv_format(table)?;
     let store = state.runtime_env().object_store(url)?;
     let files = url
         .list_all_files(&state, &*store, &options.file_extension)

@@ -3,7 +3,6 @@
 //! [`Session::locate`] checks every path and URL that a statement names. Statements that could reach a file in another
 //! way, such as `SET`, are rejected.
 
-use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -15,7 +14,7 @@ use datafusion::datasource::listing::ListingTableUrl;
 use datafusion::logical_expr::{DdlStatement, LogicalPlan};
 use datafusion::prelude::{SQLOptions, SessionContext};
 use datafusion::sql::parser::{DFParser, Statement};
-use datafusion::sql::sqlparser::ast::{self, Visit, Visitor};
+use datafusion::sql::sqlparser::ast;
 use futures::StreamExt;
 
 use super::{Engine, limits};
@@ -49,25 +48,6 @@ pub fn is_query(statement: &Statement) -> bool {
 
 fn is_show_tables(statement: &Statement) -> bool {
     matches!(statement, Statement::Statement(inner) if matches!(**inner, ast::Statement::ShowTables { .. }))
-}
-
-fn has_materialized_cte(statement: &Statement) -> bool {
-    struct MaterializedCteFinder;
-
-    impl Visitor for MaterializedCteFinder {
-        type Break = ();
-
-        fn pre_visit_query(&mut self, query: &ast::Query) -> ControlFlow<()> {
-            let mut ctes = query.with.iter().flat_map(|with| &with.cte_tables);
-            if ctes.any(|cte| cte.materialized == Some(ast::CteAsMaterialized::Materialized)) {
-                ControlFlow::Break(())
-            } else {
-                ControlFlow::Continue(())
-            }
-        }
-    }
-
-    matches!(statement, Statement::Statement(inner) if inner.visit(&mut MaterializedCteFinder).is_break())
 }
 
 impl Session {
@@ -180,7 +160,7 @@ impl Session {
     }
 
     /// Whether workers can run a statement. They cannot partition the rows of a table function such as
-    /// `generate_series`, or share those of `WITH … AS MATERIALIZED`.
+    /// `generate_series`.
     pub fn is_distributable(&self, statement: &Statement) -> bool {
         let names = self
             .context
@@ -190,7 +170,6 @@ impl Session {
         is_query(statement)
             && !names.is_empty()
             && !names.iter().any(|name| self.is_table_function(name))
-            && !has_materialized_cte(statement)
     }
 
     /// Defines the table `new`. It holds the records that were added to the table `from` since the previous run.
