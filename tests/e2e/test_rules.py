@@ -69,6 +69,8 @@ groups:
     rules:
       - {alert: Hot, expr: celsius > 50, for: 2s}
       - {alert: RecordedHot, expr: fahrenheit > 122, for: 2s}
+      - {alert: Slow, expr: "slow > 50 and on () vector(time()) > OUTAGE + 1", for: 2s}
+      - {alert: Stopped, expr: "stopped > 50 and on () vector(time()) > OUTAGE + 1", for: 2s}
       - {alert: Silent, expr: "absent_over_time(celsius[2s]) and on () max(celsius) == 21"}
       - {alert: Unmeasured, expr: "unknown or vector(time()) > OUTAGE + 4 < OUTAGE + 8"}
   - name: records
@@ -262,20 +264,26 @@ def test_an_alert_within_an_outage_is_reported_afterwards(installation):
     rules.write_text(OUTAGE_RULES.replace("OUTAGE", str(start_ms // 1000)))
     time.sleep(12)
     values = {0: 20, 1: 60, 5: 21, 9: 20}
-    samples = [(start_ms + second * 1000, value) for second, value in values.items()]
+    # The first is measured every few minutes. The second was measured often, until its host has stopped.
+    slow = {-200: 60, 9: 20}
+    stopped = dict.fromkeys(range(-400, -199, 10), 60) | {9: 20}
+    series = [
+        ({"__name__": name}, [(start_ms + second * 1000, value) for second, value in samples.items()])
+        for name, samples in {"celsius": values, "slow": slow, "stopped": stopped}.items()
+    ]
 
     # The samples arrive after the rules have resumed, and the consumer that has found the outage does not replay it.
     consumer = installation.start_consumer()
     wait_for(lambda: "outages" in progress())
     consumer.kill()
-    remote_write(installation.broker.url, [({"__name__": "celsius"}, samples)], key=installation.cluster.key)
+    remote_write(installation.broker.url, series, key=installation.cluster.key)
     installation.start_consumer()
 
     for rule in ("Hot", "RecordedHot"):
         alert = installation.wait_for_alert(rule, "ok")
         assert alert["ts"] - alert["since"] == 4000 and abs(alert["since"] - start_ms - 1500) <= 500, alert
     wait_for(lambda: "outages" not in progress(), timeout=120)
-    assert sorted(alert["rule"] for alert in installation.notified()) == ["Hot", "RecordedHot"]
+    assert sorted(alert["rule"] for alert in installation.notified()) == ["Hot", "RecordedHot", "Slow"]
 
 
 def test_dead_letters_fire_a_built_in_rule_and_queues_have_a_history(installation):

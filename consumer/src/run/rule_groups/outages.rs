@@ -54,6 +54,10 @@ const STEPS_PER_QUERY: u64 = 128;
 /// would advance without them.
 const SAMPLE_AGE_MS_MAX: u64 = 60_000;
 
+/// A metric is slow if none of its series has more than one sample a minute in this many minutes. The gaps between its
+/// samples are normal, so its values count for as long as PromQL repeats them.
+const SLOW_METRIC_MINUTES: u64 = 15;
+
 /// A rule is given up after this many failed requests, so that the other rules get their turn.
 const FAILURES_MAX: u32 = 64;
 
@@ -163,7 +167,9 @@ impl<'a> RangeQuery<'a> {
             "vector(1)".to_owned()
         } else {
             count_query(self.rule, |selector| {
-                format!("last_over_time({selector}[{age_ms}ms])")
+                let samples = format!("max(count_over_time({selector}[{SLOW_METRIC_MINUTES}m]))");
+                let slow = format!("{selector} and on () {samples} <= {SLOW_METRIC_MINUTES}");
+                format!("last_over_time({selector}[{age_ms}ms]) or ({slow})")
             })
         };
         let counts = self
