@@ -13,6 +13,7 @@
 //! labels|{JSON}         the labels of a container that define rules
 //! name|{JSON}           the last known name of a container
 //! state|{JSON}          the state of a topic under a rule
+//! failure|time at which a job has last failed, in Unix milliseconds|name of its heartbeat
 //! silence|{JSON}        a silence that a user set
 //! print|{JSON}          an alert that the console has yet to show
 //! notified|{JSON}       an alert, and what each recipient knows of it
@@ -24,8 +25,9 @@
 //! digit in an offset would otherwise make the consumer silently skip or repeat records.
 //!
 //! A large file is not replaced at each write. An *update* is appended instead, which ends with a further `end` line.
-//! It has the `labels`, `name` and `state` lines that are new, `removed|LINE` for each that is gone, the newest `topic`
-//! of each partition, and all lines of the other types. Whatever follows the last `end` line is an interrupted update.
+//! It has the `labels`, `name`, `state` and `failure` lines that are new, `removed|LINE` for each that is gone, the
+//! newest `topic` of each partition, and all lines of the other types. Whatever follows the last `end` line is an
+//! interrupted update.
 //!
 //! The watchdog's file holds some of the same types, so it has the same format version.
 
@@ -70,8 +72,8 @@ pub enum DecodeError {
     Line(usize),
 }
 
-/// The types of the lines that an update does not repeat. There are some for each container.
-const INCREMENTAL_KINDS: [&str; 3] = ["labels|", "name|", "state|"];
+/// The types of the lines that an update does not repeat. There are some for each container and each heartbeat.
+const INCREMENTAL_KINDS: [&str; 4] = ["labels|", "name|", "state|", "failure|"];
 const REMOVED: &str = "removed|";
 const END: &str = "end|";
 
@@ -179,6 +181,9 @@ fn write_incremental_lines(text: &mut String, state: &ConsumerState) {
     write_json_lines(text, "labels", &state.labels);
     write_json_lines(text, "name", &state.names);
     write_json_lines(text, "state", &state.alert_states);
+    for (heartbeat, failed_ms) in &state.job_failures_ms {
+        let _ = writeln!(text, "failure|{failed_ms}|{heartbeat}");
+    }
 }
 
 fn write_json_lines<'a, T: serde::Serialize + 'a>(
@@ -289,6 +294,12 @@ fn parse_line(state: &mut ConsumerState, line: &str) -> Option<()> {
         }
         "labels" => state.labels.push(serde_json::from_str(rest).ok()?),
         "name" => state.names.push(serde_json::from_str(rest).ok()?),
+        "failure" => {
+            let (failed_ms, heartbeat) = rest.split_once('|')?;
+            state
+                .job_failures_ms
+                .insert(heartbeat.to_owned(), failed_ms.parse().ok()?);
+        }
         "silence" => state
             .silences
             .extend(restore_silence(serde_json::from_str(rest).ok()?)),
@@ -428,6 +439,7 @@ pub(super) mod tests {
             &Sample::parse(br#"{"value":1,"id":"a"}"#).expect("a sample"),
         );
         state.names = names.iter().collect();
+        state.job_failures_ms.insert("backup".to_owned(), 16);
         let silence = SilenceStatus {
             rule: "+".to_owned(),
             r#match: "metrics/#".to_owned(),

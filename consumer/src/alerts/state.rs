@@ -70,6 +70,8 @@ pub struct ConsumerState {
     pub(crate) names: Vec<NamedContainer>,
     /// The state of each alert instance.
     pub(crate) alert_states: Vec<AlertState>,
+    /// When the job of each heartbeat had last failed at the last poll, in Unix milliseconds, or 0.
+    pub(crate) job_failures_ms: BTreeMap<String, u64>,
     pub(crate) silences: Vec<Silence>,
     /// The alerts that the console has yet to show.
     pub(crate) unprinted: Vec<Alert>,
@@ -96,6 +98,7 @@ impl ConsumerState {
             labels: Vec::new(),
             names: Vec::new(),
             alert_states: Vec::new(),
+            job_failures_ms: BTreeMap::new(),
             silences: Vec::new(),
             unprinted: Vec::new(),
             notification_log: Vec::new(),

@@ -6,7 +6,7 @@
 //! | `cluster/checks/heartbeat/{name}` | the same. A job that is still waited for is `up` |
 //! | `cluster/checks/certificate/{name}` | `valid` or `expiring`. `value` is the days that are left |
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashSet};
 
 use aklight_app::format::format_time;
 use aklight_common::Topic;
@@ -16,7 +16,7 @@ use aklight_rules::sample::Sample;
 use serde::Serialize;
 use tracing::warn;
 
-use super::{BROKER_POLL_INTERVAL, Engine};
+use super::{BROKER_POLL_INTERVAL, Engine, PredecessorState};
 
 /// A single failed request is normal during an election. After this many in a row, users are notified.
 const FAILURES_MAX: u32 = 5;
@@ -90,6 +90,65 @@ impl CheckPollFailures {
     }
 }
 
+/// Finds the failures of jobs that no poll has seen as a state, because the job has succeeded again before it.
+pub(super) struct JobFailures {
+    /// When the job of each heartbeat had last failed at the last poll, in Unix milliseconds, or 0.
+    pub(super) seen_ms: BTreeMap<String, u64>,
+    /// For the other heartbeats, failures from this time on have not been reported.
+    unseen_since_ms: u64,
+}
+
+impl JobFailures {
+    pub(super) const fn new(seen_ms: BTreeMap<String, u64>, now_ms: u64) -> Self {
+        Self {
+            seen_ms,
+            unseen_since_ms: now_ms,
+        }
+    }
+
+    /// Continues where another consumer has stopped. A failure in its last seconds may be reported twice.
+    pub(super) fn take_over(&mut self, predecessor: &PredecessorState) {
+        if let Some(active_ms) = predecessor.last_active_ms() {
+            let polled_ms = active_ms.saturating_sub(BROKER_POLL_INTERVAL.as_millis() as u64);
+            *self = Self::new(BTreeMap::new(), polled_ms);
+        }
+    }
+
+    /// Returns a sample if the job has failed and succeeded again since the last poll.
+    fn missed_failure(&self, check: &CheckStatus) -> Option<CheckSample<'static>> {
+        let failure = check.heartbeat.as_ref()?.last_failure.as_ref()?;
+        let is_new = match self.seen_ms.get(&check.name) {
+            Some(seen_ms) => failure.at_ms != *seen_ms,
+            None => failure.at_ms >= self.unseen_since_ms,
+        };
+        if !is_new || check.state != CheckState::Up {
+            return None;
+        }
+
+        let reason = Some(failure.reason.clone());
+        Some(CheckSample::new(0.0, CheckState::Down.as_str(), reason))
+    }
+
+    /// Notes the failures of a poll, and returns whether any has changed.
+    fn update(&mut self, checks: &[CheckStatus]) -> bool {
+        let mut seen_ms = BTreeMap::new();
+        for check in checks {
+            // A heartbeat has no status while the broker cannot read its pings.
+            if let Some(heartbeat) = &check.heartbeat {
+                let failure = heartbeat.last_failure.as_ref();
+                let failed_ms = failure.map_or(0, |failure| failure.at_ms);
+                seen_ms.insert(check.name.clone(), failed_ms);
+            } else if let Some(failed_ms) = self.seen_ms.get(&check.name) {
+                seen_ms.insert(check.name.clone(), *failed_ms);
+            }
+        }
+
+        let has_changed = seen_ms != self.seen_ms;
+        self.seen_ms = seen_ms;
+        has_changed
+    }
+}
+
 impl Engine {
     /// Evaluates the rules for all checks, and ends the alerts of those that are gone. After an error, all alerts keep
     /// their state.
@@ -109,14 +168,13 @@ impl Engine {
         failures.count = 0;
 
         let mut existing = HashSet::new();
-        let seen_failures_ms = std::mem::take(&mut self.evaluator.job_failures_ms);
         for check in checks {
             let kind = match check.r#type {
                 CheckType::Heartbeat => "heartbeat",
                 _ => "probe",
             };
             let mut samples = Vec::new();
-            if let Some(sample) = self.missed_failure(check, &seen_failures_ms) {
+            if let Some(sample) = self.evaluator.job_failures.missed_failure(check) {
                 samples.push((kind, Some(sample)));
             }
             samples.push((kind, CheckSample::from_check(check)));
@@ -139,27 +197,11 @@ impl Engine {
             }
         }
 
+        if self.evaluator.job_failures.update(checks) {
+            self.checkpointer.mark_dirty();
+        }
         let ended = self.evaluator.remove_checks(&existing, now_ms);
         self.on_transitions(&ended, now_ms);
-    }
-
-    /// Notes the last failure of a job. Returns a sample if the job has failed and succeeded again since the last poll.
-    fn missed_failure(
-        &mut self,
-        check: &CheckStatus,
-        seen_failures_ms: &HashMap<String, u64>,
-    ) -> Option<CheckSample<'static>> {
-        let failure = check.heartbeat.as_ref()?.last_failure.as_ref();
-        let failed_ms = failure.map_or(0, |failure| failure.at_ms);
-        self.evaluator
-            .job_failures_ms
-            .insert(check.name.clone(), failed_ms);
-
-        let failure = failure?;
-        let is_missed =
-            check.state == CheckState::Up && failed_ms != *seen_failures_ms.get(&check.name)?;
-        is_missed
-            .then(|| CheckSample::new(0.0, CheckState::Down.as_str(), Some(failure.reason.clone())))
     }
 
     fn evaluate_check(&mut self, topic: &Topic, sample: &CheckSample<'_>, now_ms: u64) {

@@ -26,7 +26,7 @@ use aklight_rules::{
 };
 use tracing::{info, warn};
 
-use super::checks::CheckPollFailures;
+use super::checks::{CheckPollFailures, JobFailures};
 use crate::alerts::ConsumerState;
 use crate::alerts::state::AlertState;
 
@@ -53,8 +53,7 @@ pub(super) struct AlertEvaluator {
     /// Whether an action has tried to add or remove a rule since the rules were loaded.
     pub(super) has_refused_rule_action: bool,
     pub(super) check_failures: CheckPollFailures,
-    /// When the job of each heartbeat had last failed at the last poll, or 0.
-    pub(super) job_failures_ms: HashMap<String, u64>,
+    pub(super) job_failures: JobFailures,
     /// Why a result of a PromQL rule was not applied, if that has happened since the rules were loaded.
     overflow: Option<String>,
     /// The hosts that users have removed from monitoring and that have sent no samples since.
@@ -85,7 +84,7 @@ impl AlertEvaluator {
             forbidden: Vec::new(),
             has_refused_rule_action: false,
             check_failures: CheckPollFailures::default(),
-            job_failures_ms: HashMap::new(),
+            job_failures: JobFailures::new(take(&mut state.job_failures_ms), now_ms),
             overflow: None,
             removed_hosts: HashSet::new(),
             units: BTreeMap::new(),
@@ -116,6 +115,7 @@ impl AlertEvaluator {
         state.alert_states = states.collect();
         state.labels = self.rules.labels().collect();
         state.names = self.names.iter().collect();
+        state.job_failures_ms = self.job_failures.seen_ms.clone();
     }
 
     /// Updates the context of the sample's host or container. Returns false if the sample must not be evaluated.

@@ -197,6 +197,7 @@ impl Engine {
         self.evaluator.rules.clear_states();
         self.dispatcher.drop_outdated(predecessor);
         self.checkpointer.clear_offsets();
+        self.evaluator.job_failures.take_over(predecessor);
 
         // Silences are applied before the descriptions of containers, so that a rename extends them to the new name.
         for silence in predecessor.silences() {

@@ -417,21 +417,71 @@ fn the_record_of_a_firing_alert_has_current_values_and_its_history_has_only_its_
     );
 }
 
-#[test]
-fn the_failure_of_a_job_is_reported_although_it_has_succeeded_before_the_next_poll() {
-    let mut harness = start(aklight_rules::DEFAULTS, &[route("phone", None)]);
-    let mut lines = Vec::new();
-    for (minute, failed_ms) in (0..).zip([1, 1, 2, 2]) {
-        let check = json!({
+/// Polls a heartbeat whose job has last failed at `failed_ms`, and has succeeded since. With `None`, the broker cannot
+/// read its pings. Returns what is delivered.
+fn poll_job(harness: &mut TestEngine, failed_ms: Option<u64>, minute: u64) -> Vec<String> {
+    let check = match failed_ms {
+        Some(failed_ms) => json!({
             "name": "backup", "type": "heartbeat", "state": "up",
             "heartbeat": {"last_failure": {"at_ms": failed_ms, "reason": "it reported a failure"}},
-        });
-        let check: CheckStatus = serde_json::from_value(check).expect("a status");
-        let now_ms = NOW_MS + minute * 60_000;
-        harness.engine.on_checks(Ok(&[check]), now_ms);
-        lines.extend(delivered(&mut harness, now_ms));
+        }),
+        None => json!({"name": "backup", "type": "heartbeat", "state": "unknown"}),
+    };
+    let check: CheckStatus = serde_json::from_value(check).expect("a status");
+
+    let now_ms = NOW_MS + minute * 60_000;
+    harness.engine.on_checks(Ok(&[check]), now_ms);
+    delivered(harness, now_ms)
+}
+
+const JOB_RESOLVED: [&str; 1] = ["phone heartbeat-down Resolved"];
+
+#[test]
+fn the_failure_of_a_job_is_reported_although_it_has_succeeded_before_the_next_poll() {
+    for polls in [
+        &[Some(1), Some(1), Some(2), Some(2)][..],
+        &[Some(1), None, Some(2), Some(2)],
+        &[Some(NOW_MS), Some(NOW_MS)],
+    ] {
+        let mut harness = start(aklight_rules::DEFAULTS, &[route("phone", None)]);
+        let mut lines = Vec::new();
+        for (minute, failed_ms) in (0..).zip(polls) {
+            lines.extend(poll_job(&mut harness, *failed_ms, minute));
+        }
+        assert_eq!(lines, JOB_RESOLVED, "{polls:?}");
     }
-    assert_eq!(lines, ["phone heartbeat-down Resolved"]);
+}
+
+#[test]
+fn a_job_that_has_failed_while_the_consumer_was_stopped_is_reported() {
+    for (failed_ms, expected) in [(1, &[][..]), (2, &JOB_RESOLVED)] {
+        let mut first = start(aklight_rules::DEFAULTS, &[route("phone", None)]);
+        poll_job(&mut first, Some(1), 0);
+
+        let mut second = first.restart().connected();
+        second.set_channels(&[route("phone", None)]);
+        let mut lines = poll_job(&mut second, Some(failed_ms), 1);
+        lines.extend(poll_job(&mut second, Some(failed_ms), 2));
+        assert_eq!(lines, expected);
+    }
+}
+
+#[test]
+fn a_successor_reports_a_job_that_has_failed_since_its_predecessor_was_active() {
+    let active_ms = NOW_MS - 600_000;
+    let lease = json!({"predecessor_ts": active_ms}).to_string();
+    let predecessor = PredecessorState {
+        status: Some(message("consumers/c1", &lease)),
+        ..PredecessorState::default()
+    };
+
+    for (failed_ms, expected) in [(active_ms - 60_000, &[][..]), (active_ms, &JOB_RESOLVED)] {
+        let mut harness = start(aklight_rules::DEFAULTS, &[route("phone", None)]);
+        harness.take_over(&predecessor, NOW_MS);
+        let mut lines = poll_job(&mut harness, Some(failed_ms), 1);
+        lines.extend(poll_job(&mut harness, Some(failed_ms), 2));
+        assert_eq!(lines, expected);
+    }
 }
 
 #[test]
