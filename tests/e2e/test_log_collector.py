@@ -642,40 +642,63 @@ def test_a_flood_is_counted_and_delays_no_sample_alert_or_other_line(start_clust
     assert int(status.split("RssAnon:")[1].split()[0]) < 20_000
 
 
-@pytest.mark.full
-def test_the_lines_of_podman_are_stored_once_although_their_times_repeat(
-    start_cluster, processes, tmp_path, monkeypatch
-):
+class Podman:
+    """An engine with a storage of its own, which runs one container called `web`."""
+
+    def __init__(self, processes, directory):
+        self.command = ["podman", f"--root={directory}/storage", "--storage-driver=vfs", "--cgroup-manager=cgroupfs"]
+        self.command.append("--events-backend=file")
+        self.address = f"unix://{directory}/podman.sock"
+
+        start_container("image", "true")
+        run("docker", "export", f"--output={directory}/image.tar", full_name("image"))
+        run(*self.command, "import", directory / "image.tar", "local/debian")
+        processes.start("podman", *self.command, "system", "service", "--time=0", self.address)
+
+    def start(self, perl_script):
+        flags = ["--network=none", "--ulimit=nofile=1024", "--ulimit=nproc=1024", "--log-driver=k8s-file"]
+        flags += ["--detach", f"--name={full_name('web')}"]
+        run(*self.command, "run", *flags, "local/debian", "perl", "-e", f"$| = 1; {perl_script}")
+
+    def control(self, *arguments):
+        return run(*self.command, *arguments, full_name("web"))
+
+
+@pytest.fixture
+def podman(processes, tmp_path, monkeypatch):
     # Podman fails if this directory has no config.json.
     monkeypatch.delenv("DOCKER_CONFIG", raising=False)
-    podman = ["podman", f"--root={tmp_path}/storage", "--storage-driver=vfs", "--cgroup-manager=cgroupfs"]
-    podman.append("--events-backend=file")
-    start_container("image", "true")
-    run("docker", "export", f"--output={tmp_path}/image.tar", full_name("image"))
-    run(*podman, "import", tmp_path / "image.tar", "local/debian")
-    address = f"unix://{tmp_path}/podman.sock"
-    processes.start("podman", *podman, "system", "service", "--time=0", address)
+    engine = Podman(processes, tmp_path)
+    yield engine
+    engine.control("rm", "--force", "--time=0")
 
+
+@pytest.mark.full
+def test_the_lines_of_podman_are_stored_once_although_their_times_repeat(start_cluster, podman):
     cluster = start_cluster(1, auth=True)
-    agent = Agent(cluster, f"--docker-host={address}")
-    script = 'for (1..300) { print "same\\n", "line $_\\n"; select undef, undef, undef, 0.05 } print "x" x 40000, "\\n"'
-    flags = ["--network=none", "--ulimit=nofile=1024", "--ulimit=nproc=1024", "--log-driver=k8s-file"]
-    run(
-        *podman,
-        "run",
-        "--detach",
-        f"--name={full_name('web')}",
-        *flags,
-        "local/debian",
-        "perl",
-        "-e",
-        f"$| = 1; {script}",
+    agent = Agent(cluster, f"--docker-host={podman.address}")
+    # At this rate, some lines are printed while Podman begins its response to the restarted collector.
+    podman.start(
+        r'for (1..4000) { print "same\nline $_\n"; select undef, undef, undef, 0.003 } print "x" x 40000, "\n"'
     )
-    try:
-        wait_for(lambda: stored(cluster[1], "web", contains="line 50"))
-        agent.kill_collector()
-        wait_for(lambda: stored(cluster[1], "web", contains="xxx"))
-        expected = [text for number in range(1, 301) for text in ("same", f"line {number}")]
-        assert stored_texts(cluster[1], "web") == [*expected, "x" * 40000]
-    finally:
-        run(*podman, "rm", "--force", "--time=0", full_name("web"))
+
+    wait_for(lambda: stored(cluster[1], "web", contains="line 1000"))
+    agent.kill_collector()
+    wait_for(lambda: stored(cluster[1], "web", contains="xxx"))
+    expected = [text for number in range(1, 4001) for text in ("same", f"line {number}")]
+    assert stored_texts(cluster[1], "web") == [*expected, "x" * 40000]
+
+
+@pytest.mark.full
+def test_the_end_of_a_long_log_of_podman_is_stored_although_no_agent_has_seen_its_container_stop(start_cluster, podman):
+    podman.start(r'$SIG{USR1} = sub { print "last\n"; exit }; print "old\n" x 100000; print "new\n" while sleep 1')
+    wait_for(lambda: "new" in podman.control("logs", "--tail=1"))
+    cluster = start_cluster(1, auth=True)
+    agent = Agent(cluster, f"--docker-host={podman.address}")
+    wait_for(lambda: stored(cluster[1], "web", contains="new"), timeout=120)
+
+    agent.process.stop()
+    podman.control("kill", "--signal=USR1")
+    podman.control("wait")
+    agent.start()
+    wait_for(lambda: stored(cluster[1], "web", contains="last"), timeout=120)

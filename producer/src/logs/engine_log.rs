@@ -154,6 +154,12 @@ impl EngineLog {
         }
     }
 
+    /// Whether the engine says that the container does not run.
+    pub(super) async fn is_stopped(&self, client: &DockerClient) -> bool {
+        let details = self.inspect(client).await.ok().flatten();
+        details.and_then(|details| details.state?.running) == Some(false)
+    }
+
     async fn inspect(
         &self,
         client: &DockerClient,

@@ -122,6 +122,15 @@ impl LogStart {
     const RECENT: Self = Self::Tail(TAIL_LINES);
     const ALL: Self = Self::Tail(TAIL_LINES_MAX + 1);
 
+    /// Podman reads a tail, and then continues at what has become the end of the file. The lines in between would be
+    /// lost, and their times would not show that.
+    fn for_engine(self, client: &DockerClient) -> Self {
+        match self {
+            Self::Tail(_) | Self::AfterEnd if client.is_podman => Self::ALL,
+            _ => self,
+        }
+    }
+
     fn earlier(self) -> Self {
         match self {
             Self::Tail(lines) => Self::Tail(lines * TAIL_FACTOR),
@@ -397,6 +406,7 @@ impl LogFollower {
         let FollowedContainer {
             client, mut starts, ..
         } = self.container.borrow_and_update().clone();
+        let start = start.for_engine(&client);
         let mut response = self.request(&client, start).await?;
         let requested = Instant::now();
         self.has_reached_end &= start == LogStart::AfterEnd;
@@ -532,10 +542,13 @@ impl LogFollower {
         self.position
             .begin_response(tail.is_none() || start == LogStart::AfterCorruption);
 
+        // Podman may end a response that follows a stopped container before it has read the whole file.
+        let is_final =
+            client.is_podman && self.has_response_ended && self.engine_log.is_stopped(client).await;
         let query = LogQuery {
             tail,
             since_ns: None,
-            follows: true,
+            follows: !is_final,
         };
         let requested_ns = self.context.clock.wall_us() * 1000;
         let stream = if start == LogStart::DuringStart {
