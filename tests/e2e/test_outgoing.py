@@ -148,6 +148,15 @@ def send_test_alert(broker, processes, aklight):
     return send
 
 
+@pytest.mark.parametrize("variable", ["ALL_PROXY", "https_proxy"])
+def test_an_invalid_proxy_is_an_error_instead_of_a_direct_connection(broker, processes, aklight, variable):
+    flags = [f"--brokers={broker.address}", f"--offsets-dir={processes.directory}/offsets"]
+    environment = {variable: "http://ada:secret@[proxy", "AKLIGHT_WEBHOOK_URL": "https://127.0.0.1:1/hook"}
+    consumer = processes.start("consumer", aklight, "consumer", *flags, env=environment)
+    wait_for(lambda: f"{variable.upper()} is not the URL of a proxy" in consumer.output())
+    assert "secret" not in consumer.output()
+
+
 @pytest.mark.parametrize("scheme, flag", [("smtp", "tls"), ("smtps", "smtps")])
 def test_mail_and_webhooks_trust_a_self_signed_certificate_through_a_proxy(
     processes, start_server, certificate, send_test_alert, scheme, flag

@@ -5,7 +5,10 @@ use std::error::Error;
 use std::time::Duration;
 
 pub(super) use aklight_outbound::root_cause;
-use aklight_outbound::{TlsError, TlsFailure, TlsSettings, check_system_roots, http_client};
+use aklight_outbound::{
+    InvalidProxy, TlsError, TlsFailure, TlsSettings, check_proxy_variables, check_system_roots,
+    http_client,
+};
 use reqwest::Url;
 use reqwest::header::{DATE, HeaderMap, RETRY_AFTER};
 use serde::de::DeserializeOwned;
@@ -24,6 +27,8 @@ const RESPONSE_BYTES_MAX: usize = 4 << 20;
 pub enum HttpClientError {
     Tls(#[from] TlsError),
     Client(#[from] reqwest::Error),
+    #[error(transparent)]
+    Proxy(#[from] InvalidProxy),
 }
 
 /// Parses a URL with the scheme `http` or `https`.
@@ -38,6 +43,7 @@ pub(super) fn build_client(
     url: &str,
     policy: &RetryPolicy,
 ) -> Result<reqwest::Client, HttpClientError> {
+    check_proxy_variables()?;
     if url.starts_with("https:") {
         check_system_roots()?;
     }

@@ -12,7 +12,7 @@ use std::io;
 use std::time::Duration;
 
 pub use expiry::ExpiryRecorder;
-pub use tcp::connect;
+pub use tcp::{InvalidProxy, check_proxy_variables, connect};
 pub use tls::{TlsError, TlsFailure, TlsSettings, check_system_roots, start_tls, start_tls_with};
 
 /// The header `User-Agent`. Some web application firewalls refuse a request without it.

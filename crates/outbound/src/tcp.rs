@@ -38,19 +38,39 @@ pub async fn connect(host: &str, port: u16, timeout: Duration) -> io::Result<Tcp
     }
 }
 
-async fn connect_through_proxy(host: &str, port: u16) -> Result<TcpStream, BoxError> {
-    let variable = |name: &str| {
-        std::env::var(name)
-            .or_else(|_| std::env::var(name.to_lowercase()))
-            .unwrap_or_default()
-    };
+/// A variable that names a proxy cannot be parsed. The message omits its value, which may have a password.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "{0} is not the URL of a proxy: write it as in http://proxy.example.com:3128, or remove it"
+)]
+pub struct InvalidProxy(&'static str);
 
+/// Checks the variables that name proxies. The libraries would ignore an invalid one, and connect directly.
+///
+/// # Errors
+/// The first variable that is not valid.
+pub fn check_proxy_variables() -> Result<(), InvalidProxy> {
+    for name in ["ALL_PROXY", "HTTPS_PROXY", "HTTP_PROXY"] {
+        let matcher = Matcher::builder().all(variable(name)).build_strict();
+        matcher.map_err(|_| InvalidProxy(name))?;
+    }
+    Ok(())
+}
+
+fn variable(name: &str) -> String {
+    std::env::var(name)
+        .or_else(|_| std::env::var(name.to_lowercase()))
+        .unwrap_or_default()
+}
+
+async fn connect_through_proxy(host: &str, port: u16) -> Result<TcpStream, BoxError> {
     // The library matches only URIs of HTTP.
     let destination = format!("https://{host}:{port}").parse()?;
     let matcher = Matcher::builder()
         .all(variable("ALL_PROXY"))
         .no(variable("NO_PROXY"))
-        .build_lossy();
+        .build_strict()
+        .map_err(|_| InvalidProxy("ALL_PROXY"))?;
     let mut direct = HttpConnector::new();
     direct.enforce_http(false);
 

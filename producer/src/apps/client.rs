@@ -148,7 +148,10 @@ impl HttpClient {
             .referer(false);
         builder = match &settings.proxy {
             Some(proxy) => builder.proxy(proxy.clone()),
-            None if settings.proxy_from_environment => builder,
+            None if settings.proxy_from_environment => {
+                aklight_outbound::check_proxy_variables()?;
+                builder
+            }
             None => builder.no_proxy(),
         };
         if !settings.enable_http2 {

@@ -109,6 +109,7 @@ pub struct PrometheusSource {
 
 impl PrometheusSource {
     pub fn new(url: Url, ca_file: Option<PathBuf>) -> anyhow::Result<Self> {
+        aklight_outbound::check_proxy_variables()?;
         let tls = TlsSettings {
             ca_file,
             ..TlsSettings::default()
