@@ -1,9 +1,9 @@
-//! The driver for NATS 2.9, which is measured in two configurations: `JetStream` with a file store, and
+//! The driver for NATS, which is measured in two configurations: `JetStream` with a file store, and
 //! core NATS, which stores nothing.
 //!
 //! One stream holds all topics, and each topic is a NATS subject. This is the usual way to use NATS.
 //! JetStream acknowledges a record as soon as it is in the page cache, whether there is one server or three.
-//! Versions before 2.10 offer no other mode. Stored records are read by a push consumer without
+//! That is its default. Stored records are read by a push consumer without
 //! acknowledgements, because that is the fastest method here.
 //!
 //! The work queue is a stream with the retention `workqueue`, and a pull consumer. Such a stream requires an

@@ -1,4 +1,4 @@
-//! The driver for RabbitMQ 3.10, which is measured as a work queue only: a quorum queue on one node.
+//! The driver for RabbitMQ, which is measured as a work queue only: a quorum queue on one node.
 //!
 //! The sender uses publisher confirms, which a quorum queue sends after a sync. The server pushes messages to the
 //! worker, with a prefetch count of one batch. One `basic.ack` acknowledges a batch. AMQP defines no reply to
