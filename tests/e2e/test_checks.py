@@ -412,6 +412,50 @@ def test_a_job_that_is_late_or_never_ran_notifies_once_whatever_restarts(start_c
     assert {name: check["heartbeat"]["deadline_ms"] for name, check in checks_of(cluster[2]).items()} == deadlines
 
 
+def test_checks_that_fail_and_recover_while_no_consumer_runs_are_reported(start_cluster, processes):
+    def wait_for_states(state, *names):
+        wait_for(lambda: all(checks_of(broker).get(name, {}).get("state") == state for name in names))
+
+    def has_evaluated_rules():
+        return any('"evaluated_ms":1' in str(status) for status in broker.records("consumers/+/rules/+/status"))
+
+    cluster = start_cluster(1, auth=True)
+    broker = cluster[1]
+    broker.http("/settings/rules/check-down", method="PUT", json=CHECK_DOWN | {"for": "5s", "clear_for": "1m"})
+    for host in ("web1", "web2"):
+        start_agent(processes, cluster, host, "--docker=off")
+    port = free_port()
+    listener = socket.create_server(("127.0.0.1", port), backlog=4096)
+    add_check(broker, "shop", type="tcp", address=f"127.0.0.1:{port}", hosts=["web1", "web2"], interval="1s")
+    add_check(broker, "steady", type="tcp", address=broker.address, interval="1s")
+    wait_for_states("up", "shop", "steady")
+
+    with Receiver("127.0.0.1") as receiver:
+        consumer = cluster.start_consumer(receiver.url)
+        wait_for(has_evaluated_rules)
+        consumer.kill()
+        listener.close()
+        late = add_heartbeat(cluster, "backup", "--period=1d", "--grace=1s")
+        punctual = add_heartbeat(cluster, "report", "--period=1d")
+        http(f"{late}/start")
+        wait_for_states("down", "shop", "backup")
+        # The duration is what is tested: a pause of 20 seconds is an outage.
+        time.sleep(20)
+
+        with socket.create_server(("127.0.0.1", port), backlog=4096):
+            http(late)
+            http(punctual)
+            wait_for_states("up", "shop", "backup", "report")
+            consumer = cluster.start_consumer(receiver.url)
+
+            wait_for(lambda: "finished evaluating" in consumer.output(), timeout=120)
+            [(rule, state, text)] = wait_for(lambda: alerts_about(receiver, "shop"))
+            assert (rule, state) == ("check-down", "ok") and "check shop is down" in text, text
+            [(rule, state, text)] = wait_for(lambda: alerts_about(receiver, "backup"))
+            assert (rule, state) == ("heartbeat-down", "ok") and "within the grace time" in text, text
+            assert not alerts_about(receiver, "steady") and not alerts_about(receiver, "report")
+
+
 def collector_cpu_seconds(agent):
     [pid] = run("pgrep", "--parent", agent.pid, "app_collector").split()
     return sum(int(task.read_text().split()[0]) for task in Path(f"/proc/{pid}/task").glob("*/schedstat")) / 1e9

@@ -162,11 +162,13 @@ def test_a_rule_file_notifies_a_webhook_when_a_file_system_fills(installation, p
         alert = installation.wait_for_alert("FilesystemFull", "firing")
         assert (alert["severity"], alert["annotations"]["summary"]) == ("critical", f"{mount} has 2.344% left")
         assert alert["text"].endswith("; Delete files, or add a disk.")
+
+        # A notification does not wait until the broker has stored its alert.
+        wait_for(lambda: installation.rule("FilesystemFull").get("state") == "firing")
         listed = installation.api("alerts")["data"]["alerts"]
         [labels] = [entry["labels"] for entry in listed if entry["labels"]["alertname"] == "FilesystemFull"]
         assert alert["labels"] == labels | {"host": "here"}
-        assert installation.rule("FilesystemFull")["state"] == "firing"
-        assert results(installation.api("query", query='ALERTS{alertname="FilesystemFull", team="storage"}'))
+        wait_for(lambda: results(installation.api("query", query='ALERTS{alertname="FilesystemFull", team="storage"}')))
         (mount / "large").unlink()
         installation.wait_for_alert("FilesystemFull", "ok")
     lines = installation.command("rules", "test", installation.rules / "own.yml", "--from=10m").splitlines()
@@ -268,8 +270,14 @@ def test_an_alert_within_an_outage_is_reported_afterwards(installation):
     slow = {-200: 60, 9: 20}
     stopped = dict.fromkeys(range(-400, -199, 10), 60) | {9: 20}
     series = [
-        ({"__name__": name}, [(start_ms + second * 1000, value) for second, value in samples.items()])
-        for name, samples in {"celsius": values, "slow": slow, "stopped": stopped}.items()
+        (labels, [(start_ms + second * 1000, value) for second, value in samples.items()])
+        for labels, samples in [
+            ({"__name__": "celsius"}, values),
+            ({"__name__": "slow"}, slow),
+            ({"__name__": "slow", "instance": "stopped"}, dict.fromkeys(stopped, 20)),
+            ({"__name__": "stopped"}, stopped),
+            ({"__name__": "stopped", "instance": "new"}, {-220: 20, -210: 20, -200: 20}),
+        ]
     ]
 
     # The samples arrive after the rules have resumed, and the consumer that has found the outage does not replay it.

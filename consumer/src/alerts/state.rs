@@ -106,6 +106,11 @@ impl ConsumerState {
         }
     }
 
+    /// Returns when this state was created, in Unix milliseconds, which is a part of the producer id.
+    pub(crate) fn created_ms(&self) -> Option<u64> {
+        self.producer.rsplit('.').next()?.parse().ok()
+    }
+
     pub(crate) fn has_processed(&self, partition: PartitionId, offset: Offset) -> bool {
         self.next_offsets
             .get(&partition)

@@ -40,6 +40,10 @@ impl<'a> CheckSample<'a> {
         }
     }
 
+    fn to_sample(&self) -> Option<Sample> {
+        Sample::parse(&serde_json::to_vec(self).ok()?).ok()
+    }
+
     /// Returns `None` if all hosts of the check are down. That has alerts of its own, and those of the check keep their
     /// state.
     fn from_check(check: &CheckStatus) -> Option<Self> {
@@ -75,6 +79,16 @@ impl<'a> CheckSample<'a> {
     }
 }
 
+/// Returns the topic of a probe's samples.
+pub(crate) fn probe_topic(name: &str) -> Option<Topic> {
+    Topic::new(&format!("{CHECKS}probe/{name}")).ok()
+}
+
+/// Returns the sample of a probe that is up or down.
+pub(crate) fn probe_sample(state: CheckState) -> Option<Sample> {
+    CheckSample::new(f64::from(state == CheckState::Up), state.as_str(), None).to_sample()
+}
+
 /// The failures of the requests for the states.
 #[derive(Default)]
 pub(super) struct CheckPollFailures {
@@ -90,7 +104,7 @@ impl CheckPollFailures {
     }
 }
 
-/// Finds the failures of jobs that no poll has seen as a state, because the job has succeeded again before it.
+/// Finds the failed and late runs of jobs that no poll has seen as a state, because the job has succeeded before it.
 pub(super) struct JobFailures {
     /// When the job of each heartbeat had last failed at the last poll, in Unix milliseconds, or 0.
     pub(super) seen_ms: BTreeMap<String, u64>,
@@ -99,10 +113,10 @@ pub(super) struct JobFailures {
 }
 
 impl JobFailures {
-    pub(super) const fn new(seen_ms: BTreeMap<String, u64>, now_ms: u64) -> Self {
+    pub(super) const fn new(seen_ms: BTreeMap<String, u64>, unseen_since_ms: u64) -> Self {
         Self {
             seen_ms,
-            unseen_since_ms: now_ms,
+            unseen_since_ms,
         }
     }
 
@@ -205,8 +219,7 @@ impl Engine {
     }
 
     fn evaluate_check(&mut self, topic: &Topic, sample: &CheckSample<'_>, now_ms: u64) {
-        let payload = serde_json::to_vec(sample).unwrap_or_default();
-        if let Ok(sample) = Sample::parse(&payload) {
+        if let Some(sample) = sample.to_sample() {
             self.evaluator.context.record_error(topic, Some(&sample));
             self.evaluate(topic, &sample, now_ms);
         }

@@ -75,6 +75,8 @@ fn stored_patterns(rule: &Rule) -> impl Iterator<Item = Pattern> {
 impl AlertEvaluator {
     /// Creates an evaluator with the rules of the file, and takes its part of the state of the last run.
     pub(super) fn new(rules: RuleEvaluator, state: &mut ConsumerState, now_ms: u64) -> Self {
+        // A heartbeat that the state does not know may have been added, and have failed, since the last run.
+        let created_ms = state.created_ms().unwrap_or(now_ms).min(now_ms);
         let mut evaluator = Self {
             rules,
             context: AlertContext::default(),
@@ -84,7 +86,7 @@ impl AlertEvaluator {
             forbidden: Vec::new(),
             has_refused_rule_action: false,
             check_failures: CheckPollFailures::default(),
-            job_failures: JobFailures::new(take(&mut state.job_failures_ms), now_ms),
+            job_failures: JobFailures::new(take(&mut state.job_failures_ms), created_ms),
             overflow: None,
             removed_hosts: HashSet::new(),
             units: BTreeMap::new(),

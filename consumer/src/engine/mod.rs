@@ -14,7 +14,7 @@
 
 mod catch_up;
 mod checkpointer;
-mod checks;
+pub(crate) mod checks;
 mod dispatcher;
 mod evaluator;
 pub mod failover;
@@ -337,7 +337,7 @@ impl Engine {
         self.on_transitions(&transitions, now_ms);
     }
 
-    /// Processes the evaluations of a PromQL rule for the time of an outage.
+    /// Processes the evaluations of a rule for the time of an outage.
     pub fn on_replay(&mut self, replay: OutageReplay, now_ms: u64) {
         let transitions = self.evaluator.rules.apply_replay(replay, now_ms);
         self.on_transitions(&transitions, now_ms);

@@ -48,12 +48,16 @@ impl MainLoop {
                     self.engine.on_brokers(&cluster.brokers, now_ms);
                 }
             }
-            PolledState::Checks(checks) if self.evaluates(&format!("{CHECKS}probe/name")) => {
+            PolledState::Checks(checks) if self.evaluates_checks() => {
                 self.engine
                     .on_checks(checks.as_deref().map_err(String::as_str), now_ms);
             }
             PolledState::Checks(_) => {}
         }
+    }
+
+    pub(super) fn evaluates_checks(&self) -> bool {
+        self.evaluates(&format!("{CHECKS}probe/name"))
     }
 
     /// Whether this consumer evaluates topics like `example`. Consumers that share the work by patterns must not all

@@ -7,6 +7,7 @@
 //! reads. Otherwise its alerts keep their state.
 
 mod outages;
+mod probe_replay;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -20,6 +21,7 @@ use aklight_common::sample::{STALE, Value};
 use aklight_common::series::{self, RecordHeader, RecordWriter};
 use aklight_protocol::monitoring::{MonitoringTopic, RuleWarning};
 use aklight_protocol::rule_groups::{EvaluationProgress, GroupStatus, rule_name};
+use aklight_rules::Rule;
 use aklight_rules::evaluator::outage_replay::OutageReplay;
 use aklight_rules::query::{
     QueryRule, RULE_BYTES_MAX, RuleEvaluation, RuleGroup, RulePosition, limit_alerts,
@@ -115,6 +117,8 @@ pub(super) struct GroupRunner {
 
 struct RunnerState {
     groups: Arc<[RuleGroup]>,
+    /// The rules that are evaluated for the results of probes during an outage.
+    probe_rules: Vec<Arc<Rule>>,
     version: u32,
     consumer: String,
     /// Whether the definitions and the results of the groups are stored for the HTTP API.
@@ -149,6 +153,10 @@ impl MainLoop {
             self.group_runner = None;
             return;
         }
+
+        let probe_rules = self.probe_rules();
+        self.group_runner
+            .take_if(|runner| runner.shared.probe_rules != probe_rules);
         self.group_runner.get_or_insert_with(|| {
             // Consumers that share the work by patterns must not all report the same dead letters.
             let is_selected =
@@ -167,6 +175,7 @@ impl MainLoop {
                 recorded: Arc::clone(&self.recorded_results),
                 version: crc32c::crc32c(format!("{groups:?}").as_bytes()),
                 groups,
+                probe_rules,
                 consumer: self.args.id.clone(),
                 publishes: self.args.persistent,
                 pool: ConnectionPool::with_retries(self.config.clone(), RETRIES_MAX),

@@ -47,7 +47,8 @@ pub enum PingKind {
     Start,
     /// A run has ended with success.
     Success,
-    /// A run has failed. A later success does not replace this ping, so a consumer cannot miss it between two polls.
+    /// A run has failed, or was late. A later success does not replace this ping, so a consumer cannot miss it between
+    /// two polls.
     Failure,
     /// A text that changes no state.
     Log,
@@ -82,6 +83,9 @@ pub struct Ping {
     pub exit_code: Option<u8>,
     /// The end of the request's body.
     pub output: String,
+    /// Why the job was down until a success came too late. Such a ping is stored by the broker, with that success.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub late_reason: Option<String>,
 }
 
 impl Ping {
@@ -112,6 +116,10 @@ impl Ping {
     }
 
     fn describe_failure(&self) -> String {
+        if let Some(reason) = &self.late_reason {
+            return reason.clone();
+        }
+
         let failure = match self.exit_code {
             Some(code) => format!("it ended with exit code {code}"),
             None => "it reported a failure".to_owned(),
@@ -187,6 +195,28 @@ impl Heartbeat {
         }
     }
 
+    /// Returns the ping of the kind [`PingKind::Failure`] that must be stored with a success at `now_ms`, if that is late.
+    pub fn late_ping<'a>(
+        &self,
+        newest: impl Fn(PingKind) -> Option<&'a ReceivedPing>,
+        now_ms: u64,
+    ) -> Option<Ping> {
+        let mut status = CheckStatus::default();
+        self.update_status(&mut status, newest, now_ms);
+        let reason = status.reason?;
+
+        // A failure that the job has reported is stored already.
+        let last_failure = status.heartbeat?.last_failure;
+        if last_failure.is_some_and(|failure| failure.reason == reason) {
+            return None;
+        }
+        Some(Ping {
+            created_ms: self.created_ms,
+            late_reason: Some(reason),
+            ..Ping::default()
+        })
+    }
+
     /// Sets the state, the reason and the runs in `status`. `newest` returns the newest ping of a kind.
     pub fn update_status<'a>(
         &self,
@@ -199,7 +229,7 @@ impl Heartbeat {
         let failure = newest(PingKind::Failure).filter(is_own);
         let result = success
             .into_iter()
-            .chain(failure)
+            .chain(failure.filter(|failure| failure.ping.failed))
             .max_by_key(|result| result.time_us);
         let running = newest(PingKind::Start)
             .filter(is_own)
@@ -267,23 +297,46 @@ mod tests {
             created_ms: Some(CREATED_MS),
             ..CheckSetting::default()
         };
+        let heartbeat = Heartbeat::from_setting(&setting).expect("valid");
         let mut received = Vec::new();
         for (hour, signal) in pings {
             let (kind, mut ping) = Ping::from_signal(*signal).expect("a signal");
             ping.created_ms = CREATED_MS;
             ping.output = "é".repeat(300) + " disk\nfull";
             let time_us = (CREATED_MS + hour * HOUR_MS) * 1000;
+            if kind == PingKind::Success
+                && let Some(ping) =
+                    heartbeat.late_ping(|kind| newest(&received, kind), time_us / 1000)
+            {
+                received.push((PingKind::Failure, ReceivedPing { time_us, ping }));
+            }
             received.push((kind, ReceivedPing { time_us, ping }));
         }
 
-        let newest = |kind| {
-            let found = received.iter().rfind(|(other, _)| *other == kind);
-            found.map(|(_, ping)| ping)
-        };
         let mut status = CheckStatus::default();
-        let heartbeat = Heartbeat::from_setting(&setting).expect("valid");
-        heartbeat.update_status(&mut status, newest, CREATED_MS + hour * HOUR_MS);
+        let now_ms = CREATED_MS + hour * HOUR_MS;
+        heartbeat.update_status(&mut status, |kind| newest(&received, kind), now_ms);
         status
+    }
+
+    fn newest(received: &[(PingKind, ReceivedPing)], kind: PingKind) -> Option<&ReceivedPing> {
+        let found = received.iter().rfind(|(other, _)| *other == kind);
+        found.map(|(_, ping)| ping)
+    }
+
+    #[test]
+    fn a_late_success_is_the_last_failure_unless_the_job_has_reported_one() {
+        let last_reason = |pings: &[(u64, Option<&str>)]| {
+            let status = status_at(50, pings);
+            assert_eq!(status.state, Up);
+            Some(status.heartbeat?.last_failure?.reason)
+        };
+
+        assert_eq!(last_reason(&[(20, None), (46, None)]), None);
+        let late = last_reason(&[(20, None), (47, None), (48, None)]).expect("a reason");
+        assert!(late.starts_with("it was due at"), "{late}");
+        let failed = last_reason(&[(1, Some("3")), (47, None)]).expect("a reason");
+        assert!(failed.starts_with("it ended with exit code 3"), "{failed}");
     }
 
     #[test]

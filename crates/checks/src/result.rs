@@ -16,7 +16,9 @@ pub const STORED_JOB: &str = "check";
 /// The label `job` of the checks that containers ask for.
 pub const CONTAINER_JOB: &str = "container-check";
 
-const SUCCESS: &str = "probe_success";
+/// The metric that is 1 if a probe has succeeded, and otherwise 0.
+pub const SUCCESS: &str = "probe_success";
+
 const DURATION: &str = "probe_duration_seconds";
 const STATUS_CODE: &str = "probe_http_status_code";
 const NOT_AFTER: &str = "probe_ssl_earliest_cert_expiry";

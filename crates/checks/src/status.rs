@@ -13,7 +13,7 @@ use crate::result::{CertificateValidity, ProbeResult, ProbeSource, ReceivedResul
 const DAY_MS: u64 = 86_400_000;
 
 /// A result is outdated this long after the next one was due. It covers the longest timeout, and the way to a broker.
-const RESULT_DELAY_MS_MAX: u64 = 75_000;
+pub const RESULT_DELAY_MS_MAX: u64 = 75_000;
 
 /// A host is down after this time without a sample, as in the built-in rule.
 const HOST_SILENT_MS: u64 = 180_000;
@@ -214,6 +214,8 @@ fn describe_target(setting: &CheckSetting) -> String {
 }
 
 fn add_result(status: &mut CheckStatus, received: &ReceivedResult, now_ms: u64) {
+    status.interval_ms = Some(received.interval_ms);
+
     let result = &received.result;
     let state = match result.success {
         Some(true) => CheckState::Up,

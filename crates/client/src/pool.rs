@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use aklight_common::limits::SEQUENCE_WINDOW;
 use aklight_common::{Offset, PartitionOffsets, Pattern, boxed};
-use aklight_protocol::api::{ContainerUpdate, LineCountRequest, LineCounts};
+use aklight_protocol::api::{CheckStatus, ContainerUpdate, LineCountRequest, LineCounts};
 use aklight_protocol::wire::{Command, ErrorCode, ProducerMode, Reply};
 use parking_lot::Mutex;
 
@@ -203,6 +203,13 @@ impl ConnectionPool {
         step_ms: u64,
     ) -> Result<Vec<QuerySample>, ClientError> {
         with_retry!(self, client => client.query(promql, times.clone(), step_ms).await)
+    }
+
+    /// Like [`Client::checks`].
+    #[doc(hidden)]
+    #[boxed]
+    pub async fn checks(&self) -> Result<Vec<CheckStatus>, ClientError> {
+        with_retry!(self, client => client.checks().await)
     }
 
     /// Like [`Client::count_lines`].

@@ -308,7 +308,8 @@ impl QueryRule {
     }
 
     /// Returns the rule whose state machines get the results of an alerting rule.
-    pub(crate) fn alerting_rule(&self) -> Option<Rule> {
+    #[must_use]
+    pub fn alerting_rule(&self) -> Option<Rule> {
         let RuleDefinition {
             name,
             alert_id,

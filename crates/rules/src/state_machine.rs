@@ -163,7 +163,7 @@ pub struct AlertInstanceState {
     /// For a PromQL rule, the labels and annotations from the last result with this series.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub details: Option<Arc<AlertDetails>>,
-    /// For a PromQL rule, the time of the evaluation that has last resolved the alert, or 0.
+    /// The time of the sample or the evaluation that has last resolved the alert, or 0.
     #[serde(skip)]
     pub resolved_ms: u64,
 }
@@ -541,6 +541,10 @@ pub fn on_sample(
         }
     };
 
+    if kind == Some(ChangeKind::Resolved) {
+        after.resolved_ms = at_ms;
+    }
+
     let since_ms = after.since_ms(event_ms).or(started_ms);
     let change = kind.map(|kind| StateChange {
         since_ms,
@@ -581,9 +585,6 @@ pub(crate) fn on_query_result(
 
     // `keep_firing_for` means what it does in Prometheus, so it is not extended for a recurring problem.
     after.ended_ms = 0;
-    if before.is_firing() && !after.is_firing() {
-        after.resolved_ms = evaluation.at_ms;
-    }
     after.missed = if active.is_some() {
         0
     } else {

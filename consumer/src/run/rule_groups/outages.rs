@@ -1,5 +1,5 @@
-//! Evaluates the PromQL rules for the times at which no consumer could, once the agents have sent the samples that they
-//! have kept.
+//! Evaluates the PromQL rules and those of probes for the times at which no consumer could, once the agents have sent
+//! the samples that they have kept.
 //!
 //! The status of each group has the progress of all groups, so an outage is known after a restart and a takeover.
 //!
@@ -29,7 +29,7 @@ use super::{QueryResult, RunnerState, count_query, describe, evaluation_time_ms,
 const LATENESS_MS_MAX: u64 = 5_000;
 
 /// Only this much of an outage is evaluated, as for log rules.
-const OUTAGE_MS_MAX: u64 = 86_400_000;
+pub(super) const OUTAGE_MS_MAX: u64 = 86_400_000;
 
 /// Further outages extend the last one, which limits the size of a status.
 const OUTAGES_MAX: usize = 16;
@@ -54,15 +54,11 @@ const STEPS_PER_QUERY: u64 = 128;
 /// would advance without them.
 const SAMPLE_AGE_MS_MAX: u64 = 60_000;
 
-/// A metric is slow if none of its series has more than one sample a minute in this many minutes. The gaps between its
-/// samples are normal, so its values count for as long as PromQL repeats them.
-const SLOW_METRIC_MINUTES: u64 = 15;
-
 /// A rule is given up after this many failed requests, so that the other rules get their turn.
-const FAILURES_MAX: u32 = 64;
+pub(super) const FAILURES_MAX: u32 = 64;
 
 /// The delay before a request is repeated that no broker could answer.
-const RETRY_DELAY: Duration = Duration::from_secs(5);
+pub(super) const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Notes that a rule was evaluated. A longer pause than `pause_ms_max` is an outage.
 fn advance(progress: &mut EvaluationProgress, now_ms: u64, pause_ms_max: u64) {
@@ -87,10 +83,24 @@ fn advance(progress: &mut EvaluationProgress, now_ms: u64, pause_ms_max: u64) {
     });
 }
 
-/// The results of a rule's query for the multiples of an interval, which are read a part at a time.
-struct RangeQuery<'a> {
+/// Returns a query for the series of a selector that have a sample that is at most `age_ms` old, or are slow.
+///
+/// A slow series has not had two samples within a minute. The gaps between its samples are normal, so its values count
+/// for the five minutes in which PromQL repeats them.
+fn measured_series(selector: &str, age_ms: u64) -> String {
+    let samples_per_minute = format!("max_over_time(count_over_time({selector}[1m])[6m:30s])");
+    let slow = format!("{selector} and {samples_per_minute} == 1");
+    format!("last_over_time({selector}[{age_ms}ms]) or ({slow})")
+}
+
+/// The results of a query for the multiples of an interval, which are read a part at a time.
+pub(super) struct RangeQuery<'a> {
     pool: &'a ConnectionPool,
-    rule: &'a QueryRule,
+    /// The rule that a warning names.
+    rule_name: &'a str,
+    expr: &'a str,
+    /// A query that has a result for the times at which `expr` is evaluated.
+    condition: String,
     interval_ms: u64,
     /// The times that have not been requested.
     times_ms: RangeInclusive<u64>,
@@ -100,17 +110,19 @@ struct RangeQuery<'a> {
 }
 
 impl<'a> RangeQuery<'a> {
-    /// `times_ms` begins at a multiple of the group's interval.
-    fn new(
+    pub(super) fn new(
         pool: &'a ConnectionPool,
-        group: &RuleGroup,
-        rule: &'a QueryRule,
+        rule_name: &'a str,
+        expr: &'a str,
         times_ms: RangeInclusive<u64>,
+        interval_ms: u64,
     ) -> Self {
         Self {
             pool,
-            rule,
-            interval_ms: group.interval_ms,
+            rule_name,
+            expr,
+            condition: "vector(1)".to_owned(),
+            interval_ms,
             times_ms,
             steps: STEPS_PER_QUERY,
             failures: 0,
@@ -118,8 +130,26 @@ impl<'a> RangeQuery<'a> {
         }
     }
 
+    /// Evaluates a rule for the times at which its metrics were measured. `times_ms` begins at a multiple of the group's
+    /// interval.
+    fn from_rule(
+        pool: &'a ConnectionPool,
+        group: &RuleGroup,
+        rule: &'a QueryRule,
+        times_ms: RangeInclusive<u64>,
+    ) -> Self {
+        let name = &rule.definition.name;
+        let expr = &rule.definition.expr;
+        let mut query = Self::new(pool, name, expr, times_ms, group.interval_ms);
+        if !rule.metric_names.is_empty() {
+            let age_ms = SAMPLE_AGE_MS_MAX.max(group.interval_ms);
+            query.condition = count_query(rule, |selector| measured_series(&selector, age_ms));
+        }
+        query
+    }
+
     /// Returns the next time and its result. A time for which the query fails is left out, as in a current evaluation.
-    async fn next(&mut self) -> Option<(u64, Vec<QuerySample>)> {
+    pub(super) async fn next(&mut self) -> Option<(u64, Vec<QuerySample>)> {
         while self.results.is_empty() && !self.times_ms.is_empty() && self.failures < FAILURES_MAX {
             self.read().await;
         }
@@ -147,7 +177,7 @@ impl<'a> RangeQuery<'a> {
 
                 self.failures += 1;
                 if self.failures == FAILURES_MAX || (self.failures == 1 && !is_retryable) {
-                    warn_of_failure(self.rule, &describe(error));
+                    warn_of_failure(self.rule_name, &describe(error));
                 }
                 if is_retryable {
                     return;
@@ -157,24 +187,14 @@ impl<'a> RangeQuery<'a> {
         self.times_ms = last_ms.saturating_add(self.interval_ms)..=end_ms;
     }
 
-    /// Returns the result for each time at which the rule's metrics were measured.
+    /// Returns the result for each time at which the condition holds.
     async fn query(
         &self,
         times_ms: RangeInclusive<u64>,
     ) -> Result<BTreeMap<u64, Vec<QuerySample>>, ClientError> {
-        let age_ms = SAMPLE_AGE_MS_MAX.max(self.interval_ms);
-        let measured = if self.rule.metric_names.is_empty() {
-            "vector(1)".to_owned()
-        } else {
-            count_query(self.rule, |selector| {
-                let samples = format!("max(count_over_time({selector}[{SLOW_METRIC_MINUTES}m]))");
-                let slow = format!("{selector} and on () {samples} <= {SLOW_METRIC_MINUTES}");
-                format!("last_over_time({selector}[{age_ms}ms]) or ({slow})")
-            })
-        };
         let counts = self
             .pool
-            .query(&measured, times_ms.clone(), self.interval_ms)
+            .query(&self.condition, times_ms.clone(), self.interval_ms)
             .await?;
         let mut results: BTreeMap<_, _> =
             counts.iter().map(|count| (count.ms, Vec::new())).collect();
@@ -182,8 +202,11 @@ impl<'a> RangeQuery<'a> {
             return Ok(results);
         }
 
-        let expr = &self.rule.definition.expr;
-        for sample in self.pool.query(expr, times_ms, self.interval_ms).await? {
+        for sample in self
+            .pool
+            .query(self.expr, times_ms, self.interval_ms)
+            .await?
+        {
             if let Some(result) = results.get_mut(&sample.ms) {
                 result.push(sample);
             }
@@ -192,8 +215,7 @@ impl<'a> RangeQuery<'a> {
     }
 }
 
-fn warn_of_failure(rule: &QueryRule, error: &str) {
-    let rule = &rule.definition.name;
+pub(super) fn warn_of_failure(rule: &str, error: &str) {
     warn!(
         rule,
         error, "a rule cannot be evaluated for all of an outage"
@@ -275,6 +297,7 @@ impl RunnerState {
             let age_ms = changes.borrow().evaluated_ms.saturating_sub(outage.end_ms);
             sleep(Duration::from_millis(wait_ms.saturating_sub(age_ms))).await;
             self.replay(outage, outage.end_ms + wait_ms).await;
+            self.replay_probes(outage, outage.end_ms + wait_ms).await;
 
             // All places are free only when the engine has taken the results.
             let _ = self.results.reserve_many(self.results.max_capacity()).await;
@@ -320,14 +343,15 @@ impl RunnerState {
                 .replay_recording(group, rule_at(position), outage)
                 .await
             {
-                warn_of_failure(rule_at(position), &error);
+                warn_of_failure(&rule_at(position).definition.name, &error);
             }
         }
 
         for (index, rule) in alerting {
-            let replay = self.replay_alerts(index, rule, outage, complete_ms).await;
-            // The receiver is closed only together with this task.
-            let _ = self.results.send(QueryResult::Outage(replay.into())).await;
+            if let Some(replay) = self.replay_alerts(index, rule, outage, complete_ms).await {
+                // The receiver is closed only together with this task.
+                let _ = self.results.send(QueryResult::Outage(replay.into())).await;
+            }
         }
     }
 
@@ -341,7 +365,7 @@ impl RunnerState {
         // The evaluations for the first and the last of these times have run.
         let first_ms = evaluation_time_ms(group, outage.start_ms);
         let last_ms = evaluation_time_ms(group, outage.end_ms);
-        let mut query = RangeQuery::new(&self.pool, group, rule, first_ms..=last_ms);
+        let mut query = RangeQuery::from_rule(&self.pool, group, rule, first_ms..=last_ms);
 
         let mut previous = BTreeSet::new();
         let mut failures = 0;
@@ -385,16 +409,16 @@ impl RunnerState {
         rule: &QueryRule,
         outage: Outage,
         complete_ms: u64,
-    ) -> OutageReplay {
+    ) -> Option<OutageReplay> {
         let group = &self.groups[group_index];
         let start_ms = evaluation_time_ms(group, outage.start_ms);
         let lookback_ms =
             (rule.definition.for_ms.min(OUTAGE_MS_MAX) + 1).next_multiple_of(group.interval_ms);
         let times_ms =
             start_ms.saturating_sub(lookback_ms)..=evaluation_time_ms(group, complete_ms);
-        let mut query = RangeQuery::new(&self.pool, group, rule, times_ms);
+        let mut query = RangeQuery::from_rule(&self.pool, group, rule, times_ms);
 
-        let mut replay = OutageReplay::new(rule, start_ms);
+        let mut replay = OutageReplay::new(rule.alerting_rule()?, start_ms);
         let mut first_error = None;
         while let Some((at_ms, mut result)) = query.next().await {
             let completeness = limit_alerts(&mut result);
@@ -403,9 +427,9 @@ impl RunnerState {
             first_error = first_error.or(applied.and(completeness).err());
         }
         if let Some(error) = first_error {
-            warn_of_failure(rule, &error);
+            warn_of_failure(&rule.definition.name, &error);
         }
-        replay
+        Some(replay)
     }
 }
 

@@ -126,6 +126,8 @@ pub struct CheckStatus {
     pub state: CheckState,
     /// Why it is down or unknown.
     pub reason: Option<String>,
+    /// The time between two probes, in milliseconds, if a host has a current result.
+    pub interval_ms: Option<u64>,
     /// The last result on each host.
     pub results: Vec<ProbeStatus>,
     /// The certificate that expires first.
@@ -177,19 +179,19 @@ pub struct HeartbeatStatus {
     pub deadline_ms: u64,
     /// The end of the newest text that the job has sent.
     pub output: Option<String>,
-    /// The newest failure that the job has reported, even if it has succeeded since.
+    /// The newest failure that the job has reported, or its newest late success, even if it has succeeded since.
     pub last_failure: Option<HeartbeatFailure>,
     /// The path that the job requests, as in `/ping/backup.TOKEN`. Only administrators get it.
     pub ping_path: Option<String>,
 }
 
-/// A failed run of a job.
+/// A failed or late run of a job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct HeartbeatFailure {
     /// When the job has reported it, in Unix milliseconds.
     pub at_ms: u64,
-    /// The exit code, and the end of the text that the job has sent.
+    /// The exit code and the end of the text that the job has sent, or when it was due.
     pub reason: String,
 }
 

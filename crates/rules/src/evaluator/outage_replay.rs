@@ -1,4 +1,4 @@
-//! Finds the alerts of a PromQL rule that would have fired during an outage.
+//! Finds the alerts of a PromQL rule, or of a rule for checks, that would have fired during an outage.
 //!
 //! The evaluations of that time are applied to states of their own, because the current ones must not wait for them. An
 //! outage may also have left no samples, which must not resolve an alert.
@@ -7,13 +7,16 @@ use std::collections::BTreeMap;
 
 use aklight_common::Topic;
 
-use super::{AlertTransition, RuleEvaluator, TOPICS_MAX};
-use crate::query::{ALERTS_MAX, QueryRule, RuleEvaluation};
+use super::{AlertTransition, EvalResult, RuleEvaluator, TOPICS_MAX};
+use crate::Rule;
+use crate::query::{ALERTS_MAX, RuleEvaluation};
+use crate::sample::Sample;
 use crate::state_machine::{AlertInstanceState, AlertPhase, ChangeKind, StateChange};
 
 /// The alerts of one rule, as its evaluations during and shortly after an outage show them.
 #[derive(Debug)]
 pub struct OutageReplay {
+    rule_name: String,
     evaluator: RuleEvaluator,
     /// The time of the last evaluation that was due before the outage, in Unix milliseconds.
     start_ms: u64,
@@ -32,9 +35,10 @@ impl OutageReplay {
     /// Creates a replay without evaluations. Those before `start_ms` only show which alerts were already pending
     /// or firing, so they must cover the rule's duration `for`.
     #[must_use]
-    pub fn new(rule: &QueryRule, start_ms: u64) -> Self {
+    pub fn new(rule: Rule, start_ms: u64) -> Self {
         Self {
-            evaluator: RuleEvaluator::new(Vec::from_iter(rule.alerting_rule())),
+            rule_name: rule.name.clone(),
+            evaluator: RuleEvaluator::new(vec![rule]),
             start_ms,
             alerts: BTreeMap::new(),
         }
@@ -47,7 +51,27 @@ impl OutageReplay {
     pub fn apply(&mut self, evaluation: &RuleEvaluation) -> Result<(), String> {
         let at_ms = evaluation.at_ms;
         let transitions = self.evaluator.apply_evaluation(evaluation, at_ms)?;
+        self.record(transitions, at_ms)
+    }
 
+    /// Applies the sample that a topic had at `at_ms`.
+    ///
+    /// # Errors
+    /// As for [`Self::apply`].
+    pub fn apply_sample(
+        &mut self,
+        topic: &Topic,
+        sample: &Sample,
+        at_ms: u64,
+    ) -> Result<(), String> {
+        match self.evaluator.evaluate(topic, sample, at_ms) {
+            EvalResult::Changed(transitions) => self.record(transitions, at_ms),
+            EvalResult::NoRule => Ok(()),
+            EvalResult::TooManyTopics => Err(format!("the rule has over {TOPICS_MAX} topics")),
+        }
+    }
+
+    fn record(&mut self, transitions: Vec<AlertTransition>, at_ms: u64) -> Result<(), String> {
         let mut result = Ok(());
         for AlertTransition { topic, change, .. } in transitions {
             if change.kind == ChangeKind::Resolved
@@ -76,7 +100,7 @@ impl RuleEvaluator {
     pub fn apply_replay(&mut self, mut replay: OutageReplay, now_ms: u64) -> Vec<AlertTransition> {
         let mut transitions = Vec::new();
         for (topic, alert) in std::mem::take(&mut replay.alerts) {
-            self.merge(&topic, &mut transitions, |current| {
+            self.merge(&replay.rule_name, &topic, &mut transitions, |current| {
                 let replayed = replay
                     .evaluator
                     .topics
@@ -88,17 +112,21 @@ impl RuleEvaluator {
 
         for replayed in replay.evaluator.states() {
             if matches!(replayed.state.phase, AlertPhase::Pending { .. }) {
-                self.merge(replayed.topic, &mut transitions, |current| {
-                    Vec::from_iter(merge_pending(current, replayed.state, now_ms))
-                });
+                self.merge(
+                    &replay.rule_name,
+                    replayed.topic,
+                    &mut transitions,
+                    |current| Vec::from_iter(merge_pending(current, replayed.state, now_ms)),
+                );
             }
         }
         transitions
     }
 
-    /// Lets `change` modify the state of a PromQL alert. A new state is kept, unless there is no space for it.
+    /// Lets `change` modify the state of an alert. A new state is kept, unless there is no space for it.
     fn merge(
         &mut self,
+        rule_name: &str,
         topic: &Topic,
         transitions: &mut Vec<AlertTransition>,
         change: impl FnOnce(&mut AlertInstanceState) -> Vec<StateChange>,
@@ -107,13 +135,14 @@ impl RuleEvaluator {
             .topics
             .remove(topic)
             .unwrap_or_else(|| self.new_states(topic));
-        // The topic matches only its own rule, which may have been removed meanwhile.
-        let Some((rule, state)) = states.first_mut() else {
-            return;
-        };
-        let changes = change(state).into_iter();
-        transitions.extend(changes.map(|change| AlertTransition::new(rule, topic, change)));
-        if self.topics.len() < TOPICS_MAX || state.is_firing() {
+        // The rule may have been removed meanwhile.
+        if let Some((rule, state)) = states.iter_mut().find(|(rule, _)| rule.name == rule_name) {
+            let changes = change(state).into_iter();
+            transitions.extend(changes.map(|change| AlertTransition::new(rule, topic, change)));
+        }
+
+        let is_firing = states.iter().any(|(_, state)| state.is_firing());
+        if is_firing || (!states.is_empty() && self.topics.len() < TOPICS_MAX) {
             self.topics.insert(topic.clone(), states);
         }
     }
@@ -232,7 +261,7 @@ mod tests {
 
         let replay = || {
             let last_minute = live.find(' ').expect("an outage") as u64;
-            let mut replay = OutageReplay::new(rule, last_minute * MINUTE_MS);
+            let mut replay = OutageReplay::new(rules.list[0].clone(), last_minute * MINUTE_MS);
             for evaluation in evaluations(stored, 1) {
                 replay.apply(&evaluation).expect("few");
             }

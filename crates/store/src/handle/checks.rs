@@ -7,18 +7,18 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
 use aklight_auth::{Permission, is_same_secret};
-use aklight_checks::heartbeat::{Ping, PingKind, ReceivedPing};
+use aklight_checks::heartbeat::{Heartbeat, Ping, PingKind, ReceivedPing};
 use aklight_checks::result::{CONTAINER_JOB, ProbeSource, ReceivedResult, STORED_JOB};
 use aklight_checks::status::{CheckRecords, HOST_DOWN_MS_MAX, statuses};
 use aklight_common::record::Record;
 use aklight_common::{Pattern, boxed, series};
 use aklight_partition::StoreError;
-use aklight_partition::read::barrier::{READ_TIMEOUT, ReadScope};
+use aklight_partition::read::barrier::{self, READ_TIMEOUT, ReadScope};
 use aklight_partition::read::latest::{LatestRecord, find_latest};
 use aklight_partition::read::remote::read_at_positions;
 use aklight_protocol::api::{CheckSetting, CheckStatus, CheckType, SettingKind, SettingView};
 use aklight_protocol::monitoring::MonitoringTopic;
-use aklight_protocol::monitoring::topics::ALL_PINGS;
+use aklight_protocol::monitoring::topics::{ALL_PINGS, PINGS_PREFIX};
 use serde::Deserialize as _;
 
 use super::StoreHandle;
@@ -35,7 +35,7 @@ const CONTAINER_CHECKS_PER_HOST_MAX: usize = 1024;
 pub struct HeartbeatHandle {
     store: Arc<Store>,
     name: String,
-    created_ms: u64,
+    setting: CheckSetting,
 }
 
 impl Store {
@@ -45,14 +45,14 @@ impl Store {
         let (name, secret) = token.rsplit_once('.')?;
         let view = self.setting(SettingKind::Checks, name)?;
         let setting = CheckSetting::deserialize(&view.value).ok()?;
-        if !is_same_secret(&setting.token?, secret) {
+        if !is_same_secret(setting.token.as_ref()?, secret) {
             return None;
         }
 
         Some(HeartbeatHandle {
             store: self.clone(),
             name: view.name,
-            created_ms: setting.created_ms?,
+            setting,
         })
     }
 
@@ -60,14 +60,41 @@ impl Store {
     async fn write_pings(
         self: &Arc<Self>,
         name: &str,
-        kinds: &[PingKind],
-        payload: &[u8],
+        payloads: &[(PingKind, Vec<u8>)],
     ) -> Result<(), StoreError> {
         let mut writer = BatchWriter::without_principal(self.clone());
-        for kind in kinds {
+        for (kind, payload) in payloads {
             writer.add(&Record::new(&kind.topic(name), name.as_bytes(), payload))?;
         }
         writer.flush().await
+    }
+
+    /// Returns the newest ping of each topic that matches `pattern`. The caller has checked the permissions.
+    async fn pings(&self, pattern: String) -> Result<HashMap<String, ReceivedPing>, StoreError> {
+        // A replica that lags would make a job appear late.
+        let patterns = parse_patterns(&[pattern])?;
+        let partitions = &self.partitions;
+        barrier::catch_up(
+            partitions,
+            ReadScope::Patterns(&patterns),
+            partitions.read_timeout(),
+        )
+        .await
+        .map_err(|error| StoreError::Unavailable(error.to_string()))?;
+
+        let latest = find_latest(partitions, patterns).await?;
+        let positions = latest
+            .into_iter()
+            .map(|newest| (newest.partition, newest.offset));
+        let mut pings = HashMap::new();
+        read_at_positions(partitions, positions.collect(), |_, _, record| {
+            if let Ok(ping) = serde_json::from_slice(record.payload) {
+                let time_us = record.time_us;
+                pings.insert(record.topic.to_owned(), ReceivedPing { time_us, ping });
+            }
+        })
+        .await?;
+        Ok(pings)
     }
 }
 
@@ -84,13 +111,33 @@ impl HeartbeatHandle {
     /// When it cannot be committed. The job should then send it again.
     #[boxed]
     pub async fn ping(&self, kind: PingKind, ping: Ping) -> Result<(), StoreError> {
+        let encode = |ping: &Ping| {
+            serde_json::to_vec(ping).map_err(|error| StoreError::Internal(error.to_string()))
+        };
+
+        let mut payloads = Vec::new();
+        if kind == PingKind::Success
+            && let Some(late) = self.late_ping().await
+        {
+            payloads.push((PingKind::Failure, encode(&late)?));
+        }
         let ping = Ping {
-            created_ms: self.created_ms,
+            created_ms: self.setting.created_ms.unwrap_or_default(),
             ..ping
         };
-        let payload =
-            serde_json::to_vec(&ping).map_err(|error| StoreError::Internal(error.to_string()))?;
-        self.store.write_pings(&self.name, &[kind], &payload).await
+        payloads.push((kind, encode(&ping)?));
+
+        self.store.write_pings(&self.name, &payloads).await
+    }
+
+    /// Returns the ping which records that the job is late now. A success is not refused if the earlier pings cannot be
+    /// read: the heartbeat is then unknown, which has an alert of its own.
+    async fn late_ping(&self) -> Option<Ping> {
+        let heartbeat = Heartbeat::from_setting(&self.setting).ok()?;
+        let now_ms = self.store.timestamps.now_us() / 1000;
+        let pattern = format!("{PINGS_PREFIX}{}/+", self.name);
+        let pings = self.store.pings(pattern).await.ok()?;
+        heartbeat.late_ping(|kind| pings.get(&kind.topic(&self.name)), now_ms)
     }
 }
 
@@ -121,7 +168,8 @@ impl StoreHandle {
 
     /// Lets retention delete the pings of a heartbeat that is deleted.
     pub(super) async fn clear_pings(&self, name: &str) -> Result<(), StoreError> {
-        self.store.write_pings(name, &PingKind::ALL, b"").await
+        let payloads = PingKind::ALL.map(|kind| (kind, Vec::new()));
+        self.store.write_pings(name, &payloads).await
     }
 
     async fn check_records(&self, stored: &[SettingView]) -> CheckRecords {
@@ -148,7 +196,8 @@ impl StoreHandle {
             HashMap::new()
         };
         let pings = if has_heartbeats {
-            self.pings().await
+            // `read #` does not cover these topics, but it allows to see the states that follow from them.
+            self.store.pings(ALL_PINGS.to_owned()).await
         } else {
             Ok(HashMap::new())
         };
@@ -217,29 +266,6 @@ impl StoreHandle {
             Some((host.to_owned(), newest.time_us / 1000))
         });
         Ok(times.collect())
-    }
-
-    async fn pings(&self) -> Result<HashMap<String, ReceivedPing>, StoreError> {
-        // A replica that lags would make a job appear late.
-        let patterns = parse_patterns(&[ALL_PINGS.to_owned()])?;
-        self.strict_read_barrier(ReadScope::Patterns(&patterns))
-            .await?;
-
-        // `read #` does not cover these topics, but it allows to see the states that follow from them.
-        let partitions = &self.store.partitions;
-        let latest = find_latest(partitions, patterns).await?;
-        let positions = latest
-            .into_iter()
-            .map(|newest| (newest.partition, newest.offset));
-        let mut pings = HashMap::new();
-        read_at_positions(partitions, positions.collect(), |_, _, record| {
-            if let Ok(ping) = serde_json::from_slice(record.payload) {
-                let time_us = record.time_us;
-                pings.insert(record.topic.to_owned(), ReceivedPing { time_us, ping });
-            }
-        })
-        .await?;
-        Ok(pings)
     }
 }
 
