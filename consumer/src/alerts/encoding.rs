@@ -4,7 +4,7 @@
 //! In some lines, a JSON object takes the whole rest of the line.
 //!
 //! ```text
-//! AKLIGHT-CONSUMER|8
+//! AKLIGHT-CONSUMER|9
 //! # …what the lines mean, for humans…
 //! consumer|consumer1
 //! producer|consumer1.alerts.1795229527000|next sequence number|next notification id
@@ -42,7 +42,7 @@ use serde_json::{Value, json};
 use super::ConsumerState;
 
 /// The format version of a consumer's files. Files of any other version are refused, and left unchanged.
-const VERSION: u32 = 8;
+const VERSION: u32 = 9;
 /// The first line of the state file, without the version.
 const HEADER: &str = "AKLIGHT-CONSUMER|";
 const COMMENT: &str = "\
