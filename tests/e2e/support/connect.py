@@ -5,7 +5,7 @@ import re
 
 import yaml
 
-from support.browser import expect_connection, open_view, submit
+from support.browser import expect_connection, open_view, submit, wait_for_js
 from support.wait import wait_for
 
 OTLP_APPLICATION = """
@@ -18,14 +18,33 @@ provider.shutdown()
 """
 
 
+def create_snippet(page, name):
+    """Returns the commands for a new key.
+
+    Chromium aborts its requests whenever a container changes the host's networks. The web UI must not repeat this one,
+    so it shows the error, and the user tries again.
+    """
+    while True:
+        known_errors = len(page.errors)
+        submit(page, "Create key", {"Name of the client": name})
+        text = page.locator(".copy-box code, #connect .error").inner_text()
+        if page.locator(".copy-box").count():
+            return text
+
+        assert any("ERR_NETWORK_CHANGED" in error for error in page.errors[known_errors:]), (text, page.errors)
+        # The aborted request may have created the key.
+        deletion = f"api.send('DELETE', 'auth/keys/{name}').then(() => true, error => error.status === 404)"
+        wait_for_js(page, f"import('./page/lib/api.js').then(api => {deletion})")
+
+
 def check_snippets(page, shell, prefix):
     """Creates the keys `PREFIX-otlp` and so on as the user of `page`, and checks the effect of each snippet."""
 
     def run(client, more=""):
         open_view(page, f"#/connect/{client}")
-        submit(page, "Create key", {"Name of the client": f"{prefix}-{client}"})
+        snippet = create_snippet(page, f"{prefix}-{client}")
         # In a subshell, because the snippets export variables.
-        return shell.run(f"(set -e\n{page.inner_text('.copy-box code')}\n{more}\n)")
+        return shell.run(f"(set -e\n{snippet}\n{more}\n)")
 
     def query(promql):
         script = "async query => (await (await import('./page/lib/api.js')).get('api/v1/query', {query})).data.result"
