@@ -42,6 +42,22 @@ fn parse_topic(topic: &str) -> Option<(&str, &str)> {
     Some((host, if is_file_system { FILE_SYSTEM } else { source }))
 }
 
+/// Returns how the topics of all hosts begin that the matchers may select. The index is searched from there, because
+/// the topics of containers lie between those of the hosts.
+fn topic_prefix(matchers: &[Matcher]) -> String {
+    let host_prefix = |matcher: &Matcher| match matcher.only_value() {
+        Some("") => String::new(),
+        Some(host) => format!("{host}/"),
+        None => matcher.prefix().to_owned(),
+    };
+    let longest = matchers
+        .iter()
+        .filter(|matcher| matcher.name == "instance" || matcher.name == "host")
+        .map(host_prefix)
+        .max_by_key(String::len);
+    format!("{SAMPLES_PREFIX}{}", longest.unwrap_or_default())
+}
+
 fn may_have_label(metric: &HostMetric, name: &str) -> bool {
     COMMON_LABELS.contains(&name) || metric.text_labels.iter().any(|(label, _)| *label == name)
 }
@@ -109,8 +125,9 @@ impl HistoryReader {
                 metrics.iter().any(has_metric) && accepts(request.matchers, "instance", host)
             })
         };
+        let prefix = topic_prefix(request.matchers);
         let topic_matchers = [
-            LabelMatcher::satisfies(TOPIC, SAMPLES_PREFIX, &has_source),
+            LabelMatcher::satisfies(TOPIC, &prefix, &has_source),
             LabelMatcher::equals(HOST, ""),
         ];
         let is_needed = |encoded: &str| {
@@ -220,5 +237,23 @@ impl HistoryReader {
             }
         }
         Ok(details_by_topic)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_matcher_that_names_a_host_narrows_the_topics() {
+        for (matcher, expected) in [
+            (Matcher::equals("instance", "web1"), "metrics/docker/web1/"),
+            (Matcher::equals("host", "web1"), "metrics/docker/web1/"),
+            (Matcher::equals("host", ""), "metrics/docker/"),
+            (Matcher::is_present("instance"), "metrics/docker/"),
+            (Matcher::equals("job", "node"), "metrics/docker/"),
+        ] {
+            assert_eq!(topic_prefix(&[matcher]), expected);
+        }
     }
 }
