@@ -108,7 +108,7 @@ impl HeartbeatHandle {
     /// Stores a ping.
     ///
     /// # Errors
-    /// When it cannot be committed. The job should then send it again.
+    /// When it cannot be committed, or the earlier pings cannot be read. The job should then send it again.
     #[boxed]
     pub async fn ping(&self, kind: PingKind, ping: Ping) -> Result<(), StoreError> {
         let encode = |ping: &Ping| {
@@ -117,7 +117,7 @@ impl HeartbeatHandle {
 
         let mut payloads = Vec::new();
         if kind == PingKind::Success
-            && let Some(late) = self.late_ping().await
+            && let Some(late) = self.late_ping().await?
         {
             payloads.push((PingKind::Failure, encode(&late)?));
         }
@@ -130,14 +130,17 @@ impl HeartbeatHandle {
         self.store.write_pings(&self.name, &payloads).await
     }
 
-    /// Returns the ping which records that the job is late now. A success is not refused if the earlier pings cannot be
-    /// read: the heartbeat is then unknown, which has an alert of its own.
-    async fn late_ping(&self) -> Option<Ping> {
-        let heartbeat = Heartbeat::from_setting(&self.setting).ok()?;
+    /// Returns the ping which records that the job is late now. Without it, a success would hide that.
+    async fn late_ping(&self) -> Result<Option<Ping>, StoreError> {
+        // An invalid heartbeat has no deadline.
+        let Ok(heartbeat) = Heartbeat::from_setting(&self.setting) else {
+            return Ok(None);
+        };
+
         let now_ms = self.store.timestamps.now_us() / 1000;
         let pattern = format!("{PINGS_PREFIX}{}/+", self.name);
-        let pings = self.store.pings(pattern).await.ok()?;
-        heartbeat.late_ping(|kind| pings.get(&kind.topic(&self.name)), now_ms)
+        let pings = self.store.pings(pattern).await?;
+        Ok(heartbeat.late_ping(|kind| pings.get(&kind.topic(&self.name)), now_ms))
     }
 }
 
