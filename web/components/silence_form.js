@@ -28,6 +28,9 @@ const TIMES = [
 /** Returns the options of a drop-down list for some names. */
 const optionsOf = (names) => [...new Set(names.filter(Boolean))].sort().map((name) => [name, name]);
 
+/** Replaces the checks of containers while their results cannot be read. */
+export const UNREADABLE_CHECKS = '*@*';
+
 async function loadChoices() {
   const { hosts, containers } = await loadOverview({
     hosts: MAX_ENTITIES,
@@ -35,7 +38,7 @@ async function loadChoices() {
   });
   const { checks } = may('read', '#') ? await get('api/checks') : { checks: [] };
   return {
-    check: optionsOf(checks.map(({ name }) => name)),
+    check: optionsOf(checks.map(({ name }) => name).filter((name) => name !== UNREADABLE_CHECKS)),
     host: optionsOf(hosts.items.map(({ name }) => name)),
     container: optionsOf(containers.items.map(({ name }) => name)),
     project: optionsOf(containers.items.map(({ info }) => info[PROJECT_LABEL])),

@@ -20,7 +20,7 @@ import {
   small,
   whenLoaded,
 } from '../components/layout.js';
-import { silenceFormButton } from '../components/silence_form.js';
+import { silenceFormButton, UNREADABLE_CHECKS } from '../components/silence_form.js';
 import { table } from '../components/table.js';
 import { LAST_DAY, pollRange, selectedRange, timeRangePicker } from '../components/time_range.js';
 import { changeSetting, get, loadSettings, urlOf } from '../lib/api.js';
@@ -273,7 +273,13 @@ function settingButtons(check) {
   return buttons(checkButton(check.type, setting), confirmButton('Delete', prompt, remove));
 }
 
-function checkCards(check) {
+function checkCards(checks, name) {
+  const unreadable = checks.find((check) => check.name === UNREADABLE_CHECKS);
+  if (unreadable && isOfContainer({ name })) {
+    return emptyState('The state of this check is not known', muted(unreadable.reason));
+  }
+
+  const check = checks.find((other) => other.name === name);
   if (!check) {
     return emptyState(
       'There is no such check',
@@ -299,8 +305,9 @@ function checkCards(check) {
 
 export function checksView(name) {
   if (name) {
-    const draw = ({ checks }) => checkCards(checks.find((check) => check.name === name));
-    const silence = silenceFormButton('Silence', { scope: 'check', check: name });
+    const draw = ({ checks }) => checkCards(checks, name);
+    const silence =
+      name !== UNREADABLE_CHECKS && silenceFormButton('Silence', { scope: 'check', check: name });
     return [heading(name, link('#/checks', 'All checks'), silence), whenLoaded(pollChecks(), draw)];
   }
 

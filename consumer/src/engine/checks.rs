@@ -182,7 +182,7 @@ impl Engine {
         failures.count = 0;
 
         let mut existing = HashSet::new();
-        for check in checks {
+        for check in checks.iter().filter(|check| !check.is_placeholder()) {
             let kind = match check.r#type {
                 CheckType::Heartbeat => "heartbeat",
                 _ => "probe",
@@ -214,7 +214,13 @@ impl Engine {
         if self.evaluator.job_failures.update(checks) {
             self.checkpointer.mark_dirty();
         }
-        let ended = self.evaluator.remove_checks(&existing, now_ms);
+
+        // Without the results of probes, it is not known which checks of containers exist.
+        let lacks_containers = checks.iter().any(CheckStatus::is_placeholder);
+        let may_exist = |topic: &Topic| {
+            existing.contains(topic) || (lacks_containers && topic.as_str().contains('@'))
+        };
+        let ended = self.evaluator.remove_checks(may_exist, now_ms);
         self.on_transitions(&ended, now_ms);
     }
 

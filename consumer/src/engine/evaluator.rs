@@ -370,10 +370,10 @@ impl AlertEvaluator {
     /// Ends the alerts of the checks that are gone, and forgets their topics.
     pub(super) fn remove_checks(
         &mut self,
-        existing: &HashSet<Topic>,
+        may_exist: impl Fn(&Topic) -> bool,
         now_ms: u64,
     ) -> Vec<AlertTransition> {
-        let removed = self.rules.removed_checks(existing, now_ms);
+        let removed = self.rules.removed_checks(may_exist, now_ms);
         for topic in &removed {
             self.units.remove(topic);
             self.context.record_error(topic, None);

@@ -46,8 +46,14 @@ pub fn statuses(stored: &[SettingView], records: &CheckRecords, now_ms: u64) -> 
         .map(|view| records.stored_status(view, now_ms))
         .collect();
 
-    let results = records.results.iter().flat_map(BTreeMap::values);
-    statuses.extend(results.filter_map(|received| records.container_status(received, now_ms)));
+    match &records.results {
+        Ok(results) => statuses.extend(
+            results
+                .values()
+                .filter_map(|received| records.container_status(received, now_ms)),
+        ),
+        Err(reason) => statuses.push(CheckStatus::placeholder(reason.clone())),
+    }
     statuses.sort_by(|one, other| one.name.cmp(&other.name));
     statuses
 }
@@ -346,6 +352,19 @@ mod tests {
         let results = [result];
         assert_eq!(all(&results, HOUR_AGO_MS)[1].name, "shop@a");
         assert_eq!(all(&results, NOW_MS).len(), 1);
+    }
+
+    #[test]
+    fn the_checks_of_containers_are_not_left_out_silently_if_the_results_cannot_be_read() {
+        let records = CheckRecords {
+            results: Err("no leader".to_owned()),
+            pings: Ok(HashMap::new()),
+            hosts_seen_ms: HashMap::new(),
+        };
+        let found = statuses(&[], &records, NOW_MS);
+        assert!(
+            matches!(&found[..], [status] if status.is_placeholder() && status.state == Unknown)
+        );
     }
 
     #[test]

@@ -18,7 +18,7 @@ mod removed_containers;
 mod staleness;
 pub mod warnings;
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use aklight_common::metrics::Metric;
@@ -494,16 +494,15 @@ impl RuleEvaluator {
         self.end_all(&removed, reason, now_ms)
     }
 
-    /// Returns the topics of checks that are not among the `existing` ones, and have had no sample for a while. The
+    /// Returns the topics of checks that are known not to exist, and have had no sample for a while. The
     /// check of a container is missing while the container is recreated, and its alert continues after that.
-    pub fn removed_checks(&self, existing: &HashSet<Topic>, now_ms: u64) -> Vec<Topic> {
+    pub fn removed_checks(&self, may_exist: impl Fn(&Topic) -> bool, now_ms: u64) -> Vec<Topic> {
         const MISSING_MS_MIN: u64 = 30_000;
 
         with_prefix(&self.topics, CHECKS)
             .filter(|(topic, states)| {
                 let mut last_seen = states.iter().map(|(_, state)| state.last_seen_ms);
-                !existing.contains(*topic)
-                    && last_seen.all(|ms| now_ms.abs_diff(ms) >= MISSING_MS_MIN)
+                !may_exist(topic) && last_seen.all(|ms| now_ms.abs_diff(ms) >= MISSING_MS_MIN)
             })
             .map(|(topic, _)| topic.clone())
             .collect()

@@ -507,3 +507,27 @@ fn each_outage_of_a_site_notifies_and_resolves_soon() {
         ["phone check-down Fired", "phone check-down Resolved"].repeat(3)
     );
 }
+
+#[test]
+fn the_alert_of_a_container_s_check_lasts_while_the_results_cannot_be_read() {
+    let mut harness = start(aklight_rules::DEFAULTS, &[route("phone", None)]);
+    let mut poll = |checks: &[CheckStatus], minutes: std::ops::Range<u64>| {
+        let mut lines = Vec::new();
+        for minute in minutes {
+            let now_ms = NOW_MS + minute * 60_000;
+            harness.engine.on_checks(Ok(checks), now_ms);
+            lines.extend(delivered(&mut harness, now_ms));
+        }
+        lines
+    };
+    let down = CheckStatus {
+        name: "shop@web1".to_owned(),
+        state: CheckState::Down,
+        ..CheckStatus::default()
+    };
+    let placeholder = CheckStatus::placeholder("no leader".to_owned());
+
+    assert_eq!(poll(&[down], 0..5), ["phone check-down Fired"]);
+    assert_eq!(poll(&[placeholder], 5..20), [""; 0]);
+    assert_eq!(poll(&[], 20..30), ["phone check-down Resolved"]);
+}

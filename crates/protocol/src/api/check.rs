@@ -116,7 +116,8 @@ impl CheckState {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default)]
 pub struct CheckStatus {
-    /// The name of a stored check, or `CONTAINER@HOST` for that of a container's label.
+    /// The name of a stored check, or `CONTAINER@HOST` for that of a container's label. While the results of probes cannot
+    /// be read, `*@*` replaces the checks of all containers.
     pub name: String,
     /// How it is checked.
     pub r#type: CheckType,
@@ -134,6 +135,28 @@ pub struct CheckStatus {
     pub certificate: Option<CertificateStatus>,
     /// The runs of a job.
     pub heartbeat: Option<HeartbeatStatus>,
+}
+
+impl CheckStatus {
+    const PLACEHOLDER_NAME: &str = "*@*";
+
+    /// Returns the status that replaces the checks of containers, which are known only from their results.
+    #[must_use]
+    pub fn placeholder(reason: String) -> Self {
+        Self {
+            name: Self::PLACEHOLDER_NAME.to_owned(),
+            target: "the containers with the label aklight.check".to_owned(),
+            reason: Some(reason),
+            ..Self::default()
+        }
+    }
+
+    /// Whether this status is no check, but says that the results of probes cannot be read.
+    #[must_use]
+    pub fn is_placeholder(&self) -> bool {
+        // An agent could report a container of this name, but its status would have a result.
+        self.name == Self::PLACEHOLDER_NAME && self.results.is_empty()
+    }
 }
 
 /// The last result of a check on one host.
