@@ -79,6 +79,20 @@ groups:
       - {record: fahrenheit, expr: scaled + 32}
       - {record: scaled, expr: celsius * 1.8}
 """
+# The last group needs no partition, so its evaluation ends an outage.
+OFFLINE_RULES = """
+groups:
+  - name: alerts
+    interval: 1s
+    rules:
+      - {record: fahrenheit, expr: celsius * 1.8 + 32}
+      - {alert: Hot, expr: celsius > 50, for: 2s}
+      - {alert: RecordedHot, expr: fahrenheit > 122, for: 2s}
+  - name: constant
+    interval: 1s
+    rules:
+      - {record: one, expr: vector(1)}
+"""
 
 
 class Installation:
@@ -292,6 +306,35 @@ def test_an_alert_within_an_outage_is_reported_afterwards(installation):
         assert alert["ts"] - alert["since"] == 4000 and abs(alert["since"] - start_ms - 1500) <= 500, alert
     wait_for(lambda: "outages" not in progress(), timeout=120)
     assert sorted(alert["rule"] for alert in installation.notified()) == ["Hot", "RecordedHot", "Slow"]
+
+
+def test_an_outage_is_evaluated_when_its_offline_partition_has_returned(start_cluster):
+    def statuses():
+        return str(cluster[1].records("consumers/+/rules/+/status"))
+
+    cluster = start_cluster(3, auth=True)
+    cluster.add_stream("single", "metrics/series/container-check/#", 3, replicas=1)
+    with Receiver("127.0.0.1") as receiver:
+        installation = Installation(cluster, receiver)
+        (installation.rules / "outage.yml").write_text(OFFLINE_RULES)
+        consumer = installation.start_consumer()
+        wait_for(lambda: '"evaluated_ms":1' in statuses())
+        consumer.kill()
+
+        # The duration is what is tested, so there is no condition to wait for.
+        start_ms = int(time.time() * 1000)
+        time.sleep(10)
+        samples = [(start_ms + second * 1000, value) for second, value in {0: 20, 1: 60, 5: 20}.items()]
+        remote_write(cluster[1].url, [({"__name__": "celsius"}, samples)], key=cluster.key)
+
+        cluster[3].kill()
+        consumer = installation.start_consumer()
+        wait_for(lambda: "cannot be evaluated for an outage yet" in consumer.output(), timeout=180)
+        assert '"*@*"' in str(wait_for(lambda: cluster[1].listing("CHECKS")))
+
+        cluster[3].start()
+        for rule in ("Hot", "RecordedHot"):
+            installation.wait_for_alert(rule, "ok")
 
 
 def test_dead_letters_fire_a_built_in_rule_and_queues_have_a_history(installation):

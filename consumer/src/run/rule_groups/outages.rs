@@ -3,7 +3,7 @@
 //!
 //! The status of each group has the progress of all groups, so an outage is known after a restart and a takeover.
 //!
-//! Invariant: an outage stays in the progress until the engine has received its alerts.
+//! Invariant: an outage stays in the progress until the engine has received its alerts, or it is a day old.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -16,6 +16,7 @@ use aklight_common::sample::STALE;
 use aklight_common::series::RecordHeader;
 use aklight_protocol::monitoring::MonitoringTopic;
 use aklight_protocol::rule_groups::{EvaluationProgress, GroupStatus, Outage};
+use aklight_protocol::wire::ErrorCode;
 use aklight_rules::evaluator::outage_replay::OutageReplay;
 use aklight_rules::query::{
     QueryRule, RuleGroup, RulePosition, limit_alerts, recording_dependencies,
@@ -23,6 +24,7 @@ use aklight_rules::query::{
 use tokio::time::sleep;
 use tracing::{debug, info, warn};
 
+use super::probe_replay::BUILT_IN_RULE;
 use super::{QueryResult, RunnerState, count_query, describe, evaluation_time_ms, record_header};
 
 /// How much longer than the shortest interval the time between two evaluations may be, in milliseconds.
@@ -54,11 +56,30 @@ const STEPS_PER_QUERY: u64 = 128;
 /// would advance without them.
 const SAMPLE_AGE_MS_MAX: u64 = 60_000;
 
-/// A rule is given up after this many failed requests, so that the other rules get their turn.
-pub(super) const FAILURES_MAX: u32 = 64;
+/// A rule is given up when its query is rejected for this many times, so that the other rules get their turn.
+const FAILURES_MAX: u32 = 64;
 
-/// The delay before a request is repeated that no broker could answer.
-pub(super) const RETRY_DELAY: Duration = Duration::from_secs(5);
+/// The delay before the rules are evaluated again for which no broker could answer.
+const RETRY_DELAY: Duration = Duration::from_secs(15);
+
+/// What has not been evaluated for an outage.
+struct PendingReplay {
+    outage: Outage,
+    /// A rule comes after the recording rules that it reads.
+    rules: Vec<RulePosition>,
+    has_probes: bool,
+}
+
+/// Returns how long agents may need to send the samples of an outage, in milliseconds.
+fn spool_wait_ms(outage: Outage) -> u64 {
+    let duration_ms = outage.end_ms.saturating_sub(outage.start_ms);
+    (duration_ms / SPOOL_SPEEDUP_MIN).clamp(SPOOL_WAIT_MS_MIN, SPOOL_WAIT_MS_MAX)
+}
+
+/// Returns until when the current evaluations may have lacked the spooled samples of an outage.
+pub(super) fn complete_ms(outage: Outage) -> u64 {
+    outage.end_ms + spool_wait_ms(outage)
+}
 
 /// Notes that a rule was evaluated. A longer pause than `pause_ms_max` is an outage.
 fn advance(progress: &mut EvaluationProgress, now_ms: u64, pause_ms_max: u64) {
@@ -148,15 +169,19 @@ impl<'a> RangeQuery<'a> {
         query
     }
 
-    /// Returns the next time and its result. A time for which the query fails is left out, as in a current evaluation.
-    pub(super) async fn next(&mut self) -> Option<(u64, Vec<QuerySample>)> {
+    /// Returns the next time and its result. A time for which the query is rejected is left out, as in a current
+    /// evaluation.
+    ///
+    /// # Errors
+    /// When no broker can answer now.
+    pub(super) async fn next(&mut self) -> Result<Option<(u64, Vec<QuerySample>)>, ClientError> {
         while self.results.is_empty() && !self.times_ms.is_empty() && self.failures < FAILURES_MAX {
-            self.read().await;
+            self.read().await?;
         }
-        self.results.pop_first()
+        Ok(self.results.pop_first())
     }
 
-    async fn read(&mut self) {
+    async fn read(&mut self) -> Result<(), ClientError> {
         let first_ms = *self.times_ms.start();
         let end_ms = *self.times_ms.end();
         let length_ms = (self.steps - 1).saturating_mul(self.interval_ms);
@@ -164,27 +189,22 @@ impl<'a> RangeQuery<'a> {
 
         match self.query(first_ms..=last_ms).await {
             Ok(results) => self.results = results,
+            Err(error) if error.code() == Some(ErrorCode::Unavailable) => return Err(error),
+            // The limits of a query apply to all its steps together.
+            Err(_) if self.steps > 1 => {
+                self.steps /= 2;
+                return Ok(());
+            }
+            Err(error) if error.is_retryable() => return Err(error),
             Err(error) => {
-                let is_retryable = error.is_retryable();
-                if is_retryable {
-                    sleep(RETRY_DELAY).await;
-                }
-                // The limits of a query apply to all its steps together.
-                if self.steps > 1 {
-                    self.steps /= 2;
-                    return;
-                }
-
                 self.failures += 1;
-                if self.failures == FAILURES_MAX || (self.failures == 1 && !is_retryable) {
+                if self.failures == 1 {
                     warn_of_failure(self.rule_name, &describe(error));
-                }
-                if is_retryable {
-                    return;
                 }
             }
         }
         self.times_ms = last_ms.saturating_add(self.interval_ms)..=end_ms;
+        Ok(())
     }
 
     /// Returns the result for each time at which the condition holds.
@@ -220,6 +240,10 @@ pub(super) fn warn_of_failure(rule: &str, error: &str) {
         rule,
         error, "a rule cannot be evaluated for all of an outage"
     );
+}
+
+fn warn_of_delay(rule: &str, error: &str) {
+    warn!(rule, error, "a rule cannot be evaluated for an outage yet");
 }
 
 impl RunnerState {
@@ -283,94 +307,150 @@ impl RunnerState {
         sleep(Duration::from_millis(SPOOL_WAIT_MS_MIN)).await;
 
         let mut changes = self.progress.subscribe();
+        let mut unfinished: Vec<PendingReplay> = Vec::new();
         loop {
-            let oldest = changes.borrow_and_update().outages.first().copied();
-            let Some(outage) = oldest else {
-                // `self` has the sender.
-                let _ = changes.changed().await;
-                continue;
-            };
+            // `self` has the sender.
+            let _ = changes
+                .wait_for(|progress| !progress.outages.is_empty())
+                .await;
+            let outages = changes.borrow().outages.clone();
 
-            let duration_ms = outage.end_ms.saturating_sub(outage.start_ms);
-            let wait_ms =
-                (duration_ms / SPOOL_SPEEDUP_MIN).clamp(SPOOL_WAIT_MS_MIN, SPOOL_WAIT_MS_MAX);
-            let age_ms = changes.borrow().evaluated_ms.saturating_sub(outage.end_ms);
-            sleep(Duration::from_millis(wait_ms.saturating_sub(age_ms))).await;
-            self.replay(outage, outage.end_ms + wait_ms).await;
-            self.replay_probes(outage, outage.end_ms + wait_ms).await;
+            let mut earlier = std::mem::take(&mut unfinished);
+            for outage in outages {
+                let begun = earlier.extract_if(.., |old| old.outage == outage).next();
+                let mut pending = begun.unwrap_or_else(|| self.plan_replay(outage));
+                let age_ms = changes.borrow().evaluated_ms.saturating_sub(outage.end_ms);
+                let wait_ms = spool_wait_ms(outage).saturating_sub(age_ms);
+                sleep(Duration::from_millis(wait_ms)).await;
 
-            // All places are free only when the engine has taken the results.
-            let _ = self.results.reserve_many(self.results.max_capacity()).await;
-            self.progress
-                .send_modify(|progress| progress.outages.retain(|other| *other != outage));
-            info!(
-                from = format_time(outage.start_ms),
-                to = format_time(outage.end_ms),
-                "finished evaluating the PromQL rules for the time of an outage"
-            );
+                self.replay(&mut pending).await;
+
+                let from = format_time(outage.start_ms);
+                let to = format_time(outage.end_ms);
+                if pending.rules.is_empty() && !pending.has_probes {
+                    info!(from, to, "finished evaluating the rules for an outage");
+                } else if age_ms < OUTAGE_MS_MAX {
+                    unfinished.push(pending);
+                    continue;
+                } else {
+                    warn!(from, to, "gave up evaluating some rules for an outage");
+                }
+
+                // All places are free only when the engine has taken the results.
+                let _ = self.results.reserve_many(self.results.max_capacity()).await;
+                self.progress
+                    .send_modify(|progress| progress.outages.retain(|other| *other != outage));
+            }
+
+            if !unfinished.is_empty() {
+                sleep(RETRY_DELAY).await;
+            }
         }
     }
 
-    /// Evaluates the alerting rules, and the recording rules that they read. The alerting rules are evaluated until
-    /// `complete_ms`, because the current evaluations may have lacked spooled samples until then.
-    async fn replay(self: &Arc<Self>, outage: Outage, complete_ms: u64) {
-        let rule_at = |position: &RulePosition| &self.groups[position.group].rules[position.rule];
+    fn rule_at(&self, position: RulePosition) -> &QueryRule {
+        &self.groups[position.group].rules[position.rule]
+    }
+
+    /// Selects the alerting rules, and the recording rules that they read.
+    fn plan_replay(&self, outage: Outage) -> PendingReplay {
         let mut alerting = Vec::new();
         let mut recording = BTreeSet::new();
-        for (index, group) in self.groups.iter().enumerate() {
-            for rule in &group.rules {
+        for (group_index, group) in self.groups.iter().enumerate() {
+            for (rule_index, rule) in group.rules.iter().enumerate() {
                 let dependencies = recording_dependencies(&self.groups, rule);
                 // The outage itself explains missing samples, as it does for a rule with `absent`.
                 let calls_absent = rule.calls_absent
                     || dependencies
                         .iter()
-                        .any(|position| rule_at(position).calls_absent);
+                        .any(|position| self.rule_at(*position).calls_absent);
                 if rule.definition.alert_id.is_some() && !calls_absent {
-                    alerting.push((index, rule));
+                    alerting.push(RulePosition {
+                        group: group_index,
+                        rule: rule_index,
+                    });
                     recording.extend(dependencies);
                 }
             }
         }
 
         // A rule has more dependencies than each of its dependencies has.
-        let mut recording = Vec::from_iter(recording);
-        recording.sort_by_cached_key(|position| {
-            recording_dependencies(&self.groups, rule_at(position)).len()
+        let mut rules = Vec::from_iter(recording);
+        rules.sort_by_cached_key(|position| {
+            recording_dependencies(&self.groups, self.rule_at(*position)).len()
         });
-        for position in &recording {
-            let group = &self.groups[position.group];
-            if let Err(error) = self
-                .replay_recording(group, rule_at(position), outage)
-                .await
+        rules.extend(alerting);
+
+        PendingReplay {
+            outage,
+            rules,
+            has_probes: true,
+        }
+    }
+
+    /// Evaluates the pending rules. Those for which no broker can answer stay pending.
+    async fn replay(self: &Arc<Self>, pending: &mut PendingReplay) {
+        let outage = pending.outage;
+        for position in std::mem::take(&mut pending.rules) {
+            let rule = self.rule_at(position);
+            let dependencies = recording_dependencies(&self.groups, rule);
+            if pending
+                .rules
+                .iter()
+                .any(|other| dependencies.contains(other))
             {
-                warn_of_failure(&rule_at(position).definition.name, &error);
+                pending.rules.push(position);
+                continue;
+            }
+
+            let replayed = if rule.definition.alert_id.is_some() {
+                self.replay_alerts(position.group, rule, outage).await
+            } else {
+                self.replay_recording(&self.groups[position.group], rule, outage)
+                    .await
+            };
+            if let Err(error) = replayed {
+                warn_of_delay(&rule.definition.name, &describe(error));
+                pending.rules.push(position);
             }
         }
 
-        for (index, rule) in alerting {
-            if let Some(replay) = self.replay_alerts(index, rule, outage, complete_ms).await {
-                // The receiver is closed only together with this task.
-                let _ = self.results.send(QueryResult::Outage(replay.into())).await;
+        if pending.has_probes {
+            match self.replay_probes(outage).await {
+                Ok(()) => pending.has_probes = false,
+                Err(error) => warn_of_delay(BUILT_IN_RULE, &error),
             }
         }
     }
 
-    /// Stores the samples that a recording rule has missed.
+    /// Returns the time until which a replay evaluates the rules. A late one must find out which alerts have ended
+    /// since the outage, or it would report them as firing.
+    pub(super) fn replay_end_ms(&self, outage: Outage) -> u64 {
+        let evaluated_ms = self.progress.borrow().evaluated_ms;
+        evaluated_ms.clamp(complete_ms(outage), outage.end_ms + 2 * OUTAGE_MS_MAX)
+    }
+
+    /// Stores the samples that a recording rule has missed. Fails only if no broker can answer now.
     async fn replay_recording(
         &self,
         group: &RuleGroup,
         rule: &QueryRule,
         outage: Outage,
-    ) -> Result<(), String> {
+    ) -> Result<(), ClientError> {
         // The evaluations for the first and the last of these times have run.
         let first_ms = evaluation_time_ms(group, outage.start_ms);
         let last_ms = evaluation_time_ms(group, outage.end_ms);
         let mut query = RangeQuery::from_rule(&self.pool, group, rule, first_ms..=last_ms);
 
         let mut previous = BTreeSet::new();
-        let mut failures = 0;
-        while let Some((at_ms, result)) = query.next().await {
-            let mut samples = rule.record(group, result)?;
+        while let Some((at_ms, result)) = query.next().await? {
+            let mut samples = match rule.record(group, result) {
+                Ok(samples) => samples,
+                Err(error) => {
+                    warn_of_failure(&rule.definition.name, &error);
+                    break;
+                }
+            };
             let fields = samples.keys().cloned().collect();
             if at_ms == first_ms || at_ms == last_ms {
                 samples.clear();
@@ -383,44 +463,41 @@ impl RunnerState {
             previous = fields;
 
             // Threshold rules have already seen newer samples.
-            let header = || RecordHeader {
+            let header = RecordHeader {
                 imported: true,
                 ..record_header(at_ms, group.interval_ms)
             };
-            while let Err(error) = self.store_samples(&group.name, header(), &samples).await {
-                if !error.is_retryable() {
-                    // An earlier replay may have stored other values for this time.
-                    debug!(%error, at_ms, "recorded samples of an outage are refused");
-                    break;
-                }
-                failures += 1;
-                if failures == FAILURES_MAX {
-                    return Err(describe(error));
-                }
-                sleep(RETRY_DELAY).await;
+            match self.store_samples(&group.name, header, &samples).await {
+                Ok(()) => {}
+                Err(error) if error.is_retryable() => return Err(error),
+                // An earlier replay may have stored other values for this time.
+                Err(error) => debug!(%error, at_ms, "recorded samples of an outage are refused"),
             }
         }
         Ok(())
     }
 
+    /// Sends the alerts of a rule to the engine. Fails only if no broker can answer now.
     async fn replay_alerts(
         self: &Arc<Self>,
         group_index: usize,
         rule: &QueryRule,
         outage: Outage,
-        complete_ms: u64,
-    ) -> Option<OutageReplay> {
+    ) -> Result<(), ClientError> {
+        let Some(alerting_rule) = rule.alerting_rule() else {
+            return Ok(());
+        };
         let group = &self.groups[group_index];
         let start_ms = evaluation_time_ms(group, outage.start_ms);
         let lookback_ms =
             (rule.definition.for_ms.min(OUTAGE_MS_MAX) + 1).next_multiple_of(group.interval_ms);
-        let times_ms =
-            start_ms.saturating_sub(lookback_ms)..=evaluation_time_ms(group, complete_ms);
+        let times_ms = start_ms.saturating_sub(lookback_ms)
+            ..=evaluation_time_ms(group, self.replay_end_ms(outage));
         let mut query = RangeQuery::from_rule(&self.pool, group, rule, times_ms);
 
-        let mut replay = OutageReplay::new(rule.alerting_rule()?, start_ms);
+        let mut replay = OutageReplay::new(alerting_rule, start_ms..=complete_ms(outage));
         let mut first_error = None;
-        while let Some((at_ms, mut result)) = query.next().await {
+        while let Some((at_ms, mut result)) = query.next().await? {
             let completeness = limit_alerts(&mut result);
             let evaluation = self.to_evaluation(group_index, rule, at_ms, result).await;
             let applied = evaluation.and_then(|evaluation| replay.apply(&evaluation));
@@ -429,7 +506,10 @@ impl RunnerState {
         if let Some(error) = first_error {
             warn_of_failure(&rule.definition.name, &error);
         }
-        Some(replay)
+
+        // The receiver is closed only together with this task.
+        let _ = self.results.send(QueryResult::Outage(replay.into())).await;
+        Ok(())
     }
 }
 

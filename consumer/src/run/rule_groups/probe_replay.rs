@@ -4,20 +4,20 @@
 //! of its results. From that, this module derives the samples that the polls would have produced.
 
 use std::collections::{BTreeMap, HashMap};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use aklight_checks::probe::INTERVAL_DEFAULT;
 use aklight_checks::result::{CONTAINER_JOB, STORED_JOB, SUCCESS};
 use aklight_checks::status::RESULT_DELAY_MS_MAX;
-use aklight_client::{ClientError, QuerySample};
+use aklight_client::QuerySample;
 use aklight_common::Topic;
 use aklight_protocol::api::{CheckState, CheckStatus, CheckType};
 use aklight_protocol::rule_groups::Outage;
 use aklight_rules::evaluator::outage_replay::OutageReplay;
 use aklight_rules::{Condition, Rule};
-use tokio::time::sleep;
 
-use super::outages::{FAILURES_MAX, OUTAGE_MS_MAX, RETRY_DELAY, RangeQuery, warn_of_failure};
+use super::outages::{OUTAGE_MS_MAX, RangeQuery, complete_ms, warn_of_failure};
 use super::{QueryResult, RunnerState, describe};
 use crate::engine::BROKER_POLL_INTERVAL;
 use crate::engine::checks::{probe_sample, probe_topic};
@@ -29,7 +29,7 @@ const STEP_MS: u64 = BROKER_POLL_INTERVAL.as_millis() as u64;
 const POLL_LAG_MS: u64 = 3 * STEP_MS;
 
 /// The rule that a warning names if the results cannot be read.
-const BUILT_IN_RULE: &str = "check-down";
+pub(super) const BUILT_IN_RULE: &str = "check-down";
 
 /// A check that agents run, and its results up to the time that is replayed.
 struct ReplayedProbe {
@@ -100,7 +100,7 @@ struct ReplayedRule<'a> {
 
 impl<'a> ReplayedRule<'a> {
     /// Returns `None` if the rule compares no value.
-    fn new(rule: &'a Rule, start_ms: u64) -> Option<Self> {
+    fn new(rule: &'a Rule, reported_ms: RangeInclusive<u64>) -> Option<Self> {
         let mut replayed = rule.clone();
         let Condition::Value(condition) = &mut replayed.condition else {
             return None;
@@ -111,7 +111,7 @@ impl<'a> ReplayedRule<'a> {
         Some(Self {
             name: &rule.name,
             for_ms: condition.for_ms.min(OUTAGE_MS_MAX),
-            replay: OutageReplay::new(replayed, start_ms),
+            replay: OutageReplay::new(replayed, reported_ms),
             first_error: None,
         })
     }
@@ -132,15 +132,15 @@ impl MainLoop {
 }
 
 impl RunnerState {
-    /// Evaluates the rules of the probes that still exist, until `complete_ms`.
-    pub(super) async fn replay_probes(&self, outage: Outage, complete_ms: u64) {
+    /// Evaluates the rules of the probes that still exist.
+    ///
+    /// # Errors
+    /// When the probes or their results cannot be read now. No alert has then been reported.
+    pub(super) async fn replay_probes(&self, outage: Outage) -> Result<(), String> {
         if self.probe_rules.is_empty() {
-            return;
+            return Ok(());
         }
-        let mut probes = match self.probes().await {
-            Ok(probes) => probes,
-            Err(error) => return warn_of_failure(BUILT_IN_RULE, &describe(error)),
-        };
+        let mut probes = self.probes().await?;
 
         let start_ms = outage.start_ms.saturating_sub(POLL_LAG_MS);
         let applies = |rule: &&Arc<Rule>| {
@@ -151,20 +151,20 @@ impl RunnerState {
             .probe_rules
             .iter()
             .filter(applies)
-            .filter_map(|rule| ReplayedRule::new(rule, start_ms))
+            .filter_map(|rule| ReplayedRule::new(rule, start_ms..=complete_ms(outage)))
             .collect();
         let Some(for_ms) = rules.iter().map(|rule| rule.for_ms).max() else {
-            return;
+            return Ok(());
         };
 
         // The earlier results show which alerts were already pending or firing.
         let interval_ms = probes.values().map(|probe| probe.interval_ms).max();
         let lookback_ms = for_ms + interval_ms.unwrap_or_default() + RESULT_DELAY_MS_MAX;
-        let times_ms = start_ms.saturating_sub(lookback_ms)..=complete_ms;
+        let times_ms = start_ms.saturating_sub(lookback_ms)..=self.replay_end_ms(outage);
         let selector = format!(r#"{SUCCESS}{{job=~"{STORED_JOB}|{CONTAINER_JOB}"}}"#);
         let expr = format!("last_over_time({selector}[{STEP_MS}ms])");
         let mut query = RangeQuery::new(&self.pool, BUILT_IN_RULE, &expr, times_ms, STEP_MS);
-        while let Some((at_ms, results)) = query.next().await {
+        while let Some((at_ms, results)) = query.next().await.map_err(describe)? {
             for result in &results {
                 if let Some(probe) = probes.get_mut(result.labels.get("check")) {
                     probe.add_result(result);
@@ -181,33 +181,26 @@ impl RunnerState {
             let result = QueryResult::Outage(rule.replay.into());
             let _ = self.results.send(result).await;
         }
+        Ok(())
     }
 
     /// Returns the checks that agents run, by their names.
-    async fn probes(&self) -> Result<HashMap<String, ReplayedProbe>, ClientError> {
-        let is_probe = |check: &&CheckStatus| check.r#type != CheckType::Heartbeat;
-        // A probe has no hosts while the broker cannot read its results.
-        let must_retry = |response: &Result<Vec<CheckStatus>, ClientError>| match response {
-            Ok(checks) => checks
-                .iter()
-                .filter(is_probe)
-                .any(|probe| probe.results.is_empty()),
-            Err(error) => error.is_retryable(),
-        };
-
-        let mut response = self.pool.checks().await;
-        for _ in 0..FAILURES_MAX {
-            if !must_retry(&response) {
-                break;
+    async fn probes(&self) -> Result<HashMap<String, ReplayedProbe>, String> {
+        let checks = match self.pool.checks().await {
+            Ok(checks) => checks,
+            Err(error) if error.is_retryable() => return Err(describe(error)),
+            Err(error) => {
+                warn_of_failure(BUILT_IN_RULE, &describe(error));
+                Vec::new()
             }
-            sleep(RETRY_DELAY).await;
-            response = self.pool.checks().await;
+        };
+        if let Some(unreadable) = checks.iter().find(|check| check.is_placeholder()) {
+            return Err(unreadable.reason.clone().unwrap_or_default());
         }
 
-        let checks = response?;
         let probes = checks
             .iter()
-            .filter(is_probe)
+            .filter(|check| check.r#type != CheckType::Heartbeat)
             .filter_map(|check| Some((check.name.clone(), ReplayedProbe::from_status(check)?)));
         Ok(probes.collect())
     }

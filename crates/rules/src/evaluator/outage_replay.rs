@@ -4,6 +4,7 @@
 //! outage may also have left no samples, which must not resolve an alert.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 
 use aklight_common::Topic;
 
@@ -18,9 +19,9 @@ use crate::state_machine::{AlertInstanceState, AlertPhase, ChangeKind, StateChan
 pub struct OutageReplay {
     rule_name: String,
     evaluator: RuleEvaluator,
-    /// The time of the last evaluation that was due before the outage, in Unix milliseconds.
-    start_ms: u64,
-    /// The last alert of each topic that has fired since `start_ms`.
+    /// The times that the current evaluations have missed, in Unix milliseconds.
+    reported_ms: RangeInclusive<u64>,
+    /// The last alert of each topic that has fired within `reported_ms`.
     alerts: BTreeMap<Topic, ReplayedAlert>,
 }
 
@@ -32,14 +33,14 @@ struct ReplayedAlert {
 }
 
 impl OutageReplay {
-    /// Creates a replay without evaluations. Those before `start_ms` only show which alerts were already pending
-    /// or firing, so they must cover the rule's duration `for`.
+    /// Creates a replay without evaluations. Those before `reported_ms` only show which alerts were already pending
+    /// or firing, so they must cover the rule's duration `for`. Those after it only show which alerts have ended.
     #[must_use]
-    pub fn new(rule: Rule, start_ms: u64) -> Self {
+    pub fn new(rule: Rule, reported_ms: RangeInclusive<u64>) -> Self {
         Self {
             rule_name: rule.name.clone(),
             evaluator: RuleEvaluator::new(vec![rule]),
-            start_ms,
+            reported_ms,
             alerts: BTreeMap::new(),
         }
     }
@@ -77,8 +78,8 @@ impl OutageReplay {
             if change.kind == ChangeKind::Resolved
                 && let Some(alert) = self.alerts.get_mut(&topic)
             {
-                alert.resolved = Some(change);
-            } else if change.kind == ChangeKind::Fired && at_ms >= self.start_ms {
+                alert.resolved.get_or_insert(change);
+            } else if change.kind == ChangeKind::Fired && self.reported_ms.contains(&at_ms) {
                 if self.alerts.len() >= ALERTS_MAX && !self.alerts.contains_key(&topic) {
                     result = Err(format!("the rule has over {ALERTS_MAX} alerts"));
                     continue;
@@ -220,6 +221,8 @@ mod tests {
     use crate::prometheus_file;
     use crate::template::no_queries;
 
+    /// The current evaluations after this minute have had all samples.
+    const REPORTED_MINUTE_MAX: u64 = 10;
     const MINUTE_MS: u64 = 60_000;
 
     /// Each character of `live` is a minute, in which the series is in the result (`x`), is not (`.`), or the rule is not
@@ -261,7 +264,8 @@ mod tests {
 
         let replay = || {
             let last_minute = live.find(' ').expect("an outage") as u64;
-            let mut replay = OutageReplay::new(rules.list[0].clone(), last_minute * MINUTE_MS);
+            let reported_ms = last_minute * MINUTE_MS..=REPORTED_MINUTE_MAX * MINUTE_MS;
+            let mut replay = OutageReplay::new(rules.list[0].clone(), reported_ms);
             for evaluation in evaluations(stored, 1) {
                 replay.apply(&evaluation).expect("few");
             }
@@ -317,6 +321,13 @@ mod tests {
         assert_eq!(changes("xxx    .", "xxxxx...", ""), []);
         assert_eq!(changes(".    xxx", "..xxxxxx", "x"), []);
         assert_eq!(changes(".    xxx.", "..xxxxxx.", ""), []);
+    }
+
+    #[test]
+    fn a_late_replay_reports_only_the_alert_of_the_outage_and_its_own_end() {
+        let expected = [(ChangeKind::Fired, 5), (ChangeKind::Resolved, 12)];
+        let live = ".      ...........";
+        assert_eq!(changes(live, "..xxxxxxxxx.xxxx..", "."), expected);
     }
 
     #[test]
