@@ -185,6 +185,8 @@ class KafkaLoad:
         self.producer = kafka_clients.producer(cluster, self.settings | {"enable.idempotence": True})
         for _ in range(10):
             self.produce()
+        # The producer creates the topic, and a consumer that is earlier gets an error.
+        assert self.producer.flush(TIMEOUT) == 0
         paused = self.join("paused")
         kafka_clients.consume(paused, 10)
         paused.close()

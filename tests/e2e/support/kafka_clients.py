@@ -100,7 +100,8 @@ def consume(reader, count):
         return len(records) >= count
 
     wait_for(has_all, what=lambda: f"{count} records, of which {len(records)} arrived", interval=0.01)
-    assert not [record.error() for record in records if record.error()]
+    errors = [record.error() for record in records if record.error()]
+    assert not errors, errors
     return records
 
 
