@@ -21,7 +21,7 @@ pub struct OutageReplay {
     evaluator: RuleEvaluator,
     /// The times that the current evaluations have missed, in Unix milliseconds.
     reported_ms: RangeInclusive<u64>,
-    /// The last alert of each topic that has fired within `reported_ms`.
+    /// The last alert of each topic that the current evaluations may have missed.
     alerts: BTreeMap<Topic, ReplayedAlert>,
 }
 
@@ -34,7 +34,7 @@ struct ReplayedAlert {
 
 impl OutageReplay {
     /// Creates a replay without evaluations. Those before `reported_ms` only show which alerts were already pending
-    /// or firing, so they must cover the rule's duration `for`. Those after it only show which alerts have ended.
+    /// or firing, so they must cover the rule's duration `for`. Those after it only continue the alerts that have begun.
     #[must_use]
     pub fn new(rule: Rule, reported_ms: RangeInclusive<u64>) -> Self {
         Self {
@@ -72,6 +72,12 @@ impl OutageReplay {
         }
     }
 
+    /// An alert that fires later is reported too if it has begun in time, because the outage counts for its `for`.
+    fn is_reported(&self, fired: &StateChange, at_ms: u64) -> bool {
+        let since_ms = fired.since_ms.unwrap_or(at_ms);
+        at_ms >= *self.reported_ms.start() && since_ms <= *self.reported_ms.end()
+    }
+
     fn record(&mut self, transitions: Vec<AlertTransition>, at_ms: u64) -> Result<(), String> {
         let mut result = Ok(());
         for AlertTransition { topic, change, .. } in transitions {
@@ -79,7 +85,7 @@ impl OutageReplay {
                 && let Some(alert) = self.alerts.get_mut(&topic)
             {
                 alert.resolved.get_or_insert(change);
-            } else if change.kind == ChangeKind::Fired && self.reported_ms.contains(&at_ms) {
+            } else if change.kind == ChangeKind::Fired && self.is_reported(&change, at_ms) {
                 if self.alerts.len() >= ALERTS_MAX && !self.alerts.contains_key(&topic) {
                     result = Err(format!("the rule has over {ALERTS_MAX} alerts"));
                     continue;
@@ -328,6 +334,12 @@ mod tests {
         let expected = [(ChangeKind::Fired, 5), (ChangeKind::Resolved, 12)];
         let live = ".      ...........";
         assert_eq!(changes(live, "..xxxxxxxxx.xxxx..", "."), expected);
+    }
+
+    #[test]
+    fn a_late_replay_reports_an_alert_that_has_begun_in_the_outage_and_fired_after_it() {
+        let expected = [(ChangeKind::Fired, 11), (ChangeKind::Resolved, 12)];
+        assert_eq!(changes(".        xx..", "........xxx..", "."), expected);
     }
 
     #[test]
