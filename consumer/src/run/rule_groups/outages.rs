@@ -70,6 +70,14 @@ struct PendingReplay {
     has_probes: bool,
 }
 
+/// One evaluation of the pending rules of an outage.
+#[derive(Clone, Copy)]
+pub(super) struct ReplayAttempt {
+    pub outage: Outage,
+    /// The last attempt leaves out the times that cannot be read, so that the alerts of the others are reported.
+    pub is_last: bool,
+}
+
 /// Returns how long agents may need to send the samples of an outage, in milliseconds.
 fn spool_wait_ms(outage: Outage) -> u64 {
     let duration_ms = outage.end_ms.saturating_sub(outage.start_ms);
@@ -122,11 +130,14 @@ pub(super) struct RangeQuery<'a> {
     expr: &'a str,
     /// A query that has a result for the times at which `expr` is evaluated.
     condition: String,
+    /// Later times are evaluated without `condition`, as the current evaluations are.
+    condition_until_ms: u64,
     interval_ms: u64,
     /// The times that have not been requested.
     times_ms: RangeInclusive<u64>,
     steps: u64,
     failures: u32,
+    skips_unavailable: bool,
     results: BTreeMap<u64, Vec<QuerySample>>,
 }
 
@@ -143,10 +154,12 @@ impl<'a> RangeQuery<'a> {
             rule_name,
             expr,
             condition: "vector(1)".to_owned(),
+            condition_until_ms: u64::MAX,
             interval_ms,
             times_ms,
             steps: STEPS_PER_QUERY,
             failures: 0,
+            skips_unavailable: false,
             results: BTreeMap::new(),
         }
     }
@@ -169,11 +182,17 @@ impl<'a> RangeQuery<'a> {
         query
     }
 
+    /// Sets whether the times for which no broker can answer are left out, with a warning.
+    pub(super) const fn skip_unavailable(mut self, skips_unavailable: bool) -> Self {
+        self.skips_unavailable = skips_unavailable;
+        self
+    }
+
     /// Returns the next time and its result. A time for which the query is rejected is left out, as in a current
     /// evaluation.
     ///
     /// # Errors
-    /// When no broker can answer now.
+    /// When no broker can answer now, unless such times are skipped.
     pub(super) async fn next(&mut self) -> Result<Option<(u64, Vec<QuerySample>)>, ClientError> {
         while self.results.is_empty() && !self.times_ms.is_empty() && self.failures < FAILURES_MAX {
             self.read().await?;
@@ -185,18 +204,26 @@ impl<'a> RangeQuery<'a> {
         let first_ms = *self.times_ms.start();
         let end_ms = *self.times_ms.end();
         let length_ms = (self.steps - 1).saturating_mul(self.interval_ms);
-        let last_ms = end_ms.min(first_ms.saturating_add(length_ms));
+        let mut last_ms = end_ms.min(first_ms.saturating_add(length_ms));
 
         match self.query(first_ms..=last_ms).await {
             Ok(results) => self.results = results,
-            Err(error) if error.code() == Some(ErrorCode::Unavailable) => return Err(error),
-            // The limits of a query apply to all its steps together.
+            Err(error)
+                if error.code() == Some(ErrorCode::Unavailable) && !self.skips_unavailable =>
+            {
+                return Err(error);
+            }
+            // The limits of a query apply to all its steps together, and one step that cannot be read fails all.
             Err(_) if self.steps > 1 => {
                 self.steps /= 2;
                 return Ok(());
             }
-            Err(error) if error.is_retryable() => return Err(error),
+            Err(error) if error.is_retryable() && !self.skips_unavailable => return Err(error),
             Err(error) => {
+                if error.is_retryable() {
+                    last_ms = self.last_unavailable_ms().await;
+                    self.steps = STEPS_PER_QUERY;
+                }
                 self.failures += 1;
                 if self.failures == 1 {
                     warn_of_failure(self.rule_name, &describe(error));
@@ -207,7 +234,28 @@ impl<'a> RangeQuery<'a> {
         Ok(())
     }
 
-    /// Returns the result for each time at which the condition holds.
+    /// Finds the end of the unavailable times that begin with the next one. The search is exponential, because each
+    /// request to an offline partition takes seconds, and a binary one could pass over readable times.
+    async fn last_unavailable_ms(&self) -> u64 {
+        let mut unavailable_ms = *self.times_ms.start();
+        let mut steps = (self.times_ms.end() - unavailable_ms) / self.interval_ms + 1;
+        let mut distance_max = 1;
+        while steps > 1 {
+            let distance = (steps / 2).min(distance_max);
+            let at_ms = unavailable_ms + distance * self.interval_ms;
+            let result = self.query(at_ms..=at_ms).await;
+            if result.is_err_and(|error| error.is_retryable()) {
+                unavailable_ms = at_ms;
+                steps -= distance;
+                distance_max = 2 * distance;
+            } else {
+                steps = distance;
+            }
+        }
+        unavailable_ms
+    }
+
+    /// Returns the result for each time that is evaluated.
     async fn query(
         &self,
         times_ms: RangeInclusive<u64>,
@@ -218,6 +266,9 @@ impl<'a> RangeQuery<'a> {
             .await?;
         let mut results: BTreeMap<_, _> =
             counts.iter().map(|count| (count.ms, Vec::new())).collect();
+        let steps_ms = times_ms.clone().step_by(self.interval_ms as usize);
+        let later_ms = steps_ms.filter(|ms| *ms > self.condition_until_ms);
+        results.extend(later_ms.map(|ms| (ms, Vec::new())));
         if results.is_empty() {
             return Ok(results);
         }
@@ -323,13 +374,14 @@ impl RunnerState {
                 let wait_ms = spool_wait_ms(outage).saturating_sub(age_ms);
                 sleep(Duration::from_millis(wait_ms)).await;
 
-                self.replay(&mut pending).await;
+                let is_last = age_ms >= OUTAGE_MS_MAX;
+                self.replay(&mut pending, is_last).await;
 
                 let from = format_time(outage.start_ms);
                 let to = format_time(outage.end_ms);
                 if pending.rules.is_empty() && !pending.has_probes {
                     info!(from, to, "finished evaluating the rules for an outage");
-                } else if age_ms < OUTAGE_MS_MAX {
+                } else if !is_last {
                     unfinished.push(pending);
                     continue;
                 } else {
@@ -389,24 +441,27 @@ impl RunnerState {
     }
 
     /// Evaluates the pending rules. Those for which no broker can answer stay pending.
-    async fn replay(self: &Arc<Self>, pending: &mut PendingReplay) {
-        let outage = pending.outage;
+    async fn replay(self: &Arc<Self>, pending: &mut PendingReplay, is_last: bool) {
+        let attempt = ReplayAttempt {
+            outage: pending.outage,
+            is_last,
+        };
         for position in std::mem::take(&mut pending.rules) {
             let rule = self.rule_at(position);
             let dependencies = recording_dependencies(&self.groups, rule);
-            if pending
+            let lacks_input = pending
                 .rules
                 .iter()
-                .any(|other| dependencies.contains(other))
-            {
+                .any(|other| dependencies.contains(other));
+            if lacks_input && !is_last {
                 pending.rules.push(position);
                 continue;
             }
 
             let replayed = if rule.definition.alert_id.is_some() {
-                self.replay_alerts(position.group, rule, outage).await
+                self.replay_alerts(position.group, rule, attempt).await
             } else {
-                self.replay_recording(&self.groups[position.group], rule, outage)
+                self.replay_recording(&self.groups[position.group], rule, attempt)
                     .await
             };
             if let Err(error) = replayed {
@@ -416,7 +471,7 @@ impl RunnerState {
         }
 
         if pending.has_probes {
-            match self.replay_probes(outage).await {
+            match self.replay_probes(attempt).await {
                 Ok(()) => pending.has_probes = false,
                 Err(error) => warn_of_delay(BUILT_IN_RULE, &error),
             }
@@ -435,12 +490,13 @@ impl RunnerState {
         &self,
         group: &RuleGroup,
         rule: &QueryRule,
-        outage: Outage,
+        ReplayAttempt { outage, is_last }: ReplayAttempt,
     ) -> Result<(), ClientError> {
         // The evaluations for the first and the last of these times have run.
         let first_ms = evaluation_time_ms(group, outage.start_ms);
         let last_ms = evaluation_time_ms(group, outage.end_ms);
-        let mut query = RangeQuery::from_rule(&self.pool, group, rule, first_ms..=last_ms);
+        let mut query = RangeQuery::from_rule(&self.pool, group, rule, first_ms..=last_ms)
+            .skip_unavailable(is_last);
 
         let mut previous = BTreeSet::new();
         while let Some((at_ms, result)) = query.next().await? {
@@ -482,7 +538,7 @@ impl RunnerState {
         self: &Arc<Self>,
         group_index: usize,
         rule: &QueryRule,
-        outage: Outage,
+        ReplayAttempt { outage, is_last }: ReplayAttempt,
     ) -> Result<(), ClientError> {
         let Some(alerting_rule) = rule.alerting_rule() else {
             return Ok(());
@@ -493,7 +549,10 @@ impl RunnerState {
             (rule.definition.for_ms.min(OUTAGE_MS_MAX) + 1).next_multiple_of(group.interval_ms);
         let times_ms = start_ms.saturating_sub(lookback_ms)
             ..=evaluation_time_ms(group, self.replay_end_ms(outage));
-        let mut query = RangeQuery::from_rule(&self.pool, group, rule, times_ms);
+        let mut query =
+            RangeQuery::from_rule(&self.pool, group, rule, times_ms).skip_unavailable(is_last);
+        // The outage does not explain why a series is missing afterwards.
+        query.condition_until_ms = complete_ms(outage);
 
         let mut replay = OutageReplay::new(alerting_rule, start_ms..=complete_ms(outage));
         let mut first_error = None;
