@@ -337,45 +337,52 @@ def test_an_outage_is_evaluated_when_its_offline_partition_has_returned(start_cl
             installation.wait_for_alert(rule, "ok")
 
 
-def test_an_outage_is_evaluated_on_both_sides_of_a_corrupt_block_in_the_end(installation):
-    def hot_minutes(middle_ms):
-        return [(middle_ms + minute * 60_000, 60 if abs(minute) < 3 else 20) for minute in range(-5, 6)]
+def test_an_outage_is_evaluated_around_corrupt_blocks_in_the_end(installation):
+    def write(job, instance, values):
+        """`values` has the minutes since a midnight as its keys."""
+        samples = [(midnight_ms + minute * 60_000, value) for minute, value in values.items()]
+        labels = {"__name__": "celsius", "job": job, "instance": instance}
+        remote_write(broker.url, [(labels, samples)], key=installation.cluster.key)
 
     def hot_alerts():
-        return [alert for alert in installation.notified() if alert["rule"] == "Hot"]
+        return [alert for alert in installation.notified() if alert["rule"].endswith("Hot")]
 
     broker = installation.broker
-    hour_ms = 3_600_000
     now_ms = int(time.time() * 1000)
-    day_start_ms = (now_ms // (24 * hour_ms) - 3) * 24 * hour_ms
-    day_end_ms = day_start_ms + 24 * hour_ms
-    samples = {
-        "before": hot_minutes(day_start_ms - hour_ms // 4),
-        "corrupt": [(ms, 20) for ms in range(day_start_ms, day_end_ms, 60_000)],
-        # The series ends while its alert fires.
-        "after": hot_minutes(day_end_ms + hour_ms // 4)[:8],
-    }
-    series = [({"__name__": "celsius", "instance": name}, values) for name, values in samples.items()]
-    remote_write(broker.url, series, key=installation.cluster.key)
-    broker.http("/api/series/flush?compact=true", b"")
+    midnight_ms = (now_ms // 86_400_000 - 2) * 86_400_000
 
-    # Outages are given up after a day, so the test stores old ones as an earlier consumer would have.
-    outages = [{"start_ms": ms - hour_ms, "end_ms": ms + hour_ms} for ms in (day_start_ms, day_end_ms)]
-    status = json.dumps({"progress": {"evaluated_ms": now_ms, "outages": outages}})
+    # A block has the samples of one partition and day. The times between these two are shorter than the first.
+    installation.cluster.add_stream("lost", "metrics/series/lost/#")
+    write("lost", "a", dict.fromkeys([*range(-70, -10), *range(10, 70)], 20))
+    broker.http("/api/series/flush?compact=true", b"")
+    today = time.strftime("%Y-%m-%d", time.gmtime(now_ms // 1000))
+    blocks = [path for path in broker.data_dir.glob("partition_*/*.block") if path.name < today]
+    write("kept", "before", {-80: 60, -79: 60, -78: 60, -77: 20})
+    write("kept", "between", {0: 60, 1: 60, 2: 60, 3: 20})
+    # This series ends while its alert fires.
+    write("kept", "after", {88: 60, 89: 60})
+
+    # The repair of a block is awaited for an hour, so the test stores an old outage as an earlier consumer would have.
+    outage = {"start_ms": midnight_ms - 90 * 60_000, "end_ms": midnight_ms + 90 * 60_000}
+    status = json.dumps({"progress": {"evaluated_ms": now_ms, "outages": [outage]}})
     assert broker.request(f"PRODUCE|consumers/consumer1/rules/0/status||{status}").startswith("ACK")
 
     assert broker.stop() == 0
-    [block] = broker.data_dir.glob(f"partition_*/{time.strftime('%Y-%m-%d', time.gmtime(day_start_ms // 1000))}*.block")
-    block.write_bytes(bytes(block.stat().st_size))
+    for block in blocks:
+        block.write_bytes(bytes(block.stat().st_size))
     installation.cluster.start()
 
-    rule = {"alert": "Hot", "expr": "celsius > 50", "for": "1m"}
-    groups = [{"name": "alerts", "interval": "1m", "rules": [rule]}]
+    rules = [
+        {"record": "fahrenheit", "expr": "celsius * 1.8 + 32"},
+        {"alert": "Hot", "expr": "celsius > 50", "for": "1m"},
+        {"alert": "RecordedHot", "expr": "fahrenheit > 122", "for": "1m"},
+    ]
+    groups = [{"name": "alerts", "interval": "1m", "rules": rules}]
     (installation.rules / "outage.yml").write_text(json.dumps({"groups": groups}))
     consumer = installation.start_consumer()
-    wait_for(lambda: len(hot_alerts()) == 2, timeout=120)
-    assert [(alert["state"], alert["ts"] < day_end_ms + 2 * hour_ms) for alert in hot_alerts()] == [("ok", True)] * 2
-    assert 'cannot be evaluated for all of an outage rule="Hot"' in consumer.output()
+    wait_for(lambda: len(hot_alerts()) == 6, timeout=180)
+    assert all(alert["state"] == "ok" and alert["ts"] < outage["end_ms"] + 600_000 for alert in hot_alerts())
+    assert consumer.output().count('rule="Hot" error="its samples cannot be read for the times from') == 2
 
 
 def test_dead_letters_fire_a_built_in_rule_and_queues_have_a_history(installation):

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use aklight_app::format::format_time;
-use aklight_client::{ClientError, ConnectionPool, QuerySample};
+use aklight_client::{ClientError, QuerySample};
 use aklight_common::sample::STALE;
 use aklight_common::series::RecordHeader;
 use aklight_protocol::monitoring::MonitoringTopic;
@@ -62,20 +62,16 @@ const FAILURES_MAX: u32 = 64;
 /// The delay before the rules are evaluated again for which no broker could answer.
 const RETRY_DELAY: Duration = Duration::from_secs(15);
 
+/// From this age of an outage on, its unreadable times are left out, in milliseconds. A cluster repairs a corrupt block
+/// within minutes, and a single broker never does.
+const REPAIR_WAIT_MS: u64 = 3_600_000;
+
 /// What has not been evaluated for an outage.
 struct PendingReplay {
     outage: Outage,
     /// A rule comes after the recording rules that it reads.
     rules: Vec<RulePosition>,
     has_probes: bool,
-}
-
-/// One evaluation of the pending rules of an outage.
-#[derive(Clone, Copy)]
-pub(super) struct ReplayAttempt {
-    pub outage: Outage,
-    /// The last attempt leaves out the times that cannot be read, so that the alerts of the others are reported.
-    pub is_last: bool,
 }
 
 /// Returns how long agents may need to send the samples of an outage, in milliseconds.
@@ -124,7 +120,8 @@ fn measured_series(selector: &str, age_ms: u64) -> String {
 
 /// The results of a query for the multiples of an interval, which are read a part at a time.
 pub(super) struct RangeQuery<'a> {
-    pool: &'a ConnectionPool,
+    state: &'a RunnerState,
+    outage: Outage,
     /// The rule that a warning names.
     rule_name: &'a str,
     expr: &'a str,
@@ -137,20 +134,25 @@ pub(super) struct RangeQuery<'a> {
     times_ms: RangeInclusive<u64>,
     steps: u64,
     failures: u32,
-    skips_unavailable: bool,
+    /// See [`Self::with_catch_up`]. It happens once, because a rule may be slower than its interval.
+    catch_up_since_ms: Option<u64>,
+    /// The times that were left out since the last readable one.
+    skipped_ms: Option<RangeInclusive<u64>>,
     results: BTreeMap<u64, Vec<QuerySample>>,
 }
 
 impl<'a> RangeQuery<'a> {
     pub(super) fn new(
-        pool: &'a ConnectionPool,
+        state: &'a RunnerState,
+        outage: Outage,
         rule_name: &'a str,
         expr: &'a str,
         times_ms: RangeInclusive<u64>,
         interval_ms: u64,
     ) -> Self {
         Self {
-            pool,
+            state,
+            outage,
             rule_name,
             expr,
             condition: "vector(1)".to_owned(),
@@ -159,7 +161,8 @@ impl<'a> RangeQuery<'a> {
             times_ms,
             steps: STEPS_PER_QUERY,
             failures: 0,
-            skips_unavailable: false,
+            catch_up_since_ms: None,
+            skipped_ms: None,
             results: BTreeMap::new(),
         }
     }
@@ -167,14 +170,15 @@ impl<'a> RangeQuery<'a> {
     /// Evaluates a rule for the times at which its metrics were measured. `times_ms` begins at a multiple of the group's
     /// interval.
     fn from_rule(
-        pool: &'a ConnectionPool,
+        state: &'a RunnerState,
+        outage: Outage,
         group: &RuleGroup,
         rule: &'a QueryRule,
         times_ms: RangeInclusive<u64>,
     ) -> Self {
         let name = &rule.definition.name;
         let expr = &rule.definition.expr;
-        let mut query = Self::new(pool, name, expr, times_ms, group.interval_ms);
+        let mut query = Self::new(state, outage, name, expr, times_ms, group.interval_ms);
         if !rule.metric_names.is_empty() {
             let age_ms = SAMPLE_AGE_MS_MAX.max(group.interval_ms);
             query.condition = count_query(rule, |selector| measured_series(&selector, age_ms));
@@ -182,9 +186,10 @@ impl<'a> RangeQuery<'a> {
         query
     }
 
-    /// Sets whether the times for which no broker can answer are left out, with a warning.
-    pub(super) const fn skip_unavailable(mut self, skips_unavailable: bool) -> Self {
-        self.skips_unavailable = skips_unavailable;
+    /// Adds the times that pass while the others are read. Otherwise an alert that has ended meanwhile would be reported
+    /// as firing.
+    pub(super) fn with_catch_up(mut self) -> Self {
+        self.catch_up_since_ms = Some(self.state.replay_end_ms(self.outage));
         self
     }
 
@@ -192,25 +197,37 @@ impl<'a> RangeQuery<'a> {
     /// evaluation.
     ///
     /// # Errors
-    /// When no broker can answer now, unless such times are skipped.
+    /// When no broker can answer now.
     pub(super) async fn next(&mut self) -> Result<Option<(u64, Vec<QuerySample>)>, ClientError> {
-        while self.results.is_empty() && !self.times_ms.is_empty() && self.failures < FAILURES_MAX {
+        while self.results.is_empty() && self.failures < FAILURES_MAX {
+            if let Some(since_ms) = self.catch_up_since_ms.take_if(|_| self.times_ms.is_empty()) {
+                let elapsed_ms = self
+                    .state
+                    .replay_end_ms(self.outage)
+                    .saturating_sub(since_ms);
+                self.times_ms = *self.times_ms.start()..=self.times_ms.end() + elapsed_ms;
+            }
+            if self.times_ms.is_empty() {
+                break;
+            }
             self.read().await?;
         }
+        self.end_skipping();
         Ok(self.results.pop_first())
     }
 
     async fn read(&mut self) -> Result<(), ClientError> {
         let first_ms = *self.times_ms.start();
         let end_ms = *self.times_ms.end();
-        let length_ms = (self.steps - 1).saturating_mul(self.interval_ms);
-        let mut last_ms = end_ms.min(first_ms.saturating_add(length_ms));
+        let further_steps = (self.steps - 1).min((end_ms - first_ms) / self.interval_ms);
+        let last_ms = first_ms + further_steps * self.interval_ms;
 
         match self.query(first_ms..=last_ms).await {
-            Ok(results) => self.results = results,
-            Err(error)
-                if error.code() == Some(ErrorCode::Unavailable) && !self.skips_unavailable =>
-            {
+            Ok(results) => {
+                self.results = results;
+                self.end_skipping();
+            }
+            Err(error) if is_unavailable(&error) && !self.is_overdue() => {
                 return Err(error);
             }
             // The limits of a query apply to all its steps together, and one step that cannot be read fails all.
@@ -218,12 +235,9 @@ impl<'a> RangeQuery<'a> {
                 self.steps /= 2;
                 return Ok(());
             }
-            Err(error) if error.is_retryable() && !self.skips_unavailable => return Err(error),
+            Err(error) if is_unavailable(&error) => self.skip(first_ms, error).await?,
+            Err(error) if error.is_retryable() => return Err(error),
             Err(error) => {
-                if error.is_retryable() {
-                    last_ms = self.last_unavailable_ms().await;
-                    self.steps = STEPS_PER_QUERY;
-                }
                 self.failures += 1;
                 if self.failures == 1 {
                     warn_of_failure(self.rule_name, &describe(error));
@@ -234,25 +248,37 @@ impl<'a> RangeQuery<'a> {
         Ok(())
     }
 
-    /// Finds the end of the unavailable times that begin with the next one. The search is exponential, because each
-    /// request to an offline partition takes seconds, and a binary one could pass over readable times.
-    async fn last_unavailable_ms(&self) -> u64 {
-        let mut unavailable_ms = *self.times_ms.start();
-        let mut steps = (self.times_ms.end() - unavailable_ms) / self.interval_ms + 1;
-        let mut distance_max = 1;
-        while steps > 1 {
-            let distance = (steps / 2).min(distance_max);
-            let at_ms = unavailable_ms + distance * self.interval_ms;
-            let result = self.query(at_ms..=at_ms).await;
-            if result.is_err_and(|error| error.is_retryable()) {
-                unavailable_ms = at_ms;
-                steps -= distance;
-                distance_max = 2 * distance;
-            } else {
-                steps = distance;
-            }
+    /// Whether the unreadable times of the outage are no longer waited for.
+    fn is_overdue(&self) -> bool {
+        self.state.progress.borrow().evaluated_ms >= self.outage.end_ms + REPAIR_WAIT_MS
+    }
+
+    /// Leaves out a time that is unavailable, if the present is not. The cause is then in the samples of that time, and
+    /// is no election or offline partition.
+    async fn skip(&mut self, at_ms: u64, error: ClientError) -> Result<(), ClientError> {
+        let now_ms = self.state.progress.borrow().evaluated_ms;
+        let current = self.query(now_ms..=now_ms).await;
+        if current.is_err_and(|error| error.is_retryable()) {
+            return Err(error);
         }
-        unavailable_ms
+
+        let start_ms = self
+            .skipped_ms
+            .take()
+            .map_or(at_ms, |earlier| *earlier.start());
+        self.skipped_ms = Some(start_ms..=at_ms);
+        Ok(())
+    }
+
+    /// Reports the times that were left out, if there are any, and goes back to long queries.
+    fn end_skipping(&mut self) {
+        if let Some(skipped_ms) = self.skipped_ms.take() {
+            let from = format_time(*skipped_ms.start());
+            let to = format_time(*skipped_ms.end());
+            let error = format!("its samples cannot be read for the times from {from} to {to}");
+            warn_of_failure(self.rule_name, &error);
+            self.steps = STEPS_PER_QUERY;
+        }
     }
 
     /// Returns the result for each time that is evaluated.
@@ -261,6 +287,7 @@ impl<'a> RangeQuery<'a> {
         times_ms: RangeInclusive<u64>,
     ) -> Result<BTreeMap<u64, Vec<QuerySample>>, ClientError> {
         let counts = self
+            .state
             .pool
             .query(&self.condition, times_ms.clone(), self.interval_ms)
             .await?;
@@ -274,6 +301,7 @@ impl<'a> RangeQuery<'a> {
         }
 
         for sample in self
+            .state
             .pool
             .query(self.expr, times_ms, self.interval_ms)
             .await?
@@ -291,6 +319,10 @@ pub(super) fn warn_of_failure(rule: &str, error: &str) {
         rule,
         error, "a rule cannot be evaluated for all of an outage"
     );
+}
+
+fn is_unavailable(error: &ClientError) -> bool {
+    error.code() == Some(ErrorCode::Unavailable)
 }
 
 fn warn_of_delay(rule: &str, error: &str) {
@@ -374,14 +406,13 @@ impl RunnerState {
                 let wait_ms = spool_wait_ms(outage).saturating_sub(age_ms);
                 sleep(Duration::from_millis(wait_ms)).await;
 
-                let is_last = age_ms >= OUTAGE_MS_MAX;
-                self.replay(&mut pending, is_last).await;
+                self.replay(&mut pending).await;
 
                 let from = format_time(outage.start_ms);
                 let to = format_time(outage.end_ms);
                 if pending.rules.is_empty() && !pending.has_probes {
                     info!(from, to, "finished evaluating the rules for an outage");
-                } else if !is_last {
+                } else if age_ms < OUTAGE_MS_MAX {
                     unfinished.push(pending);
                     continue;
                 } else {
@@ -441,27 +472,24 @@ impl RunnerState {
     }
 
     /// Evaluates the pending rules. Those for which no broker can answer stay pending.
-    async fn replay(self: &Arc<Self>, pending: &mut PendingReplay, is_last: bool) {
-        let attempt = ReplayAttempt {
-            outage: pending.outage,
-            is_last,
-        };
+    async fn replay(self: &Arc<Self>, pending: &mut PendingReplay) {
+        let outage = pending.outage;
         for position in std::mem::take(&mut pending.rules) {
             let rule = self.rule_at(position);
             let dependencies = recording_dependencies(&self.groups, rule);
-            let lacks_input = pending
+            if pending
                 .rules
                 .iter()
-                .any(|other| dependencies.contains(other));
-            if lacks_input && !is_last {
+                .any(|other| dependencies.contains(other))
+            {
                 pending.rules.push(position);
                 continue;
             }
 
             let replayed = if rule.definition.alert_id.is_some() {
-                self.replay_alerts(position.group, rule, attempt).await
+                self.replay_alerts(position.group, rule, outage).await
             } else {
-                self.replay_recording(&self.groups[position.group], rule, attempt)
+                self.replay_recording(&self.groups[position.group], rule, outage)
                     .await
             };
             if let Err(error) = replayed {
@@ -471,7 +499,7 @@ impl RunnerState {
         }
 
         if pending.has_probes {
-            match self.replay_probes(attempt).await {
+            match self.replay_probes(outage).await {
                 Ok(()) => pending.has_probes = false,
                 Err(error) => warn_of_delay(BUILT_IN_RULE, &error),
             }
@@ -490,13 +518,12 @@ impl RunnerState {
         &self,
         group: &RuleGroup,
         rule: &QueryRule,
-        ReplayAttempt { outage, is_last }: ReplayAttempt,
+        outage: Outage,
     ) -> Result<(), ClientError> {
         // The evaluations for the first and the last of these times have run.
         let first_ms = evaluation_time_ms(group, outage.start_ms);
         let last_ms = evaluation_time_ms(group, outage.end_ms);
-        let mut query = RangeQuery::from_rule(&self.pool, group, rule, first_ms..=last_ms)
-            .skip_unavailable(is_last);
+        let mut query = RangeQuery::from_rule(self, outage, group, rule, first_ms..=last_ms);
 
         let mut previous = BTreeSet::new();
         while let Some((at_ms, result)) = query.next().await? {
@@ -538,7 +565,7 @@ impl RunnerState {
         self: &Arc<Self>,
         group_index: usize,
         rule: &QueryRule,
-        ReplayAttempt { outage, is_last }: ReplayAttempt,
+        outage: Outage,
     ) -> Result<(), ClientError> {
         let Some(alerting_rule) = rule.alerting_rule() else {
             return Ok(());
@@ -549,8 +576,7 @@ impl RunnerState {
             (rule.definition.for_ms.min(OUTAGE_MS_MAX) + 1).next_multiple_of(group.interval_ms);
         let times_ms = start_ms.saturating_sub(lookback_ms)
             ..=evaluation_time_ms(group, self.replay_end_ms(outage));
-        let mut query =
-            RangeQuery::from_rule(&self.pool, group, rule, times_ms).skip_unavailable(is_last);
+        let mut query = RangeQuery::from_rule(self, outage, group, rule, times_ms).with_catch_up();
         // The outage does not explain why a series is missing afterwards.
         query.condition_until_ms = complete_ms(outage);
 

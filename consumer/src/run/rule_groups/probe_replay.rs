@@ -13,10 +13,11 @@ use aklight_checks::status::RESULT_DELAY_MS_MAX;
 use aklight_client::QuerySample;
 use aklight_common::Topic;
 use aklight_protocol::api::{CheckState, CheckStatus, CheckType};
+use aklight_protocol::rule_groups::Outage;
 use aklight_rules::evaluator::outage_replay::OutageReplay;
 use aklight_rules::{Condition, Rule};
 
-use super::outages::{OUTAGE_MS_MAX, RangeQuery, ReplayAttempt, complete_ms, warn_of_failure};
+use super::outages::{OUTAGE_MS_MAX, RangeQuery, complete_ms, warn_of_failure};
 use super::{QueryResult, RunnerState, describe};
 use crate::engine::BROKER_POLL_INTERVAL;
 use crate::engine::checks::{probe_sample, probe_topic};
@@ -135,10 +136,7 @@ impl RunnerState {
     ///
     /// # Errors
     /// When the probes or their results cannot be read now. No alert has then been reported.
-    pub(super) async fn replay_probes(
-        &self,
-        ReplayAttempt { outage, is_last }: ReplayAttempt,
-    ) -> Result<(), String> {
+    pub(super) async fn replay_probes(&self, outage: Outage) -> Result<(), String> {
         if self.probe_rules.is_empty() {
             return Ok(());
         }
@@ -165,8 +163,8 @@ impl RunnerState {
         let times_ms = start_ms.saturating_sub(lookback_ms)..=self.replay_end_ms(outage);
         let selector = format!(r#"{SUCCESS}{{job=~"{STORED_JOB}|{CONTAINER_JOB}"}}"#);
         let expr = format!("last_over_time({selector}[{STEP_MS}ms])");
-        let mut query = RangeQuery::new(&self.pool, BUILT_IN_RULE, &expr, times_ms, STEP_MS)
-            .skip_unavailable(is_last);
+        let mut query =
+            RangeQuery::new(self, outage, BUILT_IN_RULE, &expr, times_ms, STEP_MS).with_catch_up();
         while let Some((at_ms, results)) = query.next().await.map_err(describe)? {
             for result in &results {
                 if let Some(probe) = probes.get_mut(result.labels.get("check")) {
