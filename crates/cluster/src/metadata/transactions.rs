@@ -182,6 +182,8 @@ pub enum TransactionChange {
         /// A producer that has changed since this time is kept.
         before_ms: u64,
     },
+    /// Raises the version to at least this branch, so that the next marker ends it.
+    RaiseVersion(u64),
 }
 
 /// Returns the key of a transactional id. `account` is empty on a broker that requires no login.
@@ -409,13 +411,15 @@ impl TransactionTable {
                 self.evicted_accounts
                     .retain(|account| self.bytes.contains_key(account));
             }
+            TransactionChange::RaiseVersion(branch) => self.version = self.version.max(branch),
         }
     }
 
     /// Aborts all ongoing transactions and fences all producers, because the partitions of a backup lack some of their
     /// records. No branch in these partitions is above `version`.
     pub(super) fn fence_all(&mut self, version: u64) {
-        if !self.is_unused() {
+        // The first transaction may have begun during the backup.
+        if !self.is_unused() || version > 0 {
             self.version = self.version.max(version) + 1;
         }
         self.update_unfinished(|producer| {
@@ -606,6 +610,22 @@ mod tests {
                 .values()
                 .all(|producer| producer.current.epoch == i16::MAX)
         );
+    }
+
+    #[test]
+    fn a_restore_ends_the_branches_of_a_first_transaction_that_began_during_the_backup() {
+        let mut table = TransactionTable::default();
+        table.fence_all(500);
+        assert_eq!(table.version(), 501);
+    }
+
+    #[test]
+    fn the_version_reaches_a_lost_branch_although_the_clock_is_behind_it() {
+        let mut tables = Tables::default();
+        tables.apply(TransactionChange::RaiseVersion(500));
+        assert_eq!(tables.0.version(), 500);
+        tables.apply(TransactionChange::RaiseVersion(200));
+        assert_eq!(tables.0.version(), 501);
     }
 
     #[test]

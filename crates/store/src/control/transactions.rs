@@ -322,12 +322,12 @@ async fn abort_unknown_branches(
 
     let previous = std::mem::replace(suspected, open);
     let unknown = &previous & suspected;
-    if unknown.is_empty() {
+    let Some(highest) = unknown.iter().map(|(_, branch)| *branch).max() else {
         return Ok(());
-    }
+    };
 
-    // This brings the local metadata up to date, and raises its version above that of a branch that it has lost.
-    change_transactions(store, TransactionChange::Complete(BTreeSet::new())).await?;
+    // This also brings the local metadata up to date. A lost branch may be from a clock that was ahead.
+    change_transactions(store, TransactionChange::RaiseVersion(highest)).await?;
     write_all(store, &markers_for(&unknown)).await
 }
 
