@@ -5,6 +5,7 @@
 //! not limit the time that a change takes. If the broker dies before it responds, the simulation reads the result from
 //! the state of the cluster: a broker has been removed if the metadata lists its id as retired.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use aklight_common::BrokerId;
@@ -55,6 +56,8 @@ pub struct ClusterAdmin {
     /// The number of changes that succeeded.
     pub succeeded: u64,
     has_decommissioned: bool,
+    /// The broker that each new one was requested to replace.
+    replaced_by_new: BTreeMap<u64, u64>,
 }
 
 impl ClusterAdmin {
@@ -67,6 +70,7 @@ impl ClusterAdmin {
             pending: Vec::new(),
             succeeded: 0,
             has_decommissioned: false,
+            replaced_by_new: BTreeMap::new(),
         }
     }
 
@@ -175,6 +179,9 @@ impl ClusterAdmin {
                 self.has_decommissioned = true;
             }
             self.last_id = new_broker.unwrap_or(self.last_id);
+            if change == AdminOp::Replace {
+                self.replaced_by_new.insert(self.last_id, target);
+            }
             self.pending.push(PendingChange {
                 outcome,
                 new_broker,
@@ -249,9 +256,16 @@ impl ClusterAdmin {
             return Ok(Some("responses to requested changes".to_owned()));
         }
 
+        // A decommissioning may have removed the broker instead. Groups may then depend on it until it stops by itself.
+        let replaced: Vec<_> = hosts
+            .iter()
+            .filter(|host| host.is_decommissioned && is_removed(host))
+            .map(|host| host.id)
+            .filter(|id| self.has_successor(*id, hosts))
+            .collect();
         for host in hosts
             .iter_mut()
-            .filter(|host| host.is_decommissioned && !is_removed(host))
+            .filter(|host| host.is_decommissioned && !replaced.contains(&host.id))
         {
             host.is_decommissioned = false;
             host.start()?;
@@ -271,6 +285,19 @@ impl ClusterAdmin {
                 host.id
             )
         }))
+    }
+
+    /// Whether the cluster has accepted a new broker in place of `id`.
+    fn has_successor(&self, id: u64, hosts: &[SimHost]) -> bool {
+        let is_known = |new: u64, host: &SimHost| {
+            let is_listed = |view: ClusterView| view.brokers.iter().any(|broker| broker.id == new);
+            host.cluster().is_some_and(is_listed)
+                || host.with_node(|node| node.store().is_removed(BrokerId(new))) == Some(true)
+        };
+        self.replaced_by_new
+            .iter()
+            .filter(|(_, replaced)| **replaced == id)
+            .any(|(new, _)| hosts.iter().any(|host| is_known(*new, host)))
     }
 }
 
