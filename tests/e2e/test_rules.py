@@ -4,6 +4,7 @@ import contextlib
 import json
 import signal
 import time
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -351,9 +352,9 @@ def test_an_outage_is_evaluated_around_corrupt_blocks_in_the_end(installation):
     now_ms = int(time.time() * 1000)
     midnight_ms = (now_ms // 86_400_000 - 2) * 86_400_000
 
-    # A block has the samples of one partition and day. The times between these two are shorter than the first.
+    # A block has the samples of one partition and day.
     installation.cluster.add_stream("lost", "metrics/series/lost/#")
-    write("lost", "a", dict.fromkeys([*range(-70, -10), *range(10, 70)], 20))
+    write("lost", "a", dict.fromkeys([*range(-70, -10), *range(10, 70)], 20) | dict.fromkeys(range(40, 43), 60))
     broker.http("/api/series/flush?compact=true", b"")
     today = time.strftime("%Y-%m-%d", time.gmtime(now_ms // 1000))
     blocks = [path for path in broker.data_dir.glob("partition_*/*.block") if path.name < today]
@@ -368,6 +369,7 @@ def test_an_outage_is_evaluated_around_corrupt_blocks_in_the_end(installation):
     assert broker.request(f"PRODUCE|consumers/consumer1/rules/0/status||{status}").startswith("ACK")
 
     assert broker.stop() == 0
+    originals = {block: block.read_bytes() for block in blocks}
     for block in blocks:
         block.write_bytes(bytes(block.stat().st_size))
     installation.cluster.start()
@@ -379,10 +381,23 @@ def test_an_outage_is_evaluated_around_corrupt_blocks_in_the_end(installation):
     ]
     groups = [{"name": "alerts", "interval": "1m", "rules": rules}]
     (installation.rules / "outage.yml").write_text(json.dumps({"groups": groups}))
+    # Each built-in PromQL rule would take half a minute to pass the corrupt blocks.
+    built_in = tomllib.loads(run(installation.cluster.program, "rules", "defaults"))["rule"]
+    disabled = [f'[[rule]]\nname = "{rule["name"]}"\nenabled = false\n' for rule in built_in if "expr" in rule]
+    (installation.rules / "disabled.toml").write_text("".join(disabled))
     consumer = installation.start_consumer()
     wait_for(lambda: len(hot_alerts()) == 6, timeout=180)
     assert all(alert["state"] == "ok" and alert["ts"] < outage["end_ms"] + 600_000 for alert in hot_alerts())
     assert consumer.output().count('rule="Hot" error="its samples cannot be read for the times from') == 2
+
+    # The first attempt has ended when the second one fails.
+    wait_for(lambda: 'outage yet rule="fahrenheit" error="the samples of' in consumer.output(), timeout=120)
+    assert len(hot_alerts()) == 6 and "finished evaluating" not in consumer.output()
+    assert broker.stop() == 0
+    for block, content in originals.items():
+        block.write_bytes(content)
+    installation.cluster.start()
+    wait_for(lambda: len([alert for alert in hot_alerts() if "/lost/" in alert["topic"]]) == 2, timeout=180)
 
 
 def test_dead_letters_fire_a_built_in_rule_and_queues_have_a_history(installation):

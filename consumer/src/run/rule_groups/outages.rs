@@ -21,7 +21,7 @@ use aklight_rules::evaluator::outage_replay::OutageReplay;
 use aklight_rules::query::{
     QueryRule, RuleGroup, RulePosition, limit_alerts, recording_dependencies,
 };
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
 
 use super::probe_replay::BUILT_IN_RULE;
@@ -59,19 +59,43 @@ const SAMPLE_AGE_MS_MAX: u64 = 60_000;
 /// A rule is given up when its query is rejected for this many times, so that the other rules get their turn.
 const FAILURES_MAX: u32 = 64;
 
-/// The delay before the rules are evaluated again for which no broker could answer.
-const RETRY_DELAY: Duration = Duration::from_secs(15);
+/// The limits of the delay before the pending rules are evaluated again. It grows, because each attempt reads the outage
+/// from its beginning.
+const RETRY_DELAY_MIN: Duration = Duration::from_secs(15);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(240);
 
-/// From this age of an outage on, its unreadable times are left out, in milliseconds. A cluster repairs a corrupt block
-/// within minutes, and a single broker never does.
-const REPAIR_WAIT_MS: u64 = 3_600_000;
+/// From this age of an outage on, the alerts of its readable times do not wait for the others. A cluster repairs a
+/// corrupt block within minutes, and a single broker never does.
+const REPAIR_WAIT: Duration = Duration::from_hours(1);
 
-/// What has not been evaluated for an outage.
+/// What has not been evaluated for all of an outage.
 struct PendingReplay {
     outage: Outage,
+    planned: Instant,
     /// A rule comes after the recording rules that it reads.
-    rules: Vec<RulePosition>,
-    has_probes: bool,
+    rules: Vec<PendingRule>,
+}
+
+struct PendingRule {
+    /// `None` stands for all rules of probes, which share their queries.
+    position: Option<RulePosition>,
+    /// Whether its readable times are evaluated. That happens once, so that their alerts are not repeated.
+    is_partly_evaluated: bool,
+}
+
+/// One evaluation of a rule for an outage.
+#[derive(Clone, Copy)]
+pub(super) struct ReplayAttempt {
+    pub outage: Outage,
+    /// Whether the times that cannot be read are left out. Otherwise the attempt fails.
+    may_skip: bool,
+}
+
+/// For which times an attempt has evaluated a rule.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Coverage {
+    AllTimes,
+    ReadableTimes,
 }
 
 /// Returns how long agents may need to send the samples of an outage, in milliseconds.
@@ -121,7 +145,7 @@ fn measured_series(selector: &str, age_ms: u64) -> String {
 /// The results of a query for the multiples of an interval, which are read a part at a time.
 pub(super) struct RangeQuery<'a> {
     state: &'a RunnerState,
-    outage: Outage,
+    attempt: ReplayAttempt,
     /// The rule that a warning names.
     rule_name: &'a str,
     expr: &'a str,
@@ -138,13 +162,14 @@ pub(super) struct RangeQuery<'a> {
     catch_up_since_ms: Option<u64>,
     /// The times that were left out since the last readable one.
     skipped_ms: Option<RangeInclusive<u64>>,
+    pub coverage: Coverage,
     results: BTreeMap<u64, Vec<QuerySample>>,
 }
 
 impl<'a> RangeQuery<'a> {
     pub(super) fn new(
         state: &'a RunnerState,
-        outage: Outage,
+        attempt: ReplayAttempt,
         rule_name: &'a str,
         expr: &'a str,
         times_ms: RangeInclusive<u64>,
@@ -152,7 +177,7 @@ impl<'a> RangeQuery<'a> {
     ) -> Self {
         Self {
             state,
-            outage,
+            attempt,
             rule_name,
             expr,
             condition: "vector(1)".to_owned(),
@@ -163,6 +188,7 @@ impl<'a> RangeQuery<'a> {
             failures: 0,
             catch_up_since_ms: None,
             skipped_ms: None,
+            coverage: Coverage::AllTimes,
             results: BTreeMap::new(),
         }
     }
@@ -171,14 +197,14 @@ impl<'a> RangeQuery<'a> {
     /// interval.
     fn from_rule(
         state: &'a RunnerState,
-        outage: Outage,
+        attempt: ReplayAttempt,
         group: &RuleGroup,
         rule: &'a QueryRule,
         times_ms: RangeInclusive<u64>,
     ) -> Self {
         let name = &rule.definition.name;
         let expr = &rule.definition.expr;
-        let mut query = Self::new(state, outage, name, expr, times_ms, group.interval_ms);
+        let mut query = Self::new(state, attempt, name, expr, times_ms, group.interval_ms);
         if !rule.metric_names.is_empty() {
             let age_ms = SAMPLE_AGE_MS_MAX.max(group.interval_ms);
             query.condition = count_query(rule, |selector| measured_series(&selector, age_ms));
@@ -189,7 +215,7 @@ impl<'a> RangeQuery<'a> {
     /// Adds the times that pass while the others are read. Otherwise an alert that has ended meanwhile would be reported
     /// as firing.
     pub(super) fn with_catch_up(mut self) -> Self {
-        self.catch_up_since_ms = Some(self.state.replay_end_ms(self.outage));
+        self.catch_up_since_ms = Some(self.state.replay_end_ms(self.attempt.outage));
         self
     }
 
@@ -203,7 +229,7 @@ impl<'a> RangeQuery<'a> {
             if let Some(since_ms) = self.catch_up_since_ms.take_if(|_| self.times_ms.is_empty()) {
                 let elapsed_ms = self
                     .state
-                    .replay_end_ms(self.outage)
+                    .replay_end_ms(self.attempt.outage)
                     .saturating_sub(since_ms);
                 self.times_ms = *self.times_ms.start()..=self.times_ms.end() + elapsed_ms;
             }
@@ -227,7 +253,7 @@ impl<'a> RangeQuery<'a> {
                 self.results = results;
                 self.end_skipping();
             }
-            Err(error) if is_unavailable(&error) && !self.is_overdue() => {
+            Err(error) if is_unavailable(&error) && !self.attempt.may_skip => {
                 return Err(error);
             }
             // The limits of a query apply to all its steps together, and one step that cannot be read fails all.
@@ -248,13 +274,8 @@ impl<'a> RangeQuery<'a> {
         Ok(())
     }
 
-    /// Whether the unreadable times of the outage are no longer waited for.
-    fn is_overdue(&self) -> bool {
-        self.state.progress.borrow().evaluated_ms >= self.outage.end_ms + REPAIR_WAIT_MS
-    }
-
-    /// Leaves out a time that is unavailable, if the present is not. The cause is then in the samples of that time, and
-    /// is no election or offline partition.
+    /// Leaves out a time that is unavailable, if the present is not. With an offline partition, all times would be left
+    /// out, and each would take seconds.
     async fn skip(&mut self, at_ms: u64, error: ClientError) -> Result<(), ClientError> {
         let now_ms = self.state.progress.borrow().evaluated_ms;
         let current = self.query(now_ms..=now_ms).await;
@@ -267,6 +288,7 @@ impl<'a> RangeQuery<'a> {
             .take()
             .map_or(at_ms, |earlier| *earlier.start());
         self.skipped_ms = Some(start_ms..=at_ms);
+        self.coverage = Coverage::ReadableTimes;
         Ok(())
     }
 
@@ -276,7 +298,7 @@ impl<'a> RangeQuery<'a> {
             let from = format_time(*skipped_ms.start());
             let to = format_time(*skipped_ms.end());
             let error = format!("its samples cannot be read for the times from {from} to {to}");
-            warn_of_failure(self.rule_name, &error);
+            warn_of_delay(self.rule_name, &error);
             self.steps = STEPS_PER_QUERY;
         }
     }
@@ -406,13 +428,15 @@ impl RunnerState {
                 let wait_ms = spool_wait_ms(outage).saturating_sub(age_ms);
                 sleep(Duration::from_millis(wait_ms)).await;
 
-                self.replay(&mut pending).await;
+                let is_overdue = Duration::from_millis(age_ms) >= REPAIR_WAIT;
+                self.replay(&mut pending, is_overdue).await;
 
                 let from = format_time(outage.start_ms);
                 let to = format_time(outage.end_ms);
-                if pending.rules.is_empty() && !pending.has_probes {
+                if pending.rules.is_empty() {
                     info!(from, to, "finished evaluating the rules for an outage");
-                } else if age_ms < OUTAGE_MS_MAX {
+                } else if age_ms < OUTAGE_MS_MAX || pending.planned.elapsed() < REPAIR_WAIT {
+                    // The outage may have grown old while no consumer ran.
                     unfinished.push(pending);
                     continue;
                 } else {
@@ -425,8 +449,9 @@ impl RunnerState {
                     .send_modify(|progress| progress.outages.retain(|other| *other != outage));
             }
 
-            if !unfinished.is_empty() {
-                sleep(RETRY_DELAY).await;
+            if let Some(newest) = unfinished.last() {
+                let delay = newest.planned.elapsed() / 10;
+                sleep(delay.clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX)).await;
             }
         }
     }
@@ -435,7 +460,7 @@ impl RunnerState {
         &self.groups[position.group].rules[position.rule]
     }
 
-    /// Selects the alerting rules, and the recording rules that they read.
+    /// Selects the alerting rules, the recording rules that they read, and the rules of probes.
     fn plan_replay(&self, outage: Outage) -> PendingReplay {
         let mut alerting = Vec::new();
         let mut recording = BTreeSet::new();
@@ -464,46 +489,83 @@ impl RunnerState {
         });
         rules.extend(alerting);
 
+        let positions = rules.into_iter().map(Some).chain([None]);
+        let rules = positions.map(|position| PendingRule {
+            position,
+            is_partly_evaluated: false,
+        });
         PendingReplay {
             outage,
-            rules,
-            has_probes: true,
+            planned: Instant::now(),
+            rules: rules.collect(),
         }
     }
 
-    /// Evaluates the pending rules. Those for which no broker can answer stay pending.
-    async fn replay(self: &Arc<Self>, pending: &mut PendingReplay) {
-        let outage = pending.outage;
-        for position in std::mem::take(&mut pending.rules) {
-            let rule = self.rule_at(position);
-            let dependencies = recording_dependencies(&self.groups, rule);
-            if pending
-                .rules
-                .iter()
-                .any(|other| dependencies.contains(other))
-            {
-                pending.rules.push(position);
-                continue;
-            }
-
-            let replayed = if rule.definition.alert_id.is_some() {
-                self.replay_alerts(position.group, rule, outage).await
-            } else {
-                self.replay_recording(&self.groups[position.group], rule, outage)
-                    .await
+    /// Evaluates the pending rules. A rule stays pending until it and its recording rules could be read for all times.
+    async fn replay(self: &Arc<Self>, pending: &mut PendingReplay, is_overdue: bool) {
+        for mut rule in std::mem::take(&mut pending.rules) {
+            let attempt = ReplayAttempt {
+                outage: pending.outage,
+                may_skip: is_overdue && !rule.is_partly_evaluated,
             };
-            if let Err(error) = replayed {
-                warn_of_delay(&rule.definition.name, &describe(error));
-                pending.rules.push(position);
-            }
-        }
+            let inputs = self.pending_inputs(&rule, &pending.rules);
+            let has_all_inputs = inputs.is_empty();
+            let has_readable_inputs = inputs.iter().all(|input| input.is_partly_evaluated);
 
-        if pending.has_probes {
-            match self.replay_probes(outage).await {
-                Ok(()) => pending.has_probes = false,
-                Err(error) => warn_of_delay(BUILT_IN_RULE, &error),
+            if has_all_inputs || (attempt.may_skip && has_readable_inputs) {
+                match self.replay_rule(rule.position, attempt).await {
+                    Some(Coverage::AllTimes) if has_all_inputs => continue,
+                    Some(_) => rule.is_partly_evaluated = true,
+                    None => {}
+                }
             }
+            pending.rules.push(rule);
         }
+    }
+
+    /// Returns those of `pending` whose samples a rule reads.
+    fn pending_inputs<'a>(
+        &self,
+        rule: &PendingRule,
+        pending: &'a [PendingRule],
+    ) -> Vec<&'a PendingRule> {
+        let Some(position) = rule.position else {
+            return Vec::new();
+        };
+        let dependencies = recording_dependencies(&self.groups, self.rule_at(position));
+        pending
+            .iter()
+            .filter(|other| {
+                other
+                    .position
+                    .is_some_and(|other| dependencies.contains(&other))
+            })
+            .collect()
+    }
+
+    /// Returns `None`, with a warning, if no broker can answer now.
+    async fn replay_rule(
+        self: &Arc<Self>,
+        position: Option<RulePosition>,
+        attempt: ReplayAttempt,
+    ) -> Option<Coverage> {
+        let Some(position) = position else {
+            let replayed = self.replay_probes(attempt).await;
+            return replayed
+                .map_err(|error| warn_of_delay(BUILT_IN_RULE, &error))
+                .ok();
+        };
+
+        let rule = self.rule_at(position);
+        let replayed = if rule.definition.alert_id.is_some() {
+            self.replay_alerts(position.group, rule, attempt).await
+        } else {
+            self.replay_recording(&self.groups[position.group], rule, attempt)
+                .await
+        };
+        replayed
+            .map_err(|error| warn_of_delay(&rule.definition.name, &describe(error)))
+            .ok()
     }
 
     /// Returns the time until which a replay evaluates the rules. A late one must find out which alerts have ended
@@ -518,12 +580,13 @@ impl RunnerState {
         &self,
         group: &RuleGroup,
         rule: &QueryRule,
-        outage: Outage,
-    ) -> Result<(), ClientError> {
+        attempt: ReplayAttempt,
+    ) -> Result<Coverage, ClientError> {
+        let outage = attempt.outage;
         // The evaluations for the first and the last of these times have run.
         let first_ms = evaluation_time_ms(group, outage.start_ms);
         let last_ms = evaluation_time_ms(group, outage.end_ms);
-        let mut query = RangeQuery::from_rule(self, outage, group, rule, first_ms..=last_ms);
+        let mut query = RangeQuery::from_rule(self, attempt, group, rule, first_ms..=last_ms);
 
         let mut previous = BTreeSet::new();
         while let Some((at_ms, result)) = query.next().await? {
@@ -557,7 +620,7 @@ impl RunnerState {
                 Err(error) => debug!(%error, at_ms, "recorded samples of an outage are refused"),
             }
         }
-        Ok(())
+        Ok(query.coverage)
     }
 
     /// Sends the alerts of a rule to the engine. Fails only if no broker can answer now.
@@ -565,18 +628,19 @@ impl RunnerState {
         self: &Arc<Self>,
         group_index: usize,
         rule: &QueryRule,
-        outage: Outage,
-    ) -> Result<(), ClientError> {
+        attempt: ReplayAttempt,
+    ) -> Result<Coverage, ClientError> {
         let Some(alerting_rule) = rule.alerting_rule() else {
-            return Ok(());
+            return Ok(Coverage::AllTimes);
         };
+        let outage = attempt.outage;
         let group = &self.groups[group_index];
         let start_ms = evaluation_time_ms(group, outage.start_ms);
         let lookback_ms =
             (rule.definition.for_ms.min(OUTAGE_MS_MAX) + 1).next_multiple_of(group.interval_ms);
         let times_ms = start_ms.saturating_sub(lookback_ms)
             ..=evaluation_time_ms(group, self.replay_end_ms(outage));
-        let mut query = RangeQuery::from_rule(self, outage, group, rule, times_ms).with_catch_up();
+        let mut query = RangeQuery::from_rule(self, attempt, group, rule, times_ms).with_catch_up();
         // The outage does not explain why a series is missing afterwards.
         query.condition_until_ms = complete_ms(outage);
 
@@ -594,7 +658,7 @@ impl RunnerState {
 
         // The receiver is closed only together with this task.
         let _ = self.results.send(QueryResult::Outage(replay.into())).await;
-        Ok(())
+        Ok(query.coverage)
     }
 }
 

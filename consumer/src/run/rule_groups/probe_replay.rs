@@ -13,11 +13,12 @@ use aklight_checks::status::RESULT_DELAY_MS_MAX;
 use aklight_client::QuerySample;
 use aklight_common::Topic;
 use aklight_protocol::api::{CheckState, CheckStatus, CheckType};
-use aklight_protocol::rule_groups::Outage;
 use aklight_rules::evaluator::outage_replay::OutageReplay;
 use aklight_rules::{Condition, Rule};
 
-use super::outages::{OUTAGE_MS_MAX, RangeQuery, complete_ms, warn_of_failure};
+use super::outages::{
+    Coverage, OUTAGE_MS_MAX, RangeQuery, ReplayAttempt, complete_ms, warn_of_failure,
+};
 use super::{QueryResult, RunnerState, describe};
 use crate::engine::BROKER_POLL_INTERVAL;
 use crate::engine::checks::{probe_sample, probe_topic};
@@ -136,12 +137,13 @@ impl RunnerState {
     ///
     /// # Errors
     /// When the probes or their results cannot be read now. No alert has then been reported.
-    pub(super) async fn replay_probes(&self, outage: Outage) -> Result<(), String> {
+    pub(super) async fn replay_probes(&self, attempt: ReplayAttempt) -> Result<Coverage, String> {
         if self.probe_rules.is_empty() {
-            return Ok(());
+            return Ok(Coverage::AllTimes);
         }
         let mut probes = self.probes().await?;
 
+        let outage = attempt.outage;
         let start_ms = outage.start_ms.saturating_sub(POLL_LAG_MS);
         let applies = |rule: &&Arc<Rule>| {
             let mut topics = probes.values().map(|probe| probe.topic.as_str());
@@ -154,7 +156,7 @@ impl RunnerState {
             .filter_map(|rule| ReplayedRule::new(rule, start_ms..=complete_ms(outage)))
             .collect();
         let Some(for_ms) = rules.iter().map(|rule| rule.for_ms).max() else {
-            return Ok(());
+            return Ok(Coverage::AllTimes);
         };
 
         // The earlier results show which alerts were already pending or firing.
@@ -164,7 +166,7 @@ impl RunnerState {
         let selector = format!(r#"{SUCCESS}{{job=~"{STORED_JOB}|{CONTAINER_JOB}"}}"#);
         let expr = format!("last_over_time({selector}[{STEP_MS}ms])");
         let mut query =
-            RangeQuery::new(self, outage, BUILT_IN_RULE, &expr, times_ms, STEP_MS).with_catch_up();
+            RangeQuery::new(self, attempt, BUILT_IN_RULE, &expr, times_ms, STEP_MS).with_catch_up();
         while let Some((at_ms, results)) = query.next().await.map_err(describe)? {
             for result in &results {
                 if let Some(probe) = probes.get_mut(result.labels.get("check")) {
@@ -182,7 +184,7 @@ impl RunnerState {
             let result = QueryResult::Outage(rule.replay.into());
             let _ = self.results.send(result).await;
         }
-        Ok(())
+        Ok(query.coverage)
     }
 
     /// Returns the checks that agents run, by their names.
