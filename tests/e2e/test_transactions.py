@@ -142,6 +142,8 @@ class Bank:
         assert len(entries) == len(set(entries)) == 2 * self.sent
 
 
+# Three unoptimized brokers and the bank need both cores of a slow host. Starved brokers take each other for dead.
+@pytest.mark.exclusive
 @pytest.mark.parametrize("seconds", [0, pytest.param(1200, marks=pytest.mark.full)])
 def test_balances_are_exact_while_brokers_and_instances_are_killed_and_paused(start_cluster, request, scaled, seconds):
     seed = request.config.getoption("seed") or random.randrange(1 << 32)
