@@ -93,9 +93,9 @@ pub(super) struct ReplayAttempt {
 
 /// For which times an attempt has evaluated a rule.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Coverage {
-    AllTimes,
-    ReadableTimes,
+pub(super) enum EvaluatedTimes {
+    All,
+    Readable,
 }
 
 /// Returns how long agents may need to send the samples of an outage, in milliseconds.
@@ -162,7 +162,7 @@ pub(super) struct RangeQuery<'a> {
     catch_up_since_ms: Option<u64>,
     /// The times that were left out since the last readable one.
     skipped_ms: Option<RangeInclusive<u64>>,
-    pub coverage: Coverage,
+    pub evaluated_times: EvaluatedTimes,
     results: BTreeMap<u64, Vec<QuerySample>>,
 }
 
@@ -188,7 +188,7 @@ impl<'a> RangeQuery<'a> {
             failures: 0,
             catch_up_since_ms: None,
             skipped_ms: None,
-            coverage: Coverage::AllTimes,
+            evaluated_times: EvaluatedTimes::All,
             results: BTreeMap::new(),
         }
     }
@@ -288,7 +288,7 @@ impl<'a> RangeQuery<'a> {
             .take()
             .map_or(at_ms, |earlier| *earlier.start());
         self.skipped_ms = Some(start_ms..=at_ms);
-        self.coverage = Coverage::ReadableTimes;
+        self.evaluated_times = EvaluatedTimes::Readable;
         Ok(())
     }
 
@@ -514,7 +514,7 @@ impl RunnerState {
 
             if has_all_inputs || (attempt.may_skip && has_readable_inputs) {
                 match self.replay_rule(rule.position, attempt).await {
-                    Some(Coverage::AllTimes) if has_all_inputs => continue,
+                    Some(EvaluatedTimes::All) if has_all_inputs => continue,
                     Some(_) => rule.is_partly_evaluated = true,
                     None => {}
                 }
@@ -548,7 +548,7 @@ impl RunnerState {
         self: &Arc<Self>,
         position: Option<RulePosition>,
         attempt: ReplayAttempt,
-    ) -> Option<Coverage> {
+    ) -> Option<EvaluatedTimes> {
         let Some(position) = position else {
             let replayed = self.replay_probes(attempt).await;
             return replayed
@@ -581,7 +581,7 @@ impl RunnerState {
         group: &RuleGroup,
         rule: &QueryRule,
         attempt: ReplayAttempt,
-    ) -> Result<Coverage, ClientError> {
+    ) -> Result<EvaluatedTimes, ClientError> {
         let outage = attempt.outage;
         // The evaluations for the first and the last of these times have run.
         let first_ms = evaluation_time_ms(group, outage.start_ms);
@@ -620,7 +620,7 @@ impl RunnerState {
                 Err(error) => debug!(%error, at_ms, "recorded samples of an outage are refused"),
             }
         }
-        Ok(query.coverage)
+        Ok(query.evaluated_times)
     }
 
     /// Sends the alerts of a rule to the engine. Fails only if no broker can answer now.
@@ -629,9 +629,9 @@ impl RunnerState {
         group_index: usize,
         rule: &QueryRule,
         attempt: ReplayAttempt,
-    ) -> Result<Coverage, ClientError> {
+    ) -> Result<EvaluatedTimes, ClientError> {
         let Some(alerting_rule) = rule.alerting_rule() else {
-            return Ok(Coverage::AllTimes);
+            return Ok(EvaluatedTimes::All);
         };
         let outage = attempt.outage;
         let group = &self.groups[group_index];
@@ -658,7 +658,7 @@ impl RunnerState {
 
         // The receiver is closed only together with this task.
         let _ = self.results.send(QueryResult::Outage(replay.into())).await;
-        Ok(query.coverage)
+        Ok(query.evaluated_times)
     }
 }
 

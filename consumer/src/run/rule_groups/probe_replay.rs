@@ -17,7 +17,7 @@ use aklight_rules::evaluator::outage_replay::OutageReplay;
 use aklight_rules::{Condition, Rule};
 
 use super::outages::{
-    Coverage, OUTAGE_MS_MAX, RangeQuery, ReplayAttempt, complete_ms, warn_of_failure,
+    EvaluatedTimes, OUTAGE_MS_MAX, RangeQuery, ReplayAttempt, complete_ms, warn_of_failure,
 };
 use super::{QueryResult, RunnerState, describe};
 use crate::engine::BROKER_POLL_INTERVAL;
@@ -137,9 +137,12 @@ impl RunnerState {
     ///
     /// # Errors
     /// When the probes or their results cannot be read now. No alert has then been reported.
-    pub(super) async fn replay_probes(&self, attempt: ReplayAttempt) -> Result<Coverage, String> {
+    pub(super) async fn replay_probes(
+        &self,
+        attempt: ReplayAttempt,
+    ) -> Result<EvaluatedTimes, String> {
         if self.probe_rules.is_empty() {
-            return Ok(Coverage::AllTimes);
+            return Ok(EvaluatedTimes::All);
         }
         let mut probes = self.probes().await?;
 
@@ -156,7 +159,7 @@ impl RunnerState {
             .filter_map(|rule| ReplayedRule::new(rule, start_ms..=complete_ms(outage)))
             .collect();
         let Some(for_ms) = rules.iter().map(|rule| rule.for_ms).max() else {
-            return Ok(Coverage::AllTimes);
+            return Ok(EvaluatedTimes::All);
         };
 
         // The earlier results show which alerts were already pending or firing.
@@ -184,7 +187,7 @@ impl RunnerState {
             let result = QueryResult::Outage(rule.replay.into());
             let _ = self.results.send(result).await;
         }
-        Ok(query.coverage)
+        Ok(query.evaluated_times)
     }
 
     /// Returns the checks that agents run, by their names.
