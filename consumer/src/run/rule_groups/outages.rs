@@ -79,7 +79,7 @@ struct PendingReplay {
 struct PendingRule {
     /// `None` stands for all rules of probes, which share their queries.
     position: Option<RulePosition>,
-    /// Whether its readable times are evaluated. That happens once, so that their alerts are not repeated.
+    /// Whether its readable times are evaluated. Only the last attempt does that again, because it repeats their alerts.
     is_partly_evaluated: bool,
 }
 
@@ -428,6 +428,15 @@ impl RunnerState {
                 let wait_ms = spool_wait_ms(outage).saturating_sub(age_ms);
                 sleep(Duration::from_millis(wait_ms)).await;
 
+                // The outage may have grown old while no consumer ran.
+                let is_last_attempt =
+                    age_ms >= OUTAGE_MS_MAX && pending.planned.elapsed() >= REPAIR_WAIT;
+                if is_last_attempt {
+                    // Some of the times that were left out may have become readable.
+                    for rule in &mut pending.rules {
+                        rule.is_partly_evaluated = false;
+                    }
+                }
                 let is_overdue = Duration::from_millis(age_ms) >= REPAIR_WAIT;
                 self.replay(&mut pending, is_overdue).await;
 
@@ -435,12 +444,11 @@ impl RunnerState {
                 let to = format_time(outage.end_ms);
                 if pending.rules.is_empty() {
                     info!(from, to, "finished evaluating the rules for an outage");
-                } else if age_ms < OUTAGE_MS_MAX || pending.planned.elapsed() < REPAIR_WAIT {
-                    // The outage may have grown old while no consumer ran.
+                } else if is_last_attempt {
+                    warn!(from, to, "gave up evaluating some rules for an outage");
+                } else {
                     unfinished.push(pending);
                     continue;
-                } else {
-                    warn!(from, to, "gave up evaluating some rules for an outage");
                 }
 
                 // All places are free only when the engine has taken the results.
