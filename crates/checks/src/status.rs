@@ -120,10 +120,11 @@ impl CheckRecords {
                 host: host.clone(),
                 is_container: false,
             };
+            let last = results.get(&source);
+            status.interval_ms = status.interval_ms.or(last.map(|last| last.interval_ms));
+
             // A result from before a change may be that of another target.
-            let received = results
-                .get(&source)
-                .filter(|received| received.ms >= changed_ms);
+            let received = last.filter(|received| received.ms >= changed_ms);
             match received {
                 Some(received) if received.is_current(now_ms) => {
                     add_result(status, received, now_ms)
@@ -156,6 +157,7 @@ impl CheckRecords {
             name: source.check_name(),
             r#type,
             target: format!("container {}", source.name),
+            interval_ms: Some(received.interval_ms),
             ..CheckStatus::default()
         };
 
@@ -352,6 +354,17 @@ mod tests {
         let results = [result];
         assert_eq!(all(&results, HOUR_AGO_MS)[1].name, "shop@a");
         assert_eq!(all(&results, NOW_MS).len(), 1);
+    }
+
+    #[test]
+    fn a_check_keeps_its_interval_while_its_host_is_down() {
+        let stored = received("a", Some(false), HOUR_AGO_MS);
+        let mut of_container = stored.clone();
+        of_container.source.is_container = true;
+
+        let found = all(&[stored, of_container], HOUR_AGO_MS);
+        let intervals_ms: Vec<_> = found.iter().map(|status| status.interval_ms).collect();
+        assert_eq!(intervals_ms, [Some(30_000); 2]);
     }
 
     #[test]

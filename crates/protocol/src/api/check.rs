@@ -127,7 +127,7 @@ pub struct CheckStatus {
     pub state: CheckState,
     /// Why it is down or unknown.
     pub reason: Option<String>,
-    /// The time between two probes, in milliseconds, if a host has a current result.
+    /// The time between two probes, in milliseconds, if a host has sent a result.
     pub interval_ms: Option<u64>,
     /// The last result on each host.
     pub results: Vec<ProbeStatus>,
