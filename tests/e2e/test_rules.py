@@ -378,6 +378,8 @@ def test_an_outage_is_evaluated_around_corrupt_blocks_in_the_end(installation):
         {"record": "fahrenheit", "expr": "celsius * 1.8 + 32"},
         {"alert": "Hot", "expr": "celsius > 50", "for": "1m"},
         {"alert": "RecordedHot", "expr": "fahrenheit > 122", "for": "1m"},
+        {"record": "sensors", "expr": "count(count_over_time(fahrenheit[18m]))"},
+        {"alert": "Crowded", "expr": "sensors > 9"},
     ]
     groups = [{"name": "alerts", "interval": "1m", "rules": rules}]
     (installation.rules / "outage.yml").write_text(json.dumps({"groups": groups}))
@@ -398,6 +400,11 @@ def test_an_outage_is_evaluated_around_corrupt_blocks_in_the_end(installation):
         block.write_bytes(content)
     installation.cluster.start()
     wait_for(lambda: len([alert for alert in hot_alerts() if "/lost/" in alert["topic"]]) == 2, timeout=180)
+
+    # The window of this time has the last samples that were recorded from the restored block.
+    wait_for(lambda: "finished evaluating" in consumer.output())
+    sensors = installation.api("query", query="sensors", time=midnight_ms / 1000 + 88 * 60)
+    assert results(sensors)[0]["value"][1] == "2"
 
 
 def test_dead_letters_fire_a_built_in_rule_and_queues_have_a_history(installation):

@@ -79,8 +79,33 @@ struct PendingReplay {
 struct PendingRule {
     /// `None` stands for all rules of probes, which share their queries.
     position: Option<RulePosition>,
-    /// Whether its readable times are evaluated. Only the last attempt does that again, because it repeats their alerts.
+    /// Whether its readable times are evaluated. Only the last phase does that again, because it repeats their alerts.
     is_partly_evaluated: bool,
+}
+
+/// What a replay does about the times that cannot be read.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ReplayPhase {
+    /// It waits for them.
+    Waiting,
+    /// It evaluates the other times once, and goes on waiting.
+    Overdue,
+    /// It evaluates what can be read now, and gives up the rest.
+    Last,
+}
+
+impl PendingReplay {
+    /// `age_ms` is the time since the end of the outage.
+    fn phase(&self, age_ms: u64) -> ReplayPhase {
+        // The outage may have grown old while no consumer ran.
+        if age_ms >= OUTAGE_MS_MAX && self.planned.elapsed() >= REPAIR_WAIT {
+            ReplayPhase::Last
+        } else if Duration::from_millis(age_ms) >= REPAIR_WAIT {
+            ReplayPhase::Overdue
+        } else {
+            ReplayPhase::Waiting
+        }
+    }
 }
 
 /// One evaluation of a rule for an outage.
@@ -428,23 +453,14 @@ impl RunnerState {
                 let wait_ms = spool_wait_ms(outage).saturating_sub(age_ms);
                 sleep(Duration::from_millis(wait_ms)).await;
 
-                // The outage may have grown old while no consumer ran.
-                let is_last_attempt =
-                    age_ms >= OUTAGE_MS_MAX && pending.planned.elapsed() >= REPAIR_WAIT;
-                if is_last_attempt {
-                    // Some of the times that were left out may have become readable.
-                    for rule in &mut pending.rules {
-                        rule.is_partly_evaluated = false;
-                    }
-                }
-                let is_overdue = Duration::from_millis(age_ms) >= REPAIR_WAIT;
-                self.replay(&mut pending, is_overdue).await;
+                let phase = pending.phase(age_ms);
+                self.replay(&mut pending, phase).await;
 
                 let from = format_time(outage.start_ms);
                 let to = format_time(outage.end_ms);
                 if pending.rules.is_empty() {
                     info!(from, to, "finished evaluating the rules for an outage");
-                } else if is_last_attempt {
+                } else if phase == ReplayPhase::Last {
                     warn!(from, to, "gave up evaluating some rules for an outage");
                 } else {
                     unfinished.push(pending);
@@ -510,17 +526,28 @@ impl RunnerState {
     }
 
     /// Evaluates the pending rules. A rule stays pending until it and its recording rules could be read for all times.
-    async fn replay(self: &Arc<Self>, pending: &mut PendingReplay, is_overdue: bool) {
+    async fn replay(self: &Arc<Self>, pending: &mut PendingReplay, phase: ReplayPhase) {
         for mut rule in std::mem::take(&mut pending.rules) {
-            let attempt = ReplayAttempt {
-                outage: pending.outage,
-                may_skip: is_overdue && !rule.is_partly_evaluated,
-            };
             let inputs = self.pending_inputs(&rule, &pending.rules);
             let has_all_inputs = inputs.is_empty();
             let has_readable_inputs = inputs.iter().all(|input| input.is_partly_evaluated);
+            // Samples that were recorded from a part of their input could not be corrected.
+            let needs_all_inputs = rule
+                .position
+                .is_some_and(|position| self.rule_at(position).definition.alert_id.is_none());
 
-            if has_all_inputs || (attempt.may_skip && has_readable_inputs) {
+            let may_skip = match phase {
+                ReplayPhase::Waiting => false,
+                ReplayPhase::Overdue => {
+                    !rule.is_partly_evaluated && (has_all_inputs || !needs_all_inputs)
+                }
+                ReplayPhase::Last => true,
+            };
+            if has_all_inputs || (may_skip && has_readable_inputs) {
+                let attempt = ReplayAttempt {
+                    outage: pending.outage,
+                    may_skip,
+                };
                 match self.replay_rule(rule.position, attempt).await {
                     Some(EvaluatedTimes::All) if has_all_inputs => continue,
                     Some(_) => rule.is_partly_evaluated = true,
