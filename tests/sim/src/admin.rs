@@ -214,7 +214,8 @@ impl ClusterAdmin {
 
     /// Cleans up after membership changes. Drops the host of a removed broker, once the broker is no longer a voter,
     /// and has stopped or cannot learn of its removal. Restarts any host that was stopped for a replacement that did
-    /// not happen. Returns a description of the work that is still pending, if there is any.
+    /// not happen, and any member that knows no other member. Returns a description of the work that is still pending,
+    /// if there is any.
     ///
     /// # Errors
     /// When a host cannot be started.
@@ -231,18 +232,17 @@ impl ClusterAdmin {
             .collect();
         let is_removed = |host: &SimHost| removed.contains(&host.id);
 
+        let members: Vec<_> = hosts
+            .iter()
+            .filter(|host| !is_removed(host))
+            .map(|host| host.id)
+            .collect();
+
         // A broker learns of its removal from a member. If all members that it knows have left since, nobody can tell
         // it, and the operator has to stop it.
-        let is_member = |id| hosts.iter().any(|host| host.id == id && !is_removed(host));
-        let knows_no_member = |host: &SimHost| {
-            !host.peers.iter().any(|peer| is_member(peer.id.0))
-                && host
-                    .cluster()
-                    .is_some_and(|view| !view.brokers.iter().any(|broker| is_member(broker.id)))
-        };
         let ended: Vec<_> = hosts
             .iter()
-            .filter(|host| is_removed(host) && (!host.is_up() || knows_no_member(host)))
+            .filter(|host| is_removed(host) && (!host.is_up() || knows_none_of(host, &members)))
             .map(|host| host.id)
             .collect();
 
@@ -252,6 +252,16 @@ impl ClusterAdmin {
             let views: Vec<_> = hosts.iter().filter_map(SimHost::cluster).collect();
             hosts.retain(|host| !ended.contains(&host.id) || is_needed(host.id, &views));
         }
+
+        // A member in that state refuses the messages of all others. Its error tells the operator to do this.
+        for host in hosts.iter_mut().filter(|host| !is_removed(host)) {
+            if members.len() > 1 && knows_none_of(host, &members) {
+                host.crash(CrashKind::Kill);
+                host.peers = members.iter().copied().map(peer).collect();
+                host.start()?;
+            }
+        }
+
         if self.is_pending() {
             return Ok(Some("responses to requested changes".to_owned()));
         }
@@ -312,6 +322,17 @@ pub fn start_new_host(id: u64, sim: &SimContext, hosts: &mut Vec<SimHost>) -> st
     host.start()?;
     hosts.push(host);
     Ok(())
+}
+
+/// Whether a broker that serves clients has none of the other `members` in its `--peers` or in its metadata.
+fn knows_none_of(host: &SimHost, members: &[u64]) -> bool {
+    let is_other_member = |id| id != host.id && members.contains(&id);
+    if host.peers.iter().any(|peer| is_other_member(peer.id.0)) {
+        return false;
+    }
+
+    host.cluster()
+        .is_some_and(|view| !view.brokers.iter().any(|broker| is_other_member(broker.id)))
 }
 
 /// Whether the broker `id` may still be a voter in any Raft group. Returns false only if one of the `views` knows the

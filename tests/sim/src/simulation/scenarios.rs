@@ -46,6 +46,8 @@ pub enum Scenario {
     MoveToNewBroker,
     /// Brokers are removed until one is left, which cannot be removed
     ShrinkToOne,
+    /// A broker is down until all others that it knows have left, and rejoins with new `--peers`
+    OutdatedPeers,
     /// A repeated removal succeeds only when no group depends on the lost broker
     RepeatedRemoval,
     /// A broker is cut off while the retention is lifted, and for longer than the former retention
@@ -110,6 +112,7 @@ impl Scenario {
             Self::ManyElections => many_elections(simulation),
             Self::MoveToNewBroker => move_to_new_broker(simulation),
             Self::ShrinkToOne => shrink_to_one(simulation),
+            Self::OutdatedPeers => outdated_peers(simulation),
             Self::RepeatedRemoval => repeated_removal(simulation),
             Self::MissedRetentionChange => missed_retention_change(simulation),
             Self::PausedLeaders => paused_leaders(simulation),
@@ -197,15 +200,7 @@ fn many_elections(simulation: &mut Simulation) -> Result<()> {
 
 fn move_to_new_broker(simulation: &mut Simulation) -> Result<()> {
     simulation.wait_for_acks()?;
-    simulation.change(
-        1,
-        ClusterChange::AddBroker {
-            broker: BrokerId(2),
-            peer: peer(2).address,
-        },
-    )?;
-    start_new_host(2, &simulation.sim, &mut simulation.hosts)?;
-    simulation.wait_for_view(2, "broker 2 serves clients", |_| true)?;
+    simulation.add_broker(1, 2)?;
 
     simulation.change_eventually(2, &ClusterChange::RemoveBroker(BrokerId(1)))?;
     simulation.lose_host(1)?;
@@ -232,6 +227,21 @@ fn shrink_to_one(simulation: &mut Simulation) -> Result<()> {
         matches!(error.downcast_ref(), Some(StoreError::Refused(_))),
         error
     );
+    simulation.wait_for_acks()
+}
+
+fn outdated_peers(simulation: &mut Simulation) -> Result<()> {
+    simulation.fail_over(2, 1)?;
+
+    for (old, new) in [(1, 4), (3, 5)] {
+        simulation.add_broker(old, new)?;
+        simulation.change_eventually(new, &ClusterChange::DecommissionBroker(BrokerId(old)))?;
+        simulation.wait_until("the old broker stops", |simulation| {
+            simulation.host(old).is_ok_and(|host| !host.is_up())
+        })?;
+    }
+
+    // Broker 2 starts when the faults are healed, and `ClusterAdmin::clean_up` then corrects its peers.
     simulation.wait_for_acks()
 }
 
@@ -515,6 +525,18 @@ impl Simulation {
         self.wait_until(&format!("{change:?} succeeds"), |simulation| {
             simulation.change(id, change.clone()).is_ok()
         })
+    }
+
+    /// Asks the broker `id` to add the broker `new`, and waits until that one serves clients.
+    fn add_broker(&mut self, id: u64, new: u64) -> Result<()> {
+        let change = ClusterChange::AddBroker {
+            broker: BrokerId(new),
+            peer: peer(new).address,
+        };
+        self.change(id, change)?;
+
+        start_new_host(new, &self.sim, &mut self.hosts)?;
+        self.wait_for_view(new, "the new broker serves clients", |_| true)
     }
 
     fn create_stream(&mut self, partitions: u32) -> Result<()> {
