@@ -19,6 +19,9 @@ use crate::range_index::{IndexEntry, QueueLimits, RangeIndex};
 /// The maximum number of ranges in one [`QueueEvent`]. Further ranges go into the next event.
 const RANGES_MAX: usize = 4096;
 
+/// The longest grace period. An expired message blocks its group until it is removed.
+const GRACE_MS_MAX: u64 = 3_600_000;
+
 /// The estimated size in bytes of a range of messages in a snapshot. The real size is 25 to 60 bytes.
 const RANGE_BYTES: usize = 48;
 
@@ -34,8 +37,22 @@ pub struct Queue {
     pub(crate) failures: FailureLog,
     /// The number of messages that the last purge has removed. Checkpoints do not hold it.
     purged: u64,
-    /// The monotonic time until which expired messages are kept, because the clock may be wrong.
-    grace_until_ms: Option<u64>,
+    grace: Option<GracePeriod>,
+}
+
+/// A time during which expired messages are kept, because the clock may be wrong.
+#[derive(Debug, Clone, Copy)]
+struct GracePeriod {
+    start: ClockReading,
+    length_ms: u64,
+}
+
+impl GracePeriod {
+    /// Returns how far the clock has jumped ahead since the start.
+    const fn jump_ms(self, now: ClockReading) -> u64 {
+        let elapsed_ms = now.monotonic_ms.saturating_sub(self.start.monotonic_ms);
+        now.log_ms.saturating_sub(self.start.log_ms + elapsed_ms)
+    }
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -104,7 +121,7 @@ impl Queue {
             ranges: RangeIndex::default(),
             failures: FailureLog::default(),
             purged: 0,
-            grace_until_ms: None,
+            grace: None,
         };
         queue.ranges.limits = queue.limits();
         queue
@@ -146,7 +163,7 @@ impl Queue {
             ranges: RangeIndex::default(),
             failures,
             purged: 0,
-            grace_until_ms: None,
+            grace: None,
         };
 
         for (_, range) in &mut ranges {
@@ -645,8 +662,6 @@ impl Queue {
     pub(crate) fn advance(&mut self, now: ClockReading) {
         /// Unsynchronized clocks differ by minutes.
         const OVERDUE_MS_MIN: u64 = 10 * 60_000;
-        /// An expired message blocks its group until it is removed.
-        const GRACE_MS_MAX: u64 = 3_600_000;
 
         self.ranges.advance(now);
 
@@ -655,21 +670,39 @@ impl Queue {
             .expiries
             .first()
             .map_or(u64::MAX, |expiry| expiry.key);
-        let overdue_ms = now
-            .log_ms
-            .saturating_sub(first_ms.max(self.meta.changed_ms));
+        let overdue_ms = now.log_ms.saturating_sub(first_ms);
         if overdue_ms < OVERDUE_MS_MIN {
-            self.grace_until_ms = None;
-        } else {
-            self.grace_until_ms
-                .get_or_insert(now.monotonic_ms + (overdue_ms / 10).min(GRACE_MS_MAX));
+            self.grace = None;
+            return;
+        }
+
+        let starts_grace = match self.grace {
+            // A grace period confirms only the time with which it began.
+            Some(grace) => grace.jump_ms(now) >= OVERDUE_MS_MIN,
+            // A retention that was just shortened explains the overdue messages.
+            None => now.log_ms.abs_diff(self.meta.changed_ms) >= OVERDUE_MS_MIN,
+        };
+        if starts_grace {
+            self.grace = Some(GracePeriod {
+                start: now,
+                length_ms: (overdue_ms / 10).min(GRACE_MS_MAX),
+            });
         }
     }
 
+    /// Restarts the timeouts and the grace period at a new leader, which has not watched the clock meanwhile.
+    pub(crate) fn restart_timeouts(&mut self, now: ClockReading) {
+        self.ranges.restart_timeouts(now);
+        self.grace = self.grace.map(|_| GracePeriod {
+            start: now,
+            length_ms: GRACE_MS_MAX,
+        });
+    }
+
     fn grace_left_ms(&self, now: ClockReading) -> u64 {
-        self.grace_until_ms
-            .unwrap_or_default()
-            .saturating_sub(now.monotonic_ms)
+        self.grace.map_or(0, |grace| {
+            (grace.start.monotonic_ms + grace.length_ms).saturating_sub(now.monotonic_ms)
+        })
     }
 
     /// Returns the events that the leader must write without a client's request. They remove expired messages, and move

@@ -160,7 +160,7 @@ impl QueueTable {
     /// when the previous leader delivered the messages.
     pub fn restart_timeouts(&mut self, now: ClockReading) {
         for queue in self.queues.values_mut() {
-            queue.ranges.restart_timeouts(now);
+            queue.restart_timeouts(now);
         }
     }
 

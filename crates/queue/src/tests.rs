@@ -355,6 +355,80 @@ fn a_clock_that_is_far_ahead_removes_messages_only_after_a_grace_period() {
     assert!(!removes(wrong_ms, 4_000_000) && removes(wrong_ms, 8_000_000));
 }
 
+/// Tests of a clock that is wrong while a message with a time to live of one day waits.
+mod wrong_clock {
+    use super::*;
+
+    const HOUR_MS: u64 = 3_600_000;
+    const DAY_MS: u64 = 24 * HOUR_MS;
+
+    fn with_message() -> TestPartition {
+        let mut partition = TestPartition::default();
+        partition.send("", &[("$ttl", "86400000")]);
+        partition
+    }
+
+    fn removes(partition: &mut TestPartition, log_ms: u64, monotonic_ms: u64) -> bool {
+        let now = ClockReading {
+            log_ms,
+            monotonic_ms,
+        };
+        partition.table.advance(now);
+        partition.queue().maintenance_events(now).count() > 0
+    }
+
+    fn configure_at(partition: &mut TestPartition, ms: u64) {
+        let event = QueueEvent::Settings {
+            settings: QueueSettings::default(),
+            expected_offset: Some(partition.queue().changed()),
+        };
+        partition.ms = ms;
+        partition.write(&event);
+        assert_eq!(
+            partition.queue().changed() as usize,
+            partition.log.len() - 1
+        );
+    }
+
+    #[test]
+    fn a_second_jump_starts_another_grace_period() {
+        let partition = &mut with_message();
+        assert!(!removes(partition, 2 * DAY_MS, 0));
+        assert!(!removes(partition, 500 * DAY_MS, HOUR_MS - 1));
+        assert!(!removes(partition, 500 * DAY_MS + 1, HOUR_MS));
+        assert!(removes(partition, 500 * DAY_MS + HOUR_MS, 2 * HOUR_MS));
+    }
+
+    #[test]
+    fn a_new_leader_starts_another_grace_period() {
+        let partition = &mut with_message();
+        assert!(!removes(partition, 500 * DAY_MS, 0));
+
+        partition.table.restart_timeouts(ClockReading {
+            log_ms: 501 * DAY_MS,
+            monotonic_ms: DAY_MS,
+        });
+        assert!(!removes(partition, 501 * DAY_MS, DAY_MS));
+        assert!(removes(partition, 501 * DAY_MS + HOUR_MS, DAY_MS + HOUR_MS));
+    }
+
+    #[test]
+    fn a_change_of_the_settings_does_not_end_the_grace_period() {
+        let partition = &mut with_message();
+        assert!(!removes(partition, 500 * DAY_MS, 500 * DAY_MS));
+
+        configure_at(partition, 500 * DAY_MS - 1_000_000);
+        assert!(!removes(partition, 500 * DAY_MS + 1, 500 * DAY_MS + 1));
+    }
+
+    #[test]
+    fn settings_from_the_future_do_not_prevent_a_grace_period() {
+        let partition = &mut with_message();
+        configure_at(partition, 900 * DAY_MS);
+        assert!(!removes(partition, 500 * DAY_MS, 900 * DAY_MS));
+    }
+}
+
 #[test]
 fn in_flight_messages_are_limited() {
     let mut partition = with_messages(&vec![""; IN_FLIGHT_MAX as usize + 1]);
