@@ -128,6 +128,11 @@ impl TimestampGenerator {
 
     /// Whether the time has not jumped for an hour. Until then, it is no reason to delete what seems to have expired.
     pub fn is_steady(&self) -> bool {
+        self.check_for_jump() >= STEADY_US_MIN
+    }
+
+    /// Records a jump of the time, if there was one. Returns the microseconds since the last jump or the start.
+    fn check_for_jump(&self) -> u64 {
         let mut since = self.steady_since.lock();
         let now = ClockPair {
             time_us: self.now_us(),
@@ -136,9 +141,9 @@ impl TimestampGenerator {
         let elapsed_us = now.monotonic_us - since.monotonic_us;
         if now.time_us.abs_diff(since.time_us + elapsed_us) > CLOCK_SKEW_US_MAX {
             *since = now;
-            return false;
+            return 0;
         }
-        elapsed_us >= STEADY_US_MIN
+        elapsed_us
     }
 
     /// Returns the next timestamp. It is `now_us`, unless a later time is needed to keep the timestamps increasing.
@@ -206,13 +211,16 @@ impl TimestampGenerator {
         };
         self.cluster_offset_us
             .store(cluster_offset_us, Ordering::Relaxed);
+
+        // A return to the host's own wrong clock would otherwise hide the correction before it.
+        self.check_for_jump();
         local - median
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use aklight_common::clock::ManualClock;
+    use aklight_common::clock::{Clock as _, ManualClock};
 
     use super::*;
 
@@ -248,6 +256,21 @@ mod tests {
                 }; 2],
             );
         }
+    }
+
+    #[test]
+    fn a_return_to_the_own_clock_is_a_jump() {
+        let clock = ManualClock::at(500 * DAY_US);
+        let timestamps = TimestampGenerator::new(clock.clone());
+        let peer = ClockSample {
+            wall_us: DAY_US,
+            monotonic_us: clock.monotonic_us(),
+        };
+        timestamps.sync_with_peers(&[peer, peer]);
+        clock.advance_us(STEADY_US_MIN);
+
+        timestamps.sync_with_peers(&[peer]);
+        assert!(!timestamps.is_steady());
     }
 
     #[test]
