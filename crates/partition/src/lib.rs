@@ -16,6 +16,7 @@ pub mod base;
 pub mod blocking;
 mod error;
 pub mod events;
+pub mod grace_period;
 pub mod partition;
 pub mod queues;
 pub mod read;

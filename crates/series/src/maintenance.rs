@@ -14,6 +14,7 @@ use aklight_auth::Authenticator;
 use aklight_common::{PartitionId, boxed};
 use aklight_partition::blocking::run_blocking;
 use aklight_partition::events::EventLog;
+use aklight_partition::grace_period::GracePeriod;
 use aklight_partition::partition::series::SharedSeriesState;
 use aklight_partition::partition::{Partition, Partitions};
 use aklight_partition::stats::{Irregularity, Stats};
@@ -42,10 +43,6 @@ const COMPACTION_BACKOFF: Duration = Duration::from_secs(300);
 
 /// The pause after an eviction has failed. It is shorter, because writes may be waiting for the space.
 const EVICTION_BACKOFF: Duration = Duration::from_secs(30);
-
-/// The grace period is the retention period divided by `GRACE_DIVISOR`, and at most `GRACE_MAX`, as for the log.
-const GRACE_DIVISOR: u32 = 10;
-const GRACE_MAX: Duration = Duration::from_hours(48);
 
 /// Blocks may take this percentage of the disk space for records. They give up what the streams that never delete
 /// records take beyond the rest, down to the minimum, because those are guaranteed the other half.
@@ -125,12 +122,21 @@ fn last_deleted_day(
         retention.as_millis().div_ceil(DAY_MS as u128) as usize
     });
 
-    for (later_days, &day) in days.keys().rev().enumerate() {
+    let mut later_days = 0;
+    let mut next_day = None;
+    for &day in days.keys().rev() {
+        // The days after a gap of this length may come from a wrong clock.
+        if next_day.is_some_and(|next: i64| next.abs_diff(day) > retention_days as u64) {
+            later_days = 0;
+        }
+
         let is_expired = Some(day) <= expired;
         let is_overdue = Some(day) <= overdue;
         if is_expired && (is_overdue || later_days >= retention_days) {
             return Some(day);
         }
+        later_days += 1;
+        next_day = Some(day);
     }
     None
 }
@@ -335,7 +341,7 @@ impl SeriesTasks {
 
     async fn maintain(&self, stop: &CancellationToken) {
         let mut last_error = None;
-        let mut overdue = None;
+        let mut grace = GracePeriod::default();
         let mut expired_at = Instant::now();
         while stop
             .run_until_cancelled(timeout(ROUND_INTERVAL, self.shared.flush_needed.notified()))
@@ -352,7 +358,7 @@ impl SeriesTasks {
                     .set(bytes.try_into().unwrap_or(i64::MAX));
             }
 
-            let last_day = self.plan_retention(&partitions, &mut overdue).await;
+            let last_day = self.plan_retention(&partitions, &mut grace).await;
             let excessive = self.largest_excessive_head(&partitions);
             for partition in &partitions {
                 if stop.is_cancelled() {
@@ -443,11 +449,11 @@ impl SeriesTasks {
     }
 
     /// Returns the last day that is to be deleted, if any is. It is the same for all partitions, so that no sum over
-    /// them lacks a part. `overdue` holds the last day that was too old by the clock, and since when it has been.
+    /// them lacks a part.
     async fn plan_retention(
         &self,
         partitions: &[Arc<Partition>],
-        overdue: &mut Option<(i64, Instant)>,
+        grace: &mut GracePeriod<Option<i64>>,
     ) -> Option<i64> {
         let mut days = BTreeMap::new();
         for block in partitions
@@ -465,15 +471,10 @@ impl SeriesTasks {
             .retention
             .and_then(|retention| i64::try_from(retention.as_millis()).ok());
         let expired = retention_ms.map(|ms| (now_ms - ms).div_euclid(DAY_MS) - 1);
-        let grace = config.retention.map_or(GRACE_MAX, |retention| {
-            (retention / GRACE_DIVISOR).min(GRACE_MAX)
-        });
-        let due = overdue
-            .take_if(|(day, since)| since.elapsed() >= grace || Some(*day) > expired)
-            .map(|(day, _)| day);
-        *overdue = overdue.or(expired.map(|day| (day, Instant::now())));
+        let age = config.retention.unwrap_or_default();
+        let overdue = grace.confirm(expired, age, Instant::now());
 
-        let day = last_deleted_day(&days, &config, expired, due)?;
+        let day = last_deleted_day(&days, &config, expired, overdue)?;
         if !self.partitions.confirm_settings().await
             || self.effective_config().retention != config.retention
         {
@@ -545,5 +546,16 @@ mod tests {
         assert_eq!(deleted(400, Some(9000), Some(12)), Some(12));
         // It was corrected during the grace period.
         assert_eq!(deleted(400, Some(-387), Some(9000)), None);
+    }
+
+    #[test]
+    fn the_days_of_a_wrong_clock_do_not_fill_the_retention() {
+        let config = SeriesConfig {
+            retention: Some(Duration::from_hours(48)),
+            ..SeriesConfig::default()
+        };
+        let days = BTreeMap::from([(10, 5), (11, 5), (510, 5), (910, 5)]);
+
+        assert_eq!(last_deleted_day(&days, &config, Some(507), None), None);
     }
 }

@@ -27,6 +27,7 @@ use aklight_common::{Offset, PartitionId, RaftIndex, boxed};
 use aklight_log::Retention;
 use aklight_partition::base::BaseBounds;
 use aklight_partition::events::EventLog;
+use aklight_partition::grace_period::GracePeriod;
 use aklight_partition::partition::{Partition, Partitions};
 use aklight_partition::read::time_range::{offset_at_time, offset_for_time};
 use aklight_partition::stats::Stats;
@@ -45,10 +46,6 @@ const ROUND_INTERVAL: Duration = Duration::from_secs(10);
 /// The interval between checks whether records before the log start offset are still required.
 const REQUIRED_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The grace period is the retention period divided by `GRACE_DIVISOR`, and at most `GRACE_MAX`.
-const GRACE_DIVISOR: u32 = 10;
-const GRACE_MAX: Duration = Duration::from_hours(48);
-
 /// Applies retention to every partition.
 pub struct RetentionTask {
     /// The partitions of this broker.
@@ -63,50 +60,13 @@ pub struct RetentionTask {
     pub stats: Stats,
 }
 
-/// Confirms with the monotonic clock that records are as old as the wall clock says.
-#[derive(Default)]
-struct GracePeriod {
-    pending: Option<UnconfirmedAge>,
-    confirmed: Offset,
-}
-
-/// The records before `end` have been old enough by the wall clock since the time `since`.
-struct UnconfirmedAge {
-    end: Offset,
-    since: Instant,
-}
-
-impl GracePeriod {
-    /// Takes the offset before which the wall clock says that records are older than `age`. Returns the offset before
-    /// which that has held throughout the grace period.
-    fn confirm(&mut self, end: Offset, age: Duration, now: Instant) -> Offset {
-        let grace = (age / GRACE_DIVISOR).min(GRACE_MAX);
-        self.confirmed = self.confirmed.min(end);
-        if let Some(pending) = &mut self.pending {
-            pending.end = pending.end.min(end);
-        }
-        if let Some(pending) = self
-            .pending
-            .take_if(|pending| pending.end <= self.confirmed || now >= pending.since + grace)
-        {
-            self.confirmed = self.confirmed.max(pending.end);
-        }
-
-        if end > self.confirmed {
-            self.pending
-                .get_or_insert(UnconfirmedAge { end, since: now });
-        }
-        self.confirmed
-    }
-
-    /// Like [`Self::confirm`], for records that the previous round has seen. That is proof enough for a short age.
-    fn confirm_seen(&mut self, end: Offset, age_ms: u64, now: Instant) -> Offset {
-        let age = Duration::from_millis(age_ms);
-        if age <= ROUND_INTERVAL {
-            end
-        } else {
-            self.confirm(end, age, now)
-        }
+/// Like [`GracePeriod::confirm`], for records that the previous round has seen. That is proof enough for a short age.
+fn confirm_seen(grace: &mut GracePeriod<Offset>, end: Offset, age_ms: u64, now: Instant) -> Offset {
+    let age = Duration::from_millis(age_ms);
+    if age <= ROUND_INTERVAL {
+        end
+    } else {
+        grace.confirm(end, age, now)
     }
 }
 
@@ -120,9 +80,9 @@ struct PlannedCleanup {
 /// What the rounds remember about a partition.
 #[derive(Default)]
 struct PartitionSchedule {
-    retention_grace: GracePeriod,
-    compaction_grace: GracePeriod,
-    tombstone_grace: GracePeriod,
+    retention_grace: GracePeriod<Offset>,
+    compaction_grace: GracePeriod<Offset>,
+    tombstone_grace: GracePeriod<Offset>,
     /// The last stable offset in the previous round. Compaction stops there, because a follower that lacks a purged
     /// entry needs the whole base.
     previous_end: Offset,
@@ -317,9 +277,12 @@ impl PartitionSchedule {
             let has_expired =
                 now_ms.saturating_sub(horizon.since_ms) >= policy.tombstone_retention_ms;
             let end = Offset(if has_expired { horizon.end } else { 0 });
-            let end = self
-                .tombstone_grace
-                .confirm_seen(end, policy.tombstone_retention_ms, now);
+            let end = confirm_seen(
+                &mut self.tombstone_grace,
+                end,
+                policy.tombstone_retention_ms,
+                now,
+            );
             if base
                 .files
                 .iter()
@@ -420,9 +383,12 @@ impl PartitionSchedule {
         let end = self
             .previous_end
             .min(older_than(policy.compaction_lag_ms_min));
-        let end = self
-            .compaction_grace
-            .confirm_seen(end, policy.compaction_lag_ms_min, now);
+        let end = confirm_seen(
+            &mut self.compaction_grace,
+            end,
+            policy.compaction_lag_ms_min,
+            now,
+        );
 
         // Compaction reads the whole base, so it waits until there is as much new data. Records that are too young
         // count as new data too, so it also waits until some of them are old enough.

@@ -15,6 +15,7 @@ use aklight_partition::partition::{Partition, PartitionProxy, Partitions};
 use aklight_partition::read::queries::{ReleaseRetainedQuery, RetainedQuery};
 use aklight_partition::read::reader;
 use aklight_partition::streams::{STATE_STREAM, STATE_TOPICS};
+use aklight_partition::timestamp::CLOCK_SKEW_US_MAX;
 
 /// The topics of a host's main sample, and of its removal.
 const HOST_TOPICS: [&str; 2] = ["metrics/docker/+/cpu", "info/docker/+"];
@@ -121,14 +122,22 @@ fn host_records(
     }
 
     let age_us_max = partitions.stream_defaults().retention.age_us;
+    let is_clock_steady = partition.has_steady_clock();
+    let is_shown = |last_time_us: u64| {
+        let age_us = now_us.saturating_sub(last_time_us);
+        let Some(expired_us) = age_us_max.and_then(|age_us_max| age_us.checked_sub(age_us_max))
+        else {
+            return true;
+        };
+        // As for retained records, an expiry long ago may only show a wrong clock.
+        expired_us > CLOCK_SKEW_US_MAX && !is_clock_steady
+    };
+
     let mut newest: Vec<_> = HOST_TOPICS
         .iter()
         .filter_map(|text| Pattern::new(text).ok())
         .flat_map(|pattern| partition.topics.matching(&pattern))
-        .filter(|(_, stats)| {
-            let age_us = now_us.saturating_sub(stats.last_time_us);
-            stats.last < below.0 && age_us_max.is_none_or(|age_us_max| age_us < age_us_max)
-        })
+        .filter(|(_, stats)| stats.last < below.0 && is_shown(stats.last_time_us))
         .map(|(_, stats)| Offset(stats.last))
         .collect();
     newest.sort_unstable();

@@ -56,6 +56,8 @@ pub enum Scenario {
     PausedLeaders,
     /// All clocks are 500 days ahead for several rounds of compaction
     WrongClocks,
+    /// The brokers start with clocks beyond the retention of samples, which are then set back only part of the way
+    PartlyCorrectedClocks,
 }
 
 impl fmt::Display for Scenario {
@@ -89,6 +91,11 @@ impl Scenario {
                 ..pipeline
             }),
             Self::PausedLeaders | Self::WrongClocks => Some(pipeline),
+            Self::PartlyCorrectedClocks => Some(Features {
+                series: true,
+                clock_jumps: Some(false),
+                ..Features::default()
+            }),
             _ => None,
         }
     }
@@ -117,6 +124,7 @@ impl Scenario {
             Self::MissedRetentionChange => missed_retention_change(simulation),
             Self::PausedLeaders => paused_leaders(simulation),
             Self::WrongClocks => wrong_clocks(simulation),
+            Self::PartlyCorrectedClocks => partly_corrected_clocks(simulation),
         }
     }
 }
@@ -351,6 +359,26 @@ fn wrong_clocks(simulation: &mut Simulation) -> Result<()> {
         );
     }
     Ok(())
+}
+
+fn partly_corrected_clocks(simulation: &mut Simulation) -> Result<()> {
+    const DAY_US: i64 = 86_400_000_000;
+    // The series stores flush and apply their retention every five seconds.
+    const ROUNDS: Duration = Duration::from_secs(11);
+
+    simulation.run_for(ROUNDS)?;
+
+    for host in &mut simulation.hosts {
+        host.crash(CrashKind::Kill);
+        host.clock.set_skew_us(900 * DAY_US);
+        host.start()?;
+    }
+    simulation.run_for(ROUNDS)?;
+
+    for host in &simulation.hosts {
+        host.clock.set_skew_us(500 * DAY_US);
+    }
+    simulation.run_for(ROUNDS)
 }
 
 /// Creates a compacted stream with this minimum compaction lag, and writes 20 tombstones with one key.
