@@ -132,7 +132,7 @@ impl TimestampGenerator {
     }
 
     /// Records a jump of the time, if there was one. Returns the microseconds since the last jump or the start.
-    fn check_for_jump(&self) -> u64 {
+    pub(crate) fn check_for_jump(&self) -> u64 {
         let mut since = self.steady_since.lock();
         let now = ClockPair {
             time_us: self.now_us(),

@@ -19,6 +19,9 @@ use crate::range_index::{IndexEntry, QueueLimits, RangeIndex};
 /// The maximum number of ranges in one [`QueueEvent`]. Further ranges go into the next event.
 const RANGES_MAX: usize = 4096;
 
+/// Messages that have expired less than this long ago get no grace period. Unsynchronized clocks differ by minutes.
+const OVERDUE_MS_MIN: u64 = 10 * 60_000;
+
 /// The longest grace period. An expired message blocks its group until it is removed.
 const GRACE_MS_MAX: u64 = 3_600_000;
 
@@ -37,22 +40,6 @@ pub struct Queue {
     pub(crate) failures: FailureLog,
     /// The number of messages that the last purge has removed. Checkpoints do not hold it.
     purged: u64,
-    grace: Option<GracePeriod>,
-}
-
-/// A time during which expired messages are kept, because the clock may be wrong.
-#[derive(Debug, Clone, Copy)]
-struct GracePeriod {
-    start: ClockReading,
-    length_ms: u64,
-}
-
-impl GracePeriod {
-    /// Returns how far the clock has jumped ahead since the start.
-    const fn jump_ms(self, now: ClockReading) -> u64 {
-        let elapsed_ms = now.monotonic_ms.saturating_sub(self.start.monotonic_ms);
-        now.log_ms.saturating_sub(self.start.log_ms + elapsed_ms)
-    }
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -121,7 +108,6 @@ impl Queue {
             ranges: RangeIndex::default(),
             failures: FailureLog::default(),
             purged: 0,
-            grace: None,
         };
         queue.ranges.limits = queue.limits();
         queue
@@ -163,7 +149,6 @@ impl Queue {
             ranges: RangeIndex::default(),
             failures,
             purged: 0,
-            grace: None,
         };
 
         for (_, range) in &mut ranges {
@@ -657,66 +642,38 @@ impl Queue {
         self.failures.get(id)
     }
 
-    /// Ends the delays and timeouts that have passed. Messages are normally removed as they expire, so one that has
-    /// expired long ago may show a wrong clock. It gets a grace period of a tenth of that time.
-    pub(crate) fn advance(&mut self, now: ClockReading) {
-        /// Unsynchronized clocks differ by minutes.
-        const OVERDUE_MS_MIN: u64 = 10 * 60_000;
-
-        self.ranges.advance(now);
-
-        let first_ms = self
-            .ranges
-            .expiries
-            .first()
-            .map_or(u64::MAX, |expiry| expiry.key);
-        let overdue_ms = now.log_ms.saturating_sub(first_ms);
-        if overdue_ms < OVERDUE_MS_MIN {
-            self.grace = None;
-            return;
-        }
-
-        let starts_grace = match self.grace {
-            // A grace period confirms only the time with which it began.
-            Some(grace) => grace.jump_ms(now) >= OVERDUE_MS_MIN,
-            // A retention that was just shortened explains the overdue messages.
-            None => now.log_ms.abs_diff(self.meta.changed_ms) >= OVERDUE_MS_MIN,
+    /// Returns how much longer the clock must be steady before expired messages are removed.
+    ///
+    /// Messages are normally removed as they expire, so one that has expired long ago may show a wrong clock. The clock
+    /// is believed when it has not jumped for a tenth of that time.
+    fn grace_left_ms(&self, now: ClockReading, steady_ms: u64) -> u64 {
+        let Some(first_expiry) = self.ranges.expiries.first() else {
+            return 0;
         };
-        if starts_grace {
-            self.grace = Some(GracePeriod {
-                start: now,
-                length_ms: (overdue_ms / 10).min(GRACE_MS_MAX),
-            });
+        let overdue_ms = now.log_ms.saturating_sub(first_expiry.key);
+        if overdue_ms < OVERDUE_MS_MIN {
+            return 0;
         }
-    }
 
-    /// Restarts the timeouts and the grace period at a new leader, which has not watched the clock meanwhile.
-    pub(crate) fn restart_timeouts(&mut self, now: ClockReading) {
-        self.ranges.restart_timeouts(now);
-        self.grace = self.grace.map(|_| GracePeriod {
-            start: now,
-            length_ms: GRACE_MS_MAX,
-        });
-    }
-
-    fn grace_left_ms(&self, now: ClockReading) -> u64 {
-        self.grace.map_or(0, |grace| {
-            (grace.start.monotonic_ms + grace.length_ms).saturating_sub(now.monotonic_ms)
-        })
+        let grace_ms = (overdue_ms / 10).min(GRACE_MS_MAX);
+        grace_ms.saturating_sub(steady_ms)
     }
 
     /// Returns the events that the leader must write without a client's request. They remove expired messages, and move
     /// messages that have used up their attempts to the dead-letter queue.
+    ///
+    /// `steady_ms` is the time since the start of the broker, or since the last jump of its clock.
     pub fn maintenance_events(
         &self,
         now: ClockReading,
+        steady_ms: u64,
     ) -> impl Iterator<Item = QueueEvent> + use<> {
         let expired_ids = self
             .ranges
             .expiries
             .range(..=IndexEntry::last_of(now.log_ms))
             .map(|expiry| expiry.id);
-        let expired = if self.grace_left_ms(now) > 0 {
+        let expired = if self.grace_left_ms(now, steady_ms) > 0 {
             None
         } else {
             self.id_ranges(expired_ids)
@@ -756,9 +713,10 @@ impl Queue {
         (!list.is_empty()).then_some(list)
     }
 
-    /// Returns the milliseconds until the next delay, timeout or time to live ends.
+    /// Returns the milliseconds until the next delay, timeout or time to live ends. `steady_ms` is as for
+    /// [`Self::maintenance_events`].
     #[must_use]
-    pub fn next_deadline_ms(&self, now: ClockReading) -> Option<u64> {
+    pub fn next_deadline_ms(&self, now: ClockReading, steady_ms: u64) -> Option<u64> {
         let RangeIndex {
             timers, expiries, ..
         } = &self.ranges;
@@ -769,7 +727,7 @@ impl Queue {
             expiry
                 .key
                 .saturating_sub(now.log_ms)
-                .max(self.grace_left_ms(now))
+                .max(self.grace_left_ms(now, steady_ms))
         });
         [timer, expiry].into_iter().flatten().min()
     }

@@ -152,7 +152,7 @@ impl QueueTable {
     /// Marks messages as ready if their delay or visibility timeout has passed.
     pub fn advance(&mut self, now: ClockReading) {
         for queue in self.queues.values_mut() {
-            queue.advance(now);
+            queue.ranges.advance(now);
         }
     }
 
@@ -160,7 +160,7 @@ impl QueueTable {
     /// when the previous leader delivered the messages.
     pub fn restart_timeouts(&mut self, now: ClockReading) {
         for queue in self.queues.values_mut() {
-            queue.restart_timeouts(now);
+            queue.ranges.restart_timeouts(now);
         }
     }
 

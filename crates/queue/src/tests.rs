@@ -104,7 +104,7 @@ impl TestPartition {
         let events: Vec<_> = self
             .table
             .iter()
-            .flat_map(|queue| queue.maintenance_events(self.now()))
+            .flat_map(|queue| queue.maintenance_events(self.now(), self.ms))
             .collect();
         events.iter().for_each(|event| drop(self.write(event)));
     }
@@ -337,95 +337,29 @@ fn delay_expiry_and_deduplication_follow_the_headers() {
 }
 
 #[test]
-fn a_clock_that_is_far_ahead_removes_messages_only_after_a_grace_period() {
+fn a_message_that_has_expired_long_ago_is_removed_only_under_a_steady_clock() {
+    const MINUTE_MS: u64 = 60_000;
+    const YEAR_MS: u64 = 365 * 24 * 60 * MINUTE_MS;
+
     let mut partition = TestPartition::default();
-    partition.send("", &[("$ttl", "86400000")]);
-    let mut removes = |log_ms, monotonic_ms| {
+    partition.send("", &[("$ttl", "1000")]);
+    let expiry_ms = partition.now().log_ms + 1000;
+    let queue = partition.queue();
+
+    for (overdue_ms, steady_ms, wait_ms) in [
+        (9 * MINUTE_MS, 0, 0),
+        (20 * MINUTE_MS, 0, 2 * MINUTE_MS),
+        (20 * MINUTE_MS, 2 * MINUTE_MS, 0),
+        (YEAR_MS, 59 * MINUTE_MS, MINUTE_MS),
+        (YEAR_MS, 60 * MINUTE_MS, 0),
+    ] {
         let now = ClockReading {
-            log_ms,
-            monotonic_ms,
+            log_ms: expiry_ms + overdue_ms,
+            monotonic_ms: 0,
         };
-        partition.table.advance(now);
-        partition.queue().maintenance_events(now).count() > 0
-    };
-
-    let wrong_ms = 500 * 86_400_000;
-    assert!(!removes(wrong_ms, 0) && !removes(wrong_ms, 3_000_000));
-    assert!(!removes(4_000_000, 3_000_000), "the clock is corrected");
-    assert!(!removes(wrong_ms, 4_000_000) && removes(wrong_ms, 8_000_000));
-}
-
-/// Tests of a clock that is wrong while a message with a time to live of one day waits.
-mod wrong_clock {
-    use super::*;
-
-    const HOUR_MS: u64 = 3_600_000;
-    const DAY_MS: u64 = 24 * HOUR_MS;
-
-    fn with_message() -> TestPartition {
-        let mut partition = TestPartition::default();
-        partition.send("", &[("$ttl", "86400000")]);
-        partition
-    }
-
-    fn removes(partition: &mut TestPartition, log_ms: u64, monotonic_ms: u64) -> bool {
-        let now = ClockReading {
-            log_ms,
-            monotonic_ms,
-        };
-        partition.table.advance(now);
-        partition.queue().maintenance_events(now).count() > 0
-    }
-
-    fn configure_at(partition: &mut TestPartition, ms: u64) {
-        let event = QueueEvent::Settings {
-            settings: QueueSettings::default(),
-            expected_offset: Some(partition.queue().changed()),
-        };
-        partition.ms = ms;
-        partition.write(&event);
-        assert_eq!(
-            partition.queue().changed() as usize,
-            partition.log.len() - 1
-        );
-    }
-
-    #[test]
-    fn a_second_jump_starts_another_grace_period() {
-        let partition = &mut with_message();
-        assert!(!removes(partition, 2 * DAY_MS, 0));
-        assert!(!removes(partition, 500 * DAY_MS, HOUR_MS - 1));
-        assert!(!removes(partition, 500 * DAY_MS + 1, HOUR_MS));
-        assert!(removes(partition, 500 * DAY_MS + HOUR_MS, 2 * HOUR_MS));
-    }
-
-    #[test]
-    fn a_new_leader_starts_another_grace_period() {
-        let partition = &mut with_message();
-        assert!(!removes(partition, 500 * DAY_MS, 0));
-
-        partition.table.restart_timeouts(ClockReading {
-            log_ms: 501 * DAY_MS,
-            monotonic_ms: DAY_MS,
-        });
-        assert!(!removes(partition, 501 * DAY_MS, DAY_MS));
-        assert!(removes(partition, 501 * DAY_MS + HOUR_MS, DAY_MS + HOUR_MS));
-    }
-
-    #[test]
-    fn a_change_of_the_settings_does_not_end_the_grace_period() {
-        let partition = &mut with_message();
-        assert!(!removes(partition, 500 * DAY_MS, 500 * DAY_MS));
-
-        configure_at(partition, 500 * DAY_MS - 1_000_000);
-        assert!(!removes(partition, 500 * DAY_MS + 1, 500 * DAY_MS + 1));
-    }
-
-    #[test]
-    fn settings_from_the_future_do_not_prevent_a_grace_period() {
-        let partition = &mut with_message();
-        configure_at(partition, 900 * DAY_MS);
-        assert!(!removes(partition, 500 * DAY_MS, 900 * DAY_MS));
+        let removes = queue.maintenance_events(now, steady_ms).count() > 0;
+        assert_eq!(queue.next_deadline_ms(now, steady_ms), Some(wait_ms));
+        assert_eq!(removes, wait_ms == 0, "{overdue_ms} {steady_ms}");
     }
 }
 

@@ -424,6 +424,11 @@ impl Partition {
         self.applied_state.timestamps.is_steady()
     }
 
+    /// Returns the milliseconds since the last jump of [`Self::now_us`], or since the start of the broker.
+    pub(crate) fn clock_steady_ms(&self) -> u64 {
+        self.applied_state.timestamps.check_for_jump() / 1000
+    }
+
     /// Returns the host's clock.
     pub fn clock(&self) -> SharedClock {
         self.applied_state.timestamps.clock()

@@ -101,6 +101,8 @@ impl DispatchRound {
     fn prepare_next(partition: &Partition) -> (Self, Option<Duration>) {
         let queues = &partition.queues;
         let (table, now) = queues.advanced_table();
+        // This comes after `now`, so that it covers any jump that `now` includes.
+        let steady_ms = partition.clock_steady_ms();
         let mut requests = queues.requests.lock();
         let time_us = partition.now_us();
         let mut round = Self {
@@ -113,7 +115,7 @@ impl DispatchRound {
 
         for queue in table.iter() {
             if round.has_capacity() {
-                for event in queue.maintenance_events(now) {
+                for event in queue.maintenance_events(now, steady_ms) {
                     round.add(queue.name(), &event);
                 }
             }
@@ -125,7 +127,7 @@ impl DispatchRound {
         let until_waiter = round.add_assignments(&table, &mut requests, now);
         let until_timer = table
             .iter()
-            .filter_map(|queue| queue.next_deadline_ms(now))
+            .filter_map(|queue| queue.next_deadline_ms(now, steady_ms))
             .min()
             .map(Duration::from_millis);
         let sleep_for = [until_timer, until_waiter].into_iter().flatten().min();
