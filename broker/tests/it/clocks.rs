@@ -2,9 +2,10 @@
 //! both while the clock is wrong and after it was corrected.
 
 use aklight_client::{Client, ClientConfig, Message};
+use aklight_testkit::{LONG_TIMEOUT, wait_within};
 use serde_json::json;
 
-use crate::streams::{create, offsets};
+use crate::streams::{create, offsets, request};
 use crate::support::in_process::InProcessBroker;
 use crate::support::{LineClient, get, json, now_ms, produce, wait_until};
 
@@ -16,6 +17,15 @@ impl InProcessBroker {
     fn produce(&self, topic: &str, value: u64) {
         let payload = json!({"ts": now_ms(), "value": value, "fill": "x".repeat(1000)});
         produce(&mut LineClient::connect(self.address), topic, &payload);
+    }
+
+    /// Returns the number of records in the response to a command of the line protocol.
+    fn count_records(&self, command: &str) -> usize {
+        let lines = LineClient::connect(self.address).listing(command);
+        lines
+            .iter()
+            .filter(|line| line.starts_with("MESSAGE|"))
+            .count()
     }
 }
 
@@ -139,6 +149,77 @@ fn a_record_with_a_timestamp_in_the_past_does_not_age_the_records_before_it() {
         offsets(broker.http, "old")[0].is_empty()
     });
     assert_eq!(offsets(broker.http, "recent").remove(0), 0..2);
+    broker.shutdown();
+}
+
+#[test]
+fn a_record_with_a_timestamp_in_the_past_does_not_shorten_the_compaction_lag() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let broker = InProcessBroker::start(dir.path(), 0);
+    let settings = json!({
+        "cleanup": "compact",
+        "compaction_lag_ms_min": 90_000,
+        "compaction_lag_ms_max": 90_000,
+    });
+    for name in ["recent", "future", "old"] {
+        create(broker.http, name, 1, settings.clone());
+    }
+    broker.produce("recent/a", 1);
+
+    broker.set_clock(now_ms().saturating_add_signed(9 * DAY_MS));
+    broker.produce("future/a", 1);
+
+    broker.set_clock(now_ms().saturating_add_signed(-9 * DAY_MS));
+    for topic in ["recent/a", "future/a", "old/a", "old/a"] {
+        broker.produce(topic, 2);
+    }
+
+    broker.set_clock(now_ms());
+    // A round cleans the partitions in the order of their ids.
+    wait_within(LONG_TIMEOUT, "the stream `old` is compacted", || {
+        broker.count_records("FETCH|old/a|0") == 1
+    });
+    assert_eq!(broker.count_records("FETCH|recent/a|0"), 2);
+    // A timestamp in the future must not delay compaction until that time.
+    assert_eq!(broker.count_records("FETCH|future/a|0"), 1);
+    broker.shutdown();
+}
+
+#[test]
+fn a_jump_of_the_clock_does_not_remove_a_silent_host() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let broker = InProcessBroker::start(dir.path(), 0);
+    let mut client = LineClient::connect(broker.address);
+    for topic in ["metrics/docker/silent/cpu", "metrics/docker/silent/memory"] {
+        produce(&mut client, topic, &json!({"value": 1}));
+    }
+    let settings = json!({"retention_ms": 90_000});
+    request(broker.http, "PATCH /streams/containers", settings);
+
+    broker.set_clock(now_ms().saturating_add_signed(500 * DAY_MS));
+    wait_within(LONG_TIMEOUT, "the other sample is deleted", || {
+        broker.count_records("LAST|metrics/docker/silent/memory") == 0
+    });
+    assert_eq!(broker.count_records("LAST|metrics/docker/silent/cpu"), 1);
+    broker.shutdown();
+}
+
+#[test]
+fn a_time_to_live_that_is_set_under_a_wrong_clock_deletes_no_message() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let broker = InProcessBroker::start(dir.path(), 0);
+    broker.produce("$queue/jobs", 1);
+
+    broker.set_clock(now_ms().saturating_add_signed(500 * DAY_MS));
+    let settings = json!({"ttl_ms": DAY_MS});
+    request(broker.http, "PATCH /messages/queues/jobs", settings);
+    // The leader removes expired messages in the round in which it serves a worker.
+    let mut client = LineClient::connect(broker.address);
+    assert_eq!(client.listing("RECEIVE|jobs|1|100"), ["END|0"]);
+
+    broker.set_clock(now_ms());
+    let tasks = client.listing("RECEIVE|jobs|1|5000");
+    assert_eq!(tasks.last().map(String::as_str), Some("END|1"));
     broker.shutdown();
 }
 

@@ -24,7 +24,7 @@ const KEYS: [&str; 2] = ["a", "d"];
 
 /// Sends a request such as `GET /streams`, and checks that it succeeds. A body of null stands for none.
 #[track_caller]
-fn request(http: SocketAddr, request: &str, body: Value) -> Value {
+pub fn request(http: SocketAddr, request: &str, body: Value) -> Value {
     let head = format!("{request} HTTP/1.1\r\nContent-Type: application/json\r\n");
     let body = if body.is_null() {
         String::new()

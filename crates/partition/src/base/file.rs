@@ -392,6 +392,12 @@ impl BaseFile {
             .any(|block| block.last_time_us >= time_us)
     }
 
+    pub(super) fn block_before_time(&self, offset: Offset, time_us: u64) -> Option<Offset> {
+        self.blocks_from(offset)
+            .find(|block| block.first > offset.0 && block.last_time_us < time_us)
+            .map(|block| Offset(block.first))
+    }
+
     pub(super) fn offset_at_time(
         &self,
         from: Offset,
@@ -840,6 +846,17 @@ mod tests {
             file.offset_at_time(Offset(0), 1000 + 2011).expect("read"),
             Some(Offset(2013))
         );
+    }
+
+    #[test]
+    fn the_block_at_which_the_clock_went_back_is_found() {
+        let (dir, stored, _) = write_file();
+        let file = BaseFile::open(&dir, stored);
+        assert_eq!(
+            file.block_before_time(Offset(6000), 7000),
+            Some(Offset(8000))
+        );
+        assert_eq!(file.block_before_time(Offset(6000), 1000), None);
     }
 
     #[test]

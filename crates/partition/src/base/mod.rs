@@ -160,6 +160,14 @@ impl PartitionBase {
         is_remote.then_some(from.max(Offset(file.stored.first)))
     }
 
+    /// Returns the start of the first block that begins after `offset` and has only records before `time_us`, or else
+    /// the end of the base. Makes no request.
+    pub(crate) fn block_before_time(&self, offset: Offset, time_us: u64) -> Offset {
+        self.files_from(offset)
+            .find_map(|file| file.block_before_time(offset, time_us))
+            .unwrap_or(self.end())
+    }
+
     fn files_from(&self, from: Offset) -> impl Iterator<Item = &Arc<BaseFile>> {
         self.files[self.files.partition_point(|file| file.stored.end <= from.0)..].iter()
     }

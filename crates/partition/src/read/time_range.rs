@@ -17,6 +17,7 @@ use super::ingest_time::{IngestTimes, MonotonicRange};
 use super::reader::{self, ReadAheadSize, RecordSink};
 use crate::error::StoreError;
 use crate::partition::Partition;
+use crate::timestamp::CLOCK_SKEW_US_MAX;
 
 /// The cost of the index search before each read, expressed in bytes. It is added to the number of bytes that were
 /// read, so that the caller's limit on bytes also limits the number of searches.
@@ -99,6 +100,49 @@ pub fn offset_for_time(partition: &Partition, time_us: u64) -> Result<Offset, St
         }
     }
     Ok(end)
+}
+
+/// Returns the end of the records from `from` on that are all older than `time_us`.
+///
+/// For [`offset_for_time`], one record with a timestamp far in the past makes all records before it as old. Here a
+/// record is as old as a later one only if its own timestamp is far in the future.
+///
+/// # Errors
+/// As for [`offset_for_time`].
+pub fn end_of_older_records(
+    partition: &Partition,
+    from: Offset,
+    time_us: u64,
+) -> Result<Offset, StoreError> {
+    let future_us = partition.now_us().saturating_add(CLOCK_SKEW_US_MAX);
+    let mut end = from;
+    let mut next = Some(from);
+    while let Some(start) = next {
+        let newer = offset_at_time(partition, start, time_us)?;
+        if newer > start {
+            end = newer;
+        }
+        if offset_at_time(partition, newer, future_us)? > newer {
+            break;
+        }
+        next = end_of_future_records(partition, newer, future_us);
+    }
+    Ok(end.min(partition.end()))
+}
+
+/// Takes the offset of a record with a timestamp of at least `future_us`. Returns the next offset at which the
+/// timestamps may be lower, if there is one.
+fn end_of_future_records(partition: &Partition, offset: Offset, future_us: u64) -> Option<Offset> {
+    let base = partition.base();
+    if offset < base.end() {
+        return Some(base.block_before_time(offset, future_us));
+    }
+
+    let ranges = partition.log.timestamp_ranges();
+    ranges
+        .iter()
+        .map(|range| range.from)
+        .find(|from| *from > offset)
 }
 
 /// Like [`aklight_log::Log::offset_at_time`], but searches the base too.
