@@ -281,9 +281,13 @@ impl ClusterAdmin {
             host.start()?;
         }
 
+        // Every broker is asked, because one that has just started may have old metadata.
         if self.has_decommissioned
-            && let Some(view) = hosts.iter().find_map(SimHost::cluster)
-            && let Some(broker) = view.brokers.iter().find(|broker| broker.decommissioning)
+            && let Some(broker) = hosts
+                .iter()
+                .filter_map(SimHost::cluster)
+                .flat_map(|view| view.brokers)
+                .find(|broker| broker.decommissioning)
         {
             return Ok(Some(format!("broker {} to be decommissioned", broker.id)));
         }

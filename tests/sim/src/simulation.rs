@@ -351,11 +351,14 @@ impl Simulation {
 
         let healed_us = self.now_us();
         let mut pending_cleanup = None;
-        while self.now_us() < healed_us + POST_HEAL_US
-            || (pending_cleanup.is_some() && self.now_us() < healed_us + CONVERGE_US_MAX)
-        {
+        let mut settled_us = healed_us;
+        while self.now_us() < (settled_us + POST_HEAL_US).min(healed_us + CONVERGE_US_MAX) {
             self.nemesis.admin.step(&self.sim, &mut self.hosts)?;
             pending_cleanup = self.nemesis.admin.clean_up(&mut self.hosts)?;
+            // The audits need the final members, but a change that has timed out may still be committed.
+            if pending_cleanup.is_some() {
+                settled_us = self.now_us();
+            }
             self.tick()?;
         }
 
