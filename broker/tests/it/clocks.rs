@@ -1,6 +1,8 @@
 //! Tests a broker whose clock is skewed by days. Nothing is deleted, and recent records are found,
 //! both while the clock is wrong and after it was corrected.
 
+use std::ops::Range;
+
 use aklight_client::{Client, ClientConfig, Message};
 use aklight_testkit::{LONG_TIMEOUT, wait_within};
 use serde_json::json;
@@ -26,6 +28,20 @@ impl InProcessBroker {
             .iter()
             .filter(|line| line.starts_with("MESSAGE|"))
             .count()
+    }
+
+    /// Returns the sorted topics of the records that a search finds in a period, which is in Unix milliseconds.
+    fn search(&self, stream: &str, period: &Range<u64>) -> Vec<String> {
+        let Range { start, end } = period;
+        let query = format!("match={stream}/%23&from={start}&to={end}");
+        let page = json(self.http, &format!("/api/records?{query}"));
+        let records = page["records"].as_array().expect("a list");
+        let mut topics: Vec<_> = records
+            .iter()
+            .map(|record| record["topic"].as_str().expect("a topic").to_owned())
+            .collect();
+        topics.sort();
+        topics
     }
 }
 
@@ -182,6 +198,61 @@ fn a_record_with_a_timestamp_in_the_past_does_not_shorten_the_compaction_lag() {
     assert_eq!(broker.count_records("FETCH|recent/a|0"), 2);
     // A timestamp in the future must not delay compaction until that time.
     assert_eq!(broker.count_records("FETCH|future/a|0"), 1);
+    broker.shutdown();
+}
+
+#[test]
+fn a_record_with_a_wrong_timestamp_hides_no_other_from_a_search() {
+    const MINUTE_MS: u64 = 60_000;
+
+    let dir = tempfile::tempdir().expect("a directory");
+    let broker = InProcessBroker::start(dir.path(), 0);
+    let compacted = json!({"cleanup": "compact", "compaction_lag_ms_max": 1000});
+    create(broker.http, "plain", 1, json!({}));
+    create(broker.http, "compacted", 1, compacted);
+    let produce_in_both = |name: &str| {
+        for stream in ["plain", "compacted"] {
+            broker.produce(&format!("{stream}/{name}"), 1);
+        }
+    };
+
+    let start_ms = now_ms();
+    produce_in_both("a");
+    broker.set_clock(start_ms.saturating_add_signed(-9 * DAY_MS));
+    produce_in_both("past");
+    broker.set_clock(start_ms + MINUTE_MS);
+    produce_in_both("b");
+    broker.set_clock(start_ms.saturating_add_signed(9 * DAY_MS));
+    produce_in_both("future");
+    broker.set_clock(start_ms + 3 * MINUTE_MS);
+    produce_in_both("c");
+
+    broker.set_clock(start_ms + 5 * MINUTE_MS);
+    produce_in_both("twice");
+    produce_in_both("twice");
+    wait_within(LONG_TIMEOUT, "the records have left the log", || {
+        broker.count_records("FETCH|compacted/twice|0") == 1
+    });
+
+    // The last record of a topic need not be its newest.
+    broker.set_clock(start_ms.saturating_add_signed(-9 * DAY_MS));
+    broker.produce("plain/a", 2);
+    broker.set_clock(start_ms + 10 * MINUTE_MS);
+
+    let period = start_ms - MINUTE_MS..start_ms + 4 * MINUTE_MS;
+    let found = ["plain", "compacted"].map(|stream| {
+        let mut topics = broker.search(stream, &period);
+        // The time at which this record arrived can only be estimated.
+        topics.retain(|topic| !topic.ends_with("/future"));
+        topics.join(" ")
+    });
+    assert_eq!(
+        found,
+        [
+            "plain/a plain/b plain/c",
+            "compacted/a compacted/b compacted/c"
+        ]
+    );
     broker.shutdown();
 }
 

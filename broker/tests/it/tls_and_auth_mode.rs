@@ -276,7 +276,7 @@ fn a_cluster_member_does_not_start_without_a_required_secret() {
     }
 
     // The cluster has grown, but --peers still names only its first broker.
-    let identity = r#"{"format_version":19,"broker":1,"peers":[[2,"127.0.0.1:1"]]}"#;
+    let identity = r#"{"format_version":20,"broker":1,"peers":[[2,"127.0.0.1:1"]]}"#;
     fs::write(dir.path().join("broker.json"), identity).expect("written");
     let flags = [
         "--require-auth",

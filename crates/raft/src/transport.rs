@@ -22,7 +22,7 @@ use futures_util::stream::BoxStream;
 use serde::{Deserialize, Serialize};
 
 /// The version of the messages between brokers. A broker refuses all messages of another version.
-pub const WIRE_VERSION: u32 = 19;
+pub const WIRE_VERSION: u32 = 20;
 
 /// The maximum size of a message's body in bytes. A replication message usually takes at most a little more
 /// than 1 MiB, headers included. The limit is much higher because a single record may be as long as the

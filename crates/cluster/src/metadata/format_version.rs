@@ -6,10 +6,10 @@ use aklight_raft::{WIRE_VERSION, unsupported_format_error};
 
 /// The highest format version that this release reads. A cluster writes data of a version only after
 /// `MetadataCommand::Create` or `RaiseFormatVersion` has allowed it.
-pub const FORMAT_VERSION: u32 = 19;
+pub const FORMAT_VERSION: u32 = 20;
 
 /// The lowest format version that this release reads, at which a new cluster begins.
-pub(crate) const FORMAT_VERSION_MIN: u32 = 19;
+pub(crate) const FORMAT_VERSION_MIN: u32 = 20;
 
 // Brokers send stored data to each other, so they must refuse a broker whose data they would refuse.
 const _: () = assert!(WIRE_VERSION == FORMAT_VERSION_MIN);

@@ -29,7 +29,7 @@ use aklight_partition::base::BaseBounds;
 use aklight_partition::events::EventLog;
 use aklight_partition::grace_period::GracePeriod;
 use aklight_partition::partition::{Partition, Partitions};
-use aklight_partition::read::time_range::{end_of_older_records, offset_at_time};
+use aklight_partition::read::time_range::{offset_at_time, offset_for_time};
 use aklight_partition::stats::Stats;
 use aklight_partition::streams::{RetentionPolicy, STATE_STREAM, Stream};
 use aklight_raft::blocking::spawn_blocking_io;
@@ -338,8 +338,8 @@ impl PartitionSchedule {
             }
         };
 
-        // Only a record's own timestamp counts. For `offset_for_time`, one record with a timestamp far in the past
-        // makes all records before it as old.
+        // Only a record's own timestamp counts. `offset_for_time` estimates the age of records that seem to be in the
+        // future, which all do under a clock that is far behind.
         let oldest_us = partition.now_us().saturating_sub(age_us);
         let in_object = partition
             .base()
@@ -378,7 +378,7 @@ impl PartitionSchedule {
 
         let older_than = |ms: u64| {
             let time_us = partition.now_us().saturating_sub(ms.saturating_mul(1000));
-            end_of_older_records(partition, dirty_start, time_us).unwrap_or_default()
+            offset_for_time(partition, dirty_start, time_us).unwrap_or_default()
         };
         let end = self
             .previous_end

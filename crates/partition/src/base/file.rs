@@ -179,12 +179,40 @@ struct BlockIndexEntry {
     bytes: u64,
     first: u64,
     end: u64,
+    first_time_us: u64,
     last_time_us: u64,
+}
+
+/// Consecutive blocks within which timestamps never decrease.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct MonotonicBlocks {
+    pub first: Offset,
+    pub first_time_us: u64,
+    pub last_time_us: u64,
+}
+
+impl FileFooter {
+    fn monotonic_blocks(&self) -> Vec<MonotonicBlocks> {
+        let mut groups: Vec<MonotonicBlocks> = Vec::new();
+        // Lost records at the start of a file may have no time.
+        for block in self.blocks.iter().filter(|block| block.last_time_us > 0) {
+            match groups.last_mut() {
+                Some(group) if block.first_time_us >= group.last_time_us => {
+                    group.last_time_us = block.last_time_us;
+                }
+                _ => groups.push(MonotonicBlocks {
+                    first: Offset(block.first),
+                    first_time_us: block.first_time_us,
+                    last_time_us: block.last_time_us,
+                }),
+            }
+        }
+        groups
+    }
 }
 
 #[derive(Default, Serialize, Deserialize)]
 struct BlockHeader {
-    first_time_us: u64,
     runs: Vec<OffsetRun>,
 }
 
@@ -231,6 +259,8 @@ pub struct BaseFile {
     /// The file, or the reason why it could not be opened. The footer is empty in that case.
     file: Result<Arc<dyn DiskFile>, io::Error>,
     footer: FileFooter,
+    /// Derived from the footer, so that a search by time need not look at every block.
+    monotonic_blocks: Vec<MonotonicBlocks>,
 }
 
 impl BaseFile {
@@ -250,12 +280,14 @@ impl BaseFile {
             Ok((file, footer)) => Self {
                 stored,
                 file: Ok(file),
+                monotonic_blocks: footer.monotonic_blocks(),
                 footer,
             },
             Err(error) => Self {
                 stored,
                 file: Err(error),
                 footer: FileFooter::default(),
+                monotonic_blocks: Vec::new(),
             },
         }
     }
@@ -392,10 +424,8 @@ impl BaseFile {
             .any(|block| block.last_time_us >= time_us)
     }
 
-    pub(super) fn block_before_time(&self, offset: Offset, time_us: u64) -> Option<Offset> {
-        self.blocks_from(offset)
-            .find(|block| block.first > offset.0 && block.last_time_us < time_us)
-            .map(|block| Offset(block.first))
+    pub(super) fn monotonic_blocks(&self) -> &[MonotonicBlocks] {
+        &self.monotonic_blocks
     }
 
     pub(super) fn offset_at_time(
@@ -465,7 +495,7 @@ fn read_block(
     let bytes = read_frame(file, block.position, block.bytes)?;
     let (header, body) = postcard::take_from_bytes::<BlockHeader>(&bytes)
         .map_err(|error| invalid_data(format!("cannot decode the header of a block: {error}")))?;
-    let mut records = Records::new(body, header.first_time_us);
+    let mut records = Records::new(body, block.first_time_us);
 
     let mut batches = Vec::new();
     let mut end = block.first;
@@ -573,6 +603,7 @@ pub struct BaseFileWriter<W = PartialFile> {
     /// The first offset of the open block, and the offset after the last record.
     first: u64,
     end: u64,
+    first_time_us: u64,
     last_time_us: u64,
 }
 
@@ -588,6 +619,7 @@ impl<W: Write> BaseFileWriter<W> {
             block: RecordBatchBuilder::default(),
             first: 0,
             end: 0,
+            first_time_us: 0,
             last_time_us: 0,
         }
     }
@@ -606,7 +638,7 @@ impl<W: Write> BaseFileWriter<W> {
         if self.block.is_empty() {
             self.first = offset.0;
             self.end = offset.0;
-            self.header.first_time_us = record.time_us;
+            self.first_time_us = record.time_us;
         }
 
         match self.header.runs.last_mut() {
@@ -654,6 +686,7 @@ impl<W: Write> BaseFileWriter<W> {
             bytes: 0,
             first: offsets.start.0,
             end: offsets.end.0,
+            first_time_us: self.last_time_us,
             last_time_us: self.last_time_us,
         });
         self.end = offsets.end.0;
@@ -676,6 +709,7 @@ impl<W: Write> BaseFileWriter<W> {
             bytes,
             first: self.first,
             end: self.end,
+            first_time_us: self.first_time_us,
             last_time_us: self.last_time_us,
         });
         Ok(())
@@ -726,6 +760,7 @@ impl BaseFileWriter {
         let stored = self.write_footer(first..self.end)?;
         let file = self.output.rename(stored)?;
         Ok(Some(Arc::new(BaseFile {
+            monotonic_blocks: self.footer.monotonic_blocks(),
             stored,
             file: Ok(file),
             footer: self.footer,
@@ -849,14 +884,18 @@ mod tests {
     }
 
     #[test]
-    fn the_block_at_which_the_clock_went_back_is_found() {
+    fn blocks_are_divided_where_the_clock_went_back() {
         let (dir, stored, _) = write_file();
         let file = BaseFile::open(&dir, stored);
+        let blocks = |first, first_time_us, last_time_us| MonotonicBlocks {
+            first: Offset(first),
+            first_time_us,
+            last_time_us,
+        };
         assert_eq!(
-            file.block_before_time(Offset(6000), 7000),
-            Some(Offset(8000))
+            file.monotonic_blocks(),
+            [blocks(5, 1005, 8998), blocks(8000, 1000, 1997)]
         );
-        assert_eq!(file.block_before_time(Offset(6000), 1000), None);
     }
 
     #[test]

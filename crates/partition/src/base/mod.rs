@@ -20,7 +20,7 @@ mod remote;
 use std::sync::Arc;
 
 use aklight_common::Offset;
-use aklight_log::Batch;
+use aklight_log::{Batch, TimestampRange};
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::file::batch_of_run;
@@ -160,12 +160,38 @@ impl PartitionBase {
         is_remote.then_some(from.max(Offset(file.stored.first)))
     }
 
-    /// Returns the start of the first block that begins after `offset` and has only records before `time_us`, or else
-    /// the end of the base. Makes no request.
-    pub(crate) fn block_before_time(&self, offset: Offset, time_us: u64) -> Offset {
-        self.files_from(offset)
-            .find_map(|file| file.block_before_time(offset, time_us))
-            .unwrap_or(self.end())
+    /// Returns the ranges from the log start offset on within which timestamps never decrease, in order. Makes no
+    /// request.
+    pub(crate) fn timestamp_ranges(&self) -> Vec<TimestampRange> {
+        let start = Offset(self.bounds.start);
+        if start >= self.end() {
+            return Vec::new();
+        }
+
+        let mut ranges = vec![TimestampRange {
+            from: start,
+            begin_us: 0,
+        }];
+        let mut previous_us = 0;
+        for blocks in self
+            .files_from(start)
+            .flat_map(|file| file.monotonic_blocks())
+        {
+            if blocks.first > start && blocks.first_time_us < previous_us {
+                ranges.push(TimestampRange {
+                    from: blocks.first,
+                    begin_us: blocks.first_time_us,
+                });
+            }
+            previous_us = blocks.last_time_us;
+        }
+        ranges
+    }
+
+    /// Returns the timestamp of the last record, if there is one. Makes no request.
+    pub(crate) fn last_time_us(&self) -> Option<u64> {
+        let mut blocks = self.files.iter().flat_map(|file| file.monotonic_blocks());
+        blocks.next_back().map(|blocks| blocks.last_time_us)
     }
 
     fn files_from(&self, from: Offset) -> impl Iterator<Item = &Arc<BaseFile>> {

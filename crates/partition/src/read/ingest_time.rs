@@ -9,6 +9,8 @@
 //!
 //! Not handled: a timestamp is recognized as wrong only while it is more than `CLOCK_SKEW_US_MAX` in the future. Once
 //! the clock has come closer than that, the wrong timestamp is taken as the time at which the record was received.
+//! A search that begins between the real and the wrong time then starts at that record, as it would in Kafka. It reads
+//! too much, but it misses nothing.
 
 use std::cell::OnceCell;
 
@@ -57,7 +59,7 @@ impl<'a> IngestTimes<'a> {
             let mut ingest_max_us = self.now_us;
             let mut ranges = Vec::new();
             for TimestampRange { from, begin_us } in
-                self.partition.log.timestamp_ranges().into_iter().rev()
+                timestamp_ranges(self.partition).into_iter().rev()
             {
                 ranges.push(MonotonicRange {
                     from,
@@ -67,34 +69,55 @@ impl<'a> IngestTimes<'a> {
                 end = from;
                 ingest_max_us = ingest_max_us.min(begin_us);
             }
-
-            let base = self.partition.base();
-            ranges.retain(|range| range.end > base.end());
-            for range in &mut ranges {
-                range.from = range.from.max(base.end());
-            }
-
-            if base.bounds.start < base.bounds.end {
-                // The start time of the log's first segment is no bound, because the base can have records of it.
-                let ingest_max_us = ranges.last().map_or(self.now_us, |next| next.ingest_max_us);
-                ranges.push(MonotonicRange {
-                    from: Offset(base.bounds.start),
-                    end: base.end(),
-                    ingest_max_us,
-                });
-            }
             ranges.reverse();
             ranges
         })
     }
 
+    /// Returns a timestamp that the last record of a topic has reached, if the topic has any record since `since_us`.
+    /// After a clock was set back, there is no such limit, and this is 0.
+    pub fn last_time_us_min(&self, since_us: u64) -> u64 {
+        if self.ranges().len() > 1 { 0 } else { since_us }
+    }
+
+    /// Returns the lowest timestamp that is too far in the future to be believed.
+    pub const fn future_us(&self) -> u64 {
+        self.now_us.saturating_add(CLOCK_SKEW_US_MAX + 1)
+    }
+
     /// Returns when the record at `offset` was received. This is its timestamp `time_us`, unless the timestamp is far
     /// in the future. In that case, returns the latest time at which the record can have been received.
     pub fn ingest_time_us(&self, offset: Offset, time_us: u64) -> u64 {
-        if time_us <= self.now_us.saturating_add(CLOCK_SKEW_US_MAX) {
+        if time_us < self.future_us() {
             return time_us;
         }
         let containing = self.ranges().iter().find(|range| offset < range.end);
         containing.map_or(self.now_us, |range| range.ingest_max_us)
     }
+}
+
+/// Returns the ranges of the base and of the log within which timestamps never decrease, in order.
+fn timestamp_ranges(partition: &Partition) -> Vec<TimestampRange> {
+    // The log is read first, because the base is extended before the log is purged.
+    let in_log = partition.log.timestamp_ranges();
+    let base = partition.base();
+    let mut ranges = base.timestamp_ranges();
+
+    let later = in_log.partition_point(|range| range.from <= base.end());
+    if let Some(first) = in_log[..later].last() {
+        // The log's first segment may begin with records that the base has too, so its start time can be earlier than
+        // the base's last record although the clock was not set back.
+        let steps_back = |last_us| {
+            first.begin_us < last_us
+                && partition.log.offset_at_time(base.end(), last_us) > base.end()
+        };
+        if ranges.is_empty() || base.last_time_us().is_some_and(steps_back) {
+            ranges.push(TimestampRange {
+                from: base.end(),
+                ..*first
+            });
+        }
+    }
+    ranges.extend_from_slice(&in_log[later..]);
+    ranges
 }

@@ -394,7 +394,7 @@ impl PartitionQuery for OffsetForTimeQuery {
     type Output = u64;
 
     async fn run(&self, replica: &Arc<Partition>) -> Result<u64, StoreError> {
-        Ok(time_range::offset_for_time(replica, self.0)?.0)
+        Ok(time_range::offset_for_time(replica, replica.start(), self.0)?.0)
     }
 }
 

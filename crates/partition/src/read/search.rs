@@ -154,7 +154,8 @@ impl SearchQuery {
         let started_us = partition.clock().monotonic_us();
         // The end is read first, so that the topics of all records before it are known.
         let end = partition.end();
-        let last_offsets = self.last_offsets(partition);
+        let times = IngestTimes::new(partition);
+        let last_offsets = self.last_offsets(partition, &times);
         let Some(last) = last_offsets.values().max() else {
             return Ok(None);
         };
@@ -166,7 +167,7 @@ impl SearchQuery {
             partition,
             topics: &topics,
             matcher: RecordMatcher::new(&self.filter, &regex_budget(partition.clock()))?,
-            times: IngestTimes::new(partition),
+            times,
             reader: BatchReader::new(partition, &is_selected),
             started_us,
         };
@@ -181,7 +182,7 @@ impl SearchQuery {
                     Some(position) => Offset(position).min(topics_end),
                     None => search.range_end(last_offsets, topics_end)?,
                 };
-                let start = offset_for_time(partition, self.times_us.start)?;
+                let start = offset_for_time(partition, partition.start(), self.times_us.start)?;
                 search.newest(start..before, limit)?
             }
             _ => {
@@ -195,7 +196,7 @@ impl SearchQuery {
                         return Err(StoreError::Invalid(text.to_owned()));
                     }
                     Some(position) => Offset(position),
-                    None => offset_for_time(partition, self.times_us.start)?,
+                    None => offset_for_time(partition, partition.start(), self.times_us.start)?,
                 };
                 let range_end = search.range_end(last_offsets, topics_end)?;
                 let mut page = search.oldest(start..range_end)?;
@@ -215,11 +216,16 @@ impl SearchQuery {
     }
 
     /// Returns the topics that may have records in the range, each with the offset of its newest record.
-    fn last_offsets(&self, partition: &Partition) -> HashMap<String, Offset> {
+    fn last_offsets(
+        &self,
+        partition: &Partition,
+        times: &IngestTimes<'_>,
+    ) -> HashMap<String, Offset> {
+        let last_time_us_min = times.last_time_us_min(self.times_us.start);
         self.patterns
             .iter()
             .flat_map(|pattern| partition.topics.matching(pattern))
-            .filter(|(_, stats)| stats.last_time_us >= self.times_us.start)
+            .filter(|(_, stats)| stats.last_time_us >= last_time_us_min)
             .map(|(topic, stats)| (topic, Offset(stats.last)))
             .collect()
     }

@@ -17,7 +17,6 @@ use super::ingest_time::{IngestTimes, MonotonicRange};
 use super::reader::{self, ReadAheadSize, RecordSink};
 use crate::error::StoreError;
 use crate::partition::Partition;
-use crate::timestamp::CLOCK_SKEW_US_MAX;
 
 /// The cost of the index search before each read, expressed in bytes. It is added to the number of bytes that were
 /// read, so that the caller's limit on bytes also limits the number of searches.
@@ -43,10 +42,11 @@ impl TopicSet {
         since_us: u64,
         predicate: &dyn Fn(&str) -> bool,
     ) -> Self {
+        let last_time_us_min = IngestTimes::new(partition).last_time_us_min(since_us);
         let topics = patterns
             .iter()
             .flat_map(|pattern| partition.topics.matching(pattern))
-            .filter(|(topic, stats)| stats.last_time_us >= since_us && predicate(topic))
+            .filter(|(topic, stats)| stats.last_time_us >= last_time_us_min && predicate(topic))
             .map(|(topic, _)| topic);
         Self::new(topics)
     }
@@ -82,67 +82,32 @@ fn common_prefix(names: &HashSet<Box<[u8]>, RandomState>) -> Vec<u8> {
     prefix
 }
 
-/// Returns the offset of the first record that was received at or after `time_us`, or else the partition's end.
+/// Returns the offset of the first record from `from` on that was received at or after `time_us`, or else the
+/// partition's end.
 ///
 /// # Errors
 /// When the records at that time cannot be read now.
-pub fn offset_for_time(partition: &Partition, time_us: u64) -> Result<Offset, StoreError> {
-    let times = IngestTimes::new(partition);
-    let end = partition.end();
-    for range in times
-        .ranges()
-        .iter()
-        .filter(|range| range.ingest_max_us >= time_us)
-    {
-        let offset = offset_at_time(partition, range.from, time_us)?;
-        if offset < range.end {
-            return Ok(offset.max(partition.start()).min(end));
-        }
-    }
-    Ok(end)
-}
-
-/// Returns the end of the records from `from` on that are all older than `time_us`.
-///
-/// For [`offset_for_time`], one record with a timestamp far in the past makes all records before it as old. Here a
-/// record is as old as a later one only if its own timestamp is far in the future.
-///
-/// # Errors
-/// As for [`offset_for_time`].
-pub fn end_of_older_records(
+pub fn offset_for_time(
     partition: &Partition,
     from: Offset,
     time_us: u64,
 ) -> Result<Offset, StoreError> {
-    let future_us = partition.now_us().saturating_add(CLOCK_SKEW_US_MAX);
-    let mut end = from;
-    let mut next = Some(from);
-    while let Some(start) = next {
-        let newer = offset_at_time(partition, start, time_us)?;
-        if newer > start {
-            end = newer;
+    let times = IngestTimes::new(partition);
+    let end = partition.end();
+    for range in times.ranges().iter().filter(|range| range.end > from) {
+        let offset = offset_at_time(partition, range.from.max(from), time_us)?;
+        if offset >= range.end {
+            continue;
         }
-        if offset_at_time(partition, newer, future_us)? > newer {
-            break;
+
+        // The bound counts only for timestamps that are wrong. It may itself come from a clock that was behind.
+        let was_received_earlier = range.ingest_max_us < time_us
+            && offset_at_time(partition, offset, times.future_us())? == offset;
+        if !was_received_earlier {
+            return Ok(offset.max(partition.start()).min(end));
         }
-        next = end_of_future_records(partition, newer, future_us);
     }
-    Ok(end.min(partition.end()))
-}
-
-/// Takes the offset of a record with a timestamp of at least `future_us`. Returns the next offset at which the
-/// timestamps may be lower, if there is one.
-fn end_of_future_records(partition: &Partition, offset: Offset, future_us: u64) -> Option<Offset> {
-    let base = partition.base();
-    if offset < base.end() {
-        return Some(base.block_before_time(offset, future_us));
-    }
-
-    let ranges = partition.log.timestamp_ranges();
-    ranges
-        .iter()
-        .map(|range| range.from)
-        .find(|from| *from > offset)
+    Ok(end)
 }
 
 /// Like [`aklight_log::Log::offset_at_time`], but searches the base too.
