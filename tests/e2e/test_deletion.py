@@ -133,6 +133,25 @@ def test_a_missing_partition_is_not_replaced_by_an_empty_one(tiered, tmp_path):
     assert uploaded <= objects(tmp_path)
 
 
+def test_clients_pass_the_offsets_of_a_lost_partition(start_cluster, processes, aklight):
+    cluster = start_cluster(1, auth=True)
+    broker = cluster[1]
+    environment = {"AKLIGHT_BROKERS": cluster.addresses, "AKLIGHT_KEY": cluster.key}
+    partition = broker.request("PRODUCE|jobs/status||before").split("|")[3]
+    tail = processes.start("tail", aklight, "tail", "jobs/status", "--from-start", env=environment)
+    wait_for(lambda: "before" in tail.output())
+
+    broker.stop()
+    directory = broker.data_dir / f"partition_{partition}.log"
+    shutil.rmtree(directory)
+    directory.with_suffix(".log.lost").touch()
+    cluster.start()
+    assert broker.request("PRODUCE|jobs/status||after").startswith("ACK")
+
+    run(aklight, "job", "status", env=os.environ | environment, timeout=60)
+    wait_for(lambda: "after" in tail.output())
+
+
 def test_a_backup_without_a_partition_replaces_no_data(start_cluster, aklight, tmp_path):
     broker = start_cluster(1, auth=True)[1]
     for _ in range(2):

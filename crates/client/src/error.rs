@@ -3,8 +3,8 @@
 use std::io;
 use std::time::Duration;
 
-use aklight_common::PatternError;
-use aklight_protocol::wire::{ErrorCode, WireError};
+use aklight_common::{Offset, PatternError};
+use aklight_protocol::wire::{ErrorCode, WireError, parse_resume_offset};
 
 use super::login_error::LoginError;
 
@@ -134,6 +134,17 @@ impl ClientError {
     pub const fn code(&self) -> Option<ErrorCode> {
         match self {
             Self::Rejected(error) => Some(error.code),
+            _ => None,
+        }
+    }
+
+    /// Returns the next offset that can be read, if a fetch from one partition has failed because records are deleted
+    /// or lost. A loss can span far more offsets than could be tried one by one.
+    pub(crate) fn resume_offset(&self) -> Option<Offset> {
+        match self {
+            Self::Rejected(error) if error.code == ErrorCode::OffsetOutOfRange => {
+                parse_resume_offset(&error.text)
+            }
             _ => None,
         }
     }

@@ -318,17 +318,14 @@ impl TopicTailReader {
                     .map_or(self.next.offset, |(_, next)| next.0);
                 Ok(decode_all(fetched.messages))
             }
-            // The records were deleted or are corrupt. The reader continues after them.
-            Err(error) if is_out_of_range(&error) => {
-                let partitions = self.pool.partitions().await?;
-                let partition = partitions
-                    .iter()
-                    .find(|info| info.id.0 == self.next.partition);
-                let start = partition.map_or(0, |info| info.start.0);
-                self.next.offset = start.max(self.next.offset + 1);
-                Ok(Vec::new())
-            }
-            Err(error) => Err(error.into()),
+            // The records were deleted or are lost. The reader continues after them.
+            Err(error) => match error.resume_offset() {
+                Some(resume) if resume > request.offset => {
+                    self.next.offset = resume.0;
+                    Ok(Vec::new())
+                }
+                _ => Err(error.into()),
+            },
         }
     }
 }

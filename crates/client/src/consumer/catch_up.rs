@@ -13,7 +13,6 @@
 //! broker, because another broker may not have received all records yet.
 
 use aklight_common::{PartitionId, Pattern};
-use aklight_protocol::wire::ErrorCode;
 
 use super::ConsumerEvent;
 use super::connection::{ConsumerConnection, ServerMessage};
@@ -121,9 +120,9 @@ impl ConsumerTask {
                 .fetch_page(pattern, partition, from, CATCH_UP_RECORDS)
                 .await;
             let (messages, next) = match page {
-                // A corrupt record is skipped, as the broker does for a subscription.
-                Err(error) if error.code() == Some(ErrorCode::OffsetOutOfRange) => {
-                    live.advance_to(pattern_index, partition, from.next());
+                // Lost records are skipped, as the broker does for a subscription.
+                Err(error) if let Some(resume) = error.resume_offset() => {
+                    live.advance_to(pattern_index, partition, resume.max(from.next()));
                     continue;
                 }
                 page => page?,
