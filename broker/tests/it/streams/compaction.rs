@@ -7,7 +7,7 @@ use serde_json::json;
 
 use super::{ack_with_retry, create, fetch, partition_files, request};
 use crate::support::cluster::Cluster;
-use crate::support::{BrokerProcess, LineClient, edit_file, start_broker, wait_until};
+use crate::support::{BrokerProcess, LineClient, edit_file, json, start_broker, wait_until};
 
 /// Returns the files of a partition's base.
 fn base_files(data_dir: &Path, partition: u64) -> Vec<PathBuf> {
@@ -137,6 +137,14 @@ fn broker_time_ms(client: &mut LineClient) -> u64 {
         .expect("a time")
 }
 
+/// Returns a time of the broker's clock that is after the timestamps of all earlier records, and before later ones.
+fn time_between_records(client: &mut LineClient) -> u64 {
+    // The timestamps of a batch are consecutive microseconds, so they can be a little ahead of the clock.
+    let time_ms = broker_time_ms(client) + 10;
+    wait_until("the clock advances", || broker_time_ms(client) >= time_ms);
+    time_ms
+}
+
 #[test]
 fn compacted_records_are_found_by_time_and_their_corruption_is_a_gap() {
     let (dir, broker) = start_broker(&[]);
@@ -153,11 +161,7 @@ fn compacted_records_are_found_by_time_and_their_corruption_is_a_gap() {
 
     let mut client = broker.connect();
     produce(&mut client, 0..1500);
-    // The timestamps of a batch are consecutive microseconds, so they can be a little ahead of the clock.
-    let since_ms = broker_time_ms(&mut client) + 10;
-    wait_until("the clock advances", || {
-        broker_time_ms(&mut client) >= since_ms
-    });
+    let since_ms = time_between_records(&mut client);
     produce(&mut client, 1500..2000);
     client.acked("PRODUCE_WITH||prices/eur|k0|\\0");
 
@@ -228,6 +232,64 @@ fn compacted_records_are_found_by_time_and_their_corruption_is_a_gap() {
     let text = client.refused(&command, "offset_out_of_range");
     assert!(text.ends_with(&format!(" {resume}")), "{text}");
     assert_eq!(fetch(&mut client, "prices/eur", partition, 0), before);
+}
+
+#[test]
+fn a_search_by_time_reports_the_records_of_a_file_that_cannot_be_opened() {
+    let (dir, broker) = start_broker(&[]);
+    let partition = create(broker.http, "prices", 1, json!({"cleanup": "compact"}))[0];
+    let set_compaction_lag = |broker: &BrokerProcess, lag_ms: Option<u64>| {
+        let settings = json!({"compaction_lag_ms_max": lag_ms});
+        request(broker.http, "PATCH /streams/prices", settings);
+    };
+
+    let mut client = broker.connect();
+    let first_ms = time_between_records(&mut client);
+    client.acked("PRODUCE|prices/usd|a|1");
+    let second_ms = time_between_records(&mut client);
+    client.acked("PRODUCE|prices/eur|a|1");
+    client.acked("PRODUCE|prices/eur|a|2");
+    set_compaction_lag(&broker, Some(0));
+    wait_within(LONG_TIMEOUT, "the records are compacted", || {
+        client.listing("TOPICS|prices/eur")[0] == "TOPIC|prices/eur|1"
+    });
+    set_compaction_lag(&broker, None);
+    assert!(broker.terminate().success());
+
+    for file in base_files(dir.path(), partition) {
+        edit_file(&file, |bytes| bytes.truncate(bytes.len() - 1));
+    }
+    let broker = BrokerProcess::start(dir.path());
+    let mut client = broker.connect();
+    client.acked("PRODUCE|prices/eur|b|1");
+    let later_ms = time_between_records(&mut client);
+    client.acked("PRODUCE|prices/eur|b|2");
+
+    let has_gaps = |topic: &str, period: String| {
+        let path = format!("/api/records?match=prices/{topic}&{period}");
+        json(broker.http, &path)["gaps"] == true
+    };
+    let check = |client: &mut LineClient| {
+        assert!(has_gaps("eur", format!("from={first_ms}")));
+        assert!(has_gaps("usd", format!("from={first_ms}")));
+        assert!(has_gaps("eur", format!("from={first_ms}&to={second_ms}")));
+
+        // The response leaves out a partition whose offset is 0.
+        let positions = client.request(&format!("SINCE|{first_ms}"));
+        let entry = format!(",{partition}:");
+        assert!(!positions.contains(&entry), "{positions}");
+        let command = format!("FETCH|prices/eur|0|{partition}|10|0");
+        client.refused(&command, "offset_out_of_range");
+    };
+    check(&mut client);
+    assert!(!has_gaps("eur", format!("from={later_ms}")));
+
+    // The file is replaced by one that records the loss.
+    set_compaction_lag(&broker, Some(0));
+    wait_within(LONG_TIMEOUT, "the new records are compacted", || {
+        fetch(&mut client, "prices/eur", partition, 3).len() == 1
+    });
+    check(&mut client);
 }
 
 #[test]

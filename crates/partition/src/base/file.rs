@@ -174,13 +174,32 @@ struct FileFooter {
 }
 
 #[derive(Clone, Copy, Serialize, Deserialize)]
-struct BlockIndexEntry {
+pub(super) struct BlockIndexEntry {
     position: u64,
     bytes: u64,
     first: u64,
     end: u64,
-    first_time_us: u64,
-    last_time_us: u64,
+    pub first_time_us: u64,
+    pub last_time_us: u64,
+}
+
+impl BlockIndexEntry {
+    /// Returns the entry for records that cannot be read, and whose timestamps are unknown.
+    const fn unreadable(position: u64, offsets: Range<u64>) -> Self {
+        Self {
+            position,
+            bytes: 0,
+            first: offsets.start,
+            end: offsets.end,
+            first_time_us: 0,
+            last_time_us: 0,
+        }
+    }
+
+    /// Whether the timestamps of the records are known.
+    pub const fn has_times(&self) -> bool {
+        self.bytes > 0 || self.last_time_us > 0
+    }
 }
 
 /// Consecutive blocks within which timestamps never decrease.
@@ -194,8 +213,7 @@ pub(super) struct MonotonicBlocks {
 impl FileFooter {
     fn monotonic_blocks(&self) -> Vec<MonotonicBlocks> {
         let mut groups: Vec<MonotonicBlocks> = Vec::new();
-        // Lost records at the start of a file may have no time.
-        for block in self.blocks.iter().filter(|block| block.last_time_us > 0) {
+        for block in self.blocks.iter().filter(|block| block.has_times()) {
             match groups.last_mut() {
                 Some(group) if block.first_time_us >= group.last_time_us => {
                     group.last_time_us = block.last_time_us;
@@ -229,6 +247,8 @@ struct OffsetRun {
 #[error("{} cannot be read: {cause}", file.name)]
 pub struct BaseReadError {
     pub(crate) file: SnapshotFile,
+    /// The first unreadable offset that was requested.
+    pub(crate) first: Offset,
     /// The offset after the unreadable records.
     pub(crate) resume: Offset,
     /// Whether the file is intact, and says that the records were lost before it was written.
@@ -256,7 +276,8 @@ const fn is_corruption(kind: io::ErrorKind) -> bool {
 pub struct BaseFile {
     /// How the manifest names the file.
     pub stored: StoredFile,
-    /// The file, or the reason why it could not be opened. The footer is empty in that case.
+    /// The file, or the reason why it could not be opened. The footer has no topics in that case, and one
+    /// unreadable block.
     file: Result<Arc<dyn DiskFile>, io::Error>,
     footer: FileFooter,
     /// Derived from the footer, so that a search by time need not look at every block.
@@ -286,7 +307,10 @@ impl BaseFile {
             Err(error) => Self {
                 stored,
                 file: Err(error),
-                footer: FileFooter::default(),
+                footer: FileFooter {
+                    blocks: vec![BlockIndexEntry::unreadable(0, stored.first..stored.end)],
+                    ..FileFooter::default()
+                },
                 monotonic_blocks: Vec::new(),
             },
         }
@@ -359,7 +383,7 @@ impl BaseFile {
             .is_some_and(|offset| offset < end)
     }
 
-    fn blocks_from(&self, from: Offset) -> impl Iterator<Item = &BlockIndexEntry> {
+    pub(super) fn blocks_from(&self, from: Offset) -> impl Iterator<Item = &BlockIndexEntry> {
         let blocks = &self.footer.blocks;
         blocks[blocks.partition_point(|block| block.end <= from.0)..].iter()
     }
@@ -376,8 +400,9 @@ impl BaseFile {
         to: Offset,
         bytes_max: usize,
     ) -> Result<Vec<Batch>, BaseReadError> {
-        let error = |resume, cause| BaseReadError {
+        let error = |first, resume, cause| BaseReadError {
             file: self.stored.to_snapshot_file(),
+            first: from.max(Offset(first)),
             resume: Offset(resume),
             is_recorded_loss: false,
             is_remote: self.stored.object.is_some(),
@@ -387,7 +412,7 @@ impl BaseFile {
         let file = self
             .file
             .as_ref()
-            .map_err(|cause| error(self.stored.end, copy(cause)))?;
+            .map_err(|cause| error(self.stored.first, self.stored.end, copy(cause)))?;
 
         let mut batches = Vec::new();
         let mut bytes = 0;
@@ -407,7 +432,7 @@ impl BaseFile {
                     }
                     return Err(BaseReadError {
                         is_recorded_loss,
-                        ..error(block.end, cause)
+                        ..error(block.first, block.end, cause)
                     });
                 }
                 Err(_) => break,
@@ -419,36 +444,24 @@ impl BaseFile {
         Ok(batches)
     }
 
-    pub(super) fn has_record_since(&self, from: Offset, time_us: u64) -> bool {
-        self.blocks_from(from)
-            .any(|block| block.last_time_us >= time_us)
-    }
-
     pub(super) fn monotonic_blocks(&self) -> &[MonotonicBlocks] {
         &self.monotonic_blocks
     }
 
-    pub(super) fn offset_at_time(
+    /// Returns the offset of the first record of a block, from `from` on, whose timestamp is at least `time_us`.
+    pub(super) fn offset_in_block(
         &self,
+        block: &BlockIndexEntry,
         from: Offset,
         time_us: u64,
-    ) -> Result<Option<Offset>, BaseReadError> {
-        let Some(block) = self
-            .blocks_from(from)
-            .find(|block| block.last_time_us >= time_us)
-        else {
-            return Ok(None);
-        };
-
+    ) -> Result<Offset, BaseReadError> {
         let first = from.max(Offset(block.first));
         let batches = self.read(first, Offset(block.end), 1)?;
         let first_match = batches
             .iter()
             .flat_map(|batch| (batch.header.base_offset.0..).zip(batch.records()))
             .find(|(_, record)| record.is_ok_and(|record| record.time_us >= time_us));
-        Ok(Some(
-            first_match.map_or(first, |(offset, _)| Offset(offset)),
-        ))
+        Ok(first_match.map_or(first, |(offset, _)| Offset(offset)))
     }
 }
 
@@ -671,26 +684,21 @@ impl<W: Write> BaseFileWriter<W> {
         Ok(())
     }
 
-    /// Like [`Self::push_loss`], for records that retention treats as written at `time_us`.
+    /// Like [`Self::push_loss`], for records that are treated as written at `time_us`.
     pub(crate) fn push_loss_at(&mut self, offsets: Range<Offset>, time_us: u64) -> io::Result<()> {
         self.finish_block()?;
-        self.last_time_us = time_us;
-        self.push_loss(offsets)
-    }
-
-    /// Records that the records at these offsets are lost.
-    pub fn push_loss(&mut self, offsets: Range<Offset>) -> io::Result<()> {
-        self.finish_block()?;
         self.footer.blocks.push(BlockIndexEntry {
-            position: self.bytes,
-            bytes: 0,
-            first: offsets.start.0,
-            end: offsets.end.0,
-            first_time_us: self.last_time_us,
-            last_time_us: self.last_time_us,
+            first_time_us: time_us,
+            last_time_us: time_us,
+            ..BlockIndexEntry::unreadable(self.bytes, offsets.start.0..offsets.end.0)
         });
         self.end = offsets.end.0;
         Ok(())
+    }
+
+    /// Records that the records at these offsets are lost. Their timestamps are unknown.
+    pub fn push_loss(&mut self, offsets: Range<Offset>) -> io::Result<()> {
+        self.push_loss_at(offsets, 0)
     }
 
     fn finish_block(&mut self) -> io::Result<()> {
@@ -813,6 +821,7 @@ mod tests {
     use aklight_log::MemoryDisk;
 
     use super::*;
+    use crate::base::PartitionBase;
 
     /// Writes every third offset and runs of ten, in several blocks. The clock goes back once.
     fn write_file() -> (BaseDir, StoredFile, Vec<(u64, u64)>) {
@@ -877,10 +886,12 @@ mod tests {
             );
         }
 
-        assert_eq!(
-            file.offset_at_time(Offset(0), 1000 + 2011).expect("read"),
-            Some(Offset(2013))
-        );
+        let base = PartitionBase {
+            files: vec![Arc::new(file)],
+            ..PartitionBase::default()
+        };
+        let found = base.offset_at_time(Offset(0), 1000 + 2011, false);
+        assert_eq!(found.expect("read"), Offset(2013));
     }
 
     #[test]

@@ -23,6 +23,7 @@ use aklight_common::Offset;
 use aklight_log::{Batch, TimestampRange};
 use serde::{Deserialize, Serialize};
 
+use self::file::BlockIndexEntry;
 pub(crate) use self::file::batch_of_run;
 pub use self::file::{
     BaseDir, BaseFile, BaseFileWriter, BaseReadError, ObjectMeta, StoredFile, TopicSummary,
@@ -80,6 +81,13 @@ pub struct PartitionBase {
     pub bounds: BaseBounds,
     /// The files, in the order of their offsets.
     pub files: Vec<Arc<BaseFile>>,
+}
+
+/// A block with the file that has it.
+#[derive(Clone, Copy)]
+struct FileBlock<'a> {
+    file: &'a BaseFile,
+    block: &'a BlockIndexEntry,
 }
 
 impl PartitionBase {
@@ -150,12 +158,10 @@ impl PartitionBase {
         }
     }
 
-    /// Returns the start of the object that has the first record at or after `from` with at least this time, if that
-    /// record is in an object. Makes no request.
+    /// Returns the start of the object that may have the first record at or after `from` with at least this time, if
+    /// that record is in an object. Makes no request.
     pub fn object_at_time(&self, from: Offset, time_us: u64) -> Option<Offset> {
-        let file = self
-            .files_from(from)
-            .find(|file| file.has_record_since(from, time_us))?;
+        let file = self.block_at_time(from, time_us, true)?.file;
         let is_remote = file.stored.object.is_some();
         is_remote.then_some(from.max(Offset(file.stored.first)))
     }
@@ -228,21 +234,48 @@ impl PartitionBase {
     }
 
     /// Returns the offset of the first record at or after `from` whose timestamp is at least `time_us`, or else the end
-    /// of the base.
+    /// of the base. `log_begins_earlier` says whether the first record after the base has a lower timestamp.
     ///
     /// # Errors
-    /// When the block with that record cannot be read.
+    /// When that record may be one that cannot be read.
     pub(crate) fn offset_at_time(
         &self,
         from: Offset,
         time_us: u64,
+        log_begins_earlier: bool,
     ) -> Result<Offset, BaseReadError> {
+        match self.block_at_time(from, time_us, log_begins_earlier) {
+            Some(FileBlock { file, block }) => file.offset_in_block(block, from, time_us),
+            None => Ok(self.end()),
+        }
+    }
+
+    /// Returns the first block that may have the record of [`Self::offset_at_time`]. If the timestamps of a block are
+    /// unknown, they can be as high as that of the next record.
+    fn block_at_time(
+        &self,
+        from: Offset,
+        time_us: u64,
+        log_begins_earlier: bool,
+    ) -> Option<FileBlock<'_>> {
+        let mut unknown = None;
         for file in self.files_from(from) {
-            if let Some(offset) = file.offset_at_time(from, time_us)? {
-                return Ok(offset);
+            for block in file.blocks_from(from) {
+                let current = FileBlock { file, block };
+                if !block.has_times() {
+                    unknown.get_or_insert(current);
+                    continue;
+                }
+
+                if block.first_time_us < time_us {
+                    unknown = None;
+                }
+                if block.last_time_us >= time_us {
+                    return unknown.or(Some(current));
+                }
             }
         }
-        Ok(self.end())
+        if log_begins_earlier { None } else { unknown }
     }
 
     /// Returns the summary of a topic in the last file that has it.

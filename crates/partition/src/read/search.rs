@@ -26,7 +26,7 @@ use serde::{Deserialize, Serialize};
 use super::ingest_time::IngestTimes;
 use super::reader::{self, ReadAheadSize};
 use super::record_matcher::RecordMatcher;
-use super::time_range::{TopicSet, offset_at_time, offset_for_time};
+use super::time_range::{TopicSet, offset_for_time, offsets_at_time};
 use crate::blocking::run_blocking;
 use crate::error::StoreError;
 use crate::partition::Partition;
@@ -332,7 +332,9 @@ impl PartitionSearch<'_> {
             let offset = if range.ingest_max_us < to_us {
                 range.end
             } else {
-                offset_at_time(self.partition, range.from, to_us)?.min(range.end)
+                // Lost records are included, so that the search reports them.
+                let offsets = offsets_at_time(self.partition, range.from, to_us)?;
+                offsets.end.min(range.end)
             };
             if offset > range.from {
                 received_end = offset;

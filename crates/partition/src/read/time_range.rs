@@ -110,7 +110,8 @@ pub fn offset_for_time(
     Ok(end)
 }
 
-/// Like [`aklight_log::Log::offset_at_time`], but searches the base too.
+/// Like [`aklight_log::Log::offset_at_time`], but searches the base too. If the record may be among lost ones, the
+/// first of those is returned, so that a reader who starts there notices the gap.
 ///
 /// # Errors
 /// As for [`offset_for_time`].
@@ -119,22 +120,29 @@ pub fn offset_at_time(
     from: Offset,
     time_us: u64,
 ) -> Result<Offset, StoreError> {
+    Ok(offsets_at_time(partition, from, time_us)?.start)
+}
+
+/// Returns the lost offsets among which the record of [`offset_at_time`] may be, or else an empty range at that record.
+pub(super) fn offsets_at_time(
+    partition: &Partition,
+    from: Offset,
+    time_us: u64,
+) -> Result<Range<Offset>, StoreError> {
     // The log is searched first, because the base is extended before the log is purged.
     let in_log = partition.log.offset_at_time(from, time_us);
     let base = partition.base();
-    let in_base = match base
-        .offset_at_time(from, time_us)
-        .map_err(|error| reader::base_error(partition, &error))
-    {
-        // The last of the lost records is returned, so that the reader notices the gap.
-        Err(StoreError::Gap(gap)) => Offset(gap.resume.0 - 1),
-        found => found?,
+    let offset = match base.offset_at_time(from, time_us, in_log > base.end()) {
+        Ok(in_base) if in_base < base.end() => in_base,
+        Ok(_) => in_log.max(base.end()),
+        Err(error) => {
+            return match reader::base_error(partition, &error) {
+                StoreError::Gap(gap) => Ok(error.first..gap.resume),
+                error => Err(error),
+            };
+        }
     };
-    if in_base < base.end() {
-        Ok(in_base)
-    } else {
-        Ok(in_log.max(base.end()))
-    }
+    Ok(offset..offset)
 }
 
 /// Calls `sink`, in order, with each record that has a topic in `names` and was received within `time_range`
