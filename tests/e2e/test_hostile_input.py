@@ -138,8 +138,10 @@ def send_hostile_values(target, protocol, choose):
         target.prepare()
         for request in requests:
             for path in paths(request.example):
+                if (request.name, path) in covered:
+                    continue
                 values = list(hostile_values(part(request.example, path)).items())
-                if not values or (request.name, path) in covered:
+                if not values:
                     continue
                 covered.add((request.name, path))
                 for name, value in choose(values):

@@ -66,7 +66,8 @@ def generated_search(rng, lines):
     return query, found.splitlines()
 
 
-def test_generated_searches_find_what_ripgrep_finds(processes, aklight):
+@pytest.mark.parametrize("searches", [50, pytest.param(200, marks=pytest.mark.full)])
+def test_generated_searches_find_what_ripgrep_finds(processes, aklight, searches):
     s3 = S3Server(processes)
     flags = ["--object-store=s3://data/aklight", "--local-retention-size=1MiB"]
     cluster = Cluster(processes, aklight, 4, *flags, auth=True).start(env=s3.env)
@@ -78,7 +79,7 @@ def test_generated_searches_find_what_ripgrep_finds(processes, aklight):
     write_lines(cluster[1], lines)
     wait_for(lambda: s3.keys(".base"), what="lines are in the object store")
 
-    for _ in range(200):
+    for _ in range(searches):
         query, expected = generated_search(rng, lines)
         broker = cluster[rng.randint(1, 4)]
         order = rng.choice(["newest", "oldest"])
