@@ -199,18 +199,6 @@ def webhook():
         yield server
 
 
-def fill_caches(cluster, attacks):
-    """Replaces the content of the caches of the newest records, which are full on any broker in use."""
-    # 32 MiB fill those of `default`.
-    with cluster[1].connect() as connection:
-        for number in range(512):
-            assert connection.request(f"PRODUCE|soak/filling|{number}|{'x' * 65_000}").startswith("ACK|")
-
-    # These records fill those of the built-in streams. A broker returns free memory after a connection has ended.
-    for broker in itertools.islice(itertools.cycle(cluster), 20):
-        attacks.malformed_records(broker)
-
-
 def test_hostile_clients_do_not_affect_legitimate_ones(
     open_files_limit, start_cluster, processes, aklight, webhook, scaled
 ):
@@ -242,7 +230,13 @@ def test_hostile_clients_do_not_affect_legitimate_ones(
                 ("/livez", LIVEZ_SECONDS_MAX, pool.submit(probes.repeat, [probes.livez], 1)),
                 ("alert", ALERT_SECONDS_MAX, pool.submit(probes.repeat, fire_and_resolve, 60)),
             ]
-            fill_caches(cluster, attacks)
+            # The caches of the newest records are full on any broker in use. 32 MiB fill those of `default`.
+            with cluster[1].connect() as connection:
+                for number in range(512):
+                    assert connection.request(f"PRODUCE|soak/filling|{number}|{'x' * 65_000}").startswith("ACK|")
+            # These records fill those of the built-in streams.
+            for _ in range(20):
+                attacks.malformed_records(cluster[1])
             time.sleep(WARM_UP_SECONDS)
             before_mib = memory_mib()
             attack_start_ms = time.time() * 1000
@@ -268,7 +262,5 @@ def test_hostile_clients_do_not_affect_legitimate_ones(
     def memory_report():
         return f"the brokers use {memory_mib():.0f} MiB, and used {before_mib:.0f} MiB before the attack"
 
-    # Each small record that was cached during the attack keeps a page of the heap resident until it is evicted.
-    fill_caches(cluster, attacks)
     wait_for(lambda: memory_mib() <= before_mib * MEMORY_RATIO_MAX, 120, what=memory_report)
     print(memory_report())
