@@ -15,6 +15,11 @@ use crate::format::{Batch, HEADER_BYTES};
 /// Up to this capacity, the queue of batches is not shrunk, because that would free little memory.
 const KEPT_CAPACITY: usize = 1024;
 
+/// The maximum number of written batches. Each is an allocation of its own, which keeps its page resident when the
+/// memory around it is freed. The limit in bytes alone would allow tens of thousands of small batches, which a quiet
+/// log keeps for hours. With pages of 4 KiB, this many keep at most 1 MiB resident besides their own size.
+const WRITTEN_BATCHES_MAX: u64 = 256;
+
 /// The newest batches of a log, which are kept in memory.
 pub(crate) struct TailCache {
     batches: VecDeque<Batch>,
@@ -46,17 +51,16 @@ impl TailCache {
         self.batches.push_back(batch);
     }
 
-    /// Removes the oldest batches until at most `bytes_max` bytes are left. Batches after the entry `written` are kept,
-    /// because they are not in the segment file yet.
+    /// Removes the oldest batches until at most `bytes_max` bytes and `WRITTEN_BATCHES_MAX` written batches are left.
+    /// Batches after the entry `written` are kept, because they are not in the segment file yet.
     pub(crate) fn shrink(&mut self, written: Option<RaftIndex>, bytes_max: usize) {
-        while self.bytes > bytes_max {
-            match self.batches.front() {
-                Some(front) if Some(front.header.index) <= written => {
-                    self.bytes -= cached_size(front);
-                    self.batches.pop_front();
-                }
-                _ => break,
-            }
+        while let Some(written) = written
+            && let Some(front) = self.batches.front()
+            && front.header.index <= written
+            && (self.bytes > bytes_max || written.0 - front.header.index.0 >= WRITTEN_BATCHES_MAX)
+        {
+            self.bytes -= cached_size(front);
+            self.batches.pop_front();
         }
 
         // Free memory if the queue was much longer before.
@@ -153,6 +157,13 @@ mod tests {
         );
         tail.shrink(Some(RaftIndex(19)), 250);
         assert_eq!(tail.iter().count(), 2);
+    }
+
+    #[test]
+    fn the_number_of_written_batches_is_limited() {
+        let mut tail = tail(2000);
+        tail.shrink(Some(RaftIndex(1009)), usize::MAX);
+        assert_eq!(tail.iter().count() as u64, WRITTEN_BATCHES_MAX + 1000);
     }
 
     #[test]
