@@ -2,9 +2,9 @@
 //!
 //! The allocator keeps freed memory, unless it lies at the end of a heap. In one measurement, a
 //! broker held six times the memory that it needed after 15,500 connections. The broker
-//! therefore asks the allocator to return whole pages a few seconds after connections have closed. This takes
-//! less than a millisecond when there is little to return. It takes longer while thousands of connections
-//! are opened and closed, so the broker does it less often during such periods.
+//! therefore asks the allocator to return whole pages a few seconds after connections have closed, and otherwise once a
+//! minute. This takes less than a millisecond when there is little to return. It takes longer while thousands of
+//! connections are opened and closed, so the broker does it less often during such periods.
 //!
 //! Other allocators are not handled here, because they return memory by themselves.
 
@@ -13,6 +13,9 @@ use std::time::Duration;
 
 /// How often the number of ended connections is checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Memory is returned at least this often, because caches and replication free memory without closing a connection.
+const TRIM_INTERVAL_MAX: Duration = Duration::from_mins(1);
 
 /// If at least this many connections end within one interval (`CHECK_INTERVAL`), the broker postpones returning unused
 /// memory to the system. Returning memory is slow while many connections are opened and closed.
@@ -52,23 +55,26 @@ pub(crate) fn record_connection_closed() {
     CLOSED_CONNECTIONS.fetch_add(1, Ordering::Relaxed);
 }
 
-/// Returns unused memory to the system after connections have closed. Runs forever.
+/// Returns unused memory to the system after connections have closed, and at intervals. Runs forever.
 #[aklight_common::boxed]
 pub async fn trim_periodically() {
     let mut previous = 0;
     let mut trimmed = 0;
+    let mut since_trim = Duration::ZERO;
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
+        since_trim += CHECK_INTERVAL;
         let closed = CLOSED_CONNECTIONS.load(Ordering::Relaxed);
         let threshold = if closed - previous < CHURN_THRESHOLD {
             1
         } else {
             UNTRIMMED_CONNECTIONS_MAX
         };
-        if closed - trimmed >= threshold {
+        if closed - trimmed >= threshold || since_trim >= TRIM_INTERVAL_MAX {
             // Runs on a blocking thread, so that other tasks can continue. Nothing can be done about a failure.
             let _ = tokio::task::spawn_blocking(trim).await;
             trimmed = closed;
+            since_trim = Duration::ZERO;
         }
         previous = closed;
     }
