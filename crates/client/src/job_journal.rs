@@ -321,6 +321,8 @@ impl TopicTailReader {
             // The records were deleted or are lost. The reader continues after them.
             Err(error) => match error.resume_offset() {
                 Some(resume) if resume > request.offset => {
+                    tracing::warn!(topic = self.topic, from = %request.offset, %resume,
+                        "records were lost or deleted before they were read");
                     self.next.offset = resume.0;
                     Ok(Vec::new())
                 }

@@ -122,6 +122,8 @@ impl ConsumerTask {
             let (messages, next) = match page {
                 // Lost records are skipped, as the broker does for a subscription.
                 Err(error) if let Some(resume) = error.resume_offset() => {
+                    tracing::warn!(%partition, %from, %resume,
+                        "records were lost or deleted before they were read");
                     live.advance_to(pattern_index, partition, resume.max(from.next()));
                     continue;
                 }
