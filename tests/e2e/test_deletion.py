@@ -1,5 +1,6 @@
 """Data is deleted only for a committed reason, and lost data is reported as lost. See docs/internals/deletion.md."""
 
+import json
 import os
 import re
 import shutil
@@ -8,6 +9,7 @@ import threading
 import pytest
 
 from support import Cluster, Processes, kafka_clients, run, wait_for
+from support.sample_data import now_ms
 
 
 def tiering_flags(directory):
@@ -148,8 +150,50 @@ def test_clients_pass_the_offsets_of_a_lost_partition(start_cluster, processes, 
     cluster.start()
     assert broker.request("PRODUCE|jobs/status||after").startswith("ACK")
 
-    run(aklight, "job", "status", env=os.environ | environment, timeout=60)
+    status = processes.start("status", aklight, "job", "status", env=environment)
+    assert status.wait(60) == 0
     wait_for(lambda: "after" in tail.output())
+    assert "records were lost" in status.output()
+    assert "records were lost" in tail.output()
+
+
+def test_reads_by_time_report_a_lost_partition(start_cluster):
+    cluster = start_cluster(1, auth=True)
+    broker = cluster[1]
+    [partition] = cluster.add_stream("commits", "jobs/commits/#")
+    job = dict(id="sums-1", name="sums", work=dict(kind="sql", sql="SELECT 1", verify=False), into="client")
+    job |= dict(format="json", ends=[], dir="/")
+    status = dict(ts=1, job=job, command_offset=0, is_retrying=False, state="running", output=[], stages=[])
+    status |= dict(runs=0, rows=0, dead=0, retries=0)
+    assert broker.request(f"PRODUCE|jobs/status/sums||{json.dumps(status)}").startswith("ACK")
+
+    def preview():
+        return broker.http("/api/alerts/preview", json={"rule": {"match": "jobs/commits/#", "fire": "> 80"}}).json()
+
+    def reports():
+        search = "/api/records?match=jobs/commits/%23&from=1"
+        return [
+            "some are lost" in str(preview().get("incomplete")),
+            broker.http("/jobs/sums/failures").json().get("is_truncated", False),
+            broker.http(f"{search}&order=newest").json()["gaps"],
+            broker.http(f"{search}&order=oldest").json()["gaps"],
+        ]
+
+    assert broker.request("PRODUCE|jobs/commits/sums-1||1").startswith("ACK")
+    assert reports() == [False] * 4
+
+    broker.stop()
+    directory = broker.data_dir / f"partition_{partition['id']}.log"
+    shutil.rmtree(directory)
+    directory.with_suffix(".log.lost").touch()
+    cluster.start()
+    # The new partition does not know the topic yet.
+    assert reports() == [True] * 4
+    assert not broker.http(f"/api/records?match=jobs/commits/%23&from={now_ms() + 1}").json()["gaps"]
+
+    assert broker.request("PRODUCE|jobs/commits/sums-1||95").startswith("ACK")
+    assert reports() == [True] * 4
+    assert len(preview()["periods"]) == 1
 
 
 def test_a_backup_without_a_partition_replaces_no_data(start_cluster, aklight, tmp_path):

@@ -15,6 +15,7 @@ import {
   muted,
   output,
   small,
+  warningNotice,
   whenLoaded,
 } from '../components/layout.js';
 import { actionButton } from '../components/status_message.js';
@@ -113,7 +114,11 @@ async function showFailures(name) {
       },
     ],
   });
-  infoDialog(`Failures of ${name}`, failures.error && output(failures.error), deadLetters);
+  const error = failures.error && output(failures.error);
+  const notice =
+    failures.is_truncated &&
+    warningNotice(`This list may be incomplete. See also: ${CLI} job dead-letters ${name}`);
+  infoDialog(`Failures of ${name}`, error, notice, deadLetters);
 }
 
 function jobButtons({ name, state, dead, error }) {

@@ -125,6 +125,8 @@ struct JobFailures {
     /// At most 200 of the inputs that have failed and were not retried. Each has `command`, `record` and `error`.
     #[cfg_attr(test, schema(value_type = Vec<Object>))]
     dead_letters: Vec<JobDeadLetter>,
+    /// Whether the list may be incomplete: it has reached its limit, or the job's commits are too many or partly lost.
+    is_truncated: bool,
 }
 
 /// Returns the error and the dead letters of a job. Only its owner and administrators may read them.
@@ -139,20 +141,20 @@ pub(crate) async fn failures(
     let patterns = parse_patterns(&[&status.job.commit_topic()])?;
     let read = context.read(patterns.clone(), move |store, _| {
         let mut commits = Vec::<RunCommit>::new();
-        store
+        let is_complete = store
             .time_range_reader(&patterns, 0, READ_BYTES_MAX)?
             .read(&(0..u64::MAX), &mut |_, _, record| {
                 commits.extend(serde_json::from_slice(record.payload).ok());
             })?;
 
-        let dead_letters = unretried(commits)
+        let mut remaining = unretried(commits)
             .into_iter()
-            .flat_map(|commit| commit.dead)
-            .take(DEAD_LETTERS_MAX)
-            .collect();
+            .flat_map(|commit| commit.dead);
+        let dead_letters = remaining.by_ref().take(DEAD_LETTERS_MAX).collect();
         serde_json::to_vec(&JobFailures {
             error: error_of(store, &status),
             dead_letters,
+            is_truncated: !is_complete || remaining.next().is_some(),
         })
         .map_err(Problem::internal)
     });

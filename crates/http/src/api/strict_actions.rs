@@ -232,7 +232,7 @@ fn unsilence_command(silence: &SilenceStatus) -> String {
 }
 
 /// Whether the log holds a silence with the rule and the pattern of the action, and nothing has ended it. Consumers
-/// list a silence only after they have read it. Also true if the log is too large to be searched.
+/// list a silence only after they have read it. Also true if the log is too large to be searched, or partly lost.
 async fn may_have_stored_silence(
     store: &StoreHandle,
     permit: &Arc<AccountPermit>,

@@ -353,7 +353,8 @@ impl PreviewRun {
         })?;
         if !is_complete || bytes > READ_BYTES_MAX {
             self.response.incomplete = Some(
-                "the log is large, so only its oldest records of the week were examined".to_owned(),
+                "not all records of the week were examined, because they are too many or some are lost"
+                    .to_owned(),
             );
         }
 

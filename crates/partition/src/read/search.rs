@@ -26,7 +26,7 @@ use serde::{Deserialize, Serialize};
 use super::ingest_time::IngestTimes;
 use super::reader::{self, ReadAheadSize};
 use super::record_matcher::RecordMatcher;
-use super::time_range::{TopicSet, offset_for_time, offsets_at_time};
+use super::time_range::{TopicSet, offset_for_time, offsets_at_time, spans_lost_partition};
 use crate::blocking::run_blocking;
 use crate::error::StoreError;
 use crate::partition::Partition;
@@ -131,7 +131,7 @@ pub struct PartitionPage {
 
 impl PartitionQuery for SearchQuery {
     const NAME: &'static str = "search";
-    /// `None` if the partition has none of the topics.
+    /// `None` if the partition has none of the topics, and cannot have lost them.
     type Output = Option<PartitionPage>;
 
     fn timeout(&self) -> Duration {
@@ -157,7 +157,17 @@ impl SearchQuery {
         let times = IngestTimes::new(partition);
         let last_offsets = self.last_offsets(partition, &times);
         let Some(last) = last_offsets.values().max() else {
-            return Ok(None);
+            let from = Offset(self.position.unwrap_or(0));
+            if !spans_lost_partition(partition, from, self.times_us.start)? {
+                return Ok(None);
+            }
+            return Ok(Some(PartitionPage {
+                position: end.0,
+                is_finished: true,
+                end: end.0,
+                has_gaps: true,
+                ..PartitionPage::default()
+            }));
         };
 
         let topics = TopicSet::new(last_offsets.keys().cloned());

@@ -2,7 +2,7 @@
 //!
 //! Reading begins at the first record that was received within the span, and skips blocks without a matching topic. It
 //! stops at the end of the span, or at the caller's limit on bytes. If it stops at the limit, the caller gets only some
-//! of the records, and the result is marked as incomplete.
+//! of the records, and the result is marked as incomplete. It is also incomplete if records of the span may be lost.
 
 use std::collections::HashSet;
 use std::ops::Range;
@@ -17,6 +17,7 @@ use super::ingest_time::{IngestTimes, MonotonicRange};
 use super::reader::{self, ReadAheadSize, RecordSink};
 use crate::error::StoreError;
 use crate::partition::Partition;
+use crate::partition::lost::replaces_lost_partition;
 
 /// The cost of the index search before each read, expressed in bytes. It is added to the number of bytes that were
 /// read, so that the caller's limit on bytes also limits the number of searches.
@@ -145,9 +146,26 @@ pub(super) fn offsets_at_time(
     Ok(offset..offset)
 }
 
+/// Whether a reader of the records from `from` and `since_us` on misses those of a lost partition. Their topics are
+/// unknown, so this applies even to a reader for which the partition has no topic.
+pub(super) fn spans_lost_partition(
+    partition: &Partition,
+    from: Offset,
+    since_us: u64,
+) -> Result<bool, StoreError> {
+    let from = from.max(partition.start());
+    let end = partition.end();
+    if !replaces_lost_partition(from.0, end.0) {
+        return Ok(false);
+    }
+
+    let first = offset_at_time(partition, from, since_us)?;
+    Ok(replaces_lost_partition(first.0, end.0))
+}
+
 /// Calls `sink`, in order, with each record that has a topic in `names` and was received within `time_range`
-/// (microseconds since the Unix epoch). Subtracts the bytes read from `budget`. Returns whether the span was read to
-/// its end.
+/// (microseconds since the Unix epoch). Subtracts the bytes read from `budget`. Returns `false` if the budget has run
+/// out, or if records of the span may be lost. The records after a loss are still read.
 ///
 /// # Errors
 /// When a disk read fails.
@@ -159,18 +177,27 @@ pub fn read_range(
     sink: RecordSink<'_>,
 ) -> Result<bool, StoreError> {
     if names.names.is_empty() {
-        return Ok(true);
+        return Ok(!spans_lost_partition(
+            partition,
+            Offset(0),
+            time_range.start,
+        )?);
     }
+
     let times = IngestTimes::new(partition);
+    let mut is_complete = true;
     for range in times.ranges() {
         if !scan_monotonic_range(partition, names, &times, range, &time_range, budget, sink)? {
-            return Ok(false);
+            is_complete = false;
+            if *budget == 0 {
+                break;
+            }
         }
     }
-    Ok(true)
+    Ok(is_complete)
 }
 
-/// Reads the records whose timestamps are in the requested range from one monotonic range of the partition.
+/// Like [`read_range`], for one monotonic range of the partition.
 fn scan_monotonic_range(
     partition: &Partition,
     names: &TopicSet,
@@ -186,6 +213,7 @@ fn scan_monotonic_range(
     let start = offset_at_time(partition, range.from, time_range.start)?;
     let mut next = start.max(partition.start());
     let mut read_ahead = ReadAheadSize::default();
+    let mut is_complete = true;
     while next < end {
         let candidate = search.next(next, end);
         let from = if partition.is_indexed(next) {
@@ -197,13 +225,14 @@ fn scan_monotonic_range(
         let batches = match reader::read_with_byte_limit(partition, from, end, bytes_max) {
             // Lost records cannot be shown, but the records after them can.
             Err(StoreError::Gap(gap)) => {
+                is_complete = false;
                 next = gap.resume.max(from.next());
                 continue;
             }
             read => read?,
         };
         if batches.is_empty() {
-            return Ok(true);
+            return Ok(is_complete);
         }
 
         let mut read = READ_COST_BYTES;
@@ -221,7 +250,7 @@ fn scan_monotonic_range(
             // `time_range`, none of them matches.
             let is_before = ingest_time_us < first_time_us && ingest_time_us < time_range.start;
             if is_before || ingest_time_us >= time_range.end {
-                return Ok(true);
+                return Ok(is_complete);
             }
 
             read += batch.uncompressed_len();
@@ -245,7 +274,7 @@ fn scan_monotonic_range(
         }
         *budget -= read;
     }
-    Ok(true)
+    Ok(is_complete)
 }
 
 #[cfg(test)]
